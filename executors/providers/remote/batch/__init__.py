@@ -1,1 +1,1 @@
-"""The source for schedulers: their queue, and the ends that they cause."""
+"""Gets machines from a batch scheduler, watches its queue, and reports the jobs that it ends."""

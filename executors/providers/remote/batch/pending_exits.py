@@ -1,7 +1,7 @@
-"""Holds back the end of a command until a listing has told whether its machine is the cause.
+"""Delays the report of a command's end until a listing shows whether its machine was the cause.
 
-A scheduler ends a machine with TERM to its processes.  The command's end is heard at once, and the
-cause only in a later listing.
+A scheduler ends a machine by sending TERM to its processes.  The command's end arrives at once, but
+the cause appears only in a later listing.
 """
 
 import threading
@@ -23,20 +23,21 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.uncoded import may_be_end_of_machine
 
 OLD_S = 10.0
-"""An end that is older when it is heard has nothing to do with the present state of its machine."""
+"""The age in seconds from which a command's end is unrelated to the current state of its machine.
+"""
 
 
 class Held(Struct):
-    """The reports of one end."""
+    """The delayed reports of one command's end."""
 
     since: float
     is_odd: bool
-    """It is not the command's own exit, so the machine is the likely cause."""
+    """Whether the command did not exit by itself, so that the machine is the likely cause."""
     reports: list[Callable[[], None]]
 
 
 class PendingExit:
-    """For one machine, and any thread.  Nothing here blocks."""
+    """Delays the report of a command's end on one machine.  Thread-safe, and never blocks."""
 
     def __init__(self) -> None:
         self.held: Held | None = None
@@ -44,13 +45,15 @@ class PendingExit:
         self._context: BootstrapContext | None = None
         self._is_lost = False
         self._is_running = False
-        """No end of its present command was reported."""
+        """Whether the machine has a command whose end has not been reported yet."""
         self._ending_since: float | None = None
-        """When the machine was found to be ending while its command was followed."""
+        """When the machine was found to be ending, if its command was being followed then."""
 
     def guard(self, context: BootstrapContext, heard: Callable[[Held], bool]) -> BootstrapContext:
-        """The context that the session gets in place of this one.  `heard` is told of each end,
-        and answers whether it is to be held."""
+        """Wrap a session's context so that reports of the command's end can be delayed.
+
+        The callback is called for each end, and returns whether to delay its report.
+        """
 
         def hold(held: Held) -> None:
             with self._lock:
@@ -69,7 +72,7 @@ class PendingExit:
                 pass_on()
 
         def lost(reason: str) -> None:
-            """It follows a `BootstrapFailed`, and shares its fate."""
+            """Report the loss that follows a `BootstrapFailed`, or delay or drop it with that."""
             with self._lock:
                 if self.held is not None:
                     self.held.reports.append(partial(context.lost, reason))
@@ -82,7 +85,7 @@ class PendingExit:
         return replace(context, report=report, lost=lost)
 
     def release(self) -> None:
-        """Report the end as it was heard."""
+        """Send the delayed reports unchanged, if there are any."""
         with self._lock:
             if (held := self.held) is not None:
                 self.held, self._is_running = None, False
@@ -92,8 +95,11 @@ class PendingExit:
     def lose(
         self, reason: str, *, answers: bool, tell: Callable[[BootstrapContext, str], None] | None
     ) -> bool:
-        """Report the loss of the machine in place of any end.  False: it has had no session.
-        `tell` reports it instead if the end of the command is not known."""
+        """Report that the machine is lost, and drop any delayed report of the command's end.
+
+        Return False if the machine has had no session to report to.  If no end of the command has
+        been reported, the optional callback is called instead of `context.lost`.
+        """
         with self._lock:
             held, self.held, self._is_lost = self.held, None, True
             if held is not None or (answers and self._is_running):
@@ -105,12 +111,17 @@ class PendingExit:
             return self._context is not None
 
     def was_told_to_end(self) -> bool:
-        """Whether the scheduler's TERM reaches its keeper, which is unknown on a silent host."""
+        """Return whether the scheduler's TERM is known to reach the keeper.  That cannot be known
+        for a host that does not answer.
+        """
         held = self.held
         return self._ending_since is not None or (held is not None and held.is_odd)
 
     def is_unreliable(self, end: LifeEnd) -> bool:
-        """Whether the command has exited when its machine was being ended.  It may have got TERM
-        before its keeper, and then its exit code says nothing about its work."""
+        """Return whether the command exited while the scheduler was ending its machine.
+
+        The command may have got TERM before its keeper did, so its exit code says nothing about its
+        work.
+        """
         since, ended_at = self._ending_since, monotonic() - end.ago.total_seconds()
         return since is not None and end.cause is EndCause.EXIT and ended_at > since - OLD_S

@@ -1,4 +1,4 @@
-"""Watches the machines of a scheduler, whose listing is believed.
+"""Polls a scheduler for the state of its machines.  Unlike a cloud's, its listing is trusted.
 
 One thread decides when to list: soon after a change, and then ever less often.  Orders and destroys
 that follow each other count as one change, so the listings do not grow with the nodes.
@@ -36,62 +36,68 @@ from cluster_reconciler.messages import AttemptIdentity, RunId, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 
 GAP_MIN_S, GAP_MAX_S, GAP_SHARE = 0.15, 5.0, 0.25
-"""Between two listings while a machine does not answer: this share of the time since its change."""
+"""While a machine does not answer, the polling interval is GAP_SHARE of the time since the machine
+last changed, within these bounds.
+"""
 IDLE_S = 8.0
-"""The same while all machines answer."""
+"""The seconds between two listings while all machines answer."""
 QUIET_S = 0.15
-"""A series of orders or destroys has ended when none has come for so long."""
+"""A series of orders or destroys counts as finished after this many seconds without another."""
 LOOKUP_S, LOOKUP_MAX_S = 0.01, 30.0
-"""Between two look-ups of all nodes together, and at most between those of one node."""
+"""The least seconds between look-ups across all nodes, and the most between those of one node."""
 MEET_S, MEET_MOST = 0.3, 32
-"""A look-up waits for a listing that is so near, unless it would hold up more look-ups."""
+"""A look-up waits up to MEET_S for an imminent listing.  With more than MEET_MOST machines it does
+not wait, because it would delay the other look-ups.
+"""
 TICK_S = 0.5
 CAUSE_S = 5.0
-"""A scheduler gets so long to name the cause of an end."""
+"""The seconds to wait for a scheduler to report why a machine has ended."""
 FETCH_FIRST_S = 2.0
-"""The same if outputs are to be fetched from a machine that is about to end."""
+"""The shorter wait for the cause of a machine's end, used if its outputs must still be fetched."""
 SILENT_S = 5.0
-"""A shorter silence of a machine gets no warning."""
+"""The seconds for which a machine may fail to answer before the user gets a warning."""
 NEXT_LISTING = scheduler_wait("its next listing (poll_interval)", WaitKind.SCHEDULER)
 UNLISTED = scheduler_wait("a listing that has its machine", WaitKind.SCHEDULER)
 WORTH_S = 2.0
-"""A shorter wait gets no line."""
+"""The seconds that a node must wait in the queue before a progress line is printed."""
 AGAIN_S = 600.0
-"""A reason gets another line only if nobody has waited for it for so long."""
+"""A wait reason is printed again only after no node has had that reason for this many seconds."""
 
 
 class QueueRecord(LeaseRecord):
-    """A machine of a scheduler."""
+    """The tracked state of one machine from a scheduler."""
 
     cause: str = ""
-    """Why it is lost, once its node has been told."""
+    """Why the machine is lost.  Empty until the loss is reported."""
     dead_since: float | None = None
-    """Since when it is listed as not alive."""
+    """When a listing first showed the machine as not alive."""
     changed_at: float = field(default_factory=monotonic)
-    """The latest event after which a listing may soon have news of it."""
+    """When the machine last changed.  Listings are more frequent shortly after a change."""
     destroyed_at: float | None = None
-    """When its destroy was first accepted."""
+    """When a request to destroy the machine was first accepted."""
     destroy_again_at: float = -math.inf
     was_queued: bool = False
-    """At the latest look-up."""
+    """Whether the machine was queued at the latest look-up."""
     cut_off: Node | None = None
-    """Its node, if a stop has found that silent during an outage of the server."""
+    """The machine's node, if it did not answer a stop while the scheduler's server was down."""
     is_quiet: bool = False
-    """With `is_ending`: certainly no command runs there."""
+    """Whether it is certain that no command runs on the machine.  Valid once `is_ending` is set."""
     exit_code: int | None = None
-    """Of its latest command, if that has exited by itself."""
+    """The exit code of the machine's latest command, if the command exited by itself."""
     exits: bool = False
-    """With `is_ending`: it has promised to end by itself, with that code."""
+    """Whether the machine has agreed to end itself with `exit_code`.  Set with `is_ending`."""
     exit: PendingExit = field(default_factory=PendingExit)
 
     @property
     def needs_looks(self) -> bool:
-        """Whether a listing may have news of it."""
+        """Return whether the scheduler must be polled for this machine."""
         return self.machine is not None or self.is_unconfirmed or self.is_ending
 
 
 class QueueNews:
-    """Tells people about a scheduler, once for all nodes that wait alike.  For any thread."""
+    """Reports queue waits and scheduler outages to the user, without repeating a message for each
+    node.  Thread-safe.
+    """
 
     def __init__(self, kind: str, links: Links) -> None:
         self._kind, self._links, settings = kind, links, links.settings
@@ -103,7 +109,10 @@ class QueueNews:
         self._trouble = ""
 
     def waits(self, identity: AttemptIdentity, what: str | None) -> None:
-        """Call it whenever the node is found to wait in a queue, and with None at the end."""
+        """Record why a node is queued, and print the reason if it is new for the node's group.
+
+        Call this each time the node is found waiting, and with None when the wait ends.
+        """
         with self._lock:
             if what is None:
                 self._since.pop(identity, None)
@@ -118,8 +127,11 @@ class QueueNews:
             self._links.notices.progress(printable(f"group {group} waits for {what}"))
 
     def show(self, error: str, silent: dict[str, str]) -> None:
-        """`error`: of the latest listing.  `silent`: the nodes whose machines are listed as running
-        and do not answer, each with the cause."""
+        """Set or clear the warning about an unreachable scheduler or unreachable machines.
+
+        `error` is the error of the latest listing.  `silent` maps each node whose machine is listed
+        as running but does not answer to the cause.
+        """
         kind, notices = self._kind, self._links.notices
         trouble = "server" if error else "links" if silent else ""
         with self._lock:
@@ -141,7 +153,7 @@ class QueueNews:
 
 
 class QueuePoller:
-    """For any thread."""
+    """Lists a scheduler's machines in the background, and reports those that end.  Thread-safe."""
 
     def __init__(self, records: Records[QueueRecord]) -> None:
         runner = records.runner
@@ -151,10 +163,10 @@ class QueuePoller:
         self.on_listing: Callable[[Listed], None] = lambda _listed: None
         self.on_judged: Callable[[QueueRecord], None] = lambda _record: None
         self.tell_end: Callable[[QueueRecord, BootstrapContext, str], None] | None = None
-        """See `PendingExit.lose`."""
+        """An optional callback that reports a lost machine whose command has no known end yet."""
         self.news = QueueNews(runner.kind, runner.links)
         self.listed = threading.Condition()
-        """Notified after each listing."""
+        """A condition that is notified after each listing."""
         self._lock, self._woken = threading.Lock(), threading.Event()
         self._is_looking = False
         self._due: dict[RunId, float] = {}
@@ -162,19 +174,19 @@ class QueuePoller:
         self._began = self._urged_at = self._changed_at = -math.inf
         self._changing, self._has_packed = 0, False
         self._least = 0.0
-        """All nodes that wait are looked up within this time.  More listings would be wasted."""
+        """The shortest useful interval between listings: the time to look up all waiting nodes."""
         self._judged: dict[RunId, float] = {}
-        """When the latest listing began from which all conclusions are drawn."""
+        """For each run, when the latest fully processed listing began."""
 
     # -- when to list -----------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Something has happened to a machine, so look now.  Never blocks."""
+        """Request a listing now, because something has happened to a machine.  Never blocks."""
         self._urged_at = monotonic()
         self.watch()
 
     def watch(self) -> None:
-        """Look from time to time, as long as there are machines."""
+        """Start the polling thread unless it is running.  It ends when no machines are left."""
         with self._lock:
             self._woken.set()
             if not self._is_looking:
@@ -189,7 +201,7 @@ class QueuePoller:
 
     @contextmanager
     def changing(self, identity: AttemptIdentity) -> Iterator[None]:
-        """Around an order or a destroy."""
+        """Mark an order or a destroy as in progress, so that one listing follows a whole series."""
         with self._lock:
             self._changing += 1
         try:
@@ -218,13 +230,14 @@ class QueuePoller:
                     pause = min(pause, due - monotonic())
                     if due <= monotonic():
                         self.listing.ask(run_id).add_done_callback(lambda _: self._woken.set())
-            with suppress(ProviderError):  # It is closed.
+            with suppress(ProviderError):  # The provider is closed.
                 self._tick(watched)
             self._machines.closed.wait(0.02)
             self._woken.wait(max(0.0, pause - 0.02))
         self.news.show("", {})
 
     def _due_at(self, run_id: RunId, watched: Sequence[QueueRecord]) -> float:
+        """Return when the run should be listed next, by the monotonic clock."""
         calls = self.listing.calls(run_id)
         changes = [
             max(record.changed_at, node.link.down_since if (node := record.node) else 0.0)
@@ -243,7 +256,7 @@ class QueuePoller:
         return max(due, self.listing.allowed_at(run_id))
 
     def has_ended(self, record: QueueRecord) -> bool:
-        """Whether a listing confirms its destroy."""
+        """Return whether a listing confirms that the machine has been destroyed."""
         listed, machine = self.listing.newest(record.identity.run_id), record.machine
         if record.destroyed_at is None or listed is None:
             return False
@@ -252,6 +265,7 @@ class QueuePoller:
         return listed.began > record.destroyed_at or machine in listed.ended or bool(record.cause)
 
     def _is_calm(self, record: QueueRecord) -> bool:
+        """Return whether no change of the machine is expected, so that slow polling is enough."""
         if record.is_ending:
             return self.has_ended(record)
         if (node := record.node) is None or not record.answers or node.link.is_ending:
@@ -259,7 +273,7 @@ class QueuePoller:
         return record.dead_since is None and record.exit.held is None
 
     def meet(self, run_id: RunId) -> None:
-        """Wait for a near listing.  A look-up that has just missed it would lose a whole gap."""
+        """Wait briefly for an imminent listing, so that a look-up does not just miss it."""
         is_near = self._due.get(run_id, math.inf) < monotonic() + MEET_S / 2
         is_near |= self.listing.is_out(run_id)
         if is_near and len(self._records) <= MEET_MOST and not self.listing.trouble(run_id):
@@ -267,7 +281,7 @@ class QueuePoller:
                 self.listed.wait(MEET_S)
 
     def news_in(self, record: QueueRecord) -> float:
-        """The seconds after which a look-up of this machine is worth while."""
+        """Return the seconds to wait before the next look-up of this machine."""
         now, run_id = monotonic(), record.identity.run_id
         gap, took = _gap(now - record.changed_at), self.listing.calls(run_id).took
         listed_at = max(self._due.get(run_id, now), now) + took + 0.05
@@ -288,14 +302,16 @@ class QueuePoller:
                 self._note(record, found)
             self._judge(record, listed, found)
             self.on_judged(record)
-        if self.listing.calls(listed.run_id).error:  # That of the listing before.
+        if self.listing.calls(listed.run_id).error:  # This is still the previous listing's error.
             self._links.run(self._links.try_now())
         with self.listed:
             self._judged[listed.run_id] = listed.began
             self.listed.notify_all()
 
     def inherit(self, record: QueueRecord) -> None:
-        """Watch the machine of an earlier process.  The newest listing may have its end already."""
+        """Start watching a machine of an earlier reconciler, and report it if already listed as
+        ended.
+        """
         listed = self.listing.newest(record.identity.run_id)
         if listed is not None and record.listed is not None:
             self._judge(record, listed, record.listed)
@@ -311,12 +327,13 @@ class QueuePoller:
         self._records.note(record, found)
 
     def _judge(self, record: QueueRecord, listed: Listed, found: Machine | None) -> None:
+        """Decide from a listing whether the machine is lost, and report it if so."""
         if record.machine is None:
             record.is_unconfirmed &= found is not None or listed.began < record.settled_at
         elif record.is_ending:
             return
         elif found is None:
-            # One that answers may be hidden by a wrong filter.  If it was deleted, it soon won't.
+            # A wrong filter may hide a machine that answers.  A deleted one soon stops answering.
             if record.is_due(listed.began) and not self._is_calm(record):
                 held, last = record.exit.held, record.listed
                 if held is None or held.is_odd or not record.answers:
@@ -333,21 +350,21 @@ class QueuePoller:
                 self._give_up(record, self._records.why_stopped(found))
 
     def _give_up(self, record: QueueRecord, reason: str) -> None:
-        """Fail its node, also if its machine still answers: it won't for long."""
+        """Report the machine as lost, even if it still answers: the scheduler is about to end it."""
         if record.is_ending:
             return
         is_news, record.cause, record.has_died = not record.has_died, reason, True
         notices = self._links.notices
         tell = self.tell_end and partial(self.tell_end, record)
         is_untold = is_news and not record.exit.lose(reason, answers=record.answers, tell=tell)
-        # Until the first login a look-up tells it.
+        # Before the first login, the next look-up reports the loss.
         if is_untold and record.has_had_login and isinstance(notices, HearsLosses):
             notices.lost(record.identity, reason)
         if (node := record.node) is not None:
             self._links.run(node.machine_has_stopped())
 
     def hears_end(self, record: QueueRecord, held: Held) -> bool:
-        """Whether this end of its command has to wait for a listing."""
+        """Request a listing after a command's end, and return whether the report must wait for it."""
         if record.is_ending or self._records.get(record.identity) is not record:
             return False
         record.changed_at = monotonic()
@@ -355,7 +372,7 @@ class QueuePoller:
         return held.is_odd or self.listing.is_near(record.identity.run_id)
 
     def _tick(self, watched: Sequence[QueueRecord]) -> None:
-        """What follows from time alone."""
+        """Act on expired timeouts, and update the warning about machines that do not answer."""
         now, silent = monotonic(), {}
         for record in watched:
             node, held = record.node, record.exit.held
@@ -383,7 +400,7 @@ class QueuePoller:
         return bool(has_outputs and record.answers)
 
     def _decide(self, record: QueueRecord, held: Held) -> None:
-        """Release the end if its machine is not the cause, or if that cannot be told in time."""
+        """Report a delayed end once the machine is ruled out as its cause, or the wait times out."""
         run_id, waited = record.identity.run_id, monotonic() - held.since
         time = self._time_for_cause(record)
         has_looked = self._judged.get(run_id, 0) > held.since or bool(self.listing.trouble(run_id))
@@ -404,12 +421,15 @@ class QueuePoller:
         return is_running and has_looked and monotonic() > since + SILENT_S
 
     def excuse(self, record: QueueRecord) -> Wait | None:
-        """See `Node.excuse`.  The keeper of a suspended machine is frozen too, and will go on."""
+        """Return a reason to keep waiting for a machine that does not answer, or None.
+
+        For example, the keeper of a suspended machine is frozen with it, and will continue later.
+        """
         if (node := record.node) is None or record.has_died:
             return None
         if (listed := record.listed) is not None and listed.alive and listed.is_queued:
             return wait_in_queue(listed, unreachable=True)
-        # `lost_after` must not pass before a listing has had the chance to say so.
+        # `lost_after` must not expire before a listing could show that the machine is suspended.
         is_slower = self._machines.pacers["list"].seconds > self._links.settings.lost_after
         is_unlisted = self.listing.calls(record.identity.run_id).ended < node.link.down_since
         if is_slower and is_unlisted:
@@ -418,7 +438,7 @@ class QueuePoller:
 
 
 def wait_in_queue(machine: Machine, *, unreachable: bool = False) -> Wait:
-    """For a machine that is listed as queued."""
+    """Return the wait to show in the status of a node whose machine is listed as queued."""
     return scheduler_wait(machine.waiting or "its turn", machine.wait_kind, unreachable=unreachable)
 
 

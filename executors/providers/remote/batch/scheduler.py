@@ -1,7 +1,7 @@
-"""The source for a scheduler, which is a `Machines` with `Traits.lists_ends`.
+"""The machine source for a scheduler, which is a `Machines` with `Traits.lists_ends`.
 
-No call waits for a listing that the pace does not allow soon.  It answers from the newest one,
-which `QueuePoller` keeps recent, and says when to ask again.
+No call waits for a listing that the rate limit does not allow soon.  Instead it answers from the
+newest listing, which `QueuePoller` keeps recent, and says when to ask again.
 """
 
 from collections.abc import Sequence
@@ -55,12 +55,13 @@ AWAY = scheduler_wait("an answer of its server", WaitKind.SCHEDULER)
 AWAY_PAUSE = timedelta(seconds=2)
 DESTROY_AGAIN_S = 10.0
 CONFIRM_S, CONFIRM_MOST = 1.5, 16
-"""A destroy waits so long for its listing, unless there are more machines: it would hold up the
-other destroys, and each round of them would cost a listing."""
+"""A destroy waits up to CONFIRM_S for a listing that confirms it.  With more than CONFIRM_MOST
+machines it does not wait: it would delay the other destroys, and each round would cost a listing.
+"""
 
 
 class Scheduler:
-    """See `Source`."""
+    """Implements `Source` for machines that come from a batch scheduler."""
 
     def __init__(self, machines: CheckedMachines, runner: Runner) -> None:
         self._machines, self._runner = machines, runner
@@ -81,7 +82,7 @@ class Scheduler:
 
     def _waits(self, identity: AttemptIdentity, wait: Wait) -> None:
         self._runner.links.notices.waits(identity, wait)
-        if wait not in {AWAY, UNLISTED}:  # The first has a warning, and the second is brief.
+        if wait not in {AWAY, UNLISTED}:  # AWAY has its own warning, and UNLISTED is brief.
             self._poller.news.waits(identity, wait.what)
 
     # -- orders -----------------------------------------------------------------------------------
@@ -89,7 +90,7 @@ class Scheduler:
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """Nothing is ordered from a server that is known to be away."""
+        """Prepare an order, or defer it, as when the scheduler's server is known to be down."""
         if self._listing.is_watched(identity.run_id) and self._listing.trouble(identity.run_id):
             self._waits(identity, AWAY)
             return CreateDeferred(AWAY_PAUSE)
@@ -99,14 +100,18 @@ class Scheduler:
         return deferred
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """See `Source`."""
+        """Order the attempt's machine from the scheduler."""
         with self._poller.changing(identity):
             return self.leases.create(identity, spec, partial(self.find_lease, identity))
 
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Without a lease, its order may have been accepted just now."""
+        """Start tracking an attempt of an earlier reconciler.
+
+        If the attempt has no lease, its order counts as unconfirmed: it may just have been
+        accepted.
+        """
         self.leases.expect(identity, spec, lease_id)
         record = self.records[identity]
         if lease_id is None:
@@ -115,7 +120,10 @@ class Scheduler:
         self._poller.inherit(record)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Raises Throttled while only a later listing can tell."""
+        """Return the attempt's lease, or None if no machine is found.
+
+        Raises Throttled if only a later listing can show whether the order was accepted.
+        """
         record = self.records.of(identity)
         if not (record.machine or record.is_unconfirmed):
             return self.leases.find(identity)
@@ -133,11 +141,11 @@ class Scheduler:
         what = "a listing that shows whether its order was accepted"
         record.waits(scheduler_wait(what, WaitKind.SCHEDULER))
         if monotonic() < record.settled_at:
-            return None  # The caller does not believe it yet.
+            return None  # The caller asks again until the settle time has passed.
         raise Throttled(f"it needs {what}")
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """An older answer gets the machines that were ordered since."""
+        """Return the run's leases, including machines ordered after the latest listing began."""
         asked_at, leases = monotonic(), self.leases.of_run(run_id)
         listed = self._listing.newest(run_id)
         if listed is None or listed.began >= asked_at:
@@ -153,7 +161,11 @@ class Scheduler:
     # -- the wait in the queue --------------------------------------------------------------------
 
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:
-        """The end of a machine whose work was done is no news of a failure."""
+        """Return the machine's endpoint, or an answer that says why it has none yet.
+
+        Raises ProviderError if the machine has ended.  If its job had succeeded, the error says so,
+        and is not shown as a failure.
+        """
         if (record := self.records.get(identity)) is None:
             record = self.records.new(identity, machine=machine)
             return self.leases.look_up(record, machine) or self._without_login(record)
@@ -168,14 +180,14 @@ class Scheduler:
             raise ProviderError(ENDED_AFTER_SUCCESS, Disposition.ATTEMPT_ENDING) from error
 
     def _begins_unreached(self, record: QueueRecord, machine: str) -> bool:
-        """Whether its life is to begin, or to be followed, through the shared disk."""
+        """Return whether to start or follow the command through the shared disk, without a login."""
         if self._stored is None or record.has_had_login or self._stored.has_session(record):
             return False
         if record.cause:
             return self._stored.has_news(record, machine)
         if record.starts_alone and record.listed is None:
             self._poller.meet(record.identity.run_id)
-        # Only a listing tells that it will never start.
+        # Wait for a listing, which may show that the machine will never start.
         if not (record.starts_alone and (found := record.listed) and found.alive):
             return False
         is_early = (found.is_queued or record.is_new) and not found.never_starts
@@ -196,7 +208,10 @@ class Scheduler:
         return replace(answer, wait=timedelta(seconds=self._poller.news_in(record)))
 
     def _without_login(self, record: QueueRecord) -> Lookup:
-        """For a machine that no create or takeover has named.  Only an address gets it watched."""
+        """Answer a look-up for a machine that this process has neither ordered nor taken over.
+
+        Such a machine is polled only once it has an address.
+        """
         if record.identity in self.records:
             return self._in_queue(record)
         found = self._listing.fresh(record.identity.run_id).find(record.identity, record.machine)
@@ -207,6 +222,7 @@ class Scheduler:
         return EndpointLookup(is_queued=found.is_queued)
 
     def _in_queue(self, record: QueueRecord) -> EndpointLookup:
+        """Show why a machine does not answer yet, and return whether it counts as queued."""
         identity, found, boots = record.identity, record.listed, self.leases.boots
         if record.cause:
             raise ProviderError(record.cause, Disposition.ATTEMPT_ENDING)
@@ -233,7 +249,10 @@ class Scheduler:
     # -- commands ---------------------------------------------------------------------------------
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """See `PendingExit`."""
+        """Start a session on the machine, or store its start on the shared disk if it is queued.
+
+        Reports of the command's end pass through `PendingExit`.
+        """
         # The guard must be on the stored record, also if no other call has come before.
         record = self.records.setdefault(context.identity, self.records.of(context.identity))
         heard = partial(self._poller.hears_end, record)
@@ -244,7 +263,7 @@ class Scheduler:
             self._stored.tell_end(record, context, record.cause)
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
-        """Without a shared disk, the listing may know the end."""
+        """Stop the command and return how it ended, from the machine, shared disk or listing."""
         record = self.records.of(identity)
         with self.leases.noting_outage(identity):
             if self._stored is not None and (end := self._stored.stop(record, machine, life)):
@@ -257,6 +276,7 @@ class Scheduler:
             return end
 
     def _exit_code(self, identity: AttemptIdentity, end: LifeEnd | None) -> int | None:
+        """Return the exit code that the scheduler should record for the machine, if any."""
         if identity in self._runner.places.tasks:  # A pool's machine has done its work anyway.
             return 0
         session = self._runner.session(identity)
@@ -264,7 +284,7 @@ class Scheduler:
         return None if end is None or (is_setup and end.is_success) else end.exit_code
 
     def _stop(self, record: QueueRecord, machine: str, life: int) -> LifeEnd | None:
-        """An end that the machine has caused is named after the machine's."""
+        """Stop the command.  If it ended because its machine did, return the machine's reason."""
         leases, links = self.leases, self._runner.links
         try:
             end = leases.stop(record, machine, life)
@@ -290,8 +310,12 @@ class Scheduler:
         return end
 
     def _cut_off_by_server(self, record: QueueRecord) -> Node | None:
-        """A job that may have succeeded during an outage.  Its machine cannot be replaced before
-        that ends, and its link returns a little later than the listing."""
+        """Return the node of a job that is unreachable because the scheduler's server is down.
+
+        The job may have succeeded during the outage, so it is worth waiting for.  Its machine
+        cannot be replaced during the outage anyway, and its link returns a little later than the
+        listing.
+        """
         if self.leases.disk or record.answers or record.has_died or not record.lifecycle.is_job:
             return None
         if self._listing.trouble(record.identity.run_id):
@@ -301,7 +325,7 @@ class Scheduler:
     # -- the end ----------------------------------------------------------------------------------
 
     def destroy(self, identity: AttemptIdentity, machine: str) -> bool:
-        """See `Source`."""
+        """Remove the node and end its machine.  Return whether the machine is gone."""
         record = self.records.setdefault(identity, self.records.new(identity))
         if record.machine not in {machine, None}:
             return self.leases.destroy_extra(identity, machine)
@@ -310,7 +334,7 @@ class Scheduler:
                 return False
             record.exits = self._lets_exit(record)
             record.is_quiet = self.leases.remove_node(record, machine)
-            if record.exits:  # It is destroyed only if that does not happen.
+            if record.exits:  # Destroy the machine only if it fails to exit by itself.
                 with self._poller.changing(identity):
                     record.destroyed_at = monotonic()
                     record.destroy_again_at = monotonic() + DESTROY_AGAIN_S
@@ -329,8 +353,11 @@ class Scheduler:
         return self.leases.finish(record, machine)
 
     def _lets_exit(self, record: QueueRecord) -> bool:
-        """Whether the machine ends by itself, with the exit code of its command, once its link is
-        closed.  The scheduler's own record and mail then say how the job has fared."""
+        """Ask the machine to exit with its command's exit code, and return whether it agrees.
+
+        The machine exits once its link is closed.  The scheduler's own accounting and mail then
+        show the job's real result.
+        """
         code, node = record.exit_code, record.node
         if self.leases.disk is None or code is None or node is None:
             return False
@@ -340,7 +367,7 @@ class Scheduler:
         return False
 
     def _request_end(self, record: QueueRecord, machine: str) -> bool:
-        """Whether the machine counts as gone."""
+        """Ask the scheduler to end the machine, and return whether the machine counts as gone."""
         if monotonic() < record.destroy_again_at:
             return self._listing.is_slow and self._is_as_good_as_gone(record)
         poller, run_id, is_first = self._poller, record.identity.run_id, record.destroyed_at is None
@@ -363,7 +390,10 @@ class Scheduler:
         return has_ended()
 
     def _is_as_good_as_gone(self, record: QueueRecord) -> bool:
-        """Nothing runs there, and its end is promised.  A wait for a slow listing would only hold
-        up `down`, or the node's replacement, for minutes."""
+        """Return whether a machine whose destroy was accepted is certain to run nothing.
+
+        Waiting for a slow listing to confirm its end would only delay `down`, or the node's
+        replacement, for minutes.
+        """
         is_unheard = record.has_died and not record.exit.was_told_to_end()
         return record.is_quiet and not (is_unheard and record.has_had_login)

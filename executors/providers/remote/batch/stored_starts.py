@@ -1,9 +1,10 @@
 """Lets a queued job start and end without a reconciler.
 
-Its life begins while its machine is still queued: the login host's agent brings its files into its
-folder on the shared disk, and leaves the start there; see `node/agent/stored_start.py`.  So the
-state says that it may run before it does, as for any life.  Its session then waits.  It attaches
-when the machine is listed as running, and reads the end from the disk if the machine is over.
+The job's life begins while its machine is still queued.  The agent on the login host puts the job's
+files into its folder on the shared disk, and stores the start request there; see
+`node/agent/stored_start.py`.  As for any life, the state thus records that the command may run
+before it does.  The session then waits.  It attaches when the machine is listed as running, and
+reads the command's end from the disk if the machine has already ended.
 """
 
 import asyncio
@@ -65,10 +66,14 @@ from cluster_reconciler.messages.lives import ANY_LIFE
 from cluster_reconciler.messages.pools import is_pool
 
 PRIVATE_BYTES_MAX = 100_000
-"""Linux allows one variable 128 kB."""
+"""The size limit for a job's variables and secrets.  They are passed in one environment variable,
+which Linux limits to 128 kB.
+"""
 AWAY_S = 10.0
 FEW, BRIEF_S = 8, 3.0
-"""Among more machines, one is attached only after so long.  A brief task then costs no link."""
+"""With more than FEW machines, the reconciler connects to a machine only after it has run for
+BRIEF_S.  A short task then needs no connection at all.
+"""
 
 _STARTER = """folder=$1
 until mv "$folder/{stored}" "$folder/{taken}" 2>/dev/null; do
@@ -86,29 +91,35 @@ class Awaiting(Struct):
     storing: asyncio.Task[None] | None = None
     is_stored: bool = False
     is_due: bool = False
-    """It is to be stored again."""
+    """Whether the start request must be stored again."""
     running_since: float = math.inf
 
 
 class StoredStarts:
-    """For any thread, but one at a time for each attempt."""
+    """Stores start requests on the shared disk, so that queued jobs can start without a reconciler.
+
+    Any thread may call it, but calls for one attempt must not overlap.
+    """
 
     def __init__(self, leases: Leases[QueueRecord], disk: SharedDisk) -> None:
         self._leases, self._disk, self._runner = leases, disk, leases.records.runner
         self._links = self._runner.links
         self._awaiting: dict[AttemptIdentity, Awaiting] = {}
         self._latest: dict[AttemptIdentity, BootstrapSessionSpec] = {}
-        """The latest session of each attempt, however it has started."""
+        """The latest session of each attempt, whether it was stored or started directly."""
 
     def starter(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Starter | None:
-        """For the order of its machine.  None: its start needs a reconciler.  Raises Throttled."""
+        """Return the `Starter` to order the machine with, or None if the job cannot start alone.
+
+        Raises Throttled if the login host cannot be reached.
+        """
         boot, settings = spec.boot_with_values, self._links.settings
         if not settings.finishes_jobs or is_pool(spec) or not _may_start(boot):
             return None
         try:
             env = resolve_env(boot.env, boot.env_file)
         except ReferenceUnresolved:
-            return None  # The start says so.
+            return None  # The session's start reports this error.
         private = json.dumps(
             {"env": {**env}, "secrets": sorted(parts_to_hide(secrets_of(boot, env)))}
         )
@@ -124,12 +135,15 @@ class StoredStarts:
         return Starter(script, folder, private, _tag_of(boot, env))
 
     def has_session(self, record: QueueRecord) -> bool:
-        """Whether this process has started one."""
+        """Return whether this process has started a session for the attempt."""
         return record.identity in self._latest
 
     def prepare(self, record: QueueRecord, machine: str) -> bool:
-        """Make its folder before its life begins, so that the disk can tell later that nothing has
-        run.  False: that is not possible now."""
+        """Create the machine's folder on the shared disk.  Return False if that fails for now.
+
+        The folder is created before the life begins, so that it can later prove that nothing has
+        run.
+        """
         with suppress(ProviderError):
             tags = self._runner.tags(record.identity, record.spec)
             self._links.run(self._disk.ask("prepare_start", record, machine, tags=tags))
@@ -137,7 +151,9 @@ class StoredStarts:
         return record.has_stored_start
 
     def has_news(self, record: QueueRecord, machine: str) -> bool:
-        """Whether a session can tell how a machine has fared that was over before this process."""
+        """Return whether a machine that ended before the takeover had a stored start, so that its
+        job's result can be read from the shared disk.
+        """
         if not record.lifecycle.is_job:
             return False
         with suppress(ProviderError):
@@ -150,7 +166,11 @@ class StoredStarts:
     def start(
         self, record: QueueRecord, asked: BootstrapSessionSpec, context: BootstrapContext
     ) -> bool:
-        """False: its machine has been reached, or is none of these."""
+        """Begin storing the session's start request on the shared disk.
+
+        Return False if the caller must start the session directly, because the machine has been
+        reached already or does not use stored starts.
+        """
         self._latest[record.identity] = asked
         if record.has_had_login or record.answers or not _is_alone(record):
             return False
@@ -176,7 +196,7 @@ class StoredStarts:
         is_fit = record.starts_alone == tag and _may_start(asked.boot)
         record.waits(Wait("the storing of its start on the shared disk"))
         try:
-            if life != ANY_LIFE and is_fit:  # Any life is whatever an earlier process has stored.
+            if life != ANY_LIFE and is_fit:  # ANY_LIFE follows what an earlier reconciler stored.
                 async with self._disk.on_login_host(record, asked.lease_id) as node:
                     program = await asyncio.to_thread(stored_start_program)
                     await node.store_start(session, base64.b64encode(program).decode())
@@ -197,7 +217,7 @@ class StoredStarts:
         in_background("stored start", partial(self._show_or_attach, record, waits))
 
     def follow(self, record: QueueRecord) -> None:
-        """After each listing."""
+        """Advance a stored start after a listing: store it again if needed, or attach to the job."""
         self._let_start(record)
         if (waits := self._awaiting.get(record.identity)) is None or record.cause:
             return
@@ -206,12 +226,14 @@ class StoredStarts:
             waits.asked = replace(waits.asked, boot=replace(boot, lifecycle=amended))
             waits.is_due = True
         if waits.is_due and waits.storing is None:
-            with suppress(ProviderError):  # It is closed.
+            with suppress(ProviderError):  # The provider is closed.
                 self._begin_storing(record, waits)
         self._show_or_attach(record, waits)
 
     def _let_start(self, record: QueueRecord) -> None:
-        """The members of a gang that lack a shared disk cannot see that all are set up."""
+        """Let a gang member start once all members are set up.  Without a shared disk, the members
+        cannot see that for themselves.
+        """
         node, group = record.node, group_of(record.identity.node)
         own = node.session if node else None
         if not (node and own and own.awaits_gang and (life := own.asked.life)):
@@ -235,7 +257,7 @@ class StoredStarts:
         if found is not None and found.alive and found.address is not None:
             waits.running_since = min(waits.running_since, now := monotonic())
             may_wait = is_storing or (waits.is_stored and len(self._leases.records) > FEW)
-            # A long upload goes on over the machine's own link, without which that would end.
+            # A long upload moves to the machine's own link, since the machine ends without a link.
             if not may_wait or now >= waits.running_since + BRIEF_S:
                 in_background("attach", partial(self._attach, record, waits))
         elif is_storing:
@@ -257,7 +279,7 @@ class StoredStarts:
                 del self._awaiting[record.identity]
 
     def configure(self, record: QueueRecord, machine: str, node: Node) -> None:
-        """For a new node, on the links' thread."""
+        """Prepare a new node for attaching to a job that started alone.  Runs on the links' thread."""
 
         def has_attached() -> None:
             if (session := node.session) is None:
@@ -273,6 +295,7 @@ class StoredStarts:
         node.on_attach.append(has_attached)
 
     def _bypass(self, record: QueueRecord, machine: str) -> None:
+        """Discard a stored start after a direct attach, and warn if the job never saw it."""
         with suppress(ProviderError):
             if self._links.run(self._disk.ask("bypass", record, machine))["was_stored"]:
                 self._links.notices.warn(
@@ -285,8 +308,11 @@ class StoredStarts:
     # -- the end ----------------------------------------------------------------------------------
 
     def stop(self, record: QueueRecord, machine: str, life: int) -> LifeEnd | None:
-        """None: something may have begun.  Otherwise this life never will, or with `is_last`, only
-        the end of its machine can prevent that.  Raises ProviderError."""
+        """Withdraw the stored start, and return the end of the life that never began.
+
+        Return None if a command may have started already.  If the end has `is_last`, only ending
+        the machine can keep the life from starting.  Raises ProviderError.
+        """
         with record.lock:
             waits = self._awaiting.pop(record.identity, None)
         if waits is not None:
@@ -304,7 +330,7 @@ class StoredStarts:
         return unbegun_end(self._runner.session(record.identity), life, found["fault"])
 
     def tell_end(self, record: QueueRecord, context: BootstrapContext, reason: str) -> None:
-        """Its machine is over, for this reason.  That is a loss only if the disk knows no more."""
+        """Report an ended machine: with its command's result from the shared disk, or else as lost."""
         asked = self._latest.get(record.identity)
         if asked is None or record.answers or not _is_alone(record):
             context.lost(reason)
@@ -344,11 +370,11 @@ class StoredStarts:
         if found.get("digest") != life_digest(asked):
             return None
         end = await self._leases.expiry.end_on_disk(self._disk, record, machine)
-        # The stop adds that its machine is used up.  Said here, it would acquit a bad host.
+        # Leave `is_last` to the stop.  Set here, it would keep a bad host from being blamed.
         return replace(end, is_last=False) if end and end.cause is EndCause.EXIT else end
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Its machine is gone."""
+        """Drop the state of an attempt whose machine is gone."""
         self._latest.pop(identity, None)
         self._awaiting.pop(identity, None)
 
@@ -358,7 +384,10 @@ def _is_alone(record: QueueRecord) -> bool:
 
 
 def _may_start(boot: BootSpec) -> bool:
-    """Nodes that name others need addresses that are not known yet."""
+    """Return whether the node is a job that can start without a reconciler.
+
+    A job that refers to other nodes cannot, because their addresses are not known yet.
+    """
     job = boot.lifecycle
     return job is not None and job.is_job and not any(references_in(boot.env))
 
@@ -375,8 +404,11 @@ def _tell_endpoint(context: BootstrapContext, endpoint: HostEndpoint) -> None:
 
 
 def _tag_of(boot: BootSpec, env: Mapping[str, str]) -> str:
-    """Of what a queued machine is ordered with: its variables, and whether it learns the hosts of a
-    gang.  With a key, because other users can read tags, and could try out short secrets."""
+    """Return a hash of what a queued machine is ordered with: its variables and whether it is in a
+    gang.
+
+    The hash is keyed, because other users can read tags and could guess short secrets.
+    """
     gang = "gang" if boot.lifecycle and boot.lifecycle.together else ""
     text = (gang + json.dumps({**env}, sort_keys=True)).encode()
     return hmac.new(user_text(create=True).encode(), text, "sha256").hexdigest()[:16]

@@ -1,1 +1,1 @@
-"""The source for clouds, and the parts that it shares with the source for schedulers."""
+"""Gets machines from a cloud.  Most parts are shared with the source for batch schedulers."""

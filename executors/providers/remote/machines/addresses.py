@@ -1,4 +1,4 @@
-"""The addresses of machines: from their service, and as they have last answered."""
+"""Asks a service for the addresses of machines, and remembers the last address that worked."""
 
 import threading
 from concurrent.futures import Future, wait
@@ -21,26 +21,29 @@ from cluster_reconciler.messages import AttemptIdentity
 
 ADDRESS_S, ASK_AGAIN_S = 3.0, 120.0
 GAP_S, AT_ONCE = 1.0, 3
-"""The rate of calls that bring nothing new."""
+"""The rate limit for address calls that return nothing new: the interval and the burst size."""
 WANTS_S = 5.0
-"""A machine about which nobody has asked for so long does not hold up the others."""
+"""A machine loses its turn for an address call if no caller has asked for this many seconds."""
 
 
 class NoAddressYet(ProviderError):
-    """`address` has not returned so far."""
+    """Raised while the call that asks for a machine's address is still running or is throttled."""
 
 
 class _Asked(Struct):
     at: float = 0.0
     wanted_at: float = 0.0
     answer: Future[Address | None] | None = None
-    """Until it has been read."""
+    """The current address call, kept until its result has been read."""
     address: Address | None = None
 
 
 class Addresses:
-    """Asks once for each machine that boots, then at a shared rate.  For any thread, but one at a
-    time for each machine."""
+    """Asks the service for the addresses of booting machines, under a shared rate limit.
+
+    The first call for a machine is made at once.  Any thread may call it, but calls for one machine
+    must not overlap.
+    """
 
     def __init__(self, machines: CheckedMachines) -> None:
         self._machines = machines
@@ -51,8 +54,11 @@ class Addresses:
         """How many calls in a row have brought a new address."""
 
     def of(self, machine: str, *, is_urgent: bool) -> Address | None:
-        """The latest answer.  Raises NoAddressYet after a short time, and a later call gets the
-        answer: while a call for a machine runs, that machine cannot be destroyed."""
+        """Return the machine's latest known address, asking the service if the rate limit allows.
+
+        Raises NoAddressYet if the service is slow, and a later call gets the answer.  Waiting
+        longer would keep the machine from being destroyed.
+        """
         with self._lock:
             now, is_first = monotonic(), machine not in self._asked
             asked = self._asked.setdefault(machine, _Asked())
@@ -77,8 +83,11 @@ class Addresses:
         return address
 
     def _takes_turn(self, asked: _Asked) -> bool:
-        """Machines that were rented together get their addresses together, so after two new ones
-        all may ask.  Otherwise the half that has waited longest may."""
+        """Return whether this machine's address may be requested now.
+
+        Machines that were rented together get their addresses together, so after two new addresses
+        all may ask.  Otherwise only the half that has waited longest may.
+        """
         if self._news < 2:
             if self._allowance.wait():
                 return False
@@ -90,35 +99,40 @@ class Addresses:
         return True
 
     def forget(self, machine: str) -> None:
-        """It has a login, or is destroyed."""
+        """Drop the cached address of a machine, as after a login or a destroy."""
         with self._lock:
             self._asked.pop(machine, None)
 
 
 class LastAddresses:
-    """Where each machine has last answered, for a later process whose listing does not tell.  The
-    files only add a second witness, so no fault is an error."""
+    """Stores each machine's last working address, for a later reconciler whose listing lacks it.
+
+    The files are only a fallback, so errors in reading or writing them are ignored.
+    """
 
     def __init__(self, ownership: Ownership) -> None:
         self._ownership = ownership
 
     def keep(self, identity: AttemptIdentity, machine: str, link: Link) -> None:
-        """With its host key, because the address may be a stranger's by then.  The words of a
-        `CommandAddress` may hold secrets, and are not kept."""
+        """Store the link's SSH address and host key.
+
+        The key is needed because the address may later belong to a stranger's machine.  A
+        `CommandAddress` is not stored, because its arguments may hold secrets.
+        """
         if isinstance(link.dialer, Dialer):
             address = msgspec.structs.replace(link.address, host_key=link.dialer.host_key())
             with suppress(OSError):
                 self._file(identity).write_bytes(msgspec.json.encode({machine: address}))
 
     def of(self, identity: AttemptIdentity, machine: str) -> SshAddress | None:
-        """None: it has never answered."""
+        """Return the machine's stored address, or None if there is none."""
         with suppress(OSError, msgspec.DecodeError):
             content = self._file(identity).read_bytes()
             return msgspec.json.decode(content, type=dict[str, SshAddress]).get(machine)
         return None
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Its machine is destroyed."""
+        """Delete the stored address of a destroyed machine."""
         with suppress(OSError):
             self._file(identity).unlink()
 

@@ -1,4 +1,4 @@
-"""Calls a `Machines` at its pace, and says what is wrong with an answer before it can do harm."""
+"""Calls a `Machines` plug-in within its rate limits, and validates what it returns."""
 
 import math
 import threading
@@ -33,19 +33,27 @@ T = TypeVar("T")
 
 SETTLE_TIME = timedelta(seconds=60)
 CREATE_TIMEOUT_S = 1.0
-"""A create has got its turn before.  While it waits here, nobody can cancel it."""
+"""The seconds that a create may wait for the rate limit.  The wait is short because it cannot be
+cancelled, and the create has been given its turn beforehand.
+"""
 TIMEOUT_S = 60.0
-"""Other calls wait so long for their turn: half of the default `operation_timeout`."""
+"""The seconds that most calls may wait for the rate limit: half the default `operation_timeout`."""
 OFFERS_TIMEOUT_S = 8.0
-"""Who asks for offers can tell people of a longer wait."""
+"""The seconds that a search for offers may wait for the rate limit.  The caller shows a longer wait
+to the user.
+"""
 REPEAT_S = 0.05
 
 
 class CheckedMachines:
-    """See `Machines`.  A wrong answer raises ProviderError, and a distant turn Throttled."""
+    """Wraps a `Machines` plug-in with rate limits and checks of its return values.
+
+    Methods raise ProviderError for an invalid value, and Throttled if the rate limit would delay
+    the call for too long.
+    """
 
     def __init__(self, machines: Machines) -> None:
-        """Raises ValueError."""
+        """Wrap the plug-in.  Raises ValueError if it lacks a method or has an invalid setting."""
         self._machines, self.name = machines, type(machines).__name__
         self.traits = traits_of(machines) or Traits()
         self.has_traits = traits_of(machines) is not None
@@ -64,7 +72,7 @@ class CheckedMachines:
         }
 
     def close(self) -> None:
-        """End the waits for a turn, and close the plug-in."""
+        """Wake all calls that wait for the rate limit, and close the plug-in."""
         self.closed.set()
         getattr(self._machines, "close", lambda: None)()
 
@@ -76,7 +84,11 @@ class CheckedMachines:
         avoided: Collection[str] = (),
         starter: Starter | None = None,
     ) -> str:
-        """See `Machines`.  A scheduler's refusal may concern only this shape; see `Refusals`."""
+        """Create a machine and return its id.
+
+        A scheduler's refusal may concern only this shape, so it does not delay other creates; see
+        `Refusals`.
+        """
         with self.pacers["create"].turn(CREATE_TIMEOUT_S, is_shared=not self.traits.lists_ends):
             if starter is not None:
                 asked = name, dict(tags), shape, sorted(avoided), starter
@@ -87,7 +99,7 @@ class CheckedMachines:
             return self._id("create", self._call("create", name, dict(tags), shape))
 
     def rent(self, order: Order) -> str:
-        """See `Sells`."""
+        """Rent the offer in the order, and return the new machine's id."""
         with self.pacers["create"].turn(CREATE_TIMEOUT_S):
             return self._id("rent", self._call("rent", order))
 
@@ -96,7 +108,7 @@ class CheckedMachines:
         return str(found) if is_id else self._wrong(method, "an id as str", found)
 
     def offers(self, shape: DesiredNodeShape, count: int | None = None) -> Sequence[Offer]:
-        """See `Sells`, and with a `count` `SearchesSparingly`."""
+        """Return the offers for this shape.  With `count`, the service may stop after that many."""
         read = partial(self._read, pace="offers", timeout=OFFERS_TIMEOUT_S)
         is_sparing = count and self.can.first_offers
         found = read("first_offers", shape, count) if is_sparing else read("offers", shape)
@@ -107,7 +119,11 @@ class CheckedMachines:
         return offers
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
-        """The tags are compared here too: a lax filter must not cost a stranger his machine."""
+        """Return the machines that have all these tags.
+
+        The tags are compared again here, so that a lax filter in the plug-in cannot get someone
+        else's machine destroyed.
+        """
         listed = self._each("list", Machine, self._read("list", dict(tags)))
         for one in listed:
             for value, kind in (one.id, str), (one.tags, Mapping):
@@ -120,11 +136,11 @@ class CheckedMachines:
         return ours
 
     def address(self, machine: str) -> Address | None:
-        """See `Machines`."""
+        """Return the machine's address, or None if it has none."""
         return self.checked_address("address", self._read("address", machine))
 
     def checked_address(self, method: str, found: object) -> Address | None:
-        """The address that this method has given."""
+        """Validate and return an address that the plug-in's `method` has returned."""
         if found is None:
             return None
         if not isinstance(found, Address):
@@ -136,52 +152,52 @@ class CheckedMachines:
             raise ProviderError(f"{self.name}.{method} has a wrong field: {error}") from None
 
     def destroy(self, machine: str) -> bool:
-        """See `Machines`.  Also False if the rate limit has prevented the call."""
+        """Destroy the machine, and return whether it is gone.  Return False if throttled."""
         try:
             return self.destroy_now(machine)
         except Throttled:
             return False
 
     def destroy_now(self, machine: str) -> bool:
-        """See `Machines`."""
+        """Destroy the machine, and return whether it is gone.  Raises Throttled if rate-limited."""
         with self.pacers["destroy"].turn(TIMEOUT_S):
             found = self._call("destroy", machine)
         return found if isinstance(found, bool) else self._wrong("destroy", "True or False", found)
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """See `Diagnoses`."""
+        """Run the plug-in's `doctor` checks for these groups."""
         return self._each("diagnose", Finding, self._call("diagnose", groups))
 
     def resume(self, machine: str) -> None:
-        """See `Resumes`."""
+        """Start a stopped machine again."""
         if not self.can.resume:
             raise ProviderError(f"{self.name} cannot do that; start it yourself")
         self._call("resume", machine)
 
     def stop(self, machine: str) -> None:
-        """See `Stops`."""
+        """Stop the machine and keep its disk."""
         self._call("stop", machine)
 
     def boot_log(self, machine: str) -> str:
-        """See `HasBootLog`."""
+        """Return the machine's boot log."""
         return str(self._call("boot_log", machine))
 
     def credit(self) -> float | None:
-        """See `Prepaid`."""
+        """Return the account's prepaid credit, or None if the plug-in does not report any."""
         found = self._call("credit") if self.can.credit else None
         if not isinstance(found, int | float | None):
             self._wrong("credit", "a number or None", found)
         return found
 
     def account_keys(self) -> Sequence[str]:
-        """See `HasAccountKeys`."""
+        """Return the secret keys of the plug-in's account."""
         found = self._call("account_keys")
         return self._each("account_keys", str, [found] if isinstance(found, str) else found)
 
     def _read(
         self, method: str, *given: object, pace: str = "", timeout: float = TIMEOUT_S
     ) -> object:
-        """A call that changes nothing, so one that was throttled is simply repeated."""
+        """Call a read-only method of the plug-in, retrying until `timeout` if it is throttled."""
         deadline = monotonic() + timeout
         pacer = self.pacers[pace or method]
         while True:

@@ -1,6 +1,6 @@
-"""The source for a cloud, which is every `Machines` without `Traits.lists_ends`.
+"""The machine source for a cloud, which is any `Machines` without `Traits.lists_ends`.
 
-Its listing is doubted: it may be late, or wrongly empty.
+A cloud's listing is not fully trusted: it may be out of date, or wrongly empty.
 """
 
 import threading
@@ -33,33 +33,35 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.money import UNTIL_SPENT
 
 LOOK_S, LOOK_MAX_S = 1.0, 10.0
-"""Between two looks while a link is broken.  A service learns of a machine's end late too."""
+"""The least and the most seconds between listings while a link is broken.  The listings repeat
+because the service may also be slow to notice a machine's end.
+"""
 MISSES_MIN = 2
 
 
 class CloudRecord(LeaseRecord):
-    """A machine of a cloud."""
+    """The tracked state of one cloud machine."""
 
     misses: int = 0
-    """How many listings in a row lack it while its link is down."""
+    """How many listings in a row have lacked the machine while its link was down."""
     was_kept: bool = False
-    """It has been offline with a job's work."""
+    """Whether the machine has ever been kept while offline because it holds a job's work."""
 
     @property
     def holds_work(self) -> bool:
-        """Whether a job's command may have begun on it."""
+        """Return whether a job's command may have started on the machine."""
         if (session := self.runner.session(self.identity)) is None:
             return self.lifecycle.is_job and not self.is_new
         return self.lifecycle.is_job and not (session.asked.life and session.asked.life.is_setup)
 
     def has_moved(self, found: Machine) -> bool:
-        """Whether it is back from being offline, but not where its session looks for it."""
+        """Return whether the machine has come back online at a different address."""
         if not self.was_kept or self.answers or (node := self.node) is None or not node.session:
             return False
         return found.alive and found.address not in {None, node.link.address}
 
     def offline_wait(self) -> Wait | None:
-        """None: it is not offline, or its time is up."""
+        """Return the wait to show for an offline machine, or None if it is online or has timed out."""
         if not (seconds := self.offline_timeout()):
             return None
         cause = (self.listed and self.listed.cause) or "it is offline"
@@ -68,12 +70,12 @@ class CloudRecord(LeaseRecord):
 
     @property
     def may_be_hidden(self) -> bool:
-        """The answer "no such machine" proves nothing about one that has never been seen."""
+        """Return whether the machine is so new that the service may wrongly deny that it exists."""
         return not self.was_seen and monotonic() < self.settled_at
 
 
 class Cloud:
-    """See `Source`."""
+    """Implements `Source` for machines that are rented from a cloud."""
 
     def __init__(self, machines: CheckedMachines, runner: Runner) -> None:
         self._machines, self._runner = machines, runner
@@ -92,14 +94,14 @@ class Cloud:
         self.start, self.fetch, self.take_back = leases.start, leases.fetch, leases.take_back
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """See `Source`."""
+        """Rent the attempt's machine."""
         created = self.leases.create(identity, spec, partial(self.find_lease, identity))
         if self._guard.is_on:  # It may be the replacement that ends the guard's trial.
             self._wake()
         return created
 
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:
-        """See `Source`."""
+        """Return the machine's endpoint, or an answer that it is not ready yet or is gone."""
         record = self.records.get(identity) or self.records.new(identity, machine=machine)
         is_first = not (record.was_looked_up or record.is_new)
         if (answer := self.leases.look_up(record, machine)) is not None:
@@ -141,7 +143,11 @@ class Cloud:
         raise ProviderError(reason, Disposition.ATTEMPT_ENDING)
 
     def _excuse(self, record: CloudRecord) -> Wait | None:
-        """A job that finishes alone is not lost by its silence, as long as it may still run."""
+        """Return a reason to keep waiting for a machine that does not answer, or None.
+
+        A job that can finish without a reconciler is not lost for as long as it may still be
+        running.
+        """
         if record.kept_for:
             return record.offline_wait()
         node, spec = record.node, record.spec
@@ -162,14 +168,14 @@ class Cloud:
         return self.records.why_stopped(found)
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
-        """See `Source`."""
+        """Stop the command and return how it ended, or None if that is unknown."""
         record = self.records.of(identity)
         with self.leases.noting_outage(identity):
             end = self.leases.stop(record, machine, life)
             return self.leases.expiry.explain(record, machine, end) or listed_end(record)
 
     def destroy(self, identity: AttemptIdentity, machine: str) -> bool:
-        """See `Source`."""
+        """Remove the node and destroy its machine.  Return whether the machine is gone."""
         record = self.records.setdefault(identity, self.records.new(identity))
         if record.machine not in {machine, None}:
             return self.leases.destroy_extra(identity, machine)
@@ -189,7 +195,9 @@ class Cloud:
     # -- listings ---------------------------------------------------------------------------------
 
     def _wake(self) -> None:
-        """Look now, and then from time to time while something is unclear.  Never blocks."""
+        """Request a listing now, and keep polling while a machine's state is unclear.  Never
+        blocks.
+        """
         with self._lock:
             self._woken.set()
             if not self._is_looking:
@@ -236,7 +244,7 @@ class Cloud:
                 if not found.alive and not record.offline_timeout():
                     self._give_up(record, self._why_stopped(record, found))
                 elif record.has_moved(found):
-                    record.can_resume = True  # That way connects anew, and reads its result.
+                    record.can_resume = True  # Resuming reconnects, and reads the job's result.
                     self._give_up(record, f"{records.name_of(found.id)} has a new address")
             elif (
                 record.misses >= MISSES_MIN
@@ -247,8 +255,11 @@ class Cloud:
                 self._give_up(record, f"{records.name_of(record.machine)} {reason}")
 
     def _time_to_keep(self, record: CloudRecord) -> float:
-        """An offline machine is kept like a stopped one, if that is free or a budget bounds it.
-        The rest of a gang is billed while it waits."""
+        """Return the seconds to keep an offline machine that holds a job's work, or 0.
+
+        The machine is kept like a stopped one, but only if waiting is free or a budget limits the
+        cost.  That cost includes the rest of its gang.
+        """
         if not record.offline_since or record.has_died or record.is_ending or not record.holds_work:
             return 0.0
         waiting, group = [record], group_of(record.identity.node)
@@ -262,7 +273,7 @@ class Cloud:
         ).total_seconds()
 
     def _keep(self, record: CloudRecord, seconds: float) -> None:
-        """Set `kept_for`, and tell people of it."""
+        """Set how long an offline machine is kept, and update the user's warning about it."""
         before, record.kept_for, warning = record.kept_for, seconds, None
         if seconds:
             record.was_kept = True
@@ -282,11 +293,15 @@ class Cloud:
                 )
         elif before and record.answers:
             record.waits(None)
-        if seconds or before:  # Again each time: a takeover lists before anybody hears notices.
+        # Repeat the warning, because a takeover lists machines before notices have a listener.
+        if seconds or before:
             self._runner.links.notices.warn(f"offline machine of {record.identity}", warning)
 
     def _believes(self, record: CloudRecord, listed: Listed) -> bool:
-        """An empty listing is suspect, and certainly wrong while a machine of the run answers."""
+        """Return whether to trust a listing that lacks this machine.
+
+        An empty listing is suspect, and is certainly wrong while a machine of the run answers.
+        """
         with self._lock:
             if listed.machines or listed.ended:
                 return True
@@ -302,7 +317,7 @@ class Cloud:
             self._runner.links.notices.warn(f"doubt of {self._runner.kind}", text)
 
     def _give_up(self, record: CloudRecord, reason: str) -> None:
-        """Fail its node, unless its machine answers."""
+        """Report the machine as stopped, which fails its node, unless the machine still answers."""
         if not record.is_ending and not record.answers:
             record.has_died = True
             reason = self.leases.timers.explain(record, reason)

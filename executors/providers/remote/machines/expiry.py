@@ -1,4 +1,4 @@
-"""Tells how a command has ended at its machine's wall time, or with its machine.
+"""Works out how a command ended when its machine reached a wall time or went away.
 
 A keeper stops its command before a wall time by itself.  The reconciler then asks for a stop, as
 after every life, and the answer says whether the node leaves its machine and whether that uses up a
@@ -32,24 +32,32 @@ from cluster_reconciler.messages.uncoded import is_unattended_end, split_reason
 
 
 class Expiry:
-    """For any thread, but one at a time for each attempt.  Coroutines are for the links' thread."""
+    """Explains command ends that were caused by a wall time or by the end of the machine.
+
+    Any thread may call it, but calls for one attempt must not overlap.  Its coroutines run on the
+    links' thread.
+    """
 
     def __init__(self, records: Records[Any], listing: Listing, disk: SharedDisk | None) -> None:
         self._records, self._disk, self._links = records, disk, records.runner.links
         self.wall_times = WallTimes(records, listing)
         self._has_limits = False
         self._gangs: dict[tuple[RunId, str], tuple[int, asyncio.Future[list[bool]]]] = {}
-        """For a gang's latest life that ran into a wall time: which members have made progress."""
+        """Each gang's latest life that reached a wall time, and which members made progress."""
 
     def take_limits(self, listed: Listed, *, may_be_lifted: bool = False) -> None:
-        """`may_be_lifted`: a keeper may have a limit that no listing of this process has shown."""
+        """Update the planned stops from the wall times in a listing.
+
+        Set `may_be_lifted` if a keeper may still have a limit that no listing of this process has
+        shown.
+        """
         self._has_limits |= any(one.time_left is not None for one in listed.all())
         if self._has_limits or may_be_lifted:
-            with suppress(ProviderError):  # It is closed.
+            with suppress(ProviderError):  # The provider is closed.
                 self._links.run(self.wall_times.take(listed))
 
     def explain(self, record: LeaseRecord, machine: str, end: LifeEnd | None) -> LifeEnd | None:
-        """The end that a stop has returned, with whether the node has to leave its machine."""
+        """Complete the result of a stop with whether the node has to leave its machine."""
         node = record.node
         if end is None and self._disk is not None and not record.answers:
             return self._links.run(self.end_on_disk(self._disk, record, machine))
@@ -63,7 +71,10 @@ class Expiry:
     async def end_on_disk(
         self, disk: SharedDisk, record: LeaseRecord, machine: str
     ) -> LifeEnd | None:
-        """For a machine that does not answer.  Raises ProviderError."""
+        """Read from the shared disk how the command ended on a machine that does not answer.
+
+        Raises ProviderError if a job's result cannot be read.
+        """
         try:
             await disk.until_unused(record.identity, machine)  # It may write a last checkpoint.
             found = await self._outcome(record, machine)
@@ -80,10 +91,10 @@ class Expiry:
         if found["is_expired"]:
             return await self._expired(record, end, found)
         if (listed := record.listed) is not None and listed.alive and not record.has_died:
-            return end  # It is only silent.
+            return end  # The machine is unreachable, but has not ended.
         is_own_end = listed is None or listed.exit_code == machine_code(found["end"])
         if is_own_end and end.cause is not EndCause.LOST:
-            return replace(end, is_last=True)  # The machine has only followed its command.
+            return replace(end, is_last=True)  # The machine ended because its command did.
         why = f"{self._records.name_of(machine)} has ended"
         if listed is not None and not listed.alive:
             why = self._records.why_stopped(listed)
@@ -92,13 +103,13 @@ class Expiry:
         return replace(end, reason=reason, is_last=True)
 
     async def _expired(self, record: LeaseRecord, end: LifeEnd, found: Message) -> LifeEnd:
-        """The end of a life that has run into the stop before a wall time."""
+        """Return the end to report for a command that was stopped ahead of a wall time."""
         lifecycle, cause, why = record.lifecycle, EndCause.STOPPED, ""
         if not lifecycle.is_job or end.ran is None:
             why = ", and moves to a new machine"
         elif lifecycle.restart == "never":
             cause, why = EndCause.TIME_LIMIT, '; raise that limit, or set restart = "on-failure"'
-        elif record.runner.places.was_used(record.identity):  # Others have had a part of its time.
+        elif record.runner.places.was_used(record.identity):  # Earlier tasks used some of the time.
             why = ", and starts again on a new machine"
         elif await self._has_gang_progress(record, end.life) or found["has_progress"]:
             why = ", and resumes from its outputs on a new machine"
@@ -111,7 +122,10 @@ class Expiry:
         return LifeEnd(end.life, cause, REASON + why, None, end.ran, end.ago, is_last=True)
 
     async def _has_gang_progress(self, record: LeaseRecord, life: int) -> bool:
-        """Often only one member writes checkpoints.  All members get the same answer."""
+        """Return whether any member of the gang has written outputs in this life.
+
+        Often only one member writes checkpoints, so all members get the same answer.
+        """
         if not record.lifecycle.together:
             return False
         key = run_id, group = record.identity.run_id, group_of(record.identity.node)
@@ -122,7 +136,7 @@ class Expiry:
         return any(await self._gangs[key][1])
 
     async def _has_progress(self, record: LeaseRecord) -> bool:
-        """It waits for a command that is still stopping."""
+        """Return whether the command has written outputs, waiting for it if it is still stopping."""
         if record.machine is None or record.spec is None:
             return False
         until = monotonic() + (record.spec.boot.stop_time + KILL_TIME).total_seconds()
@@ -142,7 +156,7 @@ class Expiry:
         return await node.link.ask("outcome", name=node.name, outputs=record.lifecycle.outputs)
 
     def has_succeeded(self, record: LeaseRecord, machine: str) -> bool:
-        """Whether the job of a machine that has ended is known to be done."""
+        """Return whether the job on an ended machine is known to have succeeded."""
         if not record.lifecycle.is_job:
             return False
         if self._disk is None:
@@ -154,20 +168,23 @@ class Expiry:
 
 
 def _last_words(record: LeaseRecord) -> tuple[LifeEnd, bool] | None:
-    """On a machine with a task, those of an earlier task or of the setup do not count."""
+    """Parse the command's end, and whether it wrote outputs, from the machine's final message.
+
+    On a machine that runs a task, a message about an earlier task or the setup is ignored.
+    """
     task = record.runner.places.tasks.get(record.identity)
     place = None if task is None else f"{PLACE}{task.attempt}"
     return end_in(record.listed.last_words, place) if record.listed else None
 
 
 def listed_end(record: LeaseRecord) -> LifeEnd | None:
-    """The end of its command, as the first process of a machine that has ended has printed it."""
+    """Return the command's end from the final message of an ended machine, if it is listed."""
     told = _last_words(record)
     return None if told is None else replace(told[0], is_last=True)
 
 
 def lost_outputs(record: LeaseRecord) -> NotFetched | None:
-    """Says why, if they have ended with a machine that was left without a reconciler."""
+    """Return why the outputs are lost, if their machine ended for lack of a reconciler."""
     told, listed = _last_words(record), record.listed
     if told is None or listed is None or not is_unattended_end(listed.cause):
         return None

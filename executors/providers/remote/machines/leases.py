@@ -56,25 +56,29 @@ from cluster_reconciler.messages import (
 
 CONNECT_S = 5.0
 WITNESS_S = 15.0
-"""How long the first login to a machine that no listing has is waited for."""
+"""The seconds to wait for a first login to a machine that is missing from the listing."""
 LOGIN_PAUSE_MAX_S = 10.0
-"""Between two refused logins to a machine that boots."""
+"""The longest pause between two refused logins to a booting machine."""
 
 
 class Leases(Generic[R]):
-    """For any thread, but one at a time for each attempt.  See `Source` for the methods."""
+    """Orders, connects to and destroys machines, on behalf of `Cloud` and `Scheduler`.
+
+    Any thread may call it, but calls for one attempt must not overlap.  `Source` has the contracts
+    of the methods.
+    """
 
     def __init__(self, records: Records[R], listing: Listing) -> None:
         machines, runner = records.machines, records.runner
         self.records, self.listing = records, listing
         self.believes: Callable[[R, Listed], bool] = lambda _record, _listed: True
-        """Whether a listing that lacks the machine is trusted."""
+        """A hook that returns whether to trust a listing that lacks the machine."""
         self.excuse: Callable[[R], Wait | None] = lambda _record: None
-        """See `Node.excuse`."""
+        """A hook that returns a reason to keep waiting for a machine that does not answer."""
         self.is_being_ended: Callable[[R], bool] = lambda _record: False
-        """Whether the service has given notice of the machine's end."""
+        """A hook that returns whether the service has announced the machine's end."""
         self.configure: Callable[[R, str, Node], None] = lambda _record, _machine, _node: None
-        """Gets each new node, on the links' thread."""
+        """A hook that is called with each new node, on the links' thread."""
         self._machines, self._runner, self._links = machines, runner, runner.links
         # A plug-in without traits may have been written for five tags, and a limit on their length.
         self.name_tag = name_tag(runner.run_name) if machines.has_traits else {}
@@ -86,16 +90,16 @@ class Leases(Generic[R]):
         self._addresses, self._last_addresses = Addresses(machines), LastAddresses(runner.ownership)
         self._resumptions = Resumptions(machines, runner.links, self.timers)
         self._extra: dict[AttemptIdentity, set[str]] = {}
-        """Further machines of an attempt that is being destroyed, until their end is confirmed."""
+        """The duplicate machines of each attempt being destroyed, until their end is confirmed."""
         self._destroys: dict[str, Future[bool]] = {}
-        """Those of the extra machines of nodes that run."""
+        """The destroy calls in progress for duplicate machines of running nodes, by machine id."""
 
     # -- orders -----------------------------------------------------------------------------------
 
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Make its record."""
+        """Create the record for an attempt that is taken over from an earlier reconciler."""
         self.records[identity] = record = self.records.new(identity, spec=spec, machine=lease_id)
         record.keeps_disk = self.timers.keeps_disk(spec)
         listed = self.listing.newest(identity.run_id)
@@ -105,7 +109,9 @@ class Leases(Generic[R]):
             in_background("connect", partial(self._connect, record, lease_id))
 
     def _connect(self, record: R, machine: str) -> None:
-        """Its deadline is renewed over its link, also if the decider has nothing to ask of it."""
+        """Keep trying to connect to a machine after a takeover, so that its timer gets renewed even
+        if the decider asks nothing of it.
+        """
         while True:
             with record.lock, suppress(ProviderError):
                 if record.is_ending or record.has_died or record.has_had_login:
@@ -119,7 +125,7 @@ class Leases(Generic[R]):
     def prepare(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """See `Orders.prepare`."""
+        """Check the spec and prepare an order.  Return None if the order may be placed now."""
         self._runner.check(spec)
         if self.records.of(identity).machine is not None:
             return None
@@ -128,8 +134,11 @@ class Leases(Generic[R]):
     def create(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, find: Callable[[], object]
     ) -> LeaseCreated:
-        """An order whose answer was lost is repeated only when `find` has shown that it has made
-        nothing.  After `prepare` this raises Throttled if the order has to wait again."""
+        """Order the attempt's machine unless it has one, and return its lease.
+
+        An order whose answer was lost is repeated only after `find` has shown that it created
+        nothing.  After `prepare`, this raises Throttled if the order has to wait again.
+        """
         record = self.records.setdefault(identity, self.records.new(identity))
         if record.is_unconfirmed:
             reason = "an earlier order may have made a machine, which is not listed yet"
@@ -151,7 +160,7 @@ class Leases(Generic[R]):
         return LeaseCreated(self.records.lease(record.machine, record))
 
     def find(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """By a fresh listing."""
+        """Look for the attempt's machine in a fresh listing, and return its lease or None."""
         listed, record = self.listing.fresh(identity.run_id), self.records.of(identity)
         found = listed.find(identity, record.machine)
         if found is not None and found.is_over:
@@ -168,8 +177,10 @@ class Leases(Generic[R]):
         return LeaseCreated(self.records.lease(found.id, record))
 
     def of_run(self, run_id: RunId) -> Sequence[ListedLease]:
-        """The first answer also has the directories that ended machines have left."""
-        # They are read before the listing, which so has all machines that still run.
+        """Return the run's leases.  The first call also returns a dead lease for each directory
+        that an ended machine has left on the shared disk.
+        """
+        # Read the directories first, so that the listing includes each of their running machines.
         directories = self.disk.first_survey(run_id) if self.disk else {}
         leases = []
         for identity, machines in self.listing.for_lease_check(run_id).machines.items():
@@ -184,7 +195,10 @@ class Leases(Generic[R]):
         return leases + self.disk.leftovers(run_id, directories, leases) if self.disk else leases
 
     def take(self, listed: Listed, *, may_be_lifted: bool = False) -> None:
-        """Act on a listing.  Only the process that runs a node destroys its extra machines."""
+        """Process a listing: update the wall times, and destroy duplicate machines.
+
+        Only the process that runs a node destroys that node's duplicates.
+        """
         self.expiry.take_limits(listed, may_be_lifted=may_be_lifted)
         self._destroys = {key: one for key, one in self._destroys.copy().items() if not one.done()}
         for record in self.records.of_run(listed.run_id):
@@ -198,7 +212,10 @@ class Leases(Generic[R]):
     # -- logins -----------------------------------------------------------------------------------
 
     def look_up(self, record: R, machine: str) -> EndpointLookup | None:
-        """None: the machine does not answer, so its listing has to tell."""
+        """Try to log in to the machine, and return the result of the look-up.
+
+        Return None if the machine does not answer.  The caller then consults the listing.
+        """
         record.was_looked_up = True
         try:
             node = self._node(record, machine, is_urgent=False)
@@ -224,8 +241,11 @@ class Leases(Generic[R]):
         return answer
 
     def _node(self, record: R, machine: str, *, is_urgent: bool = True) -> Node | None:
-        """None if the machine has no address.  Until the start, the address may change.  Once the
-        machine has answered, only another address counts, and no error."""
+        """Return the machine's node, connecting if needed, or None if the machine has no address.
+
+        The address may change until a session starts.  Once the machine has answered, a missing
+        address or an error from the service is ignored.
+        """
         with record.lock:
             identity, node = record.identity, record.node
             if node and (node.session is not None or node.link.up.is_set()):
@@ -263,15 +283,17 @@ class Leases(Generic[R]):
         self.configure(record, machine, node)
 
     def _last_address(self, record: R, machine: str) -> Address | None:
-        """For a machine of an earlier process of which the service knows nothing now."""
+        """Return the stored address of an inherited machine that is now unlisted or offline."""
         is_unknown = record.listed is None or record.listed.is_offline
         if is_unknown and not record.is_new and record.identity in self.records:
             return self._last_addresses.of(record.identity, machine)
         return None
 
     def _is_there(self, record: R, listed: Listed) -> bool:
-        """Whether a machine that the listing lacks answers.  Raises ProviderError if it does not,
-        but the listing is certainly wrong."""
+        """Return whether a machine that is missing from the listing still answers.
+
+        Raises ProviderError if it does not answer but the listing is certainly wrong.
+        """
         if record.machine is None or record.is_ending:
             return False
         if record.node is None and self._last_address(record, record.machine):
@@ -286,14 +308,17 @@ class Leases(Generic[R]):
         return False
 
     def _node_unless_gone(self, record: R, machine: str) -> Node | None:
-        """A machine that has no address may still run.  Raises ProviderError then."""
+        """Return the machine's node, or None if the machine is gone.
+
+        Raises ProviderError if the machine has no address but may still be running.
+        """
         node = self._node(record, machine)
         if node is None or not (node.link.machine or record.listed):
             listed = self.listing.fresh(record.identity.run_id)
             if (found := listed.find(record.identity)) is None:
                 node = record.node if self._is_there(record, listed) else None
             elif node is None:
-                # Nothing runs on one that is just being started again.
+                # Nothing runs on a machine that is just being restarted.
                 is_up = found.alive and not record.can_resume
                 if is_up or record.offline_timeout():
                     raise ProviderError("its machine has no address now")
@@ -309,15 +334,18 @@ class Leases(Generic[R]):
     # -- commands ---------------------------------------------------------------------------------
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Its timer gets the times of this session first."""
+        """Start a session, after updating the machine's timer with the session's time limits."""
         record = self.records.of(context.identity)
         if (node := self._node(record, session.lease_id)) is not None:
             self.timers.keep(node, record, record.spec and replace(record.spec, boot=session.boot))
         self._runner.start(node, record.spec, session, context)
 
     def stop(self, record: R, machine: str, life: int) -> LifeEnd | None:
-        """A machine that was stopped with its disk is started again only by a second call, because
-        that costs money and the end may be known already."""
+        """Stop the command and return how it ended, or None if that is unknown.
+
+        If the machine is switched off with its disk kept, the first call raises MachineOff.  Only a
+        second call starts the machine, because that costs money and the end may be known already.
+        """
         self._stop_if_stuck(record)
         if record not in self._resumptions:
             end = self._stop_command(record, machine, life)
@@ -341,7 +369,9 @@ class Leases(Generic[R]):
         return end
 
     def _stop_if_stuck(self, record: R) -> None:
-        """Nobody gives up a machine that keeps its disk, so this is what ends its bill."""
+        """Have a machine that keeps its disk stopped if it makes no progress.  Such a machine is
+        never given up, so nothing else would end its bill.
+        """
         is_listed = not self.listing.calls(record.identity.run_id).error
         if record.keeps_disk and self._resumptions.must_stop(record, is_listed=is_listed):
             with record.lock:
@@ -351,7 +381,7 @@ class Leases(Generic[R]):
     def fetch(
         self, identity: AttemptIdentity, machine: str, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
-        """From the machine, or else from the shared disk."""
+        """Fetch the outputs from the machine, or else from the shared disk."""
         record, disk = self.records.of(identity), self.disk
         fetch = partial(self._fetch_from_machine, record, machine, paths, folder)
         with self.noting_outage(identity):
@@ -365,7 +395,7 @@ class Leases(Generic[R]):
     def _fetch_from_machine(
         self, record: R, machine: str, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
-        """One that was stopped with its disk is first started again."""
+        """Fetch the outputs from the machine, starting it first if it was stopped with its disk."""
         find_node = partial(self._node_unless_gone, record, machine)
         self._stop_if_stuck(record)
         if record not in self._resumptions:
@@ -379,7 +409,10 @@ class Leases(Generic[R]):
         return NotFetched("its machine was stopped, and is gone now")
 
     def _resume(self, record: R, machine: str) -> bool:
-        """Whether the stopped machine answers again.  If not, it is in `_resumptions` or gone."""
+        """Start a stopped machine, and return whether it answers again.
+
+        After False, the record is in `_resumptions` unless the machine is gone.
+        """
         identity, node = record.identity, None
         if record not in self._resumptions and record.listed is not None:
             with record.lock:  # It may get another address.
@@ -405,7 +438,7 @@ class Leases(Generic[R]):
 
     @contextmanager
     def noting_outage(self, identity: AttemptIdentity) -> Iterator[None]:
-        """A fault during an outage of the service says so."""
+        """Set `is_away` on a ProviderError that is raised while the service's listing fails."""
         try:
             yield
         except ProviderError as error:
@@ -416,14 +449,17 @@ class Leases(Generic[R]):
     # -- the end ----------------------------------------------------------------------------------
 
     def destroy_extra(self, identity: AttemptIdentity, machine: str) -> bool:
-        """For a machine beside the one on which the node runs.  Returns whether it is gone."""
+        """Destroy a duplicate machine that the node does not use.  Return whether it is gone."""
         if (is_gone := self._machines.destroy(machine)) and self.disk is not None:
             self._links.run(self.disk.remove(identity, machine, fetched=()))
         return is_gone
 
     def rescues(self, record: R, machine: str) -> bool:
-        """Before `remove_node`: whether the files of a job without `outputs` are on their way.
-        After a takeover only its machine may know what the node was."""
+        """Download the files of a job without `outputs`, and return whether that is in progress.
+
+        Call this before `remove_node`.  After a takeover, only the machine may know whether the
+        node was a job.
+        """
         is_known = record.spec is not None or self._runner.session(record.identity) is not None
         if record.lifecycle.names_results or (is_known and not record.lifecycle.is_job):
             return False
@@ -435,7 +471,11 @@ class Leases(Generic[R]):
         return False
 
     def take_back(self, identity: AttemptIdentity, machine: str) -> bool:
-        """See `Source`.  One that was started again for a result has no timer within the budget."""
+        """Clear a pool's machine after a task, and return whether it is ready for the next task.
+
+        Raises MachineSpoiled if the machine cannot be reused.  That includes a machine that was
+        restarted to read a result, because the budget no longer limits its timer.
+        """
         record = self.records.of(identity)
         if self.rescues(record, machine):
             return False
@@ -451,7 +491,10 @@ class Leases(Generic[R]):
         return True
 
     def remove_node(self, record: R, machine: str) -> bool:
-        """The first step of a destroy.  Returns whether certainly no command runs there."""
+        """Remove the node from its machine, as the first step of a destroy.
+
+        Return whether it is certain that no command runs there.
+        """
         identity, is_quiet = record.identity, False
         with record.lock:
             self._runner.fetches.give_up(identity)
@@ -465,28 +508,33 @@ class Leases(Generic[R]):
                     self.timers.release(node, partial(self._has_ended_itself, record))
                 is_quiet = True
             record.is_ending = True
-            self._disconnect(record)  # Before the machine's end, which is no fault to warn of.
+            self._disconnect(record)  # Otherwise the machine's end would cause a link warning.
             self._addresses.forget(machine)
             self.boots.forget(identity)
             self.orders.end(record)
         return is_quiet
 
     def _has_ended_itself(self, record: R) -> None:
-        """It may only have stopped.  A listing that has it alive corrects this."""
+        """Report the lower cost of a machine that its timer should have destroyed or stopped by
+        now.
+
+        A listing that shows the machine alive corrects this.
+        """
         if record.identity in self.records:
             disk = record.bill.stopped_price(record.listed) if record.keeps_disk else None
             self.records.report_rate(record, disk or 0.0)
 
     def destroy_extra_machines(self, record: R) -> None:
-        """Those that are not gone at once hold up `finish`."""
+        """Destroy the attempt's duplicate machines.  `finish` returns False while any remain."""
         identity = record.identity
-        is_ours = record.spec is not None or record.was_looked_up  # Else another may be adopted.
+        # The duplicates of an attempt that this process does not run may still be adopted.
+        is_ours = record.spec is not None or record.was_looked_up
         others = _others_in(self.listing.newest(identity.run_id), record) if is_ours else []
         extra = (*self._extra.get(identity, ()), *others)
         self._extra[identity] = {one for one in extra if not self._machines.destroy(one)}
 
     def finish(self, record: R, machine: str) -> bool:
-        """The last step of a destroy, when the machine is gone.  False: extra machines are left."""
+        """Clean up after a destroyed machine.  Return False if duplicate machines still remain."""
         if self._extra.get(record.identity):
             return False
         self._extra.pop(record.identity, None)
@@ -511,6 +559,6 @@ class Leases(Generic[R]):
 
 
 def _others_in(listed: Listed | None, record: LeaseRecord) -> list[str]:
-    """Further machines of the attempt, as after an order that took effect very late."""
+    """Return the ids of the attempt's duplicate machines, as from an order that took effect late."""
     ids = [one.id for one in listed.machines.get(record.identity, ())] if listed else []
     return [one for one in ids if one != record.machine] if record.machine in ids else []

@@ -1,4 +1,4 @@
-"""One listing for all nodes of a run.  The calls of `list` do not grow with the nodes."""
+"""Shares one listing among all nodes of a run, so that more nodes need no more `list` calls."""
 
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,34 +19,42 @@ from cluster_reconciler.executors.providers.remote.pacing import CLOSED, Allowan
 from cluster_reconciler.messages import AttemptIdentity, RunId
 
 AGE_S = 2.0
-"""For so long an answer serves all who need no proof of absence."""
+"""The seconds for which a listing is reused by callers that need no proof that a machine is gone.
+"""
 SOON_S = 3.0
-"""They wait only so long: no other call for their attempt runs meanwhile, not even its destroy."""
+"""The seconds to wait for a listing before using an older one.  The wait is short because it blocks
+all other calls for the attempt, including its destroy.
+"""
 HANGS_S = 15.0
 GAP_S, AT_ONCE = 1.0, 20
 NEAR_S = 2.0
-"""A turn is waited for if it comes within this time."""
+"""A caller waits for a new listing only if the rate limit allows it within this many seconds."""
 SLOW_S = 10.0
-"""A longer gap between listings is `Listing.is_slow`."""
+"""A scheduler counts as slow if its listings must be more than this many seconds apart."""
 
 
 class Listed(Struct, frozen=True):
-    """One answer."""
+    """The result of one `list` call for a run."""
 
     run_id: RunId
     began: float
-    """It says nothing about what has happened since."""
+    """When the call began.  The listing may miss anything that happened later."""
     machines: Mapping[AttemptIdentity, Sequence[Machine]]
     ended: Mapping[str, Machine] = {}
-    """By id, those with `Machine.is_over`.  An earlier start may have had the same attempts."""
+    """The machines with `Machine.is_over`, by id.  They are not keyed by attempt, because an
+    earlier start of the run may have used the same attempt numbers.
+    """
 
     def all(self) -> Iterator[Machine]:
-        """Those that are not over."""
+        """Iterate over all listed machines that have not ended."""
         return chain.from_iterable(self.machines.values())
 
     def find(self, identity: AttemptIdentity, machine: str | None = None) -> Machine | None:
-        """The machine of this attempt.  Of several: the one with this id, or else a live one.  One
-        that is over is found only by its id."""
+        """Return the attempt's machine, or None if it is not listed.
+
+        Among several, prefer the machine with the given id, and then a live one.  An ended machine
+        is found only by its id.
+        """
         found = self.machines.get(identity, ())
         if machine and machine in self.ended and all(one.id != machine for one in found):
             return self.ended[machine]
@@ -54,36 +62,36 @@ class Listed(Struct, frozen=True):
 
 
 class Calls(Struct):
-    """For one run."""
+    """The state of the `list` calls for one run."""
 
     next: Future[Listed] | None = None
-    """It has not begun, so it can answer every question that is asked now."""
+    """The call that is scheduled but has not begun.  All who need a fresh listing can share it."""
     last: Future[Listed] | None = None
     began: float = 0.0
     ended: float = 0.0
     took: float = 0.0
     newest: Listed | None = None
     error: str = ""
-    """Why the call that has ended last gave no answer.  Empty: it gave one."""
+    """The error of the latest finished call.  Empty if that call succeeded."""
 
     @property
     def is_running(self) -> bool:
-        """Whether the last call is still under way."""
+        """Return whether the latest call is still in progress."""
         return self.ended < self.began
 
     @property
     def timeout(self) -> float:
-        """The seconds after which a call counts as hanging."""
+        """Return the seconds after which a call counts as hanging."""
         return HANGS_S + 3 * self.took
 
     @property
     def hangs(self) -> bool:
-        """Whether the last call has exceeded that."""
+        """Return whether the latest call has been running for longer than `timeout`."""
         return self.is_running and monotonic() > self.began + self.timeout
 
 
 class Listing:
-    """For any thread."""
+    """Lists a run's machines, and shares each call and its result among callers.  Thread-safe."""
 
     is_slow = False
     """Whether listings are so far apart that no step waits for one unless it must."""
@@ -91,23 +99,25 @@ class Listing:
     def __init__(
         self, machines: CheckedMachines, ownership: Ownership, seen: Callable[[Listed], None]
     ) -> None:
-        """`seen` gets each answer before anybody else, unless a newer one has overtaken it."""
+        """Set up the listing.  The callback gets each result before any caller does, unless a newer
+        result has arrived first.
+        """
         self._machines, self._ownership, self._seen = machines, ownership, seen
         self._lock, self._telling = threading.RLock(), threading.Lock()
         self._runs: dict[RunId, Calls] = {}
         self._allowance, self._pacer = Allowance(GAP_S, AT_ONCE), machines.pacers["list"]
 
     def calls(self, run_id: RunId) -> Calls:
-        """Others only read it."""
+        """Return the state of the run's `list` calls.  Code outside this class must not change it."""
         return self._runs.get(run_id) or self._runs.setdefault(run_id, Calls())
 
     def alone(self, run_id: RunId) -> Listed:
-        """A call of its own, in this thread."""
+        """List the run's machines in the calling thread, without sharing the call."""
         began = monotonic()
         return self._sorted(run_id, began, self._machines.list(self._ownership.tags_of_run(run_id)))
 
     def of_owner(self) -> Sequence[Machine]:
-        """The machines of all runs that are not over, by a call of its own."""
+        """List the owner's machines of all runs, leaving out ended ones.  The call is not shared."""
         found = self._machines.list({OWNER: self._ownership.owner})
         return [one for one in found if not one.is_over]
 
@@ -123,7 +133,7 @@ class Listing:
         return Listed(run_id, began, machines, ended)
 
     def ask(self, run_id: RunId) -> Future[Listed]:
-        """A listing that begins after this call."""
+        """Return a future for a listing that begins after this call."""
         with self._lock:
             calls = self.calls(run_id)
             if calls.next is None:
@@ -131,7 +141,9 @@ class Listing:
             return calls.next
 
     def fresh(self, run_id: RunId) -> Listed:
-        """The answer of `ask`.  Only such a listing may say that a machine is not found."""
+        """Wait for a new listing and return it.  Only a new listing can show that a machine is
+        gone.
+        """
         answer, asked_at, timeout = self.ask(run_id), monotonic(), self.calls(run_id).timeout
         while (left := max(asked_at, self._pacer.free_at) + timeout - monotonic()) > 0:
             if wait([answer], left).done:
@@ -139,13 +151,16 @@ class Listing:
         raise ProviderError(f"{self._machines.name}.list has not returned for {timeout:.0f} s")
 
     def for_lease_check(self, run_id: RunId) -> Listed:
-        """As `fresh`, for a caller for which no destroy waits."""
+        """Wait for a new listing without a timeout.  Use this only where no destroy is held up."""
         return self.ask(run_id).result()
 
     def address(
         self, identity: AttemptIdentity, machine: str, *, is_urgent: bool
     ) -> Address | None:
-        """As `Addresses.of`, for `Traits.lists_addresses`."""
+        """Return the machine's address from a recent listing, or None if it has none.
+
+        This replaces `Addresses.of` for a plug-in with `Traits.lists_addresses`.
+        """
         if (listed := self.recent(identity.run_id)) is None:
             if self._machines.traits.lists_ends and not is_urgent:
                 return None  # A scheduler's look-up says by itself why there is no listing.
@@ -156,7 +171,10 @@ class Listing:
         return self._machines.checked_address("list", found.address)
 
     def recent(self, run_id: RunId) -> Listed | None:
-        """The newest answer that can be had soon, or its error.  None: there is none so far."""
+        """Return the newest listing that is available soon, or None if there is none yet.
+
+        Raises the error of a failed listing.
+        """
         with self._lock:
             calls = self.calls(run_id)
             is_old = not calls.is_running and monotonic() >= calls.ended + AGE_S
@@ -165,7 +183,7 @@ class Listing:
         return answer.result() if wait([answer], SOON_S).done else calls.newest
 
     def refresh(self, run_id: RunId) -> None:
-        """Ask, and wait a short time for the answer.  Its error is ignored."""
+        """Request a new listing and wait briefly for it, ignoring any error."""
         wait([self.ask(run_id)], SOON_S)
 
     def newest(self, run_id: RunId) -> Listed | None:
@@ -173,7 +191,7 @@ class Listing:
         return self.calls(run_id).newest
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Its machine was destroyed, so the next question gets a new answer."""
+        """Stop reusing the current listing, because the attempt's machine has been destroyed."""
         with self._lock:
             if not (calls := self.calls(identity.run_id)).is_running:
                 calls.last = None
@@ -210,36 +228,38 @@ class Listing:
 
 
 class QueueListing(Listing):
-    """That of a scheduler.  Nobody waits for a distant turn: the newest answer serves then."""
+    """Lists a scheduler's machines.  If the rate limit does not allow a new listing soon, callers
+    get the newest one instead of waiting.
+    """
 
     def __init__(
         self, machines: CheckedMachines, ownership: Ownership, seen: Callable[[Listed], None]
     ) -> None:
         super().__init__(machines, ownership, seen)
         self.is_watched: Callable[[RunId], bool] = lambda _run_id: False
-        """Whether somebody sees to it that the newest answer is recent."""
+        """A hook that returns whether a poller keeps the run's listing up to date."""
         self.is_slow = self._pacer.seconds > SLOW_S
         self._gone: dict[str, float] = {}
         """When the end of each machine was confirmed, until a listing has begun after that."""
         self._of_owner: tuple[float, Sequence[Machine]] | None = None
 
     def allowed_at(self, run_id: RunId) -> float:
-        """When the pace allows the next listing."""
+        """Return when the rate limit allows the next listing, by the monotonic clock."""
         calls = self.calls(run_id)
         return max(self._pacer.free_at, calls.began + self._pacer.seconds if calls.began else 0.0)
 
     def is_near(self, run_id: RunId) -> bool:
-        """Whether a new listing can be had soon."""
+        """Return whether the rate limit allows a new listing soon."""
         return self.allowed_at(run_id) <= monotonic() + NEAR_S
 
     def is_out(self, run_id: RunId) -> bool:
-        """Whether a listing is under way that does not hang."""
+        """Return whether a listing is scheduled, or is running and does not hang."""
         with self._lock:
             calls = self.calls(run_id)
             return calls.next is not None or (calls.is_running and not calls.hangs)
 
     def trouble(self, run_id: RunId) -> str:
-        """Why the latest listing gave no answer.  Empty: it gave one."""
+        """Return why the latest listing failed, or an empty string if it succeeded."""
         with self._lock:
             calls = self.calls(run_id)
             if not calls.error and calls.hangs:
@@ -247,7 +267,10 @@ class QueueListing(Listing):
             return calls.error
 
     def fresh(self, run_id: RunId) -> Listed:
-        """A new answer if the pace allows one soon, or else the latest.  `Listed.began` tells."""
+        """Return a new listing if the rate limit allows one soon, or else the latest listing.
+
+        Check `Listed.began` to see how old the result is.
+        """
         answer, timeout = self._soon(run_id), self.calls(run_id).timeout + NEAR_S
         if not wait([answer], timeout).done:
             raise ProviderError(f"{self._machines.name}.list has not returned for {timeout:.0f} s")
@@ -255,7 +278,7 @@ class QueueListing(Listing):
         return self.newest(run_id) or listed
 
     def for_lease_check(self, run_id: RunId) -> Listed:
-        """See `Listing`."""
+        """Return a fresh listing.  If that fails while the run is polled, return the last good one."""
         try:
             return self.fresh(run_id)
         except ProviderError:
@@ -264,30 +287,30 @@ class QueueListing(Listing):
             raise
 
     def recent(self, run_id: RunId) -> Listed | None:
-        """It raises nothing: `trouble` has the error."""
+        """Return the newest listing, or None.  Errors are not raised; `trouble` returns them."""
         if not self.is_watched(run_id):
             self.refresh(run_id)
         return self.newest(run_id)
 
     def refresh(self, run_id: RunId) -> None:
-        """See `Listing`."""
+        """Wait briefly for a new listing, if the rate limit allows one soon."""
         wait([self._soon(run_id)], SOON_S)
 
     def of_owner(self) -> Sequence[Machine]:
-        """See `Listing`.  `gc` then asks about each run, which this answer can tell as well."""
+        """List the owner's machines of all runs, and cache them for `gc`'s queries about each run."""
         began = monotonic()
         self._of_owner = began, super().of_owner()
         return self._of_owner[1]
 
     def alone(self, run_id: RunId) -> Listed:
-        """See `Listing`."""
+        """List the run's machines in the calling thread, leaving out those confirmed as gone."""
         listed = super().alone(run_id)
         with self._lock:
             self._gone = {one: at for one, at in self._gone.items() if at > listed.began}
             return self._without_gone(listed)
 
     def is_gone(self, run_id: RunId, machine: str) -> None:
-        """Answers from before must not bring the machine back."""
+        """Record that a machine is gone, so that listings that began earlier no longer show it."""
         with self._telling, self._lock:
             self._gone[machine], calls = monotonic(), self.calls(run_id)
             calls.newest = calls.newest and self._without_gone(calls.newest)

@@ -27,23 +27,28 @@ from cluster_reconciler.messages.money import dollars
 from cluster_reconciler.messages.uncoded import split_cause
 
 REFUSED_S = 180.0
-"""A machine's sshd may run before its start script has installed the key, or Python."""
+"""The seconds for which a new machine may refuse logins.  Its sshd may run before the start script
+has installed the key or Python.
+"""
 _DENIED = re.compile("(?i)(permission|access) denied|unauthori[sz]ed|authentication fail")
 LOG_S = 120.0
-"""A new machine that runs for so long without a login is asked for its log, and again as often."""
+"""The seconds between requests for the boot log of a new machine that accepts no login."""
 _NO_SSHD = re.compile(
     "sshd.* must be owned by root|Missing privilege separation directory|no hostkeys available"
     "|sshd_config.*(?i:bad configuration option)"
 )
-"""With these words sshd ends for a fault of the image, so another host would fare no better."""
+"""Matches fatal sshd errors that are caused by the image, so that another host would fail too."""
 _SSHD_RUNS = "Server listening"
-"""What sshd logs once it has started.  An image may mend its fault and start it again."""
+"""The text that sshd logs once it has started.  An image may fix an error and restart sshd."""
 IMAGE_PAUSE_S = 3600.0
 RESUME_AGAIN_S = 15.0
 TRY_S = 5 * 60.0
-"""The least time for which a machine that keeps its disk may run without progress."""
+"""The least seconds that a machine which keeps its disk gets to make progress before it is stopped.
+"""
 GAP_MAX_S = 120.0
-"""In a longer gap between two questions the reconciler was away."""
+"""The most seconds counted between two checks of a machine.  A longer gap means that the reconciler
+was away.
+"""
 
 
 class _Log(Struct):
@@ -53,18 +58,21 @@ class _Log(Struct):
 
 
 class Boots:
-    """Decides how long a machine may refuse the login.  For any thread."""
+    """Decides how long a booting machine may refuse the login.  Thread-safe."""
 
     def __init__(self, machines: CheckedMachines) -> None:
         self._machines = machines
         self._logs: dict[AttemptIdentity, _Log] = {}
         self.refused_since: dict[AttemptIdentity, float] = {}
         self.raised: dict[AttemptIdentity, str] = {}
-        """The phase in which its login fails, or NEVER_STARTS, if that has been raised already."""
+        """The error already raised for each attempt: the failing login phase, or NEVER_STARTS."""
         self._lock = threading.Lock()
 
     def show_wait(self, record: LeaseRecord, found: Machine | None) -> None:
-        """For a machine that does not answer.  Raises ProviderError if waiting does not help."""
+        """Show in the node's status why its machine does not answer yet.
+
+        Raises ProviderError if waiting will not help.
+        """
         node, log = record.node, self._log(record, found)
         wait = (
             self._wait_for_login(node.link, record, log) if node and node.session is None else None
@@ -74,7 +82,11 @@ class Boots:
         record.waits(wait and replace(wait, what=wait.what + log))
 
     def _log(self, record: LeaseRecord, found: Machine | None) -> str:
-        """What to append to a message.  The first log is raised, to be the node's last error."""
+        """Return the end of the machine's boot log, formatted as a suffix for a message.
+
+        The first log that arrives is raised as a ProviderError, so that it becomes the node's last
+        error.
+        """
         if not (self._machines.can.boot_log and record.is_unused and found) or found.is_queued:
             return ""
         log = self._logs.setdefault(record.identity, _Log(monotonic() + LOG_S))
@@ -120,8 +132,11 @@ class Boots:
         return Wait(what, unreachable=not record.is_new)
 
     def never_starts(self, record: LeaseRecord, found: Machine) -> EndpointLookup:
-        """Raises ProviderError, once for a group.  The machine is kept: a new one would fare no
-        better, and this one starts as soon as somebody has removed the cause."""
+        """Report that the machine cannot start, raising ProviderError only once for each group.
+
+        The machine is kept: a new one would fail too, and this one starts as soon as someone has
+        removed the cause.
+        """
         why = ("" if found.alive else found.cause) or found.waiting or "no reason is given"
         kind = WaitKind.NEVER_STARTS
         record.waits(Wait(f"a change, since its machine cannot start: {why}", kind=kind))
@@ -135,14 +150,17 @@ class Boots:
         raise error
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Its machine is to be destroyed."""
+        """Drop the state of an attempt whose machine is about to be destroyed."""
         self.refused_since.pop(identity, None)
         self.raised.pop(identity, None)
         self._logs.pop(identity, None)
 
 
 def _is_refusal(fault: Fault) -> bool:
-    """The program of a `CommandAddress` also fails while its machine boots, so its words decide."""
+    """Return whether the machine refused the login, as opposed to still booting.
+
+    The program of a `CommandAddress` fails in both cases, so its error text decides.
+    """
     return fault.lasts or fault.phase is Phase.PYTHON or bool(_DENIED.search(fault.text))
 
 
@@ -152,24 +170,27 @@ class _Resumption(Struct):
     fault: str = ""
     warning: str = ""
     paused_until: float = 0.0
-    """Until then it is to be stopped.  Infinite: the budget is spent."""
+    """The time until which the machine must stay stopped.  Infinite if the budget is spent."""
 
 
 class _Effort(Struct):
-    """For a machine that keeps its disk."""
+    """The progress made in getting results from a machine that keeps its disk."""
 
     looked_at: float
     has_run: bool = False
     billed: float = 0.0
-    """The seconds for which it has run without progress."""
+    """The seconds for which the machine has run without progress."""
     bytes: int = 0
     was_stuck: bool = False
 
 
 class Resumptions:
-    """Starts stopped machines again, for their outputs and results.  The reconciler ends the wait,
-    as that for any fetch, unless the machine keeps its disk: that is stopped again while its start
-    is of no use.  For any thread, but one at a time for each attempt."""
+    """Starts stopped machines again, so that their outputs and results can be fetched.
+
+    The reconciler limits the wait, as for any fetch.  A machine that keeps its disk is not given
+    up, but is stopped again while it makes no progress.  Any thread may call this class, but calls
+    for one attempt must not overlap.
+    """
 
     def __init__(self, machines: CheckedMachines, links: Links, timers: Timers) -> None:
         self._machines, self._links, self._timers = machines, links, timers
@@ -178,24 +199,28 @@ class Resumptions:
         self._efforts: dict[AttemptIdentity, _Effort] = {}
 
     def __contains__(self, record: LeaseRecord) -> bool:
-        """Whether its machine is waited for."""
+        """Return whether the reconciler is waiting for this stopped machine to start."""
         return record.identity in self._kept
 
     def is_first_stop(self, identity: AttemptIdentity) -> bool:
-        """Whether this is the first stop of a command that finds its machine off."""
+        """Record that a command's stop found the machine off, and return whether it was the first."""
         is_first = identity not in self._stopped
         self._stopped.add(identity)
         return is_first
 
     def note_progress(self, record: LeaseRecord, fetched: int | None = None) -> None:
-        """It has told its result, or so many bytes have arrived."""
+        """Record that the machine has reported its result, or has sent `fetched` bytes in total."""
         effort = self._efforts.get(record.identity)
         if effort is not None and (fetched is None or fetched > effort.bytes):
             effort.billed, effort.bytes = 0.0, fetched or effort.bytes
 
     def must_stop(self, record: LeaseRecord, *, is_listed: bool) -> bool:
-        """Call it before each question to a machine that keeps its disk.  True: a pause begins.
-        `is_listed`: its service answers, so the silence is not that of this computer."""
+        """Begin a pause if the machine is stuck or the budget is spent, and return whether one
+        began.
+
+        Call this before each request to a machine that keeps its disk.  `is_listed` means that the
+        service answers, so this computer's network is not at fault.
+        """
         now, listed, timeout = monotonic(), record.listed, record.lifecycle.fetch_timeout
         effort = self._efforts.setdefault(record.identity, _Effort(now))
         passed, effort.looked_at = min(now - effort.looked_at, GAP_MAX_S), now
@@ -213,12 +238,15 @@ class Resumptions:
         return True
 
     def is_paused(self, record: LeaseRecord) -> bool:
-        """Whether its machine is to be off for now."""
+        """Return whether the machine should stay stopped for now."""
         kept = self._kept.get(record.identity)
         return kept is not None and monotonic() < kept.paused_until
 
     def keep(self, record: LeaseRecord, machine: Machine) -> None:
-        """Call it often.  It asks for the start or stop, and tells people why the machine stays."""
+        """Request the machine's start, or its stop during a pause, and show why it is kept.
+
+        Call this repeatedly while waiting for the machine.
+        """
         identity, lifecycle, is_paused = record.identity, record.lifecycle, self.is_paused(record)
         kept = self._kept.setdefault(identity, _Resumption())
         if kept.answer is not None and kept.answer.done():
@@ -255,19 +283,20 @@ class Resumptions:
             self._links.notices.warn(f"stopped machine of {identity}", warning)
 
     def end(self, identity: AttemptIdentity) -> None:
-        """It answers, or is given up."""
+        """Stop waiting for a machine that answers again or is given up, and clear its warning."""
         if self._kept.pop(identity, None) is not None:
             self._links.notices.waits(identity, None)
             self._links.notices.warn(f"stopped machine of {identity}", None)
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Its machine is to be destroyed."""
+        """Drop the state of an attempt whose machine is about to be destroyed."""
         self.end(identity)
         self._stopped.discard(identity)
         self._efforts.pop(identity, None)
 
 
 def _terms(record: LeaseRecord) -> str:
+    """Return a sentence that says how long a stopped machine is kept, and what that costs."""
     lifecycle, way_out = record.lifecycle, "; `down --abandon-outputs` destroys it now"
     if record.keeps_disk:
         price = record.bill.stopped_price(record.listed)

@@ -1,4 +1,4 @@
-"""Chooses among the offers of a service.  One answer serves many creates."""
+"""Chooses among the offers of a service.  The result of one search is reused for many orders."""
 
 import threading
 from collections.abc import Sequence
@@ -19,56 +19,59 @@ from cluster_reconciler.messages import DesiredNodeShape
 from cluster_reconciler.messages.money import MAX_PRICE, dollars
 
 AGE_S = 120.0
-"""An order needs an answer of at most this age."""
+"""The maximum age in seconds of a search result from which a machine is ordered."""
 QUOTE_S = 1800.0
-"""For so long an answer serves while no order can follow.  A new one would help only if prices have
-fallen, and a service may count the offers that it tells against a quota."""
+"""The seconds for which a search result is reused while no order can be placed.  A new search would
+help only if prices have fallen, and a service may count the returned offers against a quota.
+"""
 RETRY_S, RETRY_MAX_S, RETRY_SHARE = 5.0, 300.0, 1 / 4
-"""An answer that has nothing to rent serves for this share of the wait, within these bounds."""
+"""A search that found nothing to rent is repeated after RETRY_SHARE of the time waited so far,
+within these bounds.
+"""
 UNASKED_S = 300.0
-"""After so long without a question, nobody waits for the shape any more."""
+"""The searches for a shape are forgotten after this many seconds without a request for it."""
 SOON_S = 2.0
 GONE_S = 120.0
-"""For so long an offer that could not be rented is passed over."""
+"""The seconds for which an offer that could not be rented is skipped."""
 
 
 class _Search(Struct):
     count: int
-    """So many offers are asked for, if the service counts them."""
+    """The number of offers to request, if the service supports a limit."""
     answer: Future[Sequence[Offer]] | None = None
     ended: float = field(default_factory=lambda: monotonic() + AGE_S)
-    """Until it has ended this lies ahead, but not for ever: the call may hang."""
+    """When the search ended.  While it runs, this is a finite future time, since it may hang."""
     has_served: bool = False
-    """One of its offers was taken, so the next search may find others."""
+    """Whether an offer from this search was taken, so that a new search may find others."""
 
 
 class _Demand(Struct):
-    """For one shape."""
+    """The state of the search for offers for one node shape."""
 
     since: float
-    """When it last got a machine, or else was first asked for."""
+    """When a machine of this shape was last rented, or else when the shape was first requested."""
     asked_at: float
     search: _Search | None = None
     is_refused: bool = False
-    """Its orders fail for a cause that newer offers do not mend, such as no credit."""
+    """Whether orders fail for a reason that newer offers cannot fix, such as a lack of credit."""
 
     def is_final(self, search: _Search) -> bool:
-        """Whether it is too soon to hope for more from another search."""
+        """Return whether it is too soon to expect a better result from another search."""
         pause = min(max(RETRY_SHARE * (search.ended - self.since), RETRY_S), RETRY_MAX_S)
         return monotonic() < search.ended + pause and (self.is_refused or not search.has_served)
 
 
 class Market:
-    """For any thread."""
+    """Searches for offers, and tracks which are taken or unavailable.  Thread-safe."""
 
     def __init__(self, machines: CheckedMachines) -> None:
         self._machines = machines
         self._lock = threading.Lock()
         self._demands: dict[bytes, _Demand] = {}
         self.taken: set[str] = set()
-        """The single offers that attempts have got."""
+        """The ids of the single-machine offers that are reserved for attempts."""
         self._gone: dict[str, tuple[float, str]] = {}
-        """Until when, and why."""
+        """The offers that could not be rented, by id: until when each is skipped, and why."""
         self.failed_hosts: set[str] = set()
 
     def best(
@@ -79,7 +82,10 @@ class Market:
         *,
         needs_price: bool,
     ) -> Offer | None:
-        """The offer to rent next.  None: the search goes on.  Raises ProviderError or Throttled."""
+        """Return the offer to rent next, or None while the search is still running.
+
+        Raises ProviderError or Throttled.
+        """
         demand, shunned = self._demand(shape), avoided | self.failed_hosts
         search = self._search(demand, shape)
         while search.answer is not None and wait([search.answer], SOON_S).done:
@@ -135,14 +141,14 @@ class Market:
             search.ended = monotonic()
 
     def forget(self, shape: DesiredNodeShape) -> None:
-        """The next question gets a new answer."""
+        """Discard the cached offers for this shape, so that the next request searches again."""
         with self._lock:
             self._demands.pop(_key(shape), None)
 
     def ranked(
         self, offers: Sequence[Offer], shape: DesiredNodeShape, *, needs_price: bool
     ) -> list[Offer]:
-        """Those that may be rented, in that order.  Raises ProviderError if there is none."""
+        """Return the offers that may be rented, best first.  Raises ProviderError if none may."""
         if not offers:
             raise ProviderError("no offer fits; ask for less, or try later")
         limit = max_price_of(shape)
@@ -170,7 +176,7 @@ class Market:
         return sorted(free, key=lambda one: one.host in self.failed_hosts)
 
     def take(self, offer: Offer, shape: DesiredNodeShape) -> None:
-        """No other attempt gets it, if it is single, until it is given back."""
+        """Mark an offer as used.  A single-machine offer stays reserved until `give_back`."""
         with self._lock:
             if offer.is_single:
                 self.taken.add(offer.id)
@@ -178,13 +184,15 @@ class Market:
                 demand.search.has_served = True
 
     def note_order(self, shape: DesiredNodeShape, refusal: ProviderError | None) -> None:
-        """How an order has ended.  None: it has made a machine."""
+        """Record the outcome of an order.  `refusal` is None if the order created a machine."""
         if demand := self._demands.get(_key(shape)):
             demand.is_refused = refusal is not None and refusal.error.needs_user
             demand.since = demand.since if refusal else monotonic()
 
     def give_back(self, offer: Offer, why_gone: str | None = None) -> None:
-        """It is certainly not rented by us."""
+        """Release an offer that we are certainly not renting.  With `why_gone`, skip it for a
+        while.
+        """
         with self._lock:
             self.taken.discard(offer.id)
             if why_gone is not None:
@@ -196,7 +204,7 @@ def _key(shape: DesiredNodeShape) -> bytes:
 
 
 def max_price_of(shape: DesiredNodeShape) -> float | None:
-    """For one machine.  Raises ProviderError."""
+    """Return the hourly price limit for one machine, if any.  Raises ProviderError if invalid."""
     text = RemoteOptions.of(shape.options).max_price
     try:
         return None if text is None else float(text)
@@ -206,7 +214,7 @@ def max_price_of(shape: DesiredNodeShape) -> float | None:
 
 
 def _definite(error: BaseException) -> ProviderError:
-    """A search makes nothing."""
+    """Convert a search's error to a definite ProviderError, since a search creates no machine."""
     if not isinstance(error, ProviderError):
         return ProviderError(repr(error))
     said = error.error

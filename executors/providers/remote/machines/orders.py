@@ -1,4 +1,4 @@
-"""Rents machines: each at its turn, within its price, and once."""
+"""Orders machines within the rate and price limits, at most one for each attempt."""
 
 import math
 import threading
@@ -41,40 +41,45 @@ from cluster_reconciler.messages.money import MAX_PRICE, dollars
 
 SEARCH = timedelta(seconds=0.25)
 STANDING_BY = 3
-"""So many ask for each turn, one shortly after the other."""
+"""The number of waiting attempts that ask for each free turn to order, shortly after one another.
+"""
 TURNS_MAX = 4
-"""Everybody asks again after so many turns: all who are ahead may have been deleted."""
+"""A waiting attempt asks again after at most this many turns, since those ahead may be deleted."""
 LATE_S = 2.0
-"""Who is later than this loses its position in the queue."""
+"""An attempt loses its position in the queue if it asks more than this many seconds late."""
 STEP_MIN_S = 0.1
 _SPREAD = 0.618
 ROUNDING = 0.0005
-"""A service may round the price of a machine otherwise than that of its offer."""
+"""The tolerated difference between the prices of a machine and its offer, due to rounding."""
 
 PAUSE_S, PAUSE_MAX_S = 1.0, 30.0
-"""Between two refused orders of a group."""
+"""The least and the most seconds that a group waits after a refused order."""
 ASK_S, ASK_MIN_S, ASK_MAX_S = 0.025, 0.2, 5.0
-"""Between two questions of a group's nodes together, and the bounds for each of them."""
+"""A refused group's nodes each ask again after ASK_S times their number, within these bounds."""
 TRY_S = 120.0
-"""For so long nobody else tries.  The one whose turn it is may have been deleted."""
+"""The most seconds that a group waits for the node whose turn it is, which may have been deleted.
+"""
 FORGET_S = 3 * ASK_MAX_S
 
 
 class Throttle:
-    """Says who may order now, and when the others should ask again.  Its owner guards it.
+    """Decides which attempt may order now, and when the others should ask again.
 
-    Nobody waits here, so a node can be deleted until its create begins.  Nobody says that it was
-    deleted either.  So a free turn goes to whoever asks, and a few always ask in time for the next.
+    No call blocks, so a node can be deleted until its create begins.  Deletions are not reported
+    here.  A free turn therefore goes to whichever attempt asks, and a few always ask in time for
+    the next turn.  The caller must hold a lock.
     """
 
     def __init__(self, pacer: Pacer) -> None:
         self._pacer = pacer
         self._given_at = -math.inf
         self._due: dict[AttemptIdentity, float] = {}
-        """When each is expected again, in the order of their first questions."""
+        """When each waiting attempt should ask again, in the order in which they first asked."""
 
     def ask(self, identity: AttemptIdentity) -> tuple[float, int] | None:
-        """None: it has the turn.  Otherwise the seconds to wait, and how many are ahead of it."""
+        """Return None if the attempt may order now, or else the seconds to wait and the number of
+        attempts ahead of it.
+        """
         now, pace = monotonic(), self._pacer.seconds
         free_at = max(self._pacer.free_at, self._given_at + pace)
         if now >= free_at:
@@ -101,7 +106,8 @@ class _Line(Struct):
     tried_at: float = 0.0
     asked_at: dict[AttemptIdentity, float] = {}
     vacancies: int = 0
-    """How many machines have ended in its favour since the latest refusal, and are not replaced."""
+    """The orders that the group may place at once, because machines have ended since its refusal.
+    """
 
     @property
     def wait(self) -> Wait:
@@ -109,10 +115,10 @@ class _Line(Struct):
 
 
 class Refusals:
-    """Lets a group wait whose order a scheduler has refused for now, as at a submit limit or quota.
+    """Makes a group wait after a scheduler has refused its order, as at a submit limit or quota.
 
-    One node of the group tries at a time, ever less often.  Other groups are not held up: they may
-    ask for less, or count against another limit.  For any thread.
+    One node of the group retries at a time, with growing pauses.  Other groups are not held up:
+    they may ask for less, or count against another limit.  Thread-safe.
     """
 
     def __init__(self) -> None:
@@ -120,7 +126,7 @@ class Refusals:
         self._lines: dict[tuple[RunId, str], _Line] = {}
 
     def ask(self, identity: AttemptIdentity) -> tuple[timedelta, Wait] | None:
-        """None: it may order now.  Otherwise when to ask again, and what to show meanwhile."""
+        """Return None if the attempt may order now, or else when to ask again and the wait to show."""
         with self._lock:
             now = monotonic()
             for key, known in [*self._lines.items()]:
@@ -140,18 +146,18 @@ class Refusals:
             return timedelta(seconds=seconds), line.wait
 
     def shown(self, identity: AttemptIdentity) -> str | None:
-        """What its group waits for."""
+        """Return what the attempt's group is waiting for, or None if it was not refused."""
         line = self._lines.get(_key(identity))
         return None if line is None else line.wait.what
 
     def tries(self, identity: AttemptIdentity) -> None:
-        """It has the turn of its group."""
+        """Record that this attempt is ordering now, so that the rest of its group waits."""
         with self._lock:
             if line := self._lines.get(_key(identity)):
                 line.trying, line.tried_at = identity, monotonic()
 
     def note(self, identity: AttemptIdentity, refusal: ProviderError) -> Wait:
-        """Its order was refused.  Returns what to show."""
+        """Record that the attempt's order was refused, and return the wait to show in its status."""
         with self._lock:
             line, now = self._lines.setdefault(_key(identity), _Line()), monotonic()
             if now >= line.free_at:  # Of orders that were out together, only the first counts.
@@ -162,7 +168,7 @@ class Refusals:
             return line.wait
 
     def has_tried(self, identity: AttemptIdentity, *, has_machine: bool) -> None:
-        """Its order has ended in any way."""
+        """Record that the attempt's order has finished, so that the next node may try."""
         with self._lock:
             line = self._lines.get(_key(identity))
             if line is not None and line.trying == identity:
@@ -173,8 +179,11 @@ class Refusals:
                     line.asked_at.pop(identity, None)
 
     def retry_longest_waiting(self) -> None:
-        """A machine has ended.  The group that has gone without one for longest tries at once, but
-        for only one: a second order would mostly be refused, which doubles the calls of a sweep."""
+        """Let the group that has waited longest order at once, because a machine has ended.
+
+        The group gets only one order.  A second would usually be refused, which would double the
+        calls of a sweep.
+        """
         with self._lock:
             if line := min(self._lines.values(), key=lambda one: one.served_at, default=None):
                 line.vacancies, line.served_at = line.vacancies + 1, monotonic()
@@ -185,13 +194,20 @@ def _key(identity: AttemptIdentity) -> tuple[RunId, str]:
 
 
 class Orders:
-    """For any thread, but one at a time for each attempt.  Methods raise ProviderError."""
+    """Chooses an offer for each attempt and orders its machine.  Methods raise ProviderError.
+
+    Any thread may call it, but calls for one attempt must not overlap.
+    """
 
     def __init__(self, records: Records[R], timers: Timers) -> None:
         machines, links, self._held = records.machines, records.runner.links, records.held
         self.avoided: Avoided = lambda _node: frozenset()
         self.starter: Callable[[AttemptIdentity, LogicalNodeSpec], Starter | None] | None = None
-        """A member of a gang needs the hosts of all, so only one order for all can use this."""
+        """A hook that returns the `Starter` with which a queued job starts without a reconciler.
+
+        A gang member needs the hosts of all members, so a gang can use this only if it is ordered
+        as a whole.
+        """
         self.market = Market(machines)
         self._machines, self._links, self._timers = machines, links, timers
         self._lock = threading.Lock()
@@ -202,7 +218,11 @@ class Orders:
     def prepare(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """See `Rents.prepare_lease`.  Only an attempt whose price is admitted joins the queue."""
+        """Reserve an offer and a turn to order.  Return None on success, or else a deferral.
+
+        Only an attempt whose price is within `price_max` joins the queue.  See
+        `Rents.prepare_lease`.
+        """
         if unused := self._granted.pop(identity, None):
             self.market.give_back(unused)
         wait = None
@@ -256,7 +276,9 @@ class Orders:
                 return None, None
 
     def _has_better(self, identity: AttemptIdentity, avoided: frozenset[str]) -> bool:
-        """Whether a job of its group is going to give back a machine on another host."""
+        """Return whether the attempt's group holds a machine on a host that is not avoided.  That
+        host becomes available when the job there ends.
+        """
         others = (one for one in self._held() if _key(one.identity) == _key(identity))
         return any(one.host not in avoided for one in others)
 
@@ -316,8 +338,11 @@ class Orders:
             record.settled_at = monotonic() + machines.settle_time.total_seconds()
 
     def check_price(self, record: LeaseRecord) -> None:
-        """An order may name no price, and a host may raise it at any time.  Ends the attempt if its
-        machine is not used yet, and has become dearer than a limit allows."""
+        """End the attempt if the price of its still unused machine has risen above a limit.
+
+        This can happen because an order may name no price, and a host may raise its price at any
+        time.
+        """
         offer, spec, price = record.bill.offer, record.spec, record.listed and record.listed.price
         if not (record.is_unused and spec and price and offer and offer.price is not None):
             return
@@ -336,7 +361,7 @@ class Orders:
         raise ProviderError(f"{reason}, so it is given back; {advice}", Disposition.ATTEMPT_ENDING)
 
     def end(self, record: LeaseRecord) -> None:
-        """Its machine is to be destroyed.  Avoid the host if the fault may be there."""
+        """Before a machine is destroyed, mark its host as failed if the host may be at fault."""
         offer, options = record.bill.offer, record.spec.shape.options if record.spec else {}
         is_spot = offer.is_spot if offer else RemoteOptions.of(options).spot
         may_be_outbid = is_spot and record.has_had_login

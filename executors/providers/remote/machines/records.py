@@ -1,4 +1,4 @@
-"""What a cloud and a scheduler both know of their machines, and what they conclude alike."""
+"""The state that both clouds and schedulers track for each machine."""
 
 import math
 import threading
@@ -30,27 +30,29 @@ from cluster_reconciler.messages.money import IS_FREE, KEEPS_DISK, PRICE, RENTED
 
 
 class Bill(Struct):
-    """What a machine costs, by its order and by how it was last `listed`."""
+    """The cost of one machine, from its offer and its latest listing."""
 
     offer: Offer | None = None
     rented_at: datetime | None = None
     rate: float | None = None
-    """What `Spending` has been told."""
+    """The hourly rate that was last reported to `Spending`."""
 
     def _price(self, listed: Machine | None) -> float | None:
-        """In full, per hour."""
+        """Return the full hourly price of the running machine, or None if it is unknown."""
         if listed is not None and listed.price is not None:
             return listed.price
         return self.offer.price if self.offer else None
 
     def stopped_price(self, listed: Machine | None) -> float | None:
-        """Per hour."""
+        """Return the hourly price of the machine while it is stopped, or None if it is unknown."""
         if listed is not None and listed.price_stopped is not None:
             return listed.price_stopped
         return self.offer.price_stopped if self.offer else None
 
     def after_stops(self, listed: Machine | None, seconds_off: float) -> RateObserved | None:
-        """For a machine that runs again.  None: that cannot be told."""
+        """Return the rate and total cost of a machine that was stopped for `seconds_off` and runs
+        again, or None if they cannot be computed.
+        """
         price, disk = self._price(listed), self.stopped_price(listed)
         if price is None or disk is None or self.rented_at is None:
             return None
@@ -60,111 +62,119 @@ class Bill(Struct):
         return RateObserved(price, so_far=(price * seconds_on + disk * seconds_off) / 3600)
 
     def metadata(self, listed: Machine | None) -> dict[str, str]:
-        """For its lease.  Without a better time, the estimate begins at the first sight."""
+        """Return the price and rental time to store in the lease.  An unknown rental time is taken
+        to be the time of the first call.
+        """
         self.rented_at = self.rented_at or (listed and listed.rented_at) or datetime.now(UTC)
         price = (listed and listed.price_limit) or self._price(listed)
         priced = {} if price is None else {PRICE: repr(float(price))}
         return {RENTED_AT: self.rented_at.astimezone(UTC).isoformat(), **priced}
 
     def rate_now(self, listed: Machine | None, *, answers: bool) -> float | None:
-        """A machine that answers costs its full price, whatever a listing says."""
+        """Return the current hourly rate.  A machine that answers always costs its full price."""
         if listed is not None and listed.price_now is not None and not answers:
             return listed.price_now
         return self._price(listed)
 
 
 class LeaseRecord(Struct):
-    """It lives from the first word of an attempt to the confirmed end of its machine.  A source
-    adds the fields that only it needs."""
+    """The tracked state of one attempt's machine, kept until the machine's end is confirmed.
+
+    Each source adds its own fields in a subclass.
+    """
 
     identity: AttemptIdentity
     runner: Runner
     spec: LogicalNodeSpec | None = None
     machine: str | None = None
-    """The id of the attempt's lease.  None: it has none yet."""
+    """The machine's id, which is also the lease id.  None until the attempt has a machine."""
     lock: "threading.RLock" = field(default_factory=threading.RLock)
-    """Held while its node is made or removed."""
+    """The lock that is held while the machine's node is created or removed."""
     bill: Bill = field(default_factory=Bill)
 
     is_new: bool = False
-    """This object has ordered it, so nothing runs there that this object has not started."""
+    """Whether this provider instance ordered the machine, and so knows all that runs on it."""
     is_unconfirmed: bool = False
-    """The answer to its order was lost, and no listing has settled that."""
+    """Whether the order's answer was lost, and no listing has yet shown if a machine exists."""
     settled_at: float = -math.inf
-    """A listing that began before this time may lack it."""
+    """The time from which listings must include the new machine.  Earlier ones may lack it."""
 
     listed: Machine | None = None
-    """As it was last seen."""
+    """The machine as it last appeared in a listing."""
     was_seen: bool = False
-    """The service has listed it, or has given its address."""
+    """Whether the service has ever listed the machine or returned its address."""
     offline_since: float | None = None
-    """Since when it is listed as offline and does not answer."""
+    """The time since which the machine has been listed as offline and has not answered."""
     kept_for: float = 0.0
-    """For how many seconds of that it is kept, because it holds a job's work."""
+    """The seconds for which the machine is kept while offline, because it holds a job's work."""
     can_resume: bool = False
-    """It was stopped with its disk, and has not answered since."""
+    """Whether the machine was stopped with its disk intact, and has not answered since."""
     keeps_disk: bool = False
-    """See `KEEPS_DISK`."""
+    """Whether the machine stops and keeps its disk when its job ends without a reconciler."""
     was_resumed: bool = False
-    """This object has asked for its start after a stop."""
+    """Whether this provider instance has requested a start of the stopped machine."""
 
     starter_tag: str = ""
-    """That of the `Starter` with which this object has ordered it."""
+    """The tag of the `Starter` with which this provider instance ordered the machine, if any."""
     has_stored_start: bool = False
-    """Its folder on the shared disk may have one, so a command may run before any login."""
+    """Whether the shared disk may hold a start request, so that a command may run before a login.
+    """
 
     was_looked_up: bool = False
     has_had_login: bool = False
     has_died: bool = False
     is_ending: bool = False
-    """Its node is removed, and only the machine is left to destroy."""
+    """Whether the node has been removed, so that only the machine is left to destroy."""
 
     @property
     def node(self) -> Node | None:
-        """None: its machine has no address."""
+        """Return the node on this machine, or None if the machine has no address."""
         return self.runner.nodes.get(self.identity)
 
     @property
     def answers(self) -> bool:
-        """Whether its link is up.  That counts more than any listing."""
+        """Return whether the link to the machine is up.  This overrides what a listing says."""
         return (node := self.node) is not None and node.link.up.is_set()
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether its link has been up, and is down now."""
+        """Return whether the link to the machine was up earlier and is down now."""
         node = self.node
         return node is not None and bool(node.link.machine) and not node.link.up.is_set()
 
     @property
     def lifecycle(self) -> Lifecycle:
-        """The latest one that is known."""
+        """Return the node's most recent lifecycle settings, or the defaults if none are known."""
         session = self.runner.session(self.identity)
         boot = session.asked.boot if session else self.spec and self.spec.boot
         return self.runner.amended.get(self.identity) or (boot and boot.lifecycle) or Lifecycle()
 
     @property
     def host(self) -> str:
-        """See `Offer.host`.  Empty: it is not known."""
+        """Return the id of the machine's physical host, or an empty string if it is unknown."""
         offer = self.bill.offer
         return str((self.listed and self.listed.host) or (offer and offer.host) or "")
 
     @property
     def is_unused(self) -> bool:
-        """This object has ordered it, and has never logged in."""
+        """Return whether the machine is newly ordered, and has had no login and no stored start."""
         return self.is_new and not (self.has_had_login or self.has_stored_start)
 
     @property
     def starts_alone(self) -> str:
-        """The tag of its `Starter`.  Empty: it has none."""
+        """Return the tag of the machine's `Starter`, or an empty string if it has none."""
         return self.starter_tag or (self.listed.tags.get(STARTER, "") if self.listed else "")
 
     def is_due(self, began: float) -> bool:
-        """Whether a listing that began at this time should have it."""
+        """Return whether a listing that began at this time should include the machine."""
         return self.listed is not None or began >= self.settled_at
 
     def offline_timeout(self) -> float:
-        """The seconds that a machine which is not alive still gets to answer.  A fault of the
-        network may hide it from its service and from us while its work goes on."""
+        """Return the seconds that an offline machine has left to answer, or 0.
+
+        A network failure may hide the machine from both its service and us while its work
+        continues.
+        """
         if self.offline_since is None or self.is_unused:
             return 0.0
         since = max(self.offline_since, node.link.down_since if (node := self.node) else 0.0)
@@ -172,7 +182,7 @@ class LeaseRecord(Struct):
         return max(0.0, since + seconds - monotonic())
 
     def waits(self, wait: Wait | None) -> None:
-        """Show this in its node's status."""
+        """Show this wait in the node's status.  None clears it."""
         self.runner.links.notices.waits(self.identity, wait)
 
 
@@ -180,7 +190,7 @@ R = TypeVar("R", bound=LeaseRecord)
 
 
 class Records(dict[AttemptIdentity, R]):
-    """For any thread: iterate over a copy."""
+    """The machine records by attempt.  Several threads use them, so iterate over a copy."""
 
     def __init__(self, new: type[R], machines: CheckedMachines, runner: Runner) -> None:
         self.machines, self.runner = machines, runner
@@ -189,19 +199,19 @@ class Records(dict[AttemptIdentity, R]):
         self._lock = threading.Lock()
 
     def of(self, identity: AttemptIdentity) -> R:
-        """Its record, or else an empty one that is not stored."""
+        """Return the attempt's record, or else a new empty record that is not stored."""
         return self.get(identity) or self.new(identity)
 
     def of_run(self, run_id: RunId) -> list[R]:
-        """Those of one run."""
+        """Return the records of one run."""
         return [one for one in self.copy().values() if one.identity.run_id == run_id]
 
     def held(self) -> list[R]:
-        """Those with a machine that is to stay."""
+        """Return the records that have a machine which is not being destroyed."""
         return [one for one in self.copy().values() if one.machine and not one.is_ending]
 
     def lease(self, machine: str, record: R) -> LeaseFacts:
-        """With what it costs."""
+        """Build the lease for a machine, with its cost in the metadata."""
         is_free = self.machines.traits.is_free
         metadata = {IS_FREE: "true"} if is_free else record.bill.metadata(record.listed)
         if record.starts_alone:
@@ -211,22 +221,22 @@ class Records(dict[AttemptIdentity, R]):
         return LeaseFacts(self.runner.kind, machine, provider_metadata=metadata)
 
     def name_of(self, machine: str | None) -> str:
-        """Such as "job 48"."""
+        """Return the machine's name for messages, such as "job 48"."""
         return f"{self.machines.traits.noun} {machine}"
 
     def why_stopped(self, machine: Machine) -> str:
-        """For the failure of its node."""
+        """Return the failure reason for a node whose machine has stopped."""
         stopped = f"{self.name_of(machine.id)} has stopped"
         return f"{stopped}: {machine.cause}" if machine.cause else stopped
 
     def is_refuted(self, listed: Listed) -> bool:
-        """Whether it is empty although a machine of the run answers."""
+        """Return whether the listing is empty although a machine of the run answers."""
         return not listed.machines and any(
             one.answers and one.is_due(listed.began) for one in self.held()
         )
 
     def note(self, record: R, found: Machine) -> None:
-        """A listing has it."""
+        """Update a record from the machine's entry in a listing."""
         record.listed, record.was_seen, is_silent = found, True, not record.answers
         # A disk with a result stays even if its machine cannot start: its user may copy from it.
         has_disk = record.keeps_disk and not (found.alive or found.is_offline or found.is_over)
@@ -236,14 +246,14 @@ class Records(dict[AttemptIdentity, R]):
         self.report_rate(record)
 
     def report_rates_to(self, spending: Spending) -> None:
-        """At once, and after each change."""
+        """Report every machine's hourly rate to `spending`, now and after each change."""
         self._spending = spending
         for record in self.copy().values():
             record.bill.rate = None
             self.report_rate(record)
 
     def report_rate(self, record: R, rate: float | None = None) -> None:
-        """If it has changed.  Without `rate`, the listing tells."""
+        """Report the machine's hourly rate if it has changed.  The default comes from the listing."""
         with self._lock:
             if rate is None:
                 rate = record.bill.rate_now(record.listed, answers=record.answers)

@@ -1,7 +1,8 @@
-"""Reaches the node directories of machines without those machines.  See `Traits.shared_disk`.
+"""Accesses node directories through a login host instead of their machines.
 
-The agent there only reads and removes files.  With such a disk, a machine may also end by itself
-before its outputs are fetched; `node/keeper/presence.py` decides when.
+See `Traits.shared_disk`.  The agent on the login host only handles files.  With a shared disk, a
+machine may also end by itself before its outputs are fetched; `node/keeper/presence.py` decides
+when.
 """
 
 import asyncio
@@ -48,18 +49,26 @@ from cluster_reconciler.messages.addresses import group_of
 LOGIN_S, ANSWER_S = 15.0, 90.0
 KEPT_ANSWER_S = 3.0
 LINK_IDLE_S = 30.0
-"""The link is kept for so long after its last use.  A login host is not ours to occupy."""
+"""The seconds for which an unused link to the login host stays open.  Other users share that host.
+"""
 IDLE_S = 3 * BEAT_S
-"""A directory that has shown no life for so long is not in use."""
+"""A directory counts as unused after this many seconds without a heartbeat of its keeper."""
 POLL_S = 0.25
 GIVE_BACK_S = 30.0
-"""Enough for a reconciler that is being restarted, or that connects again."""
+"""The seconds that an idle machine waits before it ends itself, so that a reconciler has time to
+restart or reconnect.
+"""
 MARK_PAUSES_S = (0.1, 0.4, 1.0, 2.0, 5.0, 20.0, 60.0)
-"""The directory is made soon after the attach, but NFS may hide it from others for a minute."""
+"""The pauses between tries to find a node's new directory from the login host.  NFS may hide a new
+directory from other hosts for a minute.
+"""
 
 
 class DiskLink:
-    """To the host that has the disk.  Belongs to the links' thread.  Raises ProviderError."""
+    """A link to the host that has the shared disk, opened on demand and closed when idle.
+
+    Use it only on the links' thread.  Methods raise ProviderError.
+    """
 
     def __init__(self, links: Links, address: Address) -> None:
         self._links, self._address = links, address
@@ -68,7 +77,7 @@ class DiskLink:
         self._keeping: asyncio.Task[None] | None = None
 
     async def link(self) -> Link:
-        """It is up now.  Call this again and again for as long as it is needed."""
+        """Return the connected link.  It closes when idle, so call this again for each use."""
         if self._link is None:
             self._link = self._links.take(self._address)
             self._keeping = asyncio.create_task(self._keep(self._link))
@@ -79,7 +88,7 @@ class DiskLink:
         return link
 
     async def ask(self, what: str, **fields: object) -> Message:
-        """The answer of the agent there."""
+        """Send a request to the agent on the disk's host, and return its answer."""
         async with self.used() as link:
             try:
                 async with asyncio.timeout(ANSWER_S):
@@ -90,7 +99,7 @@ class DiskLink:
 
     @asynccontextmanager
     async def used(self) -> AsyncIterator[Link]:
-        """The `link`, which stays for however long it is used."""
+        """Yield the connected link, and keep it open until the block ends."""
         link = await self.link()
         self._users += 1
         try:
@@ -107,20 +116,24 @@ class DiskLink:
 
 
 class _Remains(Struct):
-    """What this process has done about the directory of one machine."""
+    """The progress in reading and removing one machine's directory."""
 
     heard: dict[str, int] = {}
-    """As `Node.heard`, for a machine that has no node here."""
+    """The number of the last forwarded line of each stream, if the machine has no `Node`."""
     has_lines: bool = False
     reads_disk: bool = False
-    """Its fetch has turned to the shared disk."""
+    """Whether the fetch of the outputs has switched from the machine to the shared disk."""
     fetched: Sequence[str] = ()
     is_clear: bool = False
-    """There is nothing to remove."""
+    """Whether the directory has been removed already."""
 
 
 class SharedDisk:
-    """For any thread, but one at a time for each attempt.  Coroutines are for the links' thread."""
+    """Reads results, logs and outputs from the shared disk, and removes node directories there.
+
+    Any thread may call it, but calls for one attempt must not overlap.  Its coroutines run on the
+    links' thread.
+    """
 
     def __init__(self, address: Address, records: Records[Any], listing: Listing) -> None:
         self._records, self._listing, self._runner = records, listing, records.runner
@@ -132,23 +145,28 @@ class SharedDisk:
         self._marking: dict[Node, asyncio.Task[None]] = {}
 
     def _name(self, identity: AttemptIdentity, machine: str) -> str:
-        """With the machine's id: a later run may use the name again while the directory exists."""
+        """Return the name of the node's directory.  It includes the machine's id, because a later
+        run may reuse the node's name while the directory exists.
+        """
         own = f"{self._runner.ownership.name(identity)}.{quote(machine, safe='')}"
         return directory_of(own, identity, self._runner.places.tasks.get(identity, identity))
 
     async def ask(self, what: str, record: LeaseRecord, machine: str, **fields: object) -> Message:
-        """The login host's answer about its directory."""
+        """Send the login host a request about the machine's directory, and return its answer."""
         return await self._host.ask(what, name=self._name(record.identity, machine), **fields)
 
     # -- before the machine runs ------------------------------------------------------------------
 
     def folder_before_id(self, identity: AttemptIdentity) -> str:
-        """The path of its directory, which the machine's id completes.  Raises ProviderError."""
+        """Return the path of the attempt's directory, without the machine id at its end.
+
+        Raises ProviderError if the login host cannot be reached.
+        """
         return f"{self._links.run(self._host.link()).machine['root']}/{self._name(identity, '')}"
 
     @asynccontextmanager
     async def on_login_host(self, record: LeaseRecord, machine: str) -> AsyncIterator[Node]:
-        """Its node as the login host sees it, which has only the files."""
+        """Yield a `Node` that accesses the machine's files through the login host."""
         self._remains.pop(record.identity, None)
         async with self._host.used() as link:
             name = self._name(record.identity, machine)
@@ -157,7 +175,7 @@ class SharedDisk:
     # -- while the machine runs -------------------------------------------------------------------
 
     def configure(self, record: LeaseRecord, machine: str, node: Node) -> None:
-        """For a new node, on the links' thread."""
+        """Set up a new node to use its directory on the shared disk.  Runs on the links' thread."""
         node.name = machine_of(self._name(record.identity, machine))
         if node.link.is_relayed:
             node.on_attach.append(partial(self._allow_idle_release, record, node))
@@ -175,7 +193,9 @@ class SharedDisk:
         session.spec["give_back"] = {"seconds": seconds, "gang": others}
 
     async def _mark_shared(self, node: Node) -> None:
-        """Only if the login host has the node's directory may the machine end before a fetch."""
+        """Mark the node's directory as shared once the login host sees it.  Only then may the
+        machine end before its outputs are fetched.
+        """
         for pause in MARK_PAUSES_S:
             await asyncio.sleep(pause)
             if node.is_forgotten:
@@ -185,13 +205,13 @@ class SharedDisk:
                     return
 
     def after_turn(self, record: LeaseRecord) -> None:
-        """The machine's next task has a directory of its own."""
+        """Forget a finished task's directory, since the machine's next task gets a new one."""
         self._remains.pop(record.identity, None)
         if (node := record.node) is not None:
             self._marking.pop(node, None)
 
     def before_disconnect(self, record: LeaseRecord) -> None:
-        """Its node is about to be dropped."""
+        """Forward a node's remaining output, and record whether its directory is already removed."""
         if (node := record.node) is not None:
             self._marking.pop(node, None)
             self._remains[record.identity].is_clear = (
@@ -205,19 +225,21 @@ class SharedDisk:
     async def outcome(
         self, identity: AttemptIdentity, machine: str, outputs: Sequence[str] = ()
     ) -> Message:
-        """What its directory tells.  The machine is asked while it answers."""
+        """Read the command's outcome from its directory: through the machine if it answers, or else
+        through the login host.
+        """
         if (node := self._nodes.get(identity)) is not None and node.link.up.is_set():
             return await node.link.ask("outcome", name=node.name, outputs=outputs)
         return await self._host.ask("outcome", name=self._name(identity, machine), outputs=outputs)
 
     async def ends(self, machines: Mapping[AttemptIdentity, str]) -> dict[AttemptIdentity, LifeEnd]:
-        """Those that keepers have recorded."""
+        """Return the command ends that the keepers of these machines have recorded on the disk."""
         names = {self._name(identity, machine): identity for identity, machine in machines.items()}
         found = (await self._host.ask("ends", names=[*names]))["ends"]
         return {names[name]: life_end(end) for name, end in found.items()}
 
     async def until_unused(self, identity: AttemptIdentity, machine: str) -> None:
-        """Raises ProviderError if its command goes on."""
+        """Wait until no command uses the machine's directory.  Raises ProviderError on timeout."""
         until = monotonic() + IDLE_S + BEAT_S
         while await self._may_be_in_use(identity, machine):
             if monotonic() > until:
@@ -225,7 +247,11 @@ class SharedDisk:
             await asyncio.sleep(POLL_S)
 
     async def _may_be_in_use(self, identity: AttemptIdentity, machine: str) -> bool:
-        """A listing that lacks a machine may be wrong, or that of another cluster."""
+        """Return whether a command may still be running in the machine's directory.
+
+        A listing that merely lacks the machine proves nothing: it may be wrong, or from another
+        cluster.
+        """
         if (listed := self._listed(identity, machine)) is not None and listed.is_over:
             return False
         found = await self.outcome(identity, machine)
@@ -237,7 +263,7 @@ class SharedDisk:
         return found if found is not None and found.id == machine else None
 
     async def pass_on_lines(self, identity: AttemptIdentity, machine: str) -> None:
-        """What its command has printed after the machine's link was cut."""
+        """Forward the output that the command printed after the link to its machine was lost."""
         remains, node = self._remains[identity], self._nodes.get(identity)
         name, session = self._name(identity, machine), node.session if node else None
         position = session.position if session else 0
@@ -270,7 +296,7 @@ class SharedDisk:
         folder: str,
         from_machine: Callable[[], FetchAnswer],
     ) -> FetchAnswer:
-        """The outputs come from here unless the machine answers and has them."""
+        """Fetch the outputs from the machine if it answers and has them, or else from the disk."""
         identity, remains, answer = record.identity, self._remains[record.identity], None
         try:
             if record.answers and not remains.reads_disk:
@@ -298,19 +324,19 @@ class SharedDisk:
             remains.reads_disk = True
         answer = Download(link, name, paths).poll(self._runner.fetches, identity, folder)
         if isinstance(answer, Fetched):
-            with suppress(ProviderError):  # The removal says it again.
+            with suppress(ProviderError):  # The removal sends these paths again.
                 self._links.run(self._host.ask("fetched", name=name, paths=paths))
         return answer
 
     # -- after the machine's end ------------------------------------------------------------------
 
     def clear(self, record: LeaseRecord, machine: str) -> None:
-        """Remove the directory of the attempt's machine, unless that is done or it has none."""
+        """Remove the machine's directory, unless it was never created or is already removed."""
         remains = self._remains[record.identity]
         if not (record.is_unused or remains.is_clear):
             self._links.run(self.remove(record.identity, machine, remains.fetched))
         self._remains.pop(record.identity, None)
-        if record.spec is None:  # As for `gc`, which has no end of a run.
+        if record.spec is None:  # `gc` never ends a run, so the code must be removed here.
             self._links.run(self._drop_code(record.identity.run_id, has_ended=False))
 
     async def _drop_code(self, run_id: RunId, *, has_ended: bool) -> None:
@@ -334,12 +360,15 @@ class SharedDisk:
         self._runner.lost_files.warn(identity, done.get("lost", ()))
 
     def directories(self) -> dict[str, Message]:
-        """By name: their `tags`, and the seconds that they are `idle`.  Raises ProviderError."""
+        """Return each node directory's `tags` and `idle` seconds, by name.  Raises ProviderError."""
         return dict(self._links.run(self._host.ask("survey"))["places"])
 
     async def kept_of(self, run_id: RunId) -> list[str]:
-        """See `KeepsOutputs`.  Empty if the host does not answer soon: a run's end waits for it.
-        The run's code is removed too."""
+        """Return the folders on the disk that keep outputs of the run, and remove the run's code.
+
+        Return an empty list if the host does not answer soon, because the end of a run waits for
+        this call.  See `KeepsOutputs`.
+        """
         own = self._runner.ownership.tags_of_run(run_id).items()
         with suppress(ProviderError, TimeoutError):
             async with asyncio.timeout(KEPT_ANSWER_S):
@@ -349,7 +378,7 @@ class SharedDisk:
         return []
 
     def first_survey(self, run_id: RunId) -> dict[str, Message]:
-        """The `directories`, and on later calls for this run none."""
+        """Return the node directories on the first call for a run, and nothing on later calls."""
         found = {}
         if run_id not in self._surveyed:
             with suppress(ProviderError):  # The state file knows them too, unless it is lost.
@@ -360,7 +389,9 @@ class SharedDisk:
     def leftovers(
         self, run_id: RunId, directories: Mapping[str, Message], leases: Sequence[ListedLease]
     ) -> list[ListedLease]:
-        """A dead lease for each directory of the run whose machine has ended, and has no lease."""
+        """Return a dead lease for each directory of the run whose machine has ended and is not in
+        `leases`.
+        """
         known, dead = {one.lease.lease_id for one in leases}, []
         for name, one in directories.items():
             identity, machine = self._runner.ownership.identity(one["tags"]), _machine_in(name)

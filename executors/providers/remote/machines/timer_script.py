@@ -23,7 +23,7 @@ from cluster_reconciler.executors.provider import ProviderError
 
 SCRIPT_BYTES_MAX = 2800
 AGAIN_S, TRY_S = 5, 90
-"""The least time between two tries to destroy the machine, and the time limit of one."""
+"""The least seconds between two tries to destroy the machine, and the time limit of each try."""
 
 # u is the uptime and t the date; e, k and s are END, LIMIT and SPARE; l is what is left.
 # T is made at the boot, before a user could put a link there.  A try never depends on it.
@@ -79,10 +79,11 @@ _STOPPING_TIMER = _TIMER.replace(
 def timer_script(
     self_destruct: str, *, date: int, most: int, least: int, self_stop: str = "", login: int = 0
 ) -> str:
-    """At its first boot the machine lasts until `date`, but from `least` to `most` seconds.  After
-    `self_stop` its next start lasts for `login` seconds.
+    """Return the boot script that starts a machine's self-destruct timer.
 
-    The script returns at once, and holds none of its caller's pipes.  Raises ProviderError.
+    At the first boot the deadline is `date`, limited to between `least` and `most` seconds ahead.
+    After `self_stop`, the next start lasts for `login` seconds.  The script returns at once, and
+    holds none of its caller's pipes.  Raises ProviderError if the script is too long.
     """
     timer, words = _TIMER, _quoted(self_destruct)
     if self_stop:  # The shorter script has the room that released plug-ins count on.
@@ -104,5 +105,5 @@ def timer_script(
 
 
 def _quoted(text: str) -> str:
-    """Shorter than with `shlex.quote`."""
+    """Quote text for the shell, more compactly than `shlex.quote` does."""
     return "'" + text.replace("'", "'\\''") + "'"

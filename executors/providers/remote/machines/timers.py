@@ -1,7 +1,8 @@
-"""Keeps the deadlines at which rented machines destroy themselves.
+"""Renews the deadlines at which rented machines destroy themselves.
 
-Each tick gives every machine that answers its grace anew, as far as the budget lasts.  A job with a
-time limit or `finishes_jobs` does the same for itself while it runs; see `node/keeper/timer.py`.
+Each tick gives every machine that answers a new grace period, as far as the budget lasts.  A job
+with a time limit or `finishes_jobs` renews its own deadline while it runs; see
+`node/keeper/timer.py`.
 """
 
 import asyncio
@@ -33,32 +34,42 @@ from cluster_reconciler.messages.money import UNTIL_SPENT
 
 TICK_S = 1.0
 FOREGROUND_S = 15 * 60.0
-"""A short outage or a closed lid must not cost the outputs of a run that has no `unattended`."""
+"""The seconds that a machine survives without a reconciler if `unattended` is not set.  A short
+outage or a sleeping laptop must not lose the outputs.
+"""
 GRACE_MIN_S = 4 * TICK_S
 LOGIN_S, SPARE_S = 5 * 60.0, 2 * 60.0
-"""The most time for a login: beyond the grace at the first boot, and after a later one."""
+"""The most seconds that a timer allows for a login: LOGIN_S on top of the grace period at the first
+boot, and SPARE_S after a reboot.
+"""
 WIND_DOWN_S = 60.0
-"""What the reconciler gets for its outputs when the budget is used up without notice."""
+"""The seconds that the reconciler gets to fetch outputs if the budget runs out unexpectedly."""
 SHORTEN_S = 2.0
-"""How long an order waits for the other machines to take their new deadlines."""
+"""The seconds that an order waits for the other machines to accept their shortened deadlines."""
 RESULT_S = 5 * 60.0
-"""The most time for which a machine that can stop waits with a result at its full price."""
+"""The most seconds that a machine waits at full price with a job's result before it stops itself.
+"""
 RELEASE_S = 15.0
-"""A machine that holds nothing ends itself after this, in case its provider refuses the destroy."""
+"""The seconds after which a released machine ends itself, in case the provider refuses the destroy.
+"""
 MEASURE_S, FETCH_BYTES_PER_S = 30.0, 5e6
-"""How often the outputs are measured for the budget's margin, and the speed that it assumes."""
+"""How often the outputs are measured, and the assumed download speed.  The budget uses them to
+reserve time for the fetch.
+"""
 TIMEOUT_S = 30.0
-"""For so long a failing renewal is no fault: sshd may start before the timer."""
+"""The seconds for which renewals may fail without a warning: sshd may start before the timer."""
 
 
 class _Kept(Struct):
+    """The state of one machine's timer."""
+
     record: LeaseRecord
     grace: float = 0.0
     renewal: "asyncio.Task[None] | None" = None
     ends_at: float | None = None
-    """As last confirmed."""
+    """The last deadline that the machine has confirmed, by the monotonic clock."""
     ends_on: float = math.inf
-    """The same by the wall clock, which also counts this computer's sleep."""
+    """The last confirmed deadline by the wall clock, which advances while this computer sleeps."""
     off: int = 0
     measuring: "asyncio.Task[None] | None" = None
     failing_since: float | None = None
@@ -66,7 +77,7 @@ class _Kept(Struct):
 
 
 class Timers:
-    """The timers of one provider's machines.  Its methods are for the executors' threads."""
+    """Renews the self-destruct timers of one provider's machines.  Call it from executor threads."""
 
     def __init__(self, links: Links, traits: Traits) -> None:
         self.spending: Spending = NoSpending()
@@ -80,20 +91,25 @@ class Timers:
         return self._links.settings
 
     def finishes(self, spec: LogicalNodeSpec | None) -> bool:
-        """Whether it is a job that runs to its end alone, and so holds off a timer."""
+        """Return whether the node is a job that postpones its machine's timer until it has
+        finished.
+        """
         job = spec.boot.lifecycle if spec else None
         return bool(
             self._traits.self_destruct and self._settings.finishes_jobs and job and job.is_job
         )
 
     def keeps_disk(self, spec: LogicalNodeSpec | None) -> bool:
-        """Whether its machine stops when that job has ended."""
+        """Return whether the machine stops and keeps its disk when its job ends unattended."""
         is_spot = spec is not None and RemoteOptions.of(spec.shape.options).spot
         return self.finishes(spec) and bool(self._traits.self_stop) and not is_spot
 
     def script_for(self, spec: LogicalNodeSpec, *, keeps_disk: bool = False) -> str:
-        """The `Order.script` of a machine that is rented now.  The deadlines of the other machines
-        are first brought within the budget.  Raises ProviderError."""
+        """Return the timer script (`Order.script`) for a machine that is about to be rented.
+
+        The deadlines of the other machines are first shortened to fit the budget.  Raises
+        ProviderError.
+        """
         if not self._traits.self_destruct:
             return ""
         left = self._links.run(self._shorten())
@@ -115,25 +131,29 @@ class Timers:
             self._links.run(self._keep(node, record, spec))
 
     def release(self, node: Node, ended: Callable[[], None]) -> None:
-        """Have the machine of a removed node end itself soon.  `ended` is called when it should
-        have, on the links' thread."""
+        """Make the machine of a removed node end itself soon.
+
+        `ended` is called on the links' thread once the machine's new deadline has passed.
+        """
         if node.is_removed:
             self._links.run(self._release(node, ended))
 
     def explain(self, record: LeaseRecord, loss: str) -> str:
-        """Names the timer, if the last deadline that this process has given it has passed."""
+        """Return the reason for a loss, naming the machine's timer if its last deadline has passed."""
         kept = self._kept.get(record.node) if record.node else None
         has_run_out = kept is not None and time.time() > kept.ends_on
         is_gone = has_run_out and not (record.can_resume or record.answers)
         return f"{loss}; {BY_ITS_TIMER}" if is_gone else loss
 
     def is_spent(self) -> bool:
-        """Whether the timers end the machines now, because of the budget."""
+        """Return whether the budget is used up, so that the timers are about to end the machines."""
         left = self.spending.seconds_left()
         return left is not None and left < 3 * TICK_S
 
     def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
-        """See `Rents`."""
+        """Return the longest time that the machine runs without a reconciler, or None without a
+        timer.
+        """
         if not self._traits.self_destruct:
             return None
         job = job_time(spec) if self._settings.unattended or self.finishes(spec) else 0.0
@@ -145,7 +165,9 @@ class Timers:
         return timedelta(seconds=math.ceil(seconds))
 
     def left_alone(self, spec: LogicalNodeSpec) -> Alone | None:
-        """See `HasTimers`."""
+        """Return what happens to a job's machine without a reconciler, or None if the node is not a
+        job or has no timer.
+        """
         if not (self._traits.self_destruct and spec.boot.lifecycle and spec.boot.lifecycle.is_job):
             return None
         lets_finish = self.finishes(spec) or bool(self._settings.unattended and job_time(spec))
@@ -154,10 +176,11 @@ class Timers:
         return Alone(lets_finish, keeps_disk, timedelta(seconds=math.ceil(after)))
 
     def result_waits(self) -> float:
-        """How long a machine that keeps its disk goes on after its job and the last renewal."""
+        """Return the seconds from a job's end, or a later renewal, until its machine stops itself."""
         return max(min(RESULT_S, 2.5 * self._settings.lost_after), GRACE_MIN_S)
 
     def _grace(self, spec: LogicalNodeSpec | None) -> float:
+        """Return the seconds for which a machine keeps running after its last renewal."""
         alone = max(self._settings.unattended or FOREGROUND_S, self._settings.lost_after)
         stop_time = spec.boot.stop_time if spec else DEFAULT_STOP_TIME
         return max(alone + stop_time.total_seconds(), GRACE_MIN_S)
@@ -201,6 +224,7 @@ class Timers:
         self._ticking = None
 
     async def _measure(self, node: Node, kept: _Kept) -> None:
+        """Regularly report to the budget how long a fetch of the node's outputs would take."""
         record, told = kept.record, 0
         while self._kept.get(node) is kept:
             if (outputs := record.lifecycle.outputs) and self.spending.has_total():
@@ -213,7 +237,7 @@ class Timers:
             await asyncio.sleep(MEASURE_S)
 
     async def _shorten(self) -> float:
-        """Returns the seconds that the budget has left."""
+        """Shorten all deadlines to fit the budget, and return the seconds that the budget has left."""
         before = self._spent_at
         self._look_at_budget()
         if self._spent_at < before and self._kept:
@@ -236,8 +260,11 @@ class Timers:
             self._spent_at = max(now + left, min(self._spent_at, now + WIND_DOWN_S))
 
     async def _renew_when_up(self, node: Node, kept: _Kept) -> None:
-        """At once after a login: a job that starts then can hold its machine only up to the limit
-        that a renewal has set."""
+        """Renew the deadline now, or as soon as the link is up.
+
+        A job that starts right after the login can hold its machine only up to the limit that a
+        renewal has set.
+        """
         await self._renew(node, kept)
         while not (node.link.up.is_set() or node.is_forgotten):
             await happens(node.link.up, TICK_S)
@@ -249,7 +276,7 @@ class Timers:
         is_exempt = record.keeps_disk and record.was_resumed
         left = math.inf if is_exempt else max(0.0, self._spent_at - now)
         limit, spare = None if left == math.inf else left, min(SPARE_S, kept.grace / 4)
-        # Before the question: an answer from before a sleep would say nothing about that time.
+        # Read this before the request: an answer from before a sleep does not cover the sleep.
         is_doubted = record.keeps_disk and self.spending.doubts(record.identity)
         try:
             answer = await link.ask("renew", seconds=kept.grace, limit=limit, spare=spare)
@@ -284,7 +311,10 @@ class Timers:
     def _warn_unless_it_works(
         self, node: Node, kept: _Kept, off: int | None, failure: str | None
     ) -> None:
-        """See `timer.seconds_off` and `timer.last_failure`."""
+        """Warn if the timer has failed to end its machine, or cannot stop it as configured.
+
+        `off` and `failure` come from `timer.seconds_off` and `timer.last_failure`.
+        """
         record, warning = kept.record, None
         if failure:
             warning = (
@@ -300,6 +330,9 @@ class Timers:
         self._warn(node, kept, warning)
 
     def _correct(self, kept: _Kept, off: int, *, is_doubted: bool) -> None:
+        """Correct the spend estimate, now that the machine reports having been stopped for `off`
+        seconds.
+        """
         record = kept.record
         if off == kept.off and not is_doubted:
             return
@@ -319,7 +352,7 @@ class Timers:
 
 
 def job_time(spec: LogicalNodeSpec | None) -> float:
-    """How long its job lasts at most, from its checks to its KILL.  0: it has no time limit."""
+    """Return a job's longest duration in seconds, from its checks to KILL, or 0 without a limit."""
     if spec is None or not (job := spec.boot.lifecycle) or not job.is_job or not job.time_limit:
         return 0.0
     checks = (spec.boot.verify_time or VERIFY_TIMEOUT) * len(spec.boot.verify_commands)

@@ -17,18 +17,21 @@ from cluster_reconciler.messages import AttemptIdentity, Lifecycle, RunId
 from cluster_reconciler.messages.addresses import group_of
 
 SPREAD_SHARE = 0.2
-"""The services of a group are replaced within this part of their time."""
+"""The fraction of the wall time over which the replacements of a group's services are spread."""
 JITTER_S = 2.0
-"""Listings round the time left, and take time.  A smaller change is none."""
+"""Changes of a wall time below this many seconds are ignored, since listings are rounded and late.
+"""
 LOOK_S = 5.0
-"""So long before a stop, a listing is asked for: the limit may just have been extended."""
+"""A listing is requested this many seconds before a stop, in case the limit was just extended."""
 
 _Peers = tuple[RunId, str, int | None]
-"""A run, a group, and the life of a gang.  Without a life: the group's services."""
+"""The key of nodes whose stops are planned together: the run, the group, and a gang's life number
+or None for services.
+"""
 
 
 class Allocation(Struct, frozen=True):
-    """The time of one node's machine, by the monotonic clock."""
+    """The period for which one node has its machine, by the monotonic clock."""
 
     began: float
     ends: float
@@ -36,17 +39,17 @@ class Allocation(Struct, frozen=True):
 
     @property
     def length(self) -> float:
-        """In seconds."""
+        """Return the length of the allocation in seconds."""
         return max(0.0, self.ends - self.began)
 
     @property
     def last_stop(self) -> float:
-        """The latest time to stop the command."""
+        """Return the latest time at which to stop the command."""
         return min(self.began, self.ends) + last_stop(self.length, self.stop_time)
 
 
 def spread(terms: Mapping[Node, Allocation], count: int) -> dict[Node, float]:
-    """Stops of a group of so many services, moved forward as far as it takes to keep them apart."""
+    """Return staggered stop times for a group of `count` services, each as late as possible."""
     stops, following = {}, math.inf
     for node, term in sorted(terms.items(), key=lambda one: (-one[1].last_stop, one[0].name)):
         following = min(term.last_stop, following - SPREAD_SHARE * term.length / count)
@@ -55,23 +58,26 @@ def spread(terms: Mapping[Node, Allocation], count: int) -> dict[Node, float]:
 
 
 class WallTimes:
-    """Plans the stops, and tells the keepers.  All but `left` belongs to the links' thread."""
+    """Plans when to stop each command before its wall time, and sends that to the keepers.
+
+    All methods except `left` run on the links' thread.
+    """
 
     def __init__(self, records: Records[Any], listing: Listing) -> None:
         self._records, self._nodes, self._listing = records, records.runner.nodes, listing
         self._ends: dict[AttemptIdentity, float] = {}
-        """Of each machine that was listed alive.  Infinite: it has no limit."""
+        """The wall time of each machine that was listed as alive.  Infinite if it has no limit."""
         self._counts: dict[_Peers, int] = defaultdict(int)
         """The most machines that each group has had: a replacement must not move the next stop."""
         self._looking: asyncio.TimerHandle | None = None
 
     def left(self, identity: AttemptIdentity) -> float | None:
-        """The seconds until its machine's wall time."""
+        """Return the seconds until the machine's wall time, or None if no limit is known."""
         ends = self._ends.get(identity, math.inf)
         return None if ends == math.inf else max(0.0, ends - monotonic())
 
     async def take(self, listed: Listed) -> None:
-        """Note the limits in a listing."""
+        """Record the wall times in a listing, and plan the stops again."""
         # A takeover lists its machines before it knows them.
         for identity in {*self._ends} - {*self._records.copy(), *listed.machines}:
             del self._ends[identity]
@@ -84,7 +90,7 @@ class WallTimes:
         self.plan()
 
     def plan(self) -> None:
-        """Give each node its stop.  Call it when a limit or a session is new."""
+        """Set each node's stop time.  Call this when a limit changes or a session starts."""
         groups: dict[_Peers, dict[Node, Allocation]] = defaultdict(dict)
         for identity, node in dict(self._nodes).items():
             session, ends = node.session, self._ends.get(identity)
