@@ -27,11 +27,11 @@ OLD_S = 10.0
 """
 
 
-class Held(Struct):
+class HeldEnd(Struct):
     """The delayed reports of one command's end."""
 
     since: float
-    is_odd: bool
+    is_abnormal: bool
     """Whether the command did not exit by itself, so that the machine is the likely cause."""
     reports: list[Callable[[], None]]
 
@@ -40,7 +40,7 @@ class PendingExit:
     """Delays the report of a command's end on one machine.  Thread-safe, and never blocks."""
 
     def __init__(self) -> None:
-        self.held: Held | None = None
+        self.held: HeldEnd | None = None
         self._lock = threading.RLock()
         self._context: BootstrapContext | None = None
         self._is_lost = False
@@ -49,25 +49,30 @@ class PendingExit:
         self._ending_since: float | None = None
         """When the machine was found to be ending, if its command was being followed then."""
 
-    def guard(self, context: BootstrapContext, heard: Callable[[Held], bool]) -> BootstrapContext:
+    def guard(
+        self, context: BootstrapContext, should_hold: Callable[[HeldEnd], bool]
+    ) -> BootstrapContext:
         """Wrap a session's context so that reports of the command's end can be delayed.
 
         The callback is called for each end, and returns whether to delay its report.
         """
 
-        def hold(held: Held) -> None:
+        def hold(held: HeldEnd) -> None:
             with self._lock:
                 if not self._is_lost and self.held is None:
                     self.held = held
-                    if not heard(held):
+                    if not should_hold(held):
                         self.release()
 
-        def report(seen: SessionObservation) -> None:
-            pass_on = partial(context.report, seen)
-            if isinstance(seen, BootstrapFailed):
-                hold(Held(monotonic(), may_be_end_of_machine(seen.reason), [pass_on]))
-            elif isinstance(seen, CommandEnded) and seen.end.ago.total_seconds() < OLD_S:
-                hold(Held(monotonic(), seen.end.cause is EndCause.LOST, [pass_on]))
+        def report(observation: SessionObservation) -> None:
+            pass_on = partial(context.report, observation)
+            if isinstance(observation, BootstrapFailed):
+                hold(HeldEnd(monotonic(), may_be_end_of_machine(observation.reason), [pass_on]))
+            elif (
+                isinstance(observation, CommandEnded)
+                and observation.end.ago.total_seconds() < OLD_S
+            ):
+                hold(HeldEnd(monotonic(), observation.end.cause is EndCause.LOST, [pass_on]))
             else:
                 pass_on()
 
@@ -93,7 +98,11 @@ class PendingExit:
                     report()
 
     def lose(
-        self, reason: str, *, answers: bool, tell: Callable[[BootstrapContext, str], None] | None
+        self,
+        reason: str,
+        *,
+        answers: bool,
+        report_end: Callable[[BootstrapContext, str], None] | None,
     ) -> bool:
         """Report that the machine is lost, and drop any delayed report of the command's end.
 
@@ -104,18 +113,18 @@ class PendingExit:
             held, self.held, self._is_lost = self.held, None, True
             if held is not None or (answers and self._is_running):
                 self._ending_since = held.since if held else monotonic()
-            if self._context is not None and self._is_running and tell is not None:
-                tell(self._context, reason)
+            if self._context is not None and self._is_running and report_end is not None:
+                report_end(self._context, reason)
             elif self._context is not None:
                 self._context.lost(reason)
             return self._context is not None
 
-    def was_told_to_end(self) -> bool:
+    def was_signalled(self) -> bool:
         """Return whether the scheduler's TERM is known to reach the keeper.  That cannot be known
         for a host that does not answer.
         """
         held = self.held
-        return self._ending_since is not None or (held is not None and held.is_odd)
+        return self._ending_since is not None or (held is not None and held.is_abnormal)
 
     def is_unreliable(self, end: LifeEnd) -> bool:
         """Return whether the command exited while the scheduler was ending its machine.

@@ -27,7 +27,7 @@ from cluster_reconciler.executors.provider import (
 from cluster_reconciler.executors.providers.common.keeper_program import agent_program
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node
-from cluster_reconciler.executors.providers.remote.batch.pending_exits import Held, PendingExit
+from cluster_reconciler.executors.providers.remote.batch.pending_exits import HeldEnd, PendingExit
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed, QueueListing
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, Records
 from cluster_reconciler.executors.providers.remote.pacing import in_background
@@ -89,7 +89,7 @@ class QueueRecord(LeaseRecord):
     exit: PendingExit = field(default_factory=PendingExit)
 
     @property
-    def needs_looks(self) -> bool:
+    def needs_polling(self) -> bool:
         """Return whether the scheduler must be polled for this machine."""
         return self.machine is not None or self.is_unconfirmed or self.is_ending
 
@@ -108,23 +108,23 @@ class QueueNews:
         self._seen_at: dict[tuple[str, str], float] = {}
         self._trouble = ""
 
-    def waits(self, identity: AttemptIdentity, what: str | None) -> None:
+    def waits(self, identity: AttemptIdentity, reason: str | None) -> None:
         """Record why a node is queued, and print the reason if it is new for the node's group.
 
         Call this each time the node is found waiting, and with None when the wait ends.
         """
         with self._lock:
-            if what is None:
+            if reason is None:
                 self._since.pop(identity, None)
                 return
             now, group = monotonic(), group_of(identity.node)
             if now < self._since.setdefault(identity, now) + WORTH_S:
                 return
-            key = group, re.sub(r"\d+", "0", what)  # Counts and expected times keep changing.
+            key = group, re.sub(r"\d+", "0", reason)  # Counts and expected times keep changing.
             is_news = now > self._seen_at.get(key, -AGAIN_S) + AGAIN_S
             self._seen_at[key] = now
         if is_news:
-            self._links.notices.progress(printable(f"group {group} waits for {what}"))
+            self._links.notices.progress(printable(f"group {group} waits for {reason}"))
 
     def show(self, error: str, silent: dict[str, str]) -> None:
         """Set or clear the warning about an unreachable scheduler or unreachable machines.
@@ -162,13 +162,13 @@ class QueuePoller:
         self.listing.is_watched = self._is_watched
         self.on_listing: Callable[[Listed], None] = lambda _listed: None
         self.on_judged: Callable[[QueueRecord], None] = lambda _record: None
-        self.tell_end: Callable[[QueueRecord, BootstrapContext, str], None] | None = None
+        self.report_end: Callable[[QueueRecord, BootstrapContext, str], None] | None = None
         """An optional callback that reports a lost machine whose command has no known end yet."""
         self.news = QueueNews(runner.kind, runner.links)
         self.listed = threading.Condition()
         """A condition that is notified after each listing."""
         self._lock, self._woken = threading.Lock(), threading.Event()
-        self._is_looking = False
+        self._is_polling = False
         self._due: dict[RunId, float] = {}
         """When each watched run is listed next."""
         self._began = self._urged_at = self._changed_at = -math.inf
@@ -189,13 +189,13 @@ class QueuePoller:
         """Start the polling thread unless it is running.  It ends when no machines are left."""
         with self._lock:
             self._woken.set()
-            if not self._is_looking:
-                self._is_looking, self._began = True, monotonic()
-                in_background("poller", self._look)
+            if not self._is_polling:
+                self._is_polling, self._began = True, monotonic()
+                in_background("poller", self._poll)
 
     def _is_watched(self, run_id: RunId) -> bool:
-        is_watched = any(one.needs_looks for one in self._records.of_run(run_id))
-        if is_watched and not self._is_looking:
+        is_watched = any(record.needs_polling for record in self._records.of_run(run_id))
+        if is_watched and not self._is_polling:
             self.watch()
         return is_watched
 
@@ -214,19 +214,21 @@ class QueuePoller:
                 record.changed_at = monotonic()
             self.watch()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         while True:
             with self._lock:
                 self._woken.clear()
-                watched = [one for one in self._records.copy().values() if one.needs_looks]
+                watched = [
+                    record for record in self._records.copy().values() if record.needs_polling
+                ]
                 if not watched or self._machines.closed.is_set():
-                    self._is_looking, self._due = False, {}
+                    self._is_polling, self._due = False, {}
                     break
             runs = {record.identity.run_id for record in watched}
             self._due = {run_id: self._due_at(run_id, watched) for run_id in runs}
             pause = TICK_S
             for run_id, due in self._due.items():
-                if not self.listing.is_out(run_id):
+                if not self.listing.is_pending(run_id):
                     pause = min(pause, due - monotonic())
                     if due <= monotonic():
                         self.listing.ask(run_id).add_done_callback(lambda _: self._woken.set())
@@ -260,7 +262,7 @@ class QueuePoller:
         listed, machine = self.listing.newest(record.identity.run_id), record.machine
         if record.destroyed_at is None or listed is None:
             return False
-        if any(one.id == machine for one in listed.machines.get(record.identity, ())):
+        if any(entry.id == machine for entry in listed.machines.get(record.identity, ())):
             return False
         return listed.began > record.destroyed_at or machine in listed.ended or bool(record.cause)
 
@@ -272,10 +274,10 @@ class QueuePoller:
             return False
         return record.dead_since is None and record.exit.held is None
 
-    def meet(self, run_id: RunId) -> None:
+    def wait_for_near_listing(self, run_id: RunId) -> None:
         """Wait briefly for an imminent listing, so that a look-up does not just miss it."""
         is_near = self._due.get(run_id, math.inf) < monotonic() + MEET_S / 2
-        is_near |= self.listing.is_out(run_id)
+        is_near |= self.listing.is_pending(run_id)
         if is_near and len(self._records) <= MEET_MOST and not self.listing.trouble(run_id):
             with self.listed:
                 self.listed.wait(MEET_S)
@@ -294,13 +296,13 @@ class QueuePoller:
 
     def _take(self, listed: Listed) -> None:
         self.on_listing(listed)
-        if not self._has_packed and any(one.is_queued for one in listed.all()):
+        if not self._has_packed and any(machine.is_queued for machine in listed.all()):
             self._has_packed = True
             in_background("packing", agent_program)  # Else the first link holds up all others.
         for record in self._records.of_run(listed.run_id):
-            if (found := listed.find(record.identity, record.machine)) is not None:
-                self._note(record, found)
-            self._judge(record, listed, found)
+            if (entry := listed.find(record.identity, record.machine)) is not None:
+                self._note(record, entry)
+            self._judge(record, listed, entry)
             self.on_judged(record)
         if self.listing.calls(listed.run_id).error:  # This is still the previous listing's error.
             self._links.run(self._links.try_now())
@@ -318,36 +320,36 @@ class QueuePoller:
         self._changed_at = monotonic()
         self.watch()
 
-    def _note(self, record: QueueRecord, found: Machine) -> None:
+    def _note(self, record: QueueRecord, entry: Machine) -> None:
         before = record.listed
-        if before is not None and _stage(before) != _stage(found):
+        if before is not None and _stage(before) != _stage(entry):
             record.changed_at = monotonic()
             if before.is_queued and (node := record.node) is not None:
                 self._links.run(self._links.try_now(node.link))
-        self._records.note(record, found)
+        self._records.note(record, entry)
 
-    def _judge(self, record: QueueRecord, listed: Listed, found: Machine | None) -> None:
+    def _judge(self, record: QueueRecord, listed: Listed, entry: Machine | None) -> None:
         """Decide from a listing whether the machine is lost, and report it if so."""
         if record.machine is None:
-            record.is_unconfirmed &= found is not None or listed.began < record.settled_at
+            record.is_unconfirmed &= entry is not None or listed.began < record.settled_at
         elif record.is_ending:
             return
-        elif found is None:
+        elif entry is None:
             # A wrong filter may hide a machine that answers.  A deleted one soon stops answering.
             if record.is_due(listed.began) and not self._is_calm(record):
                 held, last = record.exit.held, record.listed
-                if held is None or held.is_odd or not record.answers:
+                if held is None or held.is_abnormal or not record.answers:
                     name = self._records.name_of(record.machine)
                     gone = f"{name} is gone: it was deleted, or ended unseen"
                     reason = self._records.why_stopped(last) if last and last.cause else gone
                     self._give_up(record, reason)
-        elif found.alive or record.offline_timeout():
+        elif entry.alive or record.offline_timeout():
             record.dead_since = None
-        elif record.has_had_login or not found.never_starts:
+        elif record.has_had_login or not entry.never_starts:
             record.dead_since = record.dead_since or monotonic()
-            is_all = found.cause or found.is_over or not self.listing.is_near(listed.run_id)
-            if is_all or record.has_died:
-                self._give_up(record, self._records.why_stopped(found))
+            is_final = entry.cause or entry.is_over or not self.listing.is_near(listed.run_id)
+            if is_final or record.has_died:
+                self._give_up(record, self._records.why_stopped(entry))
 
     def _give_up(self, record: QueueRecord, reason: str) -> None:
         """Report the machine as lost, even if it still answers: the scheduler is about to end it."""
@@ -355,21 +357,23 @@ class QueuePoller:
             return
         is_news, record.cause, record.has_died = not record.has_died, reason, True
         notices = self._links.notices
-        tell = self.tell_end and partial(self.tell_end, record)
-        is_untold = is_news and not record.exit.lose(reason, answers=record.answers, tell=tell)
+        report_end = self.report_end and partial(self.report_end, record)
+        is_unreported = is_news and not record.exit.lose(
+            reason, answers=record.answers, tell=report_end
+        )
         # Before the first login, the next look-up reports the loss.
-        if is_untold and record.has_had_login and isinstance(notices, HearsLosses):
+        if is_unreported and record.has_had_login and isinstance(notices, HearsLosses):
             notices.lost(record.identity, reason)
         if (node := record.node) is not None:
             self._links.run(node.machine_has_stopped())
 
-    def hears_end(self, record: QueueRecord, held: Held) -> bool:
+    def should_hold_end(self, record: QueueRecord, held: HeldEnd) -> bool:
         """Request a listing after a command's end, and return whether the report must wait for it."""
         if record.is_ending or self._records.get(record.identity) is not record:
             return False
         record.changed_at = monotonic()
         self.wake()
-        return held.is_odd or self.listing.is_near(record.identity.run_id)
+        return held.is_abnormal or self.listing.is_near(record.identity.run_id)
 
     def _tick(self, watched: Sequence[QueueRecord]) -> None:
         """Act on expired timeouts, and update the warning about machines that do not answer."""
@@ -399,15 +403,15 @@ class QueuePoller:
         has_outputs = record.lifecycle.outputs and self._machines.traits.shared_disk is None
         return bool(has_outputs and record.answers)
 
-    def _decide(self, record: QueueRecord, held: Held) -> None:
+    def _decide(self, record: QueueRecord, held: HeldEnd) -> None:
         """Report a delayed end once the machine is ruled out as its cause, or the wait times out."""
         run_id, waited = record.identity.run_id, monotonic() - held.since
-        time = self._time_for_cause(record)
+        timeout = self._time_for_cause(record)
         has_looked = self._judged.get(run_id, 0) > held.since or bool(self.listing.trouble(run_id))
-        if not held.is_odd:
+        if not held.is_abnormal:
             if has_looked or waited > CAUSE_S:
                 record.exit.release()
-        elif waited > time and (has_looked or self._fetches_first(record)):
+        elif waited > timeout and (has_looked or self._fetches_first(record)):
             record.waits(None)
             record.exit.release()
         else:

@@ -70,7 +70,7 @@ class Scheduler:
         self._listing = poller.listing
         self.leases = leases = Leases(self.records, poller.listing)
         leases.excuse = poller.excuse
-        leases.is_being_ended = lambda record: bool(record.cause) or record.exit.was_told_to_end()
+        leases.is_being_ended = lambda record: bool(record.cause) or record.exit.was_signalled()
         poller.on_listing = partial(leases.take, may_be_lifted=True)
         runner.links.broke, runner.links.warns = poller.wake, False
         self.fetch, self.take_back = leases.fetch, leases.take_back
@@ -78,7 +78,7 @@ class Scheduler:
         if leases.disk is not None and machines.can.create_with_starter:
             self._stored = stored = StoredStarts(leases, leases.disk)
             leases.orders.starter, leases.configure = stored.starter, stored.configure
-            poller.on_judged, poller.tell_end = stored.follow, stored.tell_end
+            poller.on_judged, poller.report_end = stored.follow, stored.report_end
 
     def _waits(self, identity: AttemptIdentity, wait: Wait) -> None:
         self._runner.links.notices.waits(identity, wait)
@@ -95,8 +95,8 @@ class Scheduler:
             self._waits(identity, AWAY)
             return CreateDeferred(AWAY_PAUSE)
         deferred = self.leases.prepare(identity, spec, price_max)
-        if deferred and (what := self.leases.orders.refusals.shown(identity)):
-            self._poller.news.waits(identity, what)
+        if deferred and (reason := self.leases.orders.refusals.wait_reason(identity)):
+            self._poller.news.waits(identity, reason)
         return deferred
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
@@ -132,10 +132,10 @@ class Scheduler:
             is_gone = record.has_died and not (listed and identity in listed.machines)
             return None if is_gone else LeaseCreated(self.records.lease(record.machine, record))
         listed = self._listing.recent(identity.run_id)
-        if listed is not None and (found := listed.find(identity)) is not None:
-            record.machine, record.is_unconfirmed = found.id, False
-            self.records.note(record, found)
-            return LeaseCreated(self.records.lease(found.id, record))
+        if listed is not None and (entry := listed.find(identity)) is not None:
+            record.machine, record.is_unconfirmed = entry.id, False
+            self.records.note(record, entry)
+            return LeaseCreated(self.records.lease(entry.id, record))
         if not record.is_unconfirmed:  # That listing has settled it.
             return None
         what = "a listing that shows whether its order was accepted"
@@ -184,20 +184,20 @@ class Scheduler:
         if self._stored is None or record.has_had_login or self._stored.has_session(record):
             return False
         if record.cause:
-            return self._stored.has_news(record, machine)
+            return self._stored.had_stored_start(record, machine)
         if record.starts_alone and record.listed is None:
-            self._poller.meet(record.identity.run_id)
+            self._poller.wait_for_near_listing(record.identity.run_id)
         # Wait for a listing, which may show that the machine will never start.
-        if not (record.starts_alone and (found := record.listed) and found.alive):
+        if not (record.starts_alone and (entry := record.listed) and entry.alive):
             return False
-        is_early = (found.is_queued or record.is_new) and not found.never_starts
+        is_early = (entry.is_queued or record.is_new) and not entry.never_starts
         return is_early and self._stored.prepare(record, machine)
 
     def _look_up(self, record: QueueRecord, machine: str) -> Lookup:
         if record.cause:  # A machine that is being ended gets no command, although it answers.
             raise ProviderError(record.cause, Disposition.ATTEMPT_ENDING)
         if record.listed and record.listed.is_queued and record.node is None:
-            self._poller.meet(record.identity.run_id)
+            self._poller.wait_for_near_listing(record.identity.run_id)
         answer = self.leases.look_up(record, machine) or self._in_queue(record)
         if answer.endpoint is not None:
             self._poller.news.waits(record.identity, None)
@@ -214,36 +214,36 @@ class Scheduler:
         """
         if record.identity in self.records:
             return self._in_queue(record)
-        found = self._listing.fresh(record.identity.run_id).find(record.identity, record.machine)
-        if found is None or found.is_over:
+        entry = self._listing.fresh(record.identity.run_id).find(record.identity, record.machine)
+        if entry is None or entry.is_over:
             return LeaseAbsent()
-        if not (found.alive or found.never_starts):
-            raise ProviderError(self.records.why_stopped(found), Disposition.ATTEMPT_ENDING)
-        return EndpointLookup(is_queued=found.is_queued)
+        if not (entry.alive or entry.never_starts):
+            raise ProviderError(self.records.why_stopped(entry), Disposition.ATTEMPT_ENDING)
+        return EndpointLookup(is_queued=entry.is_queued)
 
     def _in_queue(self, record: QueueRecord) -> EndpointLookup:
         """Show why a machine does not answer yet, and return whether it counts as queued."""
-        identity, found, boots = record.identity, record.listed, self.leases.boots
+        identity, entry, boots = record.identity, record.listed, self.leases.boots
         if record.cause:
             raise ProviderError(record.cause, Disposition.ATTEMPT_ENDING)
-        if found is not None and found.never_starts and not record.has_had_login:
-            return boots.never_starts(record, found)
+        if entry is not None and entry.never_starts and not record.has_had_login:
+            return boots.never_starts(record, entry)
         if boots.raised.get(identity) == WaitKind.NEVER_STARTS:
             del boots.raised[identity]
         if self._listing.trouble(identity.run_id):
             boots.refused_since.pop(identity, None)
             self._waits(identity, AWAY)
-        elif found is not None and found.is_queued:
-            self._waits(identity, wait_in_queue(found))
-        elif found is None or (record.node is None and self._listing.is_slow):
+        elif entry is not None and entry.is_queued:
+            self._waits(identity, wait_in_queue(entry))
+        elif entry is None or (record.node is None and self._listing.is_slow):
             self._waits(identity, NEXT_LISTING if self._listing.is_slow else UNLISTED)
         else:
-            boots.show_wait(record, found)
+            boots.show_wait(record, entry)
             link = record.node.link if record.node and record.node.session is None else None
             if link and link.fault and monotonic() > link.down_since + PYTHON_S:
                 self._poller.news.waits(identity, f"a login to {link.trouble()}")
             return EndpointLookup()
-        is_placed = found is not None and (found.is_placed or not found.is_queued)
+        is_placed = entry is not None and (entry.is_placed or not entry.is_queued)
         return EndpointLookup(is_queued=True, is_placed=is_placed)
 
     # -- commands ---------------------------------------------------------------------------------
@@ -255,12 +255,12 @@ class Scheduler:
         """
         # The guard must be on the stored record, also if no other call has come before.
         record = self.records.setdefault(context.identity, self.records.of(context.identity))
-        heard = partial(self._poller.hears_end, record)
+        heard = partial(self._poller.should_hold_end, record)
         guarded, record.exit_code = record.exit.guard(context, heard), None
         if self._stored is None or not self._stored.start(record, session, guarded):
             self.leases.start(session, guarded)
         elif record.cause:
-            self._stored.tell_end(record, context, record.cause)
+            self._stored.report_end(record, context, record.cause)
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
         """Stop the command and return how it ended, from the machine, shared disk or listing."""
@@ -344,7 +344,7 @@ class Scheduler:
             ending = scheduler_wait("the end of its machine", WaitKind.SCHEDULER)
             record.waits(AWAY if self._listing.trouble(identity.run_id) else ending)
             return False
-        self._listing.is_gone(identity.run_id, machine)
+        self._listing.mark_gone(identity.run_id, machine)
         self._poller.news.waits(identity, None)
         self.leases.orders.refusals.retry_longest_waiting()
         record.waits(None)
@@ -362,8 +362,8 @@ class Scheduler:
         if self.leases.disk is None or code is None or node is None:
             return False
         with suppress(ProviderError):
-            asked = node.link.ask_within(CONFIRM_S, "exit", code=code)
-            return bool(self._runner.links.run(asked)["exits"])
+            request = node.link.ask_within(CONFIRM_S, "exit", code=code)
+            return bool(self._runner.links.run(request)["exits"])
         return False
 
     def _request_end(self, record: QueueRecord, machine: str) -> bool:
@@ -395,5 +395,5 @@ class Scheduler:
         Waiting for a slow listing to confirm its end would only delay `down`, or the node's
         replacement, for minutes.
         """
-        is_unheard = record.has_died and not record.exit.was_told_to_end()
+        is_unheard = record.has_died and not record.exit.was_signalled()
         return record.is_quiet and not (is_unheard and record.has_had_login)

@@ -150,15 +150,15 @@ class StoredStarts:
             record.has_stored_start = True
         return record.has_stored_start
 
-    def has_news(self, record: QueueRecord, machine: str) -> bool:
+    def had_stored_start(self, record: QueueRecord, machine: str) -> bool:
         """Return whether a machine that ended before the takeover had a stored start, so that its
         job's result can be read from the shared disk.
         """
         if not record.lifecycle.is_job:
             return False
         with suppress(ProviderError):
-            found = self._links.run(self._disk.outcome(record.identity, machine))
-            record.has_stored_start |= found["has_stored_start"]
+            outcome = self._links.run(self._disk.outcome(record.identity, machine))
+            record.has_stored_start |= outcome["has_stored_start"]
         return record.has_stored_start
 
     # -- the session ------------------------------------------------------------------------------
@@ -175,24 +175,24 @@ class StoredStarts:
         if record.has_had_login or record.answers or not _is_alone(record):
             return False
         record.has_stored_start = True
-        self._awaiting[record.identity] = waits = Awaiting(asked, context)
-        self._begin_storing(record, waits)
+        self._awaiting[record.identity] = awaiting = Awaiting(asked, context)
+        self._begin_storing(record, awaiting)
         return True
 
-    def _begin_storing(self, record: QueueRecord, waits: Awaiting) -> None:
-        session = self._runner.new_session(record.spec, waits.asked, waits.context, "")
+    def _begin_storing(self, record: QueueRecord, awaiting: Awaiting) -> None:
+        session = self._runner.new_session(record.spec, awaiting.asked, awaiting.context, "")
 
         async def begin() -> None:
-            is_current = self._awaiting.get(record.identity) is waits and not record.cause
-            if is_current and waits.storing is None:
-                waits.is_due = False
-                waits.storing = asyncio.create_task(self._store(record, waits, session))
+            is_current = self._awaiting.get(record.identity) is awaiting and not record.cause
+            if is_current and awaiting.storing is None:
+                awaiting.is_due = False
+                awaiting.storing = asyncio.create_task(self._store(record, awaiting, session))
 
         self._links.run(begin())
 
-    async def _store(self, record: QueueRecord, waits: Awaiting, session: Session) -> None:
-        asked, life = waits.asked, session.life or ANY_LIFE
-        tag = _tag_of(asked.boot, waits.context.env)
+    async def _store(self, record: QueueRecord, awaiting: Awaiting, session: Session) -> None:
+        asked, life = awaiting.asked, session.life or ANY_LIFE
+        tag = _tag_of(asked.boot, awaiting.context.env)
         is_fit = record.starts_alone == tag and _may_start(asked.boot)
         record.waits(Wait("the storing of its start on the shared disk"))
         try:
@@ -201,81 +201,87 @@ class StoredStarts:
                     program = await asyncio.to_thread(stored_start_program)
                     await node.store_start(session, base64.b64encode(program).decode())
             elif life != ANY_LIFE:
-                found = await self._disk.ask("withdraw", record, asked.lease_id, life=0)
-                if found["is_unused"]:
+                withdrawal = await self._disk.ask("withdraw", record, asked.lease_id, life=0)
+                if withdrawal["is_unused"]:
                     why = "its queued job has other variables, or is for another kind of group"
                     session.end_life(LifeEnd(life, EndCause.STOPPED, why, is_last=True))
                     return
-            waits.is_stored = True
+            awaiting.is_stored = True
         except Unreachable:
-            waits.is_due = True
+            awaiting.is_due = True
         except ProviderError as error:
             logger.warning(
                 "{} starts only while a reconciler runs: {}", record.identity.node, error
             )
-        waits.storing = None
-        in_background("stored start", partial(self._show_or_attach, record, waits))
+        awaiting.storing = None
+        in_background("stored start", partial(self._show_or_attach, record, awaiting))
 
     def follow(self, record: QueueRecord) -> None:
         """Advance a stored start after a listing: store it again if needed, or attach to the job."""
         self._let_start(record)
-        if (waits := self._awaiting.get(record.identity)) is None or record.cause:
+        if (awaiting := self._awaiting.get(record.identity)) is None or record.cause:
             return
-        boot, amended = waits.asked.boot, self._runner.amended.get(record.identity)
+        boot, amended = awaiting.asked.boot, self._runner.amended.get(record.identity)
         if amended is not None and amended != boot.lifecycle:
-            waits.asked = replace(waits.asked, boot=replace(boot, lifecycle=amended))
-            waits.is_due = True
-        if waits.is_due and waits.storing is None:
+            awaiting.asked = replace(awaiting.asked, boot=replace(boot, lifecycle=amended))
+            awaiting.is_due = True
+        if awaiting.is_due and awaiting.storing is None:
             with suppress(ProviderError):  # The provider is closed.
-                self._begin_storing(record, waits)
-        self._show_or_attach(record, waits)
+                self._begin_storing(record, awaiting)
+        self._show_or_attach(record, awaiting)
 
     def _let_start(self, record: QueueRecord) -> None:
         """Let a gang member start once all members are set up.  Without a shared disk, the members
         cannot see that for themselves.
         """
         node, group = record.node, group_of(record.identity.node)
-        own = node.session if node else None
-        if not (node and own and own.awaits_gang and (life := own.asked.life)):
+        session = node.session if node else None
+        if not (node and session and session.awaits_gang and (life := session.asked.life)):
             return
         records = self._leases.records.of_run(record.identity.run_id)
         gang = (
-            self._runner.session(r.identity) for r in records if group_of(r.identity.node) == group
+            self._runner.session(other.identity)
+            for other in records
+            if group_of(other.identity.node) == group
         )
-        count = sum(one.life == own.life and one.awaits_gang is not None for one in gang if one)
+        count = sum(
+            member.life == session.life and member.awaits_gang is not None
+            for member in gang
+            if member
+        )
         if str(count) == life.variables.get("WORLD_SIZE"):
-            in_background("gang", partial(self._tell_all_at_start, node, life.number))
+            in_background("gang", partial(self._send_all_at_start, node, life.number))
 
-    def _tell_all_at_start(self, node: Node, life: int) -> None:
+    def _send_all_at_start(self, node: Node, life: int) -> None:
         with suppress(ProviderError):  # The next listing tries again.
             self._links.run(node.link.ask("all_at_start", name=node.name, life=life))
 
-    def _show_or_attach(self, record: QueueRecord, waits: Awaiting) -> None:
-        found, is_storing = record.listed, waits.storing is not None
-        if self._awaiting.get(record.identity) is not waits or record.cause:
+    def _show_or_attach(self, record: QueueRecord, awaiting: Awaiting) -> None:
+        entry, is_storing = record.listed, awaiting.storing is not None
+        if self._awaiting.get(record.identity) is not awaiting or record.cause:
             return
-        if found is not None and found.alive and found.address is not None:
-            waits.running_since = min(waits.running_since, now := monotonic())
-            may_wait = is_storing or (waits.is_stored and len(self._leases.records) > FEW)
+        if entry is not None and entry.alive and entry.address is not None:
+            awaiting.running_since = min(awaiting.running_since, now := monotonic())
+            may_wait = is_storing or (awaiting.is_stored and len(self._leases.records) > FEW)
             # A long upload moves to the machine's own link, since the machine ends without a link.
-            if not may_wait or now >= waits.running_since + BRIEF_S:
-                in_background("attach", partial(self._attach, record, waits))
+            if not may_wait or now >= awaiting.running_since + BRIEF_S:
+                in_background("attach", partial(self._attach, record, awaiting))
         elif is_storing:
             return
-        elif found is not None and found.never_starts:
-            why = f"its machine cannot start: {found.waiting or found.cause}"
+        elif entry is not None and entry.never_starts:
+            why = f"its machine cannot start: {entry.waiting or entry.cause}"
             wait = Wait(f"a change, since {why}", kind=WaitKind.NEVER_STARTS, obstacle=why)
-            record.waits(replace(wait, starts_alone=waits.is_stored))
+            record.waits(replace(wait, starts_alone=awaiting.is_stored))
         else:
-            wait = wait_in_queue(found) if found and found.is_queued else UNLISTED
-            record.waits(replace(wait, starts_alone=waits.is_stored))
+            wait = wait_in_queue(entry) if entry and entry.is_queued else UNLISTED
+            record.waits(replace(wait, starts_alone=awaiting.is_stored))
 
-    def _attach(self, record: QueueRecord, waits: Awaiting) -> None:
+    def _attach(self, record: QueueRecord, awaiting: Awaiting) -> None:
         with record.lock, suppress(ProviderError):  # The next listing tries again.
-            if self._awaiting.get(record.identity) is waits:
-                self._links.run(_cancel(waits))
+            if self._awaiting.get(record.identity) is awaiting:
+                self._links.run(_cancel(awaiting))
                 record.waits(None)
-                self._leases.start(waits.asked, waits.context)
+                self._leases.start(awaiting.asked, awaiting.context)
                 del self._awaiting[record.identity]
 
     def configure(self, record: QueueRecord, machine: str, node: Node) -> None:
@@ -288,8 +294,8 @@ class StoredStarts:
                 session.add_setup()
             if record.has_stored_start and not record.has_had_login:
                 record.has_had_login, link = True, node.link
-                place = HostEndpoint(link.peer_host, link.name, hardware=record.host or None)
-                _tell_endpoint(session.context, place)
+                endpoint = HostEndpoint(link.peer_host, link.name, hardware=record.host or None)
+                _report_endpoint(session.context, endpoint)
                 in_background("bypass", partial(self._bypass, record, machine))
 
         node.on_attach.append(has_attached)
@@ -314,22 +320,22 @@ class StoredStarts:
         the machine can keep the life from starting.  Raises ProviderError.
         """
         with record.lock:
-            waits = self._awaiting.pop(record.identity, None)
-        if waits is not None:
-            self._links.run(_cancel(waits))
+            awaiting = self._awaiting.pop(record.identity, None)
+        if awaiting is not None:
+            self._links.run(_cancel(awaiting))
             record.waits(None)
         if record.has_had_login or not _is_alone(record):
             return None
         record.has_stored_start = True
         try:
-            found = self._links.run(self._disk.ask("withdraw", record, machine, life=life))
+            withdrawal = self._links.run(self._disk.ask("withdraw", record, machine, life=life))
         except ProviderError as error:
             raise ProviderError(f"its start cannot be withdrawn: {error}", retry_after=0) from error
-        if not found["is_unused"]:
+        if not withdrawal["is_unused"]:
             return None
-        return unbegun_end(self._runner.session(record.identity), life, found["fault"])
+        return unbegun_end(self._runner.session(record.identity), life, withdrawal["fault"])
 
-    def tell_end(self, record: QueueRecord, context: BootstrapContext, reason: str) -> None:
+    def report_end(self, record: QueueRecord, context: BootstrapContext, reason: str) -> None:
         """Report an ended machine: with its command's result from the shared disk, or else as lost."""
         asked = self._latest.get(record.identity)
         if asked is None or record.answers or not _is_alone(record):
@@ -353,21 +359,21 @@ class StoredStarts:
             context.lost(reason)
             return
         if record.host and not record.has_had_login:
-            _tell_endpoint(context, HostEndpoint(record.host, hardware=record.host))
+            _report_endpoint(context, HostEndpoint(record.host, hardware=record.host))
         context.report(CommandEnded(context.session_id, end))
 
     async def _end_on_disk(
         self, record: QueueRecord, asked: BootstrapSessionSpec, reason: str
     ) -> LifeEnd | None:
         life, machine = asked.life.number if asked.life else ANY_LIFE, asked.lease_id
-        if (waits := self._awaiting.get(record.identity)) is not None:
-            await _cancel(waits)
-        found = await self._disk.ask("withdraw", record, machine, life=life)
-        if found["is_unused"]:
+        if (awaiting := self._awaiting.get(record.identity)) is not None:
+            await _cancel(awaiting)
+        withdrawal = await self._disk.ask("withdraw", record, machine, life=life)
+        if withdrawal["is_unused"]:
             return LifeEnd(life, EndCause.START, reason, is_unfit=True)
-        if found.get("life", life) < life:
+        if withdrawal.get("life", life) < life:
             return LifeEnd(life, EndCause.STOPPED, reason, is_last=True)
-        if found.get("digest") != life_digest(asked):
+        if withdrawal.get("digest") != life_digest(asked):
             return None
         end = await self._leases.expiry.end_on_disk(self._disk, record, machine)
         # Leave `is_last` to the stop.  Set here, it would keep a bad host from being blamed.
@@ -392,13 +398,13 @@ def _may_start(boot: BootSpec) -> bool:
     return job is not None and job.is_job and not any(references_in(boot.env))
 
 
-async def _cancel(waits: Awaiting) -> None:
-    if (task := waits.storing) is not None:
+async def _cancel(awaiting: Awaiting) -> None:
+    if (task := awaiting.storing) is not None:
         task.cancel()
         await asyncio.wait([task])
 
 
-def _tell_endpoint(context: BootstrapContext, endpoint: HostEndpoint) -> None:
+def _report_endpoint(context: BootstrapContext, endpoint: HostEndpoint) -> None:
     stage = BootstrapStage.SSH_READY
     context.report(BootstrapObserved(context.session_id, stage, endpoint=endpoint))
 

@@ -30,7 +30,7 @@ class NoAddressYet(ProviderError):
     """Raised while the call that asks for a machine's address is still running or is throttled."""
 
 
-class _Asked(Struct):
+class _Query(Struct):
     at: float = 0.0
     wanted_at: float = 0.0
     answer: Future[Address | None] | None = None
@@ -48,7 +48,7 @@ class Addresses:
     def __init__(self, machines: CheckedMachines) -> None:
         self._machines = machines
         self._lock = threading.Lock()
-        self._asked: dict[str, _Asked] = {}
+        self._queries: dict[str, _Query] = {}
         self._allowance = Allowance(GAP_S, AT_ONCE)
         self._news = 0
         """How many calls in a row have brought a new address."""
@@ -60,29 +60,29 @@ class Addresses:
         longer would keep the machine from being destroyed.
         """
         with self._lock:
-            now, is_first = monotonic(), machine not in self._asked
-            asked = self._asked.setdefault(machine, _Asked())
-            asked.wanted_at, answer = now, asked.answer
-            if answer is None and not (is_first or is_urgent or self._takes_turn(asked)):
-                return asked.address
-            if answer is None or (now > asked.at + ASK_AGAIN_S and not answer.done()):
+            now, is_first = monotonic(), machine not in self._queries
+            query = self._queries.setdefault(machine, _Query())
+            query.wanted_at, answer = now, query.answer
+            if answer is None and not (is_first or is_urgent or self._takes_turn(query)):
+                return query.address
+            if answer is None or (now > query.at + ASK_AGAIN_S and not answer.done()):
                 answer = in_background("address", partial(self._machines.address, machine))
-                asked.at, asked.answer = now, answer
-        if not wait([answer], max(0.0, asked.at + ADDRESS_S - monotonic())).done:
+                query.at, query.answer = now, answer
+        if not wait([answer], max(0.0, query.at + ADDRESS_S - monotonic())).done:
             raise NoAddressYet(f"{self._machines.name}.address has not returned yet")
         with self._lock:
-            asked.answer, news, self._news = None, self._news, 0
+            query.answer, news, self._news = None, self._news, 0
             try:
                 address = answer.result()
             except Throttled as refusal:
                 raise NoAddressYet(str(refusal)) from None
-            if address is not None and address != asked.address:
+            if address is not None and address != query.address:
                 self._news = news + 1
                 self._allowance.use(-1)
-            asked.address = address
+            query.address = address
         return address
 
-    def _takes_turn(self, asked: _Asked) -> bool:
+    def _takes_turn(self, query: _Query) -> bool:
         """Return whether this machine's address may be requested now.
 
         Machines that were rented together get their addresses together, so after two new addresses
@@ -92,8 +92,8 @@ class Addresses:
             if self._allowance.wait():
                 return False
             since = monotonic() - WANTS_S
-            waiting = [one.at for one in self._asked.values() if one.wanted_at > since]
-            if sum(at < asked.at for at in waiting) > len(waiting) // 2:
+            waiting = [other.at for other in self._queries.values() if other.wanted_at > since]
+            if sum(at < query.at for at in waiting) > len(waiting) // 2:
                 return False
             self._allowance.use()
         return True
@@ -101,7 +101,7 @@ class Addresses:
     def forget(self, machine: str) -> None:
         """Drop the cached address of a machine, as after a login or a destroy."""
         with self._lock:
-            self._asked.pop(machine, None)
+            self._queries.pop(machine, None)
 
 
 class LastAddresses:

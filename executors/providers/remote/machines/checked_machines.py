@@ -91,11 +91,13 @@ class CheckedMachines:
         """
         with self.pacers["create"].turn(CREATE_TIMEOUT_S, is_shared=not self.traits.lists_ends):
             if starter is not None:
-                asked = name, dict(tags), shape, sorted(avoided), starter
-                return self._id("create_with_starter", self._call("create_with_starter", *asked))
+                arguments = name, dict(tags), shape, sorted(avoided), starter
+                return self._id(
+                    "create_with_starter", self._call("create_with_starter", *arguments)
+                )
             if avoided and self.can.create_avoiding:
-                found = self._call("create_avoiding", name, dict(tags), shape, sorted(avoided))
-                return self._id("create_avoiding", found)
+                result = self._call("create_avoiding", name, dict(tags), shape, sorted(avoided))
+                return self._id("create_avoiding", result)
             return self._id("create", self._call("create", name, dict(tags), shape))
 
     def rent(self, order: Order) -> str:
@@ -103,16 +105,16 @@ class CheckedMachines:
         with self.pacers["create"].turn(CREATE_TIMEOUT_S):
             return self._id("rent", self._call("rent", order))
 
-    def _id(self, method: str, found: object) -> str:
-        is_id = isinstance(found, str) and found
-        return str(found) if is_id else self._wrong(method, "an id as str", found)
+    def _id(self, method: str, result: object) -> str:
+        is_id = isinstance(result, str) and result
+        return str(result) if is_id else self._reject(method, "an id as str", result)
 
     def offers(self, shape: DesiredNodeShape, count: int | None = None) -> Sequence[Offer]:
         """Return the offers for this shape.  With `count`, the service may stop after that many."""
         read = partial(self._read, pace="offers", timeout=OFFERS_TIMEOUT_S)
         is_sparing = count and self.can.first_offers
-        found = read("first_offers", shape, count) if is_sparing else read("offers", shape)
-        offers = self._each("offers", Offer, found)
+        result = read("first_offers", shape, count) if is_sparing else read("offers", shape)
+        offers = self._checked_list("offers", Offer, result)
         for offer in offers:
             self._check_price("offers", offer.price)
             self._check_price("offers", offer.price_stopped)
@@ -124,14 +126,19 @@ class CheckedMachines:
         The tags are compared again here, so that a lax filter in the plug-in cannot get someone
         else's machine destroyed.
         """
-        listed = self._each("list", Machine, self._read("list", dict(tags)))
-        for one in listed:
-            for value, kind in (one.id, str), (one.tags, Mapping):
+        listed = self._checked_list("list", Machine, self._read("list", dict(tags)))
+        for machine in listed:
+            for value, kind in (machine.id, str), (machine.tags, Mapping):
                 if not isinstance(value, kind):
-                    self._wrong("list", "a list of Machine(id: str, name: str, tags: dict)", value)
-        ours = [one for one in listed if tags.items() <= one.tags.items()]
-        for one in ours:
-            for price in one.price, one.price_now, one.price_stopped, one.price_limit:
+                    self._reject("list", "a list of Machine(id: str, name: str, tags: dict)", value)
+        ours = [machine for machine in listed if tags.items() <= machine.tags.items()]
+        for machine in ours:
+            for price in (
+                machine.price,
+                machine.price_now,
+                machine.price_stopped,
+                machine.price_limit,
+            ):
                 self._check_price("list", price)
         return ours
 
@@ -139,15 +146,15 @@ class CheckedMachines:
         """Return the machine's address, or None if it has none."""
         return self.checked_address("address", self._read("address", machine))
 
-    def checked_address(self, method: str, found: object) -> Address | None:
+    def checked_address(self, method: str, address: object) -> Address | None:
         """Validate and return an address that the plug-in's `method` has returned."""
-        if found is None:
+        if address is None:
             return None
-        if not isinstance(found, Address):
-            self._wrong(method, "an SshAddress, a CommandAddress or None", found)
+        if not isinstance(address, Address):
+            self._reject(method, "an SshAddress, a CommandAddress or None", address)
         try:
-            plain = msgspec.to_builtins(found, enc_hook=str)
-            return msgspec.convert(plain, type(found), strict=False)
+            plain = msgspec.to_builtins(address, enc_hook=str)
+            return msgspec.convert(plain, type(address), strict=False)
         except msgspec.ValidationError as error:
             raise ProviderError(f"{self.name}.{method} has a wrong field: {error}") from None
 
@@ -161,12 +168,16 @@ class CheckedMachines:
     def destroy_now(self, machine: str) -> bool:
         """Destroy the machine, and return whether it is gone.  Raises Throttled if rate-limited."""
         with self.pacers["destroy"].turn(TIMEOUT_S):
-            found = self._call("destroy", machine)
-        return found if isinstance(found, bool) else self._wrong("destroy", "True or False", found)
+            is_gone = self._call("destroy", machine)
+        return (
+            is_gone
+            if isinstance(is_gone, bool)
+            else self._reject("destroy", "True or False", is_gone)
+        )
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """Run the plug-in's `doctor` checks for these groups."""
-        return self._each("diagnose", Finding, self._call("diagnose", groups))
+        return self._checked_list("diagnose", Finding, self._call("diagnose", groups))
 
     def resume(self, machine: str) -> None:
         """Start a stopped machine again."""
@@ -184,18 +195,18 @@ class CheckedMachines:
 
     def credit(self) -> float | None:
         """Return the account's prepaid credit, or None if the plug-in does not report any."""
-        found = self._call("credit") if self.can.credit else None
-        if not isinstance(found, int | float | None):
-            self._wrong("credit", "a number or None", found)
-        return found
+        credit = self._call("credit") if self.can.credit else None
+        if not isinstance(credit, int | float | None):
+            self._reject("credit", "a number or None", credit)
+        return credit
 
     def account_keys(self) -> Sequence[str]:
         """Return the secret keys of the plug-in's account."""
-        found = self._call("account_keys")
-        return self._each("account_keys", str, [found] if isinstance(found, str) else found)
+        keys = self._call("account_keys")
+        return self._checked_list("account_keys", str, [keys] if isinstance(keys, str) else keys)
 
     def _read(
-        self, method: str, *given: object, pace: str = "", timeout: float = TIMEOUT_S
+        self, method: str, *arguments: object, pace: str = "", timeout: float = TIMEOUT_S
     ) -> object:
         """Call a read-only method of the plug-in, retrying until `timeout` if it is throttled."""
         deadline = monotonic() + timeout
@@ -203,36 +214,36 @@ class CheckedMachines:
         while True:
             try:
                 with pacer.turn(timeout):
-                    return self._call(method, *given)
+                    return self._call(method, *arguments)
             except Throttled as refusal:
                 after = refusal.error.retry_after or timedelta(0)
                 if monotonic() + after.total_seconds() > deadline or self.closed.wait(REPEAT_S):
                     raise
 
-    def _call(self, method: str, *given: object) -> object:
+    def _call(self, method: str, *arguments: object) -> object:
         try:
-            found = getattr(self._machines, method)(*given)
-            return [*found] if isinstance(found, Iterator) else found
+            result = getattr(self._machines, method)(*arguments)
+            return [*result] if isinstance(result, Iterator) else result
         except ProviderError:
             raise
         except (Exception, SystemExit) as error:
             reason = f"{self.name}.{method} raised {said(error)}{where_raised(error)}"
             raise ProviderError(reason, Disposition.AMBIGUOUS) from error
 
-    def _each(self, method: str, kind: type[T], found: object) -> Sequence[T]:
-        if not isinstance(found, Iterable):
-            self._wrong(method, f"a list of {kind.__name__}", found)
+    def _checked_list(self, method: str, kind: type[T], result: object) -> Sequence[T]:
+        if not isinstance(result, Iterable):
+            self._reject(method, f"a list of {kind.__name__}", result)
         fields = "(id: str, name: str, tags: dict)" if kind is Machine else ""
-        listed = [*found]
-        for one in listed:
-            if not isinstance(one, kind):
-                self._wrong(method, f"a list of {kind.__name__}{fields}", one)
+        listed = [*result]
+        for item in listed:
+            if not isinstance(item, kind):
+                self._reject(method, f"a list of {kind.__name__}{fields}", item)
         return listed
 
     def _check_price(self, method: str, price: object) -> None:
         if price is not None and not (isinstance(price, int | float) and 0 <= price < math.inf):
-            self._wrong(method, "prices as numbers from 0, or None", price)
+            self._reject(method, "prices as numbers from 0, or None", price)
 
-    def _wrong(self, method: str, expected: str, found: object) -> NoReturn:
-        reason = f"{self.name}.{method} must return {expected}, found {kind_of(found)}"
+    def _reject(self, method: str, expected: str, result: object) -> NoReturn:
+        reason = f"{self.name}.{method} must return {expected}, found {kind_of(result)}"
         raise ProviderError(reason, Disposition.AMBIGUOUS)

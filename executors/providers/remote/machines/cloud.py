@@ -54,11 +54,11 @@ class CloudRecord(LeaseRecord):
             return self.lifecycle.is_job and not self.is_new
         return self.lifecycle.is_job and not (session.asked.life and session.asked.life.is_setup)
 
-    def has_moved(self, found: Machine) -> bool:
+    def has_moved(self, entry: Machine) -> bool:
         """Return whether the machine has come back online at a different address."""
         if not self.was_kept or self.answers or (node := self.node) is None or not node.session:
             return False
-        return found.alive and found.address not in {None, node.link.address}
+        return entry.alive and entry.address not in {None, node.link.address}
 
     def offline_wait(self) -> Wait | None:
         """Return the wait to show for an offline machine, or None if it is online or has timed out."""
@@ -85,7 +85,7 @@ class Cloud:
         leases.excuse = self._excuse
         leases.believes, runner.links.broke = self._believes, self._wake
         self._lock, self._woken = threading.Lock(), threading.Event()
-        self._is_looking = False
+        self._is_polling = False
         self._guard = EmptyListingGuard()
         self._warning: str | None = None
         # A cloud adds nothing to these steps.
@@ -109,37 +109,37 @@ class Cloud:
         if (listed := self._listing.recent(identity.run_id)) is None:
             record.waits(Wait(f"an answer of {self._machines.name}.list"))
             return EndpointLookup()
-        found = listed.find(identity, record.machine)
-        if found is None and record.is_due(listed.began):
+        entry = listed.find(identity, record.machine)
+        if entry is None and record.is_due(listed.began):
             # The first answer about an inherited lease only starts the executor's settle time.
             is_trusted = identity not in self.records or (is_first and self._machines.settle_time)
             if is_trusted or self._believes(record, listed):
                 listed = self._listing.fresh(identity.run_id)
-                found = listed.find(identity, record.machine)
-            if found is None and (is_trusted or self._believes(record, listed)):
+                entry = listed.find(identity, record.machine)
+            if entry is None and (is_trusted or self._believes(record, listed)):
                 return LeaseAbsent()
-            if found is None:
+            if entry is None:
                 record.waits(Wait("a listing that has any machine", unreachable=True))
                 return LeaseAbsent(conclusive=False)
-        if found is not None and found.never_starts and not record.has_had_login:
-            return self.leases.boots.never_starts(record, found)
-        if found is not None and not found.alive:
-            return self._not_alive(record, found)
+        if entry is not None and entry.never_starts and not record.has_had_login:
+            return self.leases.boots.never_starts(record, entry)
+        if entry is not None and not entry.alive:
+            return self._not_alive(record, entry)
         if self._runner.session(identity) is None:
-            self.leases.boots.show_wait(record, found)
-        if found is None or not found.is_queued:
+            self.leases.boots.show_wait(record, entry)
+        if entry is None or not entry.is_queued:
             return EndpointLookup()
-        return EndpointLookup(is_queued=True, is_placed=found.is_placed)
+        return EndpointLookup(is_queued=True, is_placed=entry.is_placed)
 
-    def _not_alive(self, record: CloudRecord, found: Machine) -> Lookup:
-        if found.is_over and record.identity not in self.records:
+    def _not_alive(self, record: CloudRecord, entry: Machine) -> Lookup:
+        if entry.is_over and record.identity not in self.records:
             return LeaseAbsent()
-        if found.is_offline and (wait := record.offline_wait()):
+        if entry.is_offline and (wait := record.offline_wait()):
             record.waits(wait)
             return EndpointLookup(is_queued=True)
-        if found.is_offline and record.answers:
+        if entry.is_offline and record.answers:
             return EndpointLookup()  # It has answered during the listing.
-        self._give_up(record, reason := self._why_stopped(record, found))
+        self._give_up(record, reason := self._why_stopped(record, entry))
         raise ProviderError(reason, Disposition.ATTEMPT_ENDING)
 
     def _excuse(self, record: CloudRecord) -> Wait | None:
@@ -161,11 +161,11 @@ class Cloud:
         what = f"an answer of {node.link.name}, where its job may still run; `down` ends it"
         return Wait(what, left, unreachable=True)
 
-    def _why_stopped(self, record: CloudRecord, found: Machine) -> str:
-        if record.keeps_disk and found.can_resume:
+    def _why_stopped(self, record: CloudRecord, entry: Machine) -> str:
+        if record.keeps_disk and entry.can_resume:
             kept = "has stopped and kept its disk, as after a job that ends without a reconciler"
-            return f"{self.records.name_of(found.id)} {kept}"
-        return self.records.why_stopped(found)
+            return f"{self.records.name_of(entry.id)} {kept}"
+        return self.records.why_stopped(entry)
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
         """Stop the command and return how it ended, or None if that is unknown."""
@@ -200,22 +200,22 @@ class Cloud:
         """
         with self._lock:
             self._woken.set()
-            if not self._is_looking:
-                self._is_looking = True
-                in_background("poller", self._look)
+            if not self._is_polling:
+                self._is_polling = True
+                in_background("poller", self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         pause = LOOK_S
         while True:
             with self._lock:
-                living = (one for one in self.records.held() if not one.has_died)
+                living = (record for record in self.records.held() if not record.has_died)
                 runs = {
-                    one.identity.run_id
-                    for one in living
-                    if self._guard.is_on or one.is_cut_off or one.kept_for
+                    record.identity.run_id
+                    for record in living
+                    if self._guard.is_on or record.is_cut_off or record.kept_for
                 }
                 if not runs or self._machines.closed.is_set():
-                    self._is_looking = False
+                    self._is_polling = False
                     return
                 self._woken.clear()
             for run_id in runs:
@@ -230,22 +230,22 @@ class Cloud:
         with self._lock:
             if listed.machines or listed.ended:
                 self._guard.end()
-            self._guard.spared &= {one.identity for one in records.held()}
+            self._guard.spared &= {record.identity for record in records.held()}
             self._warn_of_empty_listing()
         for record in records.of_run(listed.run_id):
-            found, node = listed.find(record.identity, record.machine), record.node
-            is_due = found is None and record.is_due(listed.began) and record.is_cut_off
+            entry, node = listed.find(record.identity, record.machine), record.node
+            is_due = entry is None and record.is_due(listed.began) and record.is_cut_off
             is_missed = is_due and node is not None and listed.began >= node.link.down_since
             record.misses = record.misses + 1 if is_missed else 0
-            if found is not None:
-                records.note(record, found)
+            if entry is not None:
+                records.note(record, entry)
             self._keep(record, self._time_to_keep(record))
-            if found is not None:
-                if not found.alive and not record.offline_timeout():
-                    self._give_up(record, self._why_stopped(record, found))
-                elif record.has_moved(found):
+            if entry is not None:
+                if not entry.alive and not record.offline_timeout():
+                    self._give_up(record, self._why_stopped(record, entry))
+                elif record.has_moved(entry):
                     record.can_resume = True  # Resuming reconnects, and reads the job's result.
-                    self._give_up(record, f"{records.name_of(found.id)} has a new address")
+                    self._give_up(record, f"{records.name_of(entry.id)} has a new address")
             elif (
                 record.misses >= MISSES_MIN
                 and not record.has_died
@@ -264,8 +264,10 @@ class Cloud:
             return 0.0
         waiting, group = [record], group_of(record.identity.node)
         if record.lifecycle.together:
-            waiting = [one for one in self.records.held() if group_of(one.identity.node) == group]
-        is_free = self._machines.traits.is_free or all(one.bill.rate == 0 for one in waiting)
+            waiting = [
+                member for member in self.records.held() if group_of(member.identity.node) == group
+            ]
+        is_free = self._machines.traits.is_free or all(member.bill.rate == 0 for member in waiting)
         if not is_free and self.leases.timers.spending.seconds_left() is None:
             return 0.0
         return (

@@ -51,7 +51,7 @@ class Expiry:
         Set `may_be_lifted` if a keeper may still have a limit that no listing of this process has
         shown.
         """
-        self._has_limits |= any(one.time_left is not None for one in listed.all())
+        self._has_limits |= any(machine.time_left is not None for machine in listed.all())
         if self._has_limits or may_be_lifted:
             with suppress(ProviderError):  # The provider is closed.
                 self._links.run(self.wall_times.take(listed))
@@ -65,8 +65,10 @@ class Expiry:
             return end
         if node.stops_at == math.inf and not self._has_limits:
             return end
-        found = self._links.run(self._outcome(record, machine))
-        return self._links.run(self._expired(record, end, found)) if found["is_expired"] else end
+        outcome = self._links.run(self._outcome(record, machine))
+        return (
+            self._links.run(self._expired(record, end, outcome)) if outcome["is_expired"] else end
+        )
 
     async def end_on_disk(
         self, disk: SharedDisk, record: LeaseRecord, machine: str
@@ -77,22 +79,22 @@ class Expiry:
         """
         try:
             await disk.until_unused(record.identity, machine)  # It may write a last checkpoint.
-            found = await self._outcome(record, machine)
+            outcome = await self._outcome(record, machine)
         except ProviderError as error:
             if not record.lifecycle.is_job:
                 return None
             raise ProviderError(f"its result cannot be read: {error}", retry_after=0) from error
         await disk.pass_on_lines(record.identity, machine)
-        if found["end"] is None:
+        if outcome["end"] is None:
             return None
-        end = life_end(found["end"])
+        end = life_end(outcome["end"])
         if end.is_success:
             return end
-        if found["is_expired"]:
-            return await self._expired(record, end, found)
+        if outcome["is_expired"]:
+            return await self._expired(record, end, outcome)
         if (listed := record.listed) is not None and listed.alive and not record.has_died:
             return end  # The machine is unreachable, but has not ended.
-        is_own_end = listed is None or listed.exit_code == machine_code(found["end"])
+        is_own_end = listed is None or listed.exit_code == machine_code(outcome["end"])
         if is_own_end and end.cause is not EndCause.LOST:
             return replace(end, is_last=True)  # The machine ended because its command did.
         why = f"{self._records.name_of(machine)} has ended"
@@ -102,7 +104,7 @@ class Expiry:
         reason = why if end.cause is EndCause.LOST else f"{cause}; then {why}{details}"
         return replace(end, reason=reason, is_last=True)
 
-    async def _expired(self, record: LeaseRecord, end: LifeEnd, found: Message) -> LifeEnd:
+    async def _expired(self, record: LeaseRecord, end: LifeEnd, outcome: Message) -> LifeEnd:
         """Return the end to report for a command that was stopped ahead of a wall time."""
         lifecycle, cause, why = record.lifecycle, EndCause.STOPPED, ""
         if not lifecycle.is_job or end.ran is None:
@@ -111,7 +113,7 @@ class Expiry:
             cause, why = EndCause.TIME_LIMIT, '; raise that limit, or set restart = "on-failure"'
         elif record.runner.places.was_used(record.identity):  # Earlier tasks used some of the time.
             why = ", and starts again on a new machine"
-        elif await self._has_gang_progress(record, end.life) or found["has_progress"]:
+        elif await self._has_gang_progress(record, end.life) or outcome["has_progress"]:
             why = ", and resumes from its outputs on a new machine"
         else:
             cause = EndCause.TIME_LIMIT
@@ -131,7 +133,7 @@ class Expiry:
         key = run_id, group = record.identity.run_id, group_of(record.identity.node)
         if key not in self._gangs or self._gangs[key][0] != life:
             records = self._records.of_run(run_id)
-            gang = [one for one in records if group_of(one.identity.node) == group]
+            gang = [member for member in records if group_of(member.identity.node) == group]
             self._gangs[key] = life, asyncio.gather(*map(self._has_progress, gang))
         return any(await self._gangs[key][1])
 
@@ -142,9 +144,9 @@ class Expiry:
         until = monotonic() + (record.spec.boot.stop_time + KILL_TIME).total_seconds()
         with suppress(ProviderError):
             while True:
-                found = await self._outcome(record, record.machine)
-                if found["has_progress"] or found["is_quiet"] or monotonic() > until:
-                    return bool(found["has_progress"])
+                outcome = await self._outcome(record, record.machine)
+                if outcome["has_progress"] or outcome["is_quiet"] or monotonic() > until:
+                    return bool(outcome["has_progress"])
                 await asyncio.sleep(POLL_S)
         return False
 
@@ -162,8 +164,8 @@ class Expiry:
         if self._disk is None:
             return (end := listed_end(record)) is not None and end.is_success
         with suppress(ProviderError):  # The stop asks again.
-            found = self._links.run(self._disk.outcome(record.identity, machine))
-            return found["end"] is not None and found["end"]["code"] == 0
+            outcome = self._links.run(self._disk.outcome(record.identity, machine))
+            return outcome["end"] is not None and outcome["end"]["code"] == 0
         return False
 
 
@@ -173,26 +175,26 @@ def _last_words(record: LeaseRecord) -> tuple[LifeEnd, bool] | None:
     On a machine that runs a task, a message about an earlier task or the setup is ignored.
     """
     task = record.runner.places.tasks.get(record.identity)
-    place = None if task is None else f"{PLACE}{task.attempt}"
-    return end_in(record.listed.last_words, place) if record.listed else None
+    task_directory = None if task is None else f"{PLACE}{task.attempt}"
+    return end_in(record.listed.last_words, task_directory) if record.listed else None
 
 
 def listed_end(record: LeaseRecord) -> LifeEnd | None:
     """Return the command's end from the final message of an ended machine, if it is listed."""
-    told = _last_words(record)
-    return None if told is None else replace(told[0], is_last=True)
+    last_words = _last_words(record)
+    return None if last_words is None else replace(last_words[0], is_last=True)
 
 
 def lost_outputs(record: LeaseRecord) -> NotFetched | None:
     """Return why the outputs are lost, if their machine ended for lack of a reconciler."""
-    told, listed = _last_words(record), record.listed
-    if told is None or listed is None or not is_unattended_end(listed.cause):
+    last_words, listed = _last_words(record), record.listed
+    if last_words is None or listed is None or not is_unattended_end(listed.cause):
         return None
-    if not told[1]:
+    if not last_words[1]:
         return NotFetched("its command had written none of them when its machine ended")
     timeout = format_duration(record.lifecycle.fetch_timeout)
     return NotFetched(
-        f"its command {'has succeeded' if told[0].is_success else 'was stopped'}, but they "
+        f"its command {'has succeeded' if last_words[0].is_success else 'was stopped'}, but they "
         "are lost with its machine, which has ended because no reconciler was there within "
         f"`unattended` and then `fetch_timeout` ({timeout}); raise one of these"
     )

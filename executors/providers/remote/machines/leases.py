@@ -103,8 +103,8 @@ class Leases(Generic[R]):
         self.records[identity] = record = self.records.new(identity, spec=spec, machine=lease_id)
         record.keeps_disk = self.timers.keeps_disk(spec)
         listed = self.listing.newest(identity.run_id)
-        if listed is not None and (found := listed.find(identity, lease_id)) is not None:
-            self.records.note(record, found)
+        if listed is not None and (entry := listed.find(identity, lease_id)) is not None:
+            self.records.note(record, entry)
         if lease_id is not None and self._machines.traits.self_destruct:
             in_background("connect", partial(self._connect, record, lease_id))
 
@@ -151,7 +151,7 @@ class Leases(Generic[R]):
         if record.machine is None:
             record.spec = spec
             try:
-                self.orders.place(record, spec, self._runner.tags(identity, spec) | self.name_tag)
+                self.orders.submit(record, spec, self._runner.tags(identity, spec) | self.name_tag)
             finally:
                 if record.machine is None and not record.is_unconfirmed:
                     del self.records[identity]
@@ -162,19 +162,19 @@ class Leases(Generic[R]):
     def find(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """Look for the attempt's machine in a fresh listing, and return its lease or None."""
         listed, record = self.listing.fresh(identity.run_id), self.records.of(identity)
-        found = listed.find(identity, record.machine)
-        if found is not None and found.is_over:
+        entry = listed.find(identity, record.machine)
+        if entry is not None and entry.is_over:
             return None
-        if found is not None or listed.began >= record.settled_at:
+        if entry is not None or listed.began >= record.settled_at:
             record.is_unconfirmed = False
-        if found is None:
+        if entry is None:
             if record.machine is not None and self._is_there(record, listed):
                 return LeaseCreated(self.records.lease(record.machine, record))
             return None
         if not record.was_looked_up:
-            record.machine = found.id
-        self.records.note(record, found)
-        return LeaseCreated(self.records.lease(found.id, record))
+            record.machine = entry.id
+        self.records.note(record, entry)
+        return LeaseCreated(self.records.lease(entry.id, record))
 
     def of_run(self, run_id: RunId) -> Sequence[ListedLease]:
         """Return the run's leases.  The first call also returns a dead lease for each directory
@@ -200,7 +200,9 @@ class Leases(Generic[R]):
         Only the process that runs a node destroys that node's duplicates.
         """
         self.expiry.take_limits(listed, may_be_lifted=may_be_lifted)
-        self._destroys = {key: one for key, one in self._destroys.copy().items() if not one.done()}
+        self._destroys = {
+            key: call for key, call in self._destroys.copy().items() if not call.done()
+        }
         for record in self.records.of_run(listed.run_id):
             for extra in _others_in(listed, record) if record.was_looked_up else ():
                 if extra not in self._destroys and not record.is_ending:
@@ -315,11 +317,11 @@ class Leases(Generic[R]):
         node = self._node(record, machine)
         if node is None or not (node.link.machine or record.listed):
             listed = self.listing.fresh(record.identity.run_id)
-            if (found := listed.find(record.identity)) is None:
+            if (entry := listed.find(record.identity)) is None:
                 node = record.node if self._is_there(record, listed) else None
             elif node is None:
                 # Nothing runs on a machine that is just being restarted.
-                is_up = found.alive and not record.can_resume
+                is_up = entry.alive and not record.can_resume
                 if is_up or record.offline_timeout():
                     raise ProviderError("its machine has no address now")
         if node is not None and self.is_being_ended(record):
@@ -430,8 +432,8 @@ class Leases(Generic[R]):
             self.records.report_rate(record)
             return True
         if (listed := self.listing.recent(identity.run_id)) is not None:
-            if (found := listed.find(identity, machine)) is not None:
-                self._resumptions.keep(record, found)
+            if (entry := listed.find(identity, machine)) is not None:
+                self._resumptions.keep(record, entry)
             elif self.believes(record, listed):
                 self._resumptions.end(identity)
         return False
@@ -531,7 +533,9 @@ class Leases(Generic[R]):
         is_ours = record.spec is not None or record.was_looked_up
         others = _others_in(self.listing.newest(identity.run_id), record) if is_ours else []
         extra = (*self._extra.get(identity, ()), *others)
-        self._extra[identity] = {one for one in extra if not self._machines.destroy(one)}
+        self._extra[identity] = {
+            machine for machine in extra if not self._machines.destroy(machine)
+        }
 
     def finish(self, record: R, machine: str) -> bool:
         """Clean up after a destroyed machine.  Return False if duplicate machines still remain."""
@@ -560,5 +564,7 @@ class Leases(Generic[R]):
 
 def _others_in(listed: Listed | None, record: LeaseRecord) -> list[str]:
     """Return the ids of the attempt's duplicate machines, as from an order that took effect late."""
-    ids = [one.id for one in listed.machines.get(record.identity, ())] if listed else []
-    return [one for one in ids if one != record.machine] if record.machine in ids else []
+    ids = [entry.id for entry in listed.machines.get(record.identity, ())] if listed else []
+    return (
+        [machine for machine in ids if machine != record.machine] if record.machine in ids else []
+    )

@@ -55,10 +55,10 @@ class Listed(Struct, frozen=True):
         Among several, prefer the machine with the given id, and then a live one.  An ended machine
         is found only by its id.
         """
-        found = self.machines.get(identity, ())
-        if machine and machine in self.ended and all(one.id != machine for one in found):
+        entries = self.machines.get(identity, ())
+        if machine and machine in self.ended and all(entry.id != machine for entry in entries):
             return self.ended[machine]
-        return max(found, key=lambda one: (one.id == machine, one.alive), default=None)
+        return max(entries, key=lambda entry: (entry.id == machine, entry.alive), default=None)
 
 
 class Calls(Struct):
@@ -97,13 +97,13 @@ class Listing:
     """Whether listings are so far apart that no step waits for one unless it must."""
 
     def __init__(
-        self, machines: CheckedMachines, ownership: Ownership, seen: Callable[[Listed], None]
+        self, machines: CheckedMachines, ownership: Ownership, on_listing: Callable[[Listed], None]
     ) -> None:
         """Set up the listing.  The callback gets each result before any caller does, unless a newer
         result has arrived first.
         """
-        self._machines, self._ownership, self._seen = machines, ownership, seen
-        self._lock, self._telling = threading.RLock(), threading.Lock()
+        self._machines, self._ownership, self._on_listing = machines, ownership, on_listing
+        self._lock, self._callback_lock = threading.RLock(), threading.Lock()
         self._runs: dict[RunId, Calls] = {}
         self._allowance, self._pacer = Allowance(GAP_S, AT_ONCE), machines.pacers["list"]
 
@@ -111,20 +111,20 @@ class Listing:
         """Return the state of the run's `list` calls.  Code outside this class must not change it."""
         return self._runs.get(run_id) or self._runs.setdefault(run_id, Calls())
 
-    def alone(self, run_id: RunId) -> Listed:
+    def list_directly(self, run_id: RunId) -> Listed:
         """List the run's machines in the calling thread, without sharing the call."""
         began = monotonic()
         return self._sorted(run_id, began, self._machines.list(self._ownership.tags_of_run(run_id)))
 
     def of_owner(self) -> Sequence[Machine]:
         """List the owner's machines of all runs, leaving out ended ones.  The call is not shared."""
-        found = self._machines.list({OWNER: self._ownership.owner})
-        return [one for one in found if not one.is_over]
+        machines = self._machines.list({OWNER: self._ownership.owner})
+        return [machine for machine in machines if not machine.is_over]
 
-    def _sorted(self, run_id: RunId, began: float, found: Sequence[Machine]) -> Listed:
+    def _sorted(self, run_id: RunId, began: float, entries: Sequence[Machine]) -> Listed:
         machines: dict[AttemptIdentity, list[Machine]] = {}
         ended = {}
-        for machine in found:
+        for machine in entries:
             if (identity := self._ownership.identity(machine.tags)) and identity.run_id == run_id:
                 if machine.is_over:
                     ended[machine.id] = replace(machine, alive=False)
@@ -165,10 +165,10 @@ class Listing:
             if self._machines.traits.lists_ends and not is_urgent:
                 return None  # A scheduler's look-up says by itself why there is no listing.
             raise NoAddressYet(f"{self._machines.name}.list has not returned yet")
-        found = listed.find(identity, machine)
-        if found is None or found.id != machine or not (found.alive or found.is_offline):
+        entry = listed.find(identity, machine)
+        if entry is None or entry.id != machine or not (entry.alive or entry.is_offline):
             return None
-        return self._machines.checked_address("list", found.address)
+        return self._machines.checked_address("list", entry.address)
 
     def recent(self, run_id: RunId) -> Listed | None:
         """Return the newest listing that is available soon, or None if there is none yet.
@@ -212,11 +212,11 @@ class Listing:
         try:
             if is_closed:
                 raise ProviderError(CLOSED)
-            listed = self.alone(run_id)
-            with self._telling:
+            listed = self.list_directly(run_id)
+            with self._callback_lock:
                 if calls.newest is None or calls.newest.began <= listed.began:
                     calls.newest, calls.took = listed, monotonic() - began
-                    self._seen(listed)
+                    self._on_listing(listed)
         except ProviderError as raised:
             error = str(raised)
             raise
@@ -233,9 +233,9 @@ class QueueListing(Listing):
     """
 
     def __init__(
-        self, machines: CheckedMachines, ownership: Ownership, seen: Callable[[Listed], None]
+        self, machines: CheckedMachines, ownership: Ownership, on_listing: Callable[[Listed], None]
     ) -> None:
-        super().__init__(machines, ownership, seen)
+        super().__init__(machines, ownership, on_listing)
         self.is_watched: Callable[[RunId], bool] = lambda _run_id: False
         """A hook that returns whether a poller keeps the run's listing up to date."""
         self.is_slow = self._pacer.seconds > SLOW_S
@@ -252,7 +252,7 @@ class QueueListing(Listing):
         """Return whether the rate limit allows a new listing soon."""
         return self.allowed_at(run_id) <= monotonic() + NEAR_S
 
-    def is_out(self, run_id: RunId) -> bool:
+    def is_pending(self, run_id: RunId) -> bool:
         """Return whether a listing is scheduled, or is running and does not hang."""
         with self._lock:
             calls = self.calls(run_id)
@@ -302,24 +302,24 @@ class QueueListing(Listing):
         self._of_owner = began, super().of_owner()
         return self._of_owner[1]
 
-    def alone(self, run_id: RunId) -> Listed:
+    def list_directly(self, run_id: RunId) -> Listed:
         """List the run's machines in the calling thread, leaving out those confirmed as gone."""
-        listed = super().alone(run_id)
+        listed = super().list_directly(run_id)
         with self._lock:
-            self._gone = {one: at for one, at in self._gone.items() if at > listed.began}
+            self._gone = {machine: at for machine, at in self._gone.items() if at > listed.began}
             return self._without_gone(listed)
 
-    def is_gone(self, run_id: RunId, machine: str) -> None:
+    def mark_gone(self, run_id: RunId, machine: str) -> None:
         """Record that a machine is gone, so that listings that began earlier no longer show it."""
-        with self._telling, self._lock:
+        with self._callback_lock, self._lock:
             self._gone[machine], calls = monotonic(), self.calls(run_id)
             calls.newest = calls.newest and self._without_gone(calls.newest)
 
     def _without_gone(self, listed: Listed) -> Listed:
         machines = {
             identity: left
-            for identity, some in listed.machines.items()
-            if (left := [one for one in some if one.id not in self._gone])
+            for identity, entries in listed.machines.items()
+            if (left := [entry for entry in entries if entry.id not in self._gone])
         }
         return replace(listed, machines=machines)
 

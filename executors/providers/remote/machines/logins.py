@@ -68,30 +68,30 @@ class Boots:
         """The error already raised for each attempt: the failing login phase, or NEVER_STARTS."""
         self._lock = threading.Lock()
 
-    def show_wait(self, record: LeaseRecord, found: Machine | None) -> None:
+    def show_wait(self, record: LeaseRecord, entry: Machine | None) -> None:
         """Show in the node's status why its machine does not answer yet.
 
         Raises ProviderError if waiting will not help.
         """
-        node, log = record.node, self._log(record, found)
+        node, log = record.node, self._log(record, entry)
         wait = (
             self._wait_for_login(node.link, record, log) if node and node.session is None else None
         )
-        if found is not None and found.waiting:
-            wait = Wait(f"its machine: {found.waiting}", found.waits_at_most)
+        if entry is not None and entry.waiting:
+            wait = Wait(f"its machine: {entry.waiting}", entry.waits_at_most)
         record.waits(wait and replace(wait, what=wait.what + log))
 
-    def _log(self, record: LeaseRecord, found: Machine | None) -> str:
+    def _log(self, record: LeaseRecord, entry: Machine | None) -> str:
         """Return the end of the machine's boot log, formatted as a suffix for a message.
 
         The first log that arrives is raised as a ProviderError, so that it becomes the node's last
         error.
         """
-        if not (self._machines.can.boot_log and record.is_unused and found) or found.is_queued:
+        if not (self._machines.can.boot_log and record.is_unused and entry) or entry.is_queued:
             return ""
         log = self._logs.setdefault(record.identity, _Log(monotonic() + LOG_S))
         if log.answer is None and monotonic() >= log.due_at:
-            log.answer = in_background("boot log", partial(self._machines.boot_log, found.id))
+            log.answer = in_background("boot log", partial(self._machines.boot_log, entry.id))
         if log.answer is None or not log.answer.done():
             return log.shown
         answer, log.answer, log.due_at = log.answer, None, monotonic() + LOG_S
@@ -99,16 +99,16 @@ class Boots:
             log.shown = log.shown or f" (its log cannot be read: {error})"
             return log.shown
         text = re.sub(r"[^\S\n]+|[\0-\t\v-\x1f]", " ", answer.result())
-        lines = [one.strip()[:200] for one in text.splitlines() if one.strip()]
-        fatal = [one for one in lines if _NO_SSHD.search(one)]
+        lines = [line.strip()[:200] for line in text.splitlines() if line.strip()]
+        fatal = [line for line in lines if _NO_SSHD.search(line)]
         if fatal and _SSHD_RUNS not in text:
-            cause = f"sshd does not start in the image of machine {found.id} ({fatal[-1]})"
+            cause = f"sshd does not start in the image of machine {entry.id} ({fatal[-1]})"
             ends, advice = Disposition.ATTEMPT_ENDING, "correct the image, or choose another"
             raise ProviderError(cause, ends, IMAGE_PAUSE_S, needs_user=True, advice=advice)
         is_first = not log.shown
         log.shown = f" (its log ends: {' | '.join(lines[-3:])})" if lines else " (its log is empty)"
         if is_first:
-            raise ProviderError(f"no login to machine {found.id}{log.shown}")
+            raise ProviderError(f"no login to machine {entry.id}{log.shown}")
         return log.shown
 
     def _wait_for_login(self, link: Link, record: LeaseRecord, log: str) -> Wait:
@@ -131,18 +131,22 @@ class Boots:
         what = f"a login to {split_cause(link.trouble()).cause}"
         return Wait(what, unreachable=not record.is_new)
 
-    def never_starts(self, record: LeaseRecord, found: Machine) -> EndpointLookup:
+    def never_starts(self, record: LeaseRecord, entry: Machine) -> EndpointLookup:
         """Report that the machine cannot start, raising ProviderError only once for each group.
 
         The machine is kept: a new one would fail too, and this one starts as soon as someone has
         removed the cause.
         """
-        why = ("" if found.alive else found.cause) or found.waiting or "no reason is given"
+        why = ("" if entry.alive else entry.cause) or entry.waiting or "no reason is given"
         kind = WaitKind.NEVER_STARTS
         record.waits(Wait(f"a change, since its machine cannot start: {why}", kind=kind))
         with self._lock:
-            told = {group_of(one.node) for one, what in self.raised.copy().items() if what == kind}
-            if group_of(record.identity.node) in told:
+            reported_groups = {
+                group_of(identity.node)
+                for identity, raised in self.raised.copy().items()
+                if raised == kind
+            }
+            if group_of(record.identity.node) in reported_groups:
                 return EndpointLookup(is_queued=True)
             self.raised[record.identity] = kind
         error = ProviderError(f"its machine cannot start: {why}", needs_user=True)
@@ -195,12 +199,12 @@ class Resumptions:
     def __init__(self, machines: CheckedMachines, links: Links, timers: Timers) -> None:
         self._machines, self._links, self._timers = machines, links, timers
         self._stopped: set[AttemptIdentity] = set()
-        self._kept: dict[AttemptIdentity, _Resumption] = {}
+        self._resumptions: dict[AttemptIdentity, _Resumption] = {}
         self._efforts: dict[AttemptIdentity, _Effort] = {}
 
     def __contains__(self, record: LeaseRecord) -> bool:
         """Return whether the reconciler is waiting for this stopped machine to start."""
-        return record.identity in self._kept
+        return record.identity in self._resumptions
 
     def is_first_stop(self, identity: AttemptIdentity) -> bool:
         """Record that a command's stop found the machine off, and return whether it was the first."""
@@ -234,13 +238,13 @@ class Resumptions:
             return False
         effort.billed, effort.was_stuck = 0.0, True
         until = math.inf if is_spent else now + max(timeout.total_seconds(), TRY_S)
-        self._kept[record.identity] = _Resumption(paused_until=until)
+        self._resumptions[record.identity] = _Resumption(paused_until=until)
         return True
 
     def is_paused(self, record: LeaseRecord) -> bool:
         """Return whether the machine should stay stopped for now."""
-        kept = self._kept.get(record.identity)
-        return kept is not None and monotonic() < kept.paused_until
+        resumption = self._resumptions.get(record.identity)
+        return resumption is not None and monotonic() < resumption.paused_until
 
     def keep(self, record: LeaseRecord, machine: Machine) -> None:
         """Request the machine's start, or its stop during a pause, and show why it is kept.
@@ -248,26 +252,26 @@ class Resumptions:
         Call this repeatedly while waiting for the machine.
         """
         identity, lifecycle, is_paused = record.identity, record.lifecycle, self.is_paused(record)
-        kept = self._kept.setdefault(identity, _Resumption())
-        if kept.answer is not None and kept.answer.done():
-            error, kept.answer = kept.answer.exception(), None
+        resumption = self._resumptions.setdefault(identity, _Resumption())
+        if resumption.answer is not None and resumption.answer.done():
+            error, resumption.answer = resumption.answer.exception(), None
             if not isinstance(error, Throttled):
-                kept.fault = str(error or "")
+                resumption.fault = str(error or "")
         record.was_resumed |= not is_paused
         if machine.alive != is_paused:
-            kept.fault = ""
-        elif kept.answer is None and monotonic() >= kept.next_at:
-            kept.next_at = monotonic() + RESUME_AGAIN_S
+            resumption.fault = ""
+        elif resumption.answer is None and monotonic() >= resumption.next_at:
+            resumption.next_at = monotonic() + RESUME_AGAIN_S
             call = self._machines.stop if is_paused else self._machines.resume
-            kept.answer = in_background("resume", partial(call, machine.id))
-        fault = f" ({kept.fault})" if kept.fault else ""
-        held = "outputs" if lifecycle.outputs else "exit code"
-        what = f"the start of its stopped machine {machine.id}, for its {held}{fault}"
+            resumption.answer = in_background("resume", partial(call, machine.id))
+        fault = f" ({resumption.fault})" if resumption.fault else ""
+        contents = "outputs" if lifecycle.outputs else "exit code"
+        what = f"the start of its stopped machine {machine.id}, for its {contents}{fault}"
         state = f"it cannot be started now{fault}" if fault else "it is being started"
         if is_paused:
             every = format_duration(lifecycle.fetch_timeout)
             state = f"nothing has arrived from it, so the next try is in {every} (fetch_timeout)"
-            if kept.paused_until == math.inf:
+            if resumption.paused_until == math.inf:
                 state = (
                     "budget.total is reached; once the drain has timed out, `down` gets the rest"
                 )
@@ -275,16 +279,16 @@ class Resumptions:
             state += fault and f". It still bills its full price, because its stop fails{fault}"
         record.waits(Wait(what))
         warning = (
-            f"{identity.node}: its stopped machine {machine.id} holds its {held}, and {state}. "
+            f"{identity.node}: its stopped machine {machine.id} holds its {contents}, and {state}. "
             f"{_terms(record)}"
         )
-        if warning != kept.warning:
-            kept.warning = warning
+        if warning != resumption.warning:
+            resumption.warning = warning
             self._links.notices.warn(f"stopped machine of {identity}", warning)
 
     def end(self, identity: AttemptIdentity) -> None:
         """Stop waiting for a machine that answers again or is given up, and clear its warning."""
-        if self._kept.pop(identity, None) is not None:
+        if self._resumptions.pop(identity, None) is not None:
             self._links.notices.waits(identity, None)
             self._links.notices.warn(f"stopped machine of {identity}", None)
 

@@ -92,7 +92,9 @@ class Market:
             age, count, is_final = monotonic() - search.ended, search.count, demand.is_final(search)
             if (error := search.answer.exception()) is None:
                 offers, used = search.answer.result(), {*self.taken, *self._gone}
-                count = FEW_OFFERS + sum(one.id in used or one.host in shunned for one in offers)
+                count = FEW_OFFERS + sum(
+                    offer.id in used or offer.host in shunned for offer in offers
+                )
                 if self._machines.can.first_offers and count > search.count <= len(offers):
                     is_final = False  # Better ones may come after these.
                 try:
@@ -101,7 +103,7 @@ class Market:
                     if is_final:
                         raise
                 else:
-                    best = min(ranked, key=lambda one: one.host in avoided)
+                    best = min(ranked, key=lambda offer: offer.host in avoided)
                     is_order = (best.price or 0.0) <= price_max and not demand.is_refused
                     is_fresh = age < (AGE_S if is_order else QUOTE_S)
                     if is_fresh and (is_final or best.host not in shunned):
@@ -116,7 +118,9 @@ class Market:
     def _demand(self, shape: DesiredNodeShape) -> _Demand:
         with self._lock:
             now, known = monotonic(), self._demands.items()
-            self._demands = {key: one for key, one in known if now < one.asked_at + UNASKED_S}
+            self._demands = {
+                key: demand for key, demand in known if now < demand.asked_at + UNASKED_S
+            }
             demand = self._demands.setdefault(_key(shape), _Demand(now, now))
             demand.asked_at = now
             return demand
@@ -153,27 +157,33 @@ class Market:
             raise ProviderError("no offer fits; ask for less, or try later")
         limit = max_price_of(shape)
         if needs_price or limit is not None:
-            offers = [one for one in offers if one.price is not None]
+            offers = [offer for offer in offers if offer.price is not None]
             if not offers:
                 key = "budget" if needs_price else MAX_PRICE
                 reason = f"the price of its machine is unknown, so `{key}` cannot be kept"
                 advice = f"run `doctor` to see why, or remove `{key}`"
                 raise ProviderError(f"{reason}; {advice}", needs_user=True)
         if limit is not None:
-            cheapest = min(one.price or 0.0 for one in offers)
-            if not (offers := [one for one in offers if (one.price or 0.0) <= limit]):
+            cheapest = min(offer.price or 0.0 for offer in offers)
+            if not (offers := [offer for offer in offers if (offer.price or 0.0) <= limit]):
                 reason = f"no offer fits {MAX_PRICE} = {dollars(limit)}"
                 advice = f"the cheapest costs {dollars(cheapest)} per hour, so raise it"
                 raise ProviderError(f"{reason}; {advice}", needs_user=True)
         with self._lock:
-            self._gone = {key: one for key, one in self._gone.items() if one[0] > monotonic()}
-            free = [one for one in offers if one.id not in self.taken and one.id not in self._gone]
-            refusals = [self._gone[one.id] for one in offers if one.id in self._gone]
+            self._gone = {
+                key: refusal for key, refusal in self._gone.items() if refusal[0] > monotonic()
+            }
+            free = [
+                offer
+                for offer in offers
+                if offer.id not in self.taken and offer.id not in self._gone
+            ]
+            refusals = [self._gone[offer.id] for offer in offers if offer.id in self._gone]
         if not free:
             last = f" ({max(refusals)[1]})" if refusals else ""
             reason = f"every offer that fits is taken{last}; wait, or allow other machines"
             raise ProviderError(reason, retry_after=RETRY_S)
-        return sorted(free, key=lambda one: one.host in self.failed_hosts)
+        return sorted(free, key=lambda offer: offer.host in self.failed_hosts)
 
     def take(self, offer: Offer, shape: DesiredNodeShape) -> None:
         """Mark an offer as used.  A single-machine offer stays reserved until `give_back`."""
@@ -217,6 +227,6 @@ def _definite(error: BaseException) -> ProviderError:
     """Convert a search's error to a definite ProviderError, since a search creates no machine."""
     if not isinstance(error, ProviderError):
         return ProviderError(repr(error))
-    said = error.error
+    details = error.error
     kind = Throttled if isinstance(error, Throttled) else ProviderError
-    return kind(said.reason, retry_after=said.retry_after, needs_user=said.needs_user)
+    return kind(details.reason, retry_after=details.retry_after, needs_user=details.needs_user)

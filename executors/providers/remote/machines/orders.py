@@ -87,7 +87,7 @@ class Throttle:
             self._due.pop(identity, None)
             return None
         self._due[identity] = now
-        self._due = {one: due for one, due in self._due.items() if now < due + LATE_S}
+        self._due = {attempt: due for attempt, due in self._due.items() if now < due + LATE_S}
         ahead, step = [*self._due].index(identity), max(pace, STEP_MIN_S)
         turns, position = divmod(ahead, STANDING_BY)
         after = turns + position / 20 if turns < TURNS_MAX else TURNS_MAX - ahead * _SPREAD % 1
@@ -131,7 +131,7 @@ class Refusals:
             now = monotonic()
             for key, known in [*self._lines.items()]:
                 known.asked_at = {
-                    one: at for one, at in known.asked_at.items() if now < at + FORGET_S
+                    attempt: at for attempt, at in known.asked_at.items() if now < at + FORGET_S
                 }
                 if not known.asked_at:
                     del self._lines[key]
@@ -145,7 +145,7 @@ class Refusals:
             seconds *= 1 - identity.attempt * _SPREAD % 1 / 2
             return timedelta(seconds=seconds), line.wait
 
-    def shown(self, identity: AttemptIdentity) -> str | None:
+    def wait_reason(self, identity: AttemptIdentity) -> str | None:
         """Return what the attempt's group is waiting for, or None if it was not refused."""
         line = self._lines.get(_key(identity))
         return None if line is None else line.wait.what
@@ -185,7 +185,7 @@ class Refusals:
         calls of a sweep.
         """
         with self._lock:
-            if line := min(self._lines.values(), key=lambda one: one.served_at, default=None):
+            if line := min(self._lines.values(), key=lambda line: line.served_at, default=None):
                 line.vacancies, line.served_at = line.vacancies + 1, monotonic()
 
 
@@ -253,7 +253,7 @@ class Orders:
                 return CreateDeferred(pause, admitted), Wait(f"the search for offers: {error}")
             if traits.sells and offer is None:
                 return CreateDeferred(SEARCH, admitted), Wait("the search for offers")
-            if offer and offer.host in avoided and self._has_better(identity, avoided):
+            if offer and offer.host in avoided and self._holds_better_host(identity, avoided):
                 wait = Wait(f"an offer on another host than {offer.host}, which is avoided")
                 return CreateDeferred(timedelta(seconds=RETRY_S)), wait
             offer = offer and offer.with_limit(self._timers.spending.share(spec))
@@ -275,30 +275,30 @@ class Orders:
                 self.refusals.tries(identity)
                 return None, None
 
-    def _has_better(self, identity: AttemptIdentity, avoided: frozenset[str]) -> bool:
+    def _holds_better_host(self, identity: AttemptIdentity, avoided: frozenset[str]) -> bool:
         """Return whether the attempt's group holds a machine on a host that is not avoided.  That
         host becomes available when the job there ends.
         """
-        others = (one for one in self._held() if _key(one.identity) == _key(identity))
-        return any(one.host not in avoided for one in others)
+        others = (record for record in self._held() if _key(record.identity) == _key(identity))
+        return any(record.host not in avoided for record in others)
 
-    def place(self, record: LeaseRecord, spec: LogicalNodeSpec, tags: Mapping[str, str]) -> None:
+    def submit(self, record: LeaseRecord, spec: LogicalNodeSpec, tags: Mapping[str, str]) -> None:
         """Rent the machine.  After `prepare` this never waits: it raises Throttled, so that the
         attempt can be cancelled before the next try."""
         identity, deadline = record.identity, math.inf
         if identity in self._granted:
-            return self._place(record, spec, tags)
+            return self._submit(record, spec, tags)
         while True:
             while (deferred := self.prepare(identity, spec, math.inf)) is not None:
                 if self._machines.closed.wait(deferred.wait.total_seconds()):
                     raise ProviderError(CLOSED)
             try:
-                return self._place(record, spec, tags)
+                return self._submit(record, spec, tags)
             except Throttled:
                 if (deadline := min(deadline, monotonic() + 2 * TIMEOUT_S)) < monotonic():
                     raise
 
-    def _place(self, record: LeaseRecord, spec: LogicalNodeSpec, tags: Mapping[str, str]) -> None:
+    def _submit(self, record: LeaseRecord, spec: LogicalNodeSpec, tags: Mapping[str, str]) -> None:
         identity, name = record.identity, record.runner.ownership.name(record.identity)
         offer, machines, has_begun = self._granted.pop(identity), self._machines, False
         try:
@@ -312,9 +312,9 @@ class Orders:
                 order = Order(name, tags, spec.shape, offer, script, keeps)
             record.bill, record.settled_at = Bill(offer, datetime.now(UTC)), math.inf
             record.is_new = record.is_unconfirmed = has_begun = True
-            asked = name, tags, spec.shape, self.avoided(identity.node), starter
-            made = machines.rent(order) if order else machines.create(*asked)
-            record.machine, record.is_unconfirmed = made, False
+            arguments = name, tags, spec.shape, self.avoided(identity.node), starter
+            machine = machines.rent(order) if order else machines.create(*arguments)
+            record.machine, record.is_unconfirmed = machine, False
             self.market.note_order(spec.shape, None)
         except ProviderError as error:
             self.market.note_order(spec.shape, error)

@@ -204,11 +204,13 @@ class Records(dict[AttemptIdentity, R]):
 
     def of_run(self, run_id: RunId) -> list[R]:
         """Return the records of one run."""
-        return [one for one in self.copy().values() if one.identity.run_id == run_id]
+        return [record for record in self.copy().values() if record.identity.run_id == run_id]
 
     def held(self) -> list[R]:
         """Return the records that have a machine which is not being destroyed."""
-        return [one for one in self.copy().values() if one.machine and not one.is_ending]
+        return [
+            record for record in self.copy().values() if record.machine and not record.is_ending
+        ]
 
     def lease(self, machine: str, record: R) -> LeaseFacts:
         """Build the lease for a machine, with its cost in the metadata."""
@@ -232,16 +234,16 @@ class Records(dict[AttemptIdentity, R]):
     def is_refuted(self, listed: Listed) -> bool:
         """Return whether the listing is empty although a machine of the run answers."""
         return not listed.machines and any(
-            one.answers and one.is_due(listed.began) for one in self.held()
+            record.answers and record.is_due(listed.began) for record in self.held()
         )
 
-    def note(self, record: R, found: Machine) -> None:
+    def note(self, record: R, entry: Machine) -> None:
         """Update a record from the machine's entry in a listing."""
-        record.listed, record.was_seen, is_silent = found, True, not record.answers
+        record.listed, record.was_seen, is_silent = entry, True, not record.answers
         # A disk with a result stays even if its machine cannot start: its user may copy from it.
-        has_disk = record.keeps_disk and not (found.alive or found.is_offline or found.is_over)
-        record.can_resume = is_silent and (record.can_resume or found.can_resume or has_disk)
-        is_offline = is_silent and found.is_offline and not found.alive
+        has_disk = record.keeps_disk and not (entry.alive or entry.is_offline or entry.is_over)
+        record.can_resume = is_silent and (record.can_resume or entry.can_resume or has_disk)
+        is_offline = is_silent and entry.is_offline and not entry.alive
         record.offline_since = (record.offline_since or monotonic()) if is_offline else None
         self.report_rate(record)
 

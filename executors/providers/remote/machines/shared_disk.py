@@ -148,8 +148,10 @@ class SharedDisk:
         """Return the name of the node's directory.  It includes the machine's id, because a later
         run may reuse the node's name while the directory exists.
         """
-        own = f"{self._runner.ownership.name(identity)}.{quote(machine, safe='')}"
-        return directory_of(own, identity, self._runner.places.tasks.get(identity, identity))
+        machine_directory = f"{self._runner.ownership.name(identity)}.{quote(machine, safe='')}"
+        return directory_of(
+            machine_directory, identity, self._runner.places.tasks.get(identity, identity)
+        )
 
     async def ask(self, what: str, record: LeaseRecord, machine: str, **fields: object) -> Message:
         """Send the login host a request about the machine's directory, and return its answer."""
@@ -188,7 +190,9 @@ class SharedDisk:
         identity, others = record.identity, []
         if session.asked.life is not None and record.lifecycle.together:
             gang, members = (identity.run_id, group_of(identity.node)), self._nodes.copy().items()
-            others = [one.name for key, one in members if (key.run_id, group_of(key.node)) == gang]
+            others = [
+                member.name for key, member in members if (key.run_id, group_of(key.node)) == gang
+            ]
         seconds = 0.0 if node.timeout.finishes(record.lifecycle) else GIVE_BACK_S
         session.spec["give_back"] = {"seconds": seconds, "gang": others}
 
@@ -235,8 +239,8 @@ class SharedDisk:
     async def ends(self, machines: Mapping[AttemptIdentity, str]) -> dict[AttemptIdentity, LifeEnd]:
         """Return the command ends that the keepers of these machines have recorded on the disk."""
         names = {self._name(identity, machine): identity for identity, machine in machines.items()}
-        found = (await self._host.ask("ends", names=[*names]))["ends"]
-        return {names[name]: life_end(end) for name, end in found.items()}
+        ends = (await self._host.ask("ends", names=[*names]))["ends"]
+        return {names[name]: life_end(end) for name, end in ends.items()}
 
     async def until_unused(self, identity: AttemptIdentity, machine: str) -> None:
         """Wait until no command uses the machine's directory.  Raises ProviderError on timeout."""
@@ -254,13 +258,13 @@ class SharedDisk:
         """
         if (listed := self._listed(identity, machine)) is not None and listed.is_over:
             return False
-        found = await self.outcome(identity, machine)
-        return not found["is_quiet"] and found["idle"] <= IDLE_S
+        outcome = await self.outcome(identity, machine)
+        return not outcome["is_quiet"] and outcome["idle"] <= IDLE_S
 
     def _listed(self, identity: AttemptIdentity, machine: str) -> Machine | None:
         listed = self._listing.newest(identity.run_id)
-        found = listed.find(identity, machine) if listed else None
-        return found if found is not None and found.id == machine else None
+        entry = listed.find(identity, machine) if listed else None
+        return entry if entry is not None and entry.id == machine else None
 
     async def pass_on_lines(self, identity: AttemptIdentity, machine: str) -> None:
         """Forward the output that the command printed after the link to its machine was lost."""
@@ -270,9 +274,9 @@ class SharedDisk:
         heard = node.heard if node else remains.heard
         with suppress(ProviderError):
             while not remains.has_lines:
-                found = await self._host.ask("last_output", name=name, position=position)
-                remains.has_lines, position = "next" not in found, found.get("next", 0)
-                for report in found["reports"]:
+                output = await self._host.ask("last_output", name=name, position=position)
+                remains.has_lines, position = "next" not in output, output.get("next", 0)
+                for report in output["reports"]:
                     stream = report["stream"]
                     for number, line in enumerate(report["text"].split("\n"), report["number"]):
                         if number <= heard.get(stream, 0):
@@ -369,22 +373,24 @@ class SharedDisk:
         Return an empty list if the host does not answer soon, because the end of a run waits for
         this call.  See `KeepsOutputs`.
         """
-        own = self._runner.ownership.tags_of_run(run_id).items()
+        run_tags = self._runner.ownership.tags_of_run(run_id).items()
         with suppress(ProviderError, TimeoutError):
             async with asyncio.timeout(KEPT_ANSWER_S):
                 kept, link = (await self._host.ask("kept"))["folders"], await self._host.link()
             await self._drop_code(run_id, has_ended=True)
-            return [f"{link.name}:{path}" for path, tags in kept.items() if own <= tags.items()]
+            return [
+                f"{link.name}:{path}" for path, tags in kept.items() if run_tags <= tags.items()
+            ]
         return []
 
     def first_survey(self, run_id: RunId) -> dict[str, Message]:
         """Return the node directories on the first call for a run, and nothing on later calls."""
-        found = {}
+        directories = {}
         if run_id not in self._surveyed:
             with suppress(ProviderError):  # The state file knows them too, unless it is lost.
-                found = self.directories()
+                directories = self.directories()
             self._surveyed.add(run_id)
-        return found
+        return directories
 
     def leftovers(
         self, run_id: RunId, directories: Mapping[str, Message], leases: Sequence[ListedLease]
@@ -392,16 +398,19 @@ class SharedDisk:
         """Return a dead lease for each directory of the run whose machine has ended and is not in
         `leases`.
         """
-        known, dead = {one.lease.lease_id for one in leases}, []
-        for name, one in directories.items():
-            identity, machine = self._runner.ownership.identity(one["tags"]), _machine_in(name)
+        known, dead = {listed.lease.lease_id for listed in leases}, []
+        for name, directory in directories.items():
+            identity, machine = (
+                self._runner.ownership.identity(directory["tags"]),
+                _machine_in(name),
+            )
             if identity is None or identity.run_id != run_id or machine in known:
                 continue
-            found = self._listed(identity, machine)
+            entry = self._listed(identity, machine)
             # Another cluster may share the disk.
-            if one["idle"] > IDLE_S or (found and found.is_over):
-                lease = self._records.lease(machine, self._records.new(identity, listed=found))
-                cause, digest = found.cause if found else "", one["tags"].get(DIGEST, "")
+            if directory["idle"] > IDLE_S or (entry and entry.is_over):
+                lease = self._records.lease(machine, self._records.new(identity, listed=entry))
+                cause, digest = entry.cause if entry else "", directory["tags"].get(DIGEST, "")
                 dead.append(ListedLease(identity, lease, LeaseState.DEAD, cause, digest))
         return dead
 

@@ -60,7 +60,7 @@ TIMEOUT_S = 30.0
 """The seconds for which renewals may fail without a warning: sshd may start before the timer."""
 
 
-class _Kept(Struct):
+class _Timer(Struct):
     """The state of one machine's timer."""
 
     record: LeaseRecord
@@ -82,7 +82,7 @@ class Timers:
     def __init__(self, links: Links, traits: Traits) -> None:
         self.spending: Spending = NoSpending()
         self._links, self._traits = links, traits
-        self._kept: dict[Node, _Kept] = {}
+        self._timers: dict[Node, _Timer] = {}
         self._ticking: asyncio.Task[None] | None = None
         self._spent_at = math.inf
 
@@ -140,8 +140,8 @@ class Timers:
 
     def explain(self, record: LeaseRecord, loss: str) -> str:
         """Return the reason for a loss, naming the machine's timer if its last deadline has passed."""
-        kept = self._kept.get(record.node) if record.node else None
-        has_run_out = kept is not None and time.time() > kept.ends_on
+        timer = self._timers.get(record.node) if record.node else None
+        has_run_out = timer is not None and time.time() > timer.ends_on
         is_gone = has_run_out and not (record.can_resume or record.answers)
         return f"{loss}; {BY_ITS_TIMER}" if is_gone else loss
 
@@ -191,48 +191,51 @@ class Timers:
     # -- on the links' thread ---------------------------------------------------------------------
 
     async def _keep(self, node: Node, record: LeaseRecord, spec: LogicalNodeSpec | None) -> None:
-        kept = self._kept.setdefault(node, _Kept(record))
-        kept.grace = self._grace(spec)
-        node.timeout.has_timer(kept.grace, job_time(spec))
+        timer = self._timers.setdefault(node, _Timer(record))
+        timer.grace = self._grace(spec)
+        node.timeout.has_timer(timer.grace, job_time(spec))
         node.result_waits = self.result_waits() if record.keeps_disk else 0.0
         self._ticking = self._ticking or asyncio.create_task(self._tick())
-        kept.renewal = kept.renewal or asyncio.create_task(self._renew_when_up(node, kept))
+        timer.renewal = timer.renewal or asyncio.create_task(self._renew_when_up(node, timer))
 
     async def _release(self, node: Node, ended: Callable[[], None]) -> None:
-        if (kept := self._kept.pop(node, None)) is None:
+        if (timer := self._timers.pop(node, None)) is None:
             return
-        self._warn(node, kept, None)
-        if kept.renewal is not None:
-            kept.renewal.cancel()
-        seconds = min(RELEASE_S, kept.grace)
+        self._warn(node, timer, None)
+        if timer.renewal is not None:
+            timer.renewal.cancel()
+        seconds = min(RELEASE_S, timer.grace)
         with suppress(ProviderError):
             if (await node.link.ask_within(SHORTEN_S, "release", seconds=seconds))["has_timer"]:
                 asyncio.get_running_loop().call_later(seconds, ended)
 
     async def _tick(self) -> None:
-        while self._kept:
+        while self._timers:
             self._look_at_budget()
-            for node, kept in list(self._kept.items()):
+            for node, timer in list(self._timers.items()):
                 if node.is_forgotten:
-                    self._warn(node, self._kept.pop(node), None)
-                elif kept.renewal is None or kept.renewal.done():
-                    kept.renewal = asyncio.create_task(self._renew_when_up(node, kept))
-                    kept.measuring = kept.measuring or asyncio.create_task(
-                        self._measure(node, kept)
+                    self._warn(node, self._timers.pop(node), None)
+                elif timer.renewal is None or timer.renewal.done():
+                    timer.renewal = asyncio.create_task(self._renew_when_up(node, timer))
+                    timer.measuring = timer.measuring or asyncio.create_task(
+                        self._measure(node, timer)
                     )
             await asyncio.sleep(TICK_S)
         self._ticking = None
 
-    async def _measure(self, node: Node, kept: _Kept) -> None:
+    async def _measure(self, node: Node, timer: _Timer) -> None:
         """Regularly report to the budget how long a fetch of the node's outputs would take."""
-        record, told = kept.record, 0
-        while self._kept.get(node) is kept:
+        record, reported = timer.record, 0
+        while self._timers.get(node) is timer:
             if (outputs := record.lifecycle.outputs) and self.spending.has_total():
                 with suppress(ProviderError):
                     answer = await node.link.ask("size", name=node.name, outputs=outputs)
                     seconds = int(answer["bytes"] / FETCH_BYTES_PER_S)
-                    if abs(seconds - told) > told / 10 and record.bill.rate is not None:
-                        told, observed = seconds, RateObserved(record.bill.rate, fetch_s=seconds)
+                    if abs(seconds - reported) > reported / 10 and record.bill.rate is not None:
+                        reported, observed = (
+                            seconds,
+                            RateObserved(record.bill.rate, fetch_s=seconds),
+                        )
                         self.spending.corrects(record.identity, observed)
             await asyncio.sleep(MEASURE_S)
 
@@ -240,8 +243,8 @@ class Timers:
         """Shorten all deadlines to fit the budget, and return the seconds that the budget has left."""
         before = self._spent_at
         self._look_at_budget()
-        if self._spent_at < before and self._kept:
-            renewals = [asyncio.create_task(self._renew(*one)) for one in self._kept.items()]
+        if self._spent_at < before and self._timers:
+            renewals = [asyncio.create_task(self._renew(*item)) for item in self._timers.items()]
             await asyncio.wait(renewals, timeout=SHORTEN_S)
         return max(0.0, self._spent_at - monotonic())
 
@@ -259,63 +262,63 @@ class Timers:
         else:  # An end that was foreseen stays.  A sudden one must not take the outputs with it.
             self._spent_at = max(now + left, min(self._spent_at, now + WIND_DOWN_S))
 
-    async def _renew_when_up(self, node: Node, kept: _Kept) -> None:
+    async def _renew_when_up(self, node: Node, timer: _Timer) -> None:
         """Renew the deadline now, or as soon as the link is up.
 
         A job that starts right after the login can hold its machine only up to the limit that a
         renewal has set.
         """
-        await self._renew(node, kept)
+        await self._renew(node, timer)
         while not (node.link.up.is_set() or node.is_forgotten):
             await happens(node.link.up, TICK_S)
-            await self._renew(node, kept)
+            await self._renew(node, timer)
 
-    async def _renew(self, node: Node, kept: _Kept) -> None:
-        link, now, record = node.link, monotonic(), kept.record
+    async def _renew(self, node: Node, timer: _Timer) -> None:
+        link, now, record = node.link, monotonic(), timer.record
         # A machine that was started for its result stays for that, also beyond the budget.
         is_exempt = record.keeps_disk and record.was_resumed
         left = math.inf if is_exempt else max(0.0, self._spent_at - now)
-        limit, spare = None if left == math.inf else left, min(SPARE_S, kept.grace / 4)
+        limit, spare = None if left == math.inf else left, min(SPARE_S, timer.grace / 4)
         # Read this before the request: an answer from before a sleep does not cover the sleep.
-        is_doubted = record.keeps_disk and self.spending.doubts(record.identity)
+        is_unconfirmed = record.keeps_disk and self.spending.doubts(record.identity)
         try:
-            answer = await link.ask("renew", seconds=kept.grace, limit=limit, spare=spare)
+            answer = await link.ask("renew", seconds=timer.grace, limit=limit, spare=spare)
         except Unreachable:
-            if kept.ends_at is None:  # It boots, or the warning about its link says enough.
+            if timer.ends_at is None:  # It boots, or the warning about its link says enough.
                 return
             fault = f"{link.name} does not answer, so its timer cannot be renewed"
         except ProviderError as error:
             ends = "stops" if record.keeps_disk else "destroys itself"
             fault = f"{error}; its machine {ends} unless that ends"
         else:
-            self._correct(kept, answer.get("off") or 0, is_doubted=is_doubted)
+            self._correct(timer, answer.get("off") or 0, is_unconfirmed=is_unconfirmed)
             if answer["has_timer"]:
-                seconds = min(kept.grace, left, node.result_waits or math.inf)
-                kept.ends_at, kept.ends_on = now + seconds, time.time() + seconds
-                kept.failing_since = None
-                self._warn_unless_it_works(node, kept, answer["off"], answer.get("failure"))
+                seconds = min(timer.grace, left, node.result_waits or math.inf)
+                timer.ends_at, timer.ends_on = now + seconds, time.time() + seconds
+                timer.failing_since = None
+                self._warn_unless_it_works(node, timer, answer["off"], answer.get("failure"))
                 return
-            kept.ends_at = None
+            timer.ends_at = None
             fault = (
                 f"no timer runs on {link.name}, so it would be billed without end if the "
                 "reconciler stayed away; see that its image runs the start script, or end the run "
                 "with `down` yourself"
             )
-        kept.failing_since = kept.failing_since or now
-        if now - kept.failing_since >= min(TIMEOUT_S, kept.grace / 4) and not node.is_forgotten:
-            if kept.ends_at is not None:
-                since = timedelta(seconds=round(max(1, kept.ends_at - kept.failing_since)))
+        timer.failing_since = timer.failing_since or now
+        if now - timer.failing_since >= min(TIMEOUT_S, timer.grace / 4) and not node.is_forgotten:
+            if timer.ends_at is not None:
+                since = timedelta(seconds=round(max(1, timer.ends_at - timer.failing_since)))
                 fault += f"; it had {format_duration(since)} left at the last renewal"
-            self._warn(node, kept, fault)
+            self._warn(node, timer, fault)
 
     def _warn_unless_it_works(
-        self, node: Node, kept: _Kept, off: int | None, failure: str | None
+        self, node: Node, timer: _Timer, off: int | None, failure: str | None
     ) -> None:
         """Warn if the timer has failed to end its machine, or cannot stop it as configured.
 
         `off` and `failure` come from `timer.seconds_off` and `timer.last_failure`.
         """
-        record, warning = kept.record, None
+        record, warning = timer.record, None
         if failure:
             warning = (
                 f"its timer has failed to end its machine ({failure}), so it has cost more than "
@@ -325,28 +328,28 @@ class Timers:
         elif off is None and self.keeps_disk(record.spec):
             warning = (
                 'its machine was rented without unattended = "finish", so it cannot stop: left '
-                f"alone, it destroys itself with its outputs {rounded(kept.grace)} after the job"
+                f"alone, it destroys itself with its outputs {rounded(timer.grace)} after the job"
             )
-        self._warn(node, kept, warning)
+        self._warn(node, timer, warning)
 
-    def _correct(self, kept: _Kept, off: int, *, is_doubted: bool) -> None:
+    def _correct(self, timer: _Timer, off: int, *, is_unconfirmed: bool) -> None:
         """Correct the spend estimate, now that the machine reports having been stopped for `off`
         seconds.
         """
-        record = kept.record
-        if off == kept.off and not is_doubted:
+        record = timer.record
+        if off == timer.off and not is_unconfirmed:
             return
         cost = record.bill.after_stops(record.listed, off) if off else None
         if cost is not None:
-            kept.off = off
-        elif is_doubted and record.bill.rate is not None:
+            timer.off = off
+        elif is_unconfirmed and record.bill.rate is not None:
             cost = RateObserved(record.bill.rate)
         if cost is not None:
-            self.spending.corrects(record.identity, replace(cost, has_told=is_doubted))
+            self.spending.corrects(record.identity, replace(cost, has_told=is_unconfirmed))
 
-    def _warn(self, node: Node, kept: _Kept, text: str | None) -> None:
-        if text != kept.warning:
-            kept.warning = text
+    def _warn(self, node: Node, timer: _Timer, text: str | None) -> None:
+        if text != timer.warning:
+            timer.warning = text
             warning = text and f"{node.identity.node}: {text}"
             self._links.notices.warn(f"timer of {node.identity}", warning)
 

@@ -48,11 +48,13 @@ class Allocation(Struct, frozen=True):
         return min(self.began, self.ends) + last_stop(self.length, self.stop_time)
 
 
-def spread(terms: Mapping[Node, Allocation], count: int) -> dict[Node, float]:
+def spread(allocations: Mapping[Node, Allocation], count: int) -> dict[Node, float]:
     """Return staggered stop times for a group of `count` services, each as late as possible."""
     stops, following = {}, math.inf
-    for node, term in sorted(terms.items(), key=lambda one: (-one[1].last_stop, one[0].name)):
-        following = min(term.last_stop, following - SPREAD_SHARE * term.length / count)
+    for node, allocation in sorted(
+        allocations.items(), key=lambda item: (-item[1].last_stop, item[0].name)
+    ):
+        following = min(allocation.last_stop, following - SPREAD_SHARE * allocation.length / count)
         stops[node] = following
     return stops
 
@@ -82,9 +84,9 @@ class WallTimes:
         for identity in {*self._ends} - {*self._records.copy(), *listed.machines}:
             del self._ends[identity]
         for identity in listed.machines:
-            found = listed.find(identity, self._records.of(identity).machine)
-            if found is not None and found.alive:
-                ends = math.inf if found.time_left is None else listed.began + found.time_left
+            entry = listed.find(identity, self._records.of(identity).machine)
+            if entry is not None and entry.alive:
+                ends = math.inf if entry.time_left is None else listed.began + entry.time_left
                 if not math.isclose(ends, self._ends.get(identity, -math.inf), abs_tol=JITTER_S):
                     self._ends[identity] = ends
         self.plan()
@@ -97,7 +99,7 @@ class WallTimes:
             if session is None or node.began is None or ends is None:
                 continue
             life, lifecycle = session.asked.life, session.asked.boot.lifecycle or Lifecycle()
-            term, group = (
+            allocation, group = (
                 Allocation(node.began, ends, session.spec["stop_time"]),
                 group_of(identity.node),
             )
@@ -105,17 +107,19 @@ class WallTimes:
             if ends == math.inf and not lifecycle.together:
                 node.stop_at(math.inf)
             elif life and lifecycle.together and not (life.is_setup or has_succeeded):
-                groups[identity.run_id, group, life.number][node] = term
+                groups[identity.run_id, group, life.number][node] = allocation
             elif lifecycle.is_job or (life and life.is_setup):
-                node.stop_at(term.last_stop)
+                node.stop_at(allocation.last_stop)
             else:
-                groups[identity.run_id, group, None][node] = term
-        for key, terms in groups.items():
+                groups[identity.run_id, group, None][node] = allocation
+        for key, allocations in groups.items():
             if key[2] is None:
-                self._counts[key] = max(self._counts[key], len(terms))
-                stops = spread(terms, self._counts[key])
+                self._counts[key] = max(self._counts[key], len(allocations))
+                stops = spread(allocations, self._counts[key])
             else:
-                stops = dict.fromkeys(terms, min(term.last_stop for term in terms.values()))
+                stops = dict.fromkeys(
+                    allocations, min(allocation.last_stop for allocation in allocations.values())
+                )
             for node, at in stops.items():
                 node.stop_at(at)
         self._look_before_next_stop()
@@ -124,7 +128,7 @@ class WallTimes:
         if self._looking is not None:
             self._looking.cancel()
         now, nodes = monotonic(), dict(self._nodes).items()
-        ahead = [(node.stops_at - LOOK_S - now, one.run_id) for one, node in nodes]
-        if soonest := min((one for one in ahead if 0 < one[0] < math.inf), default=None):
+        ahead = [(node.stops_at - LOOK_S - now, identity.run_id) for identity, node in nodes]
+        if soonest := min((look for look in ahead if 0 < look[0] < math.inf), default=None):
             (seconds, run_id), loop = soonest, asyncio.get_running_loop()
             self._looking = loop.call_later(seconds, self._listing.ask, run_id)
