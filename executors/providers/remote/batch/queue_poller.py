@@ -352,7 +352,8 @@ class QueuePoller:
                 self._give_up(record, self._records.why_stopped(entry))
 
     def _give_up(self, record: QueueRecord, reason: str) -> None:
-        """Report the machine as lost, even if it still answers: the scheduler is about to end it."""
+        """Report the machine as lost, even if it still answers: the scheduler is about to
+        end it."""
         if record.is_ending:
             return
         is_news, record.cause, record.has_died = not record.has_died, reason, True
@@ -368,7 +369,8 @@ class QueuePoller:
             self._links.run(node.machine_has_stopped())
 
     def should_hold_end(self, record: QueueRecord, held: HeldEnd) -> bool:
-        """Request a listing after a command's end, and return whether the report must wait for it."""
+        """Request a listing after a command's end, and return whether the report must wait
+        for it."""
         if record.is_ending or self._records.get(record.identity) is not record:
             return False
         record.changed_at = monotonic()
@@ -404,7 +406,8 @@ class QueuePoller:
         return bool(has_outputs and record.answers)
 
     def _decide(self, record: QueueRecord, held: HeldEnd) -> None:
-        """Report a delayed end once the machine is ruled out as its cause, or the wait times out."""
+        """Report a delayed end once the machine is ruled out as its cause, or the wait
+        times out."""
         run_id, waited = record.identity.run_id, monotonic() - held.since
         timeout = self._time_for_cause(record)
         has_looked = self._judged.get(run_id, 0) > held.since or bool(self.listing.trouble(run_id))

@@ -180,7 +180,8 @@ class Scheduler:
             raise ProviderError(ENDED_AFTER_SUCCESS, Disposition.ATTEMPT_ENDING) from error
 
     def _begins_unreached(self, record: QueueRecord, machine: str) -> bool:
-        """Return whether to start or follow the command through the shared disk, without a login."""
+        """Return whether to start or follow the command through the shared disk, without a
+        login."""
         if self._stored is None or record.has_had_login or self._stored.has_session(record):
             return False
         if record.cause:

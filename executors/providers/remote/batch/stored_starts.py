@@ -217,7 +217,8 @@ class StoredStarts:
         in_background("stored start", partial(self._show_or_attach, record, awaiting))
 
     def follow(self, record: QueueRecord) -> None:
-        """Advance a stored start after a listing: store it again if needed, or attach to the job."""
+        """Advance a stored start after a listing: store it again if needed, or attach to
+        the job."""
         self._let_start(record)
         if (awaiting := self._awaiting.get(record.identity)) is None or record.cause:
             return
@@ -285,7 +286,8 @@ class StoredStarts:
                 del self._awaiting[record.identity]
 
     def configure(self, record: QueueRecord, machine: str, node: Node) -> None:
-        """Prepare a new node for attaching to a job that started alone.  Runs on the links' thread."""
+        """Prepare a new node for attaching to a job that started alone.  Runs on the links'
+        thread."""
 
         def has_attached() -> None:
             if (session := node.session) is None:
@@ -336,7 +338,8 @@ class StoredStarts:
         return unbegun_end(self._runner.session(record.identity), life, withdrawal["fault"])
 
     def report_end(self, record: QueueRecord, context: BootstrapContext, reason: str) -> None:
-        """Report an ended machine: with its command's result from the shared disk, or else as lost."""
+        """Report an ended machine: with its command's result from the shared disk, or else
+        as lost."""
         asked = self._latest.get(record.identity)
         if asked is None or record.answers or not _is_alone(record):
             context.lost(reason)

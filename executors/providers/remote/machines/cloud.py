@@ -61,7 +61,8 @@ class CloudRecord(LeaseRecord):
         return entry.alive and entry.address not in {None, node.link.address}
 
     def offline_wait(self) -> Wait | None:
-        """Return the wait to show for an offline machine, or None if it is online or has timed out."""
+        """Return the wait to show for an offline machine, or None if it is online or has
+        timed out."""
         if not (seconds := self.offline_timeout()):
             return None
         cause = (self.listed and self.listed.cause) or "it is offline"

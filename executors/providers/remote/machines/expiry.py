@@ -138,7 +138,8 @@ class Expiry:
         return any(await self._gangs[key][1])
 
     async def _has_progress(self, record: LeaseRecord) -> bool:
-        """Return whether the command has written outputs, waiting for it if it is still stopping."""
+        """Return whether the command has written outputs, waiting for it if it is still
+        stopping."""
         if record.machine is None or record.spec is None:
             return False
         until = monotonic() + (record.spec.boot.stop_time + KILL_TIME).total_seconds()

@@ -563,7 +563,8 @@ class Leases(Generic[R]):
 
 
 def _others_in(listed: Listed | None, record: LeaseRecord) -> list[str]:
-    """Return the ids of the attempt's duplicate machines, as from an order that took effect late."""
+    """Return the ids of the attempt's duplicate machines, as from an order that took effect
+    late."""
     ids = [entry.id for entry in listed.machines.get(record.identity, ())] if listed else []
     return (
         [machine for machine in ids if machine != record.machine] if record.machine in ids else []

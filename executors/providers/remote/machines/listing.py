@@ -108,7 +108,8 @@ class Listing:
         self._allowance, self._pacer = Allowance(GAP_S, AT_ONCE), machines.pacers["list"]
 
     def calls(self, run_id: RunId) -> Calls:
-        """Return the state of the run's `list` calls.  Code outside this class must not change it."""
+        """Return the state of the run's `list` calls.  Code outside this class must not
+        change it."""
         return self._runs.get(run_id) or self._runs.setdefault(run_id, Calls())
 
     def list_directly(self, run_id: RunId) -> Listed:
@@ -117,7 +118,8 @@ class Listing:
         return self._sorted(run_id, began, self._machines.list(self._ownership.tags_of_run(run_id)))
 
     def of_owner(self) -> Sequence[Machine]:
-        """List the owner's machines of all runs, leaving out ended ones.  The call is not shared."""
+        """List the owner's machines of all runs, leaving out ended ones.  The call is not
+        shared."""
         machines = self._machines.list({OWNER: self._ownership.owner})
         return [machine for machine in machines if not machine.is_over]
 
@@ -187,7 +189,7 @@ class Listing:
         wait([self.ask(run_id)], SOON_S)
 
     def newest(self, run_id: RunId) -> Listed | None:
-        """The last answer, however old it is."""
+        """Return the latest successful listing, however old it is."""
         return self.calls(run_id).newest
 
     def forget(self, identity: AttemptIdentity) -> None:
@@ -278,7 +280,8 @@ class QueueListing(Listing):
         return self.newest(run_id) or listed
 
     def for_lease_check(self, run_id: RunId) -> Listed:
-        """Return a fresh listing.  If that fails while the run is polled, return the last good one."""
+        """Return a fresh listing.  If that fails while the run is polled, return the last
+        good one."""
         try:
             return self.fresh(run_id)
         except ProviderError:
@@ -297,7 +300,8 @@ class QueueListing(Listing):
         wait([self._soon(run_id)], SOON_S)
 
     def of_owner(self) -> Sequence[Machine]:
-        """List the owner's machines of all runs, and cache them for `gc`'s queries about each run."""
+        """List the owner's machines of all runs, and cache them for `gc`'s queries about
+        each run."""
         began = monotonic()
         self._of_owner = began, super().of_owner()
         return self._of_owner[1]

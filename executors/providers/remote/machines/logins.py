@@ -207,7 +207,8 @@ class Resumptions:
         return record.identity in self._resumptions
 
     def is_first_stop(self, identity: AttemptIdentity) -> bool:
-        """Record that a command's stop found the machine off, and return whether it was the first."""
+        """Record that a command's stop found the machine off, and return whether it was the
+        first."""
         is_first = identity not in self._stopped
         self._stopped.add(identity)
         return is_first

@@ -126,7 +126,8 @@ class Refusals:
         self._lines: dict[tuple[RunId, str], _Line] = {}
 
     def ask(self, identity: AttemptIdentity) -> tuple[timedelta, Wait] | None:
-        """Return None if the attempt may order now, or else when to ask again and the wait to show."""
+        """Return None if the attempt may order now, or else when to ask again and the wait
+        to show."""
         with self._lock:
             now = monotonic()
             for key, known in [*self._lines.items()]:
@@ -157,7 +158,8 @@ class Refusals:
                 line.trying, line.tried_at = identity, monotonic()
 
     def note(self, identity: AttemptIdentity, refusal: ProviderError) -> Wait:
-        """Record that the attempt's order was refused, and return the wait to show in its status."""
+        """Record that the attempt's order was refused, and return the wait to show in its
+        status."""
         with self._lock:
             line, now = self._lines.setdefault(_key(identity), _Line()), monotonic()
             if now >= line.free_at:  # Of orders that were out together, only the first counts.

@@ -255,7 +255,8 @@ class Records(dict[AttemptIdentity, R]):
             self.report_rate(record)
 
     def report_rate(self, record: R, rate: float | None = None) -> None:
-        """Report the machine's hourly rate if it has changed.  The default comes from the listing."""
+        """Report the machine's hourly rate if it has changed.  The default comes from the
+        listing."""
         with self._lock:
             if rate is None:
                 rate = record.bill.rate_now(record.listed, answers=record.answers)

@@ -215,7 +215,8 @@ class SharedDisk:
             self._marking.pop(node, None)
 
     def before_disconnect(self, record: LeaseRecord) -> None:
-        """Forward a node's remaining output, and record whether its directory is already removed."""
+        """Forward a node's remaining output, and record whether its directory is already
+        removed."""
         if (node := record.node) is not None:
             self._marking.pop(node, None)
             self._remains[record.identity].is_clear = (
@@ -364,7 +365,8 @@ class SharedDisk:
         self._runner.lost_files.warn(identity, done.get("lost", ()))
 
     def directories(self) -> dict[str, Message]:
-        """Return each node directory's `tags` and `idle` seconds, by name.  Raises ProviderError."""
+        """Return each node directory's `tags` and `idle` seconds, by name.  Raises
+        ProviderError."""
         return dict(self._links.run(self._host.ask("survey"))["places"])
 
     async def kept_of(self, run_id: RunId) -> list[str]:

@@ -77,7 +77,8 @@ class _Timer(Struct):
 
 
 class Timers:
-    """Renews the self-destruct timers of one provider's machines.  Call it from executor threads."""
+    """Renews the self-destruct timers of one provider's machines.  Call it from executor
+    threads."""
 
     def __init__(self, links: Links, traits: Traits) -> None:
         self.spending: Spending = NoSpending()
@@ -139,14 +140,16 @@ class Timers:
             self._links.run(self._release(node, ended))
 
     def explain(self, record: LeaseRecord, loss: str) -> str:
-        """Return the reason for a loss, naming the machine's timer if its last deadline has passed."""
+        """Return the reason for a loss, naming the machine's timer if its last deadline has
+        passed."""
         timer = self._timers.get(record.node) if record.node else None
         has_run_out = timer is not None and time.time() > timer.ends_on
         is_gone = has_run_out and not (record.can_resume or record.answers)
         return f"{loss}; {BY_ITS_TIMER}" if is_gone else loss
 
     def is_spent(self) -> bool:
-        """Return whether the budget is used up, so that the timers are about to end the machines."""
+        """Return whether the budget is used up, so that the timers are about to end the
+        machines."""
         left = self.spending.seconds_left()
         return left is not None and left < 3 * TICK_S
 
@@ -176,7 +179,8 @@ class Timers:
         return Alone(lets_finish, keeps_disk, timedelta(seconds=math.ceil(after)))
 
     def result_waits(self) -> float:
-        """Return the seconds from a job's end, or a later renewal, until its machine stops itself."""
+        """Return the seconds from a job's end, or a later renewal, until its machine stops
+        itself."""
         return max(min(RESULT_S, 2.5 * self._settings.lost_after), GRACE_MIN_S)
 
     def _grace(self, spec: LogicalNodeSpec | None) -> float:
@@ -240,7 +244,8 @@ class Timers:
             await asyncio.sleep(MEASURE_S)
 
     async def _shorten(self) -> float:
-        """Shorten all deadlines to fit the budget, and return the seconds that the budget has left."""
+        """Shorten all deadlines to fit the budget, and return the seconds that the budget
+        has left."""
         before = self._spent_at
         self._look_at_budget()
         if self._spent_at < before and self._timers:
