@@ -132,5 +132,6 @@ class PendingExit:
         The command may have got TERM before its keeper did, so its exit code says nothing about its
         work.
         """
-        since, ended_at = self._ending_since, monotonic() - end.ago.total_seconds()
+        since = self._ending_since
+        ended_at = monotonic() - end.ago.total_seconds()
         return since is not None and end.cause is EndCause.EXIT and ended_at > since - OLD_S

@@ -117,7 +117,8 @@ class QueueNews:
             if reason is None:
                 self._since.pop(identity, None)
                 return
-            now, group = monotonic(), group_of(identity.node)
+            now = monotonic()
+            group = group_of(identity.node)
             if now < self._since.setdefault(identity, now) + WORTH_S:
                 return
             key = group, re.sub(r"\d+", "0", reason)  # Counts and expected times keep changing.
@@ -133,7 +134,12 @@ class QueueNews:
         as running but does not answer to the cause.
         """
         kind, notices = self._kind, self._links.notices
-        trouble = "server" if error else "links" if silent else ""
+        if error:
+            trouble = "server"
+        elif silent:
+            trouble = "links"
+        else:
+            trouble = ""
         with self._lock:
             before, self._trouble = self._trouble, trouble
         if trouble == before:
@@ -167,7 +173,8 @@ class QueuePoller:
         self.news = QueueNews(runner.kind, runner.links)
         self.listed = threading.Condition()
         """A condition that is notified after each listing."""
-        self._lock, self._woken = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._woken = threading.Event()
         self._is_polling = False
         self._due: dict[RunId, float] = {}
         """When each watched run is listed next."""
@@ -241,11 +248,11 @@ class QueuePoller:
     def _due_at(self, run_id: RunId, watched: Sequence[QueueRecord]) -> float:
         """Return when the run should be listed next, by the monotonic clock."""
         calls = self.listing.calls(run_id)
-        changes = [
-            max(record.changed_at, node.link.down_since if (node := record.node) else 0.0)
-            for record in watched
-            if record.identity.run_id == run_id and not self._is_calm(record)
-        ]
+        changes = []
+        for record in watched:
+            if record.identity.run_id == run_id and not self._is_calm(record):
+                changed_at, node = record.changed_at, record.node
+                changes.append(max(changed_at, node.link.down_since if node else 0.0))
         least = self._least = min(LOOKUP_S * len(changes), GAP_MAX_S)
         last = max(calls.began, calls.ended)
         due = last + (max(_gap(calls.began - max(changes)), least) if changes else IDLE_S)
@@ -259,7 +266,8 @@ class QueuePoller:
 
     def has_ended(self, record: QueueRecord) -> bool:
         """Return whether a listing confirms that the machine has been destroyed."""
-        listed, machine = self.listing.newest(record.identity.run_id), record.machine
+        listed = self.listing.newest(record.identity.run_id)
+        machine = record.machine
         if record.destroyed_at is None or listed is None:
             return False
         if any(entry.id == machine for entry in listed.machines.get(record.identity, ())):
@@ -270,7 +278,8 @@ class QueuePoller:
         """Return whether no change of the machine is expected, so that slow polling is enough."""
         if record.is_ending:
             return self.has_ended(record)
-        if (node := record.node) is None or not record.answers or node.link.is_ending:
+        node = record.node
+        if node is None or not record.answers or node.link.is_ending:
             return False
         return record.dead_since is None and record.exit.held is None
 
@@ -284,8 +293,10 @@ class QueuePoller:
 
     def news_in(self, record: QueueRecord) -> float:
         """Return the seconds to wait before the next look-up of this machine."""
-        now, run_id = monotonic(), record.identity.run_id
-        gap, took = _gap(now - record.changed_at), self.listing.calls(run_id).took
+        now = monotonic()
+        run_id = record.identity.run_id
+        gap = _gap(now - record.changed_at)
+        took = self.listing.calls(run_id).took
         listed_at = max(self._due.get(run_id, now), now) + took + 0.05
         seconds = max(min(gap, listed_at - now), gap / 3, self._least)
         if record.node is None:  # Only a listing can bring its address.
@@ -356,7 +367,8 @@ class QueuePoller:
         end it."""
         if record.is_ending:
             return
-        is_news, record.cause, record.has_died = not record.has_died, reason, True
+        is_news = not record.has_died
+        record.cause, record.has_died = reason, True
         notices = self._links.notices
         report_end = self.report_end and partial(self.report_end, record)
         is_unreported = is_news and not record.exit.lose(
@@ -379,7 +391,8 @@ class QueuePoller:
 
     def _tick(self, watched: Sequence[QueueRecord]) -> None:
         """Act on expired timeouts, and update the warning about machines that do not answer."""
-        now, silent = monotonic(), {}
+        now = monotonic()
+        silent = {}
         for record in watched:
             node, held = record.node, record.exit.held
             if record.is_ending:
@@ -408,7 +421,8 @@ class QueuePoller:
     def _decide(self, record: QueueRecord, held: HeldEnd) -> None:
         """Report a delayed end once the machine is ruled out as its cause, or the wait
         times out."""
-        run_id, waited = record.identity.run_id, monotonic() - held.since
+        run_id = record.identity.run_id
+        waited = monotonic() - held.since
         timeout = self._time_for_cause(record)
         has_looked = self._judged.get(run_id, 0) > held.since or bool(self.listing.trouble(run_id))
         if not held.is_abnormal:
@@ -423,7 +437,8 @@ class QueuePoller:
 
     def _is_silent(self, record: QueueRecord, node: Node) -> bool:
         is_running = record.listed is not None and record.listed.alive and not record.listed.waiting
-        since, calls = node.link.down_since, self.listing.calls(record.identity.run_id)
+        since = node.link.down_since
+        calls = self.listing.calls(record.identity.run_id)
         has_looked = calls.ended > since or self.listing.is_slow
         return is_running and has_looked and monotonic() > since + SILENT_S
 
@@ -432,9 +447,11 @@ class QueuePoller:
 
         For example, the keeper of a suspended machine is frozen with it, and will continue later.
         """
-        if (node := record.node) is None or record.has_died:
+        node = record.node
+        if node is None or record.has_died:
             return None
-        if (listed := record.listed) is not None and listed.alive and listed.is_queued:
+        listed = record.listed
+        if listed is not None and listed.alive and listed.is_queued:
             return wait_in_queue(listed, unreachable=True)
         # `lost_after` must not expire before a listing could show that the machine is suspended.
         is_slower = self._machines.pacers["list"].seconds > self._links.settings.lost_after

@@ -132,7 +132,8 @@ class Scheduler:
             is_gone = record.has_died and not (listed and identity in listed.machines)
             return None if is_gone else LeaseCreated(self.records.lease(record.machine, record))
         listed = self._listing.recent(identity.run_id)
-        if listed is not None and (entry := listed.find(identity)) is not None:
+        entry = listed.find(identity) if listed is not None else None
+        if entry is not None:
             record.machine, record.is_unconfirmed = entry.id, False
             self.records.note(record, entry)
             return LeaseCreated(self.records.lease(entry.id, record))
@@ -146,7 +147,8 @@ class Scheduler:
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
         """Return the run's leases, including machines ordered after the latest listing began."""
-        asked_at, leases = monotonic(), self.leases.of_run(run_id)
+        asked_at = monotonic()
+        leases = self.leases.of_run(run_id)
         listed = self._listing.newest(run_id)
         if listed is None or listed.began >= asked_at:
             return leases
@@ -189,7 +191,8 @@ class Scheduler:
         if record.starts_alone and record.listed is None:
             self._poller.wait_for_near_listing(record.identity.run_id)
         # Wait for a listing, which may show that the machine will never start.
-        if not (record.starts_alone and (entry := record.listed) and entry.alive):
+        entry = record.listed if record.starts_alone else None
+        if entry is None or not entry.alive:
             return False
         is_early = (entry.is_queued or record.is_new) and not entry.never_starts
         return is_early and self._stored.prepare(record, machine)
@@ -256,8 +259,9 @@ class Scheduler:
         """
         # The guard must be on the stored record, also if no other call has come before.
         record = self.records.setdefault(context.identity, self.records.of(context.identity))
-        heard = partial(self._poller.should_hold_end, record)
-        guarded, record.exit_code = record.exit.guard(context, heard), None
+        should_hold = partial(self._poller.should_hold_end, record)
+        guarded = record.exit.guard(context, should_hold)
+        record.exit_code = None
         if self._stored is None or not self._stored.start(record, session, guarded):
             self.leases.start(session, guarded)
         elif record.cause:
@@ -293,7 +297,8 @@ class Scheduler:
                 end = replace(end, is_last=True)  # A scheduler ends a machine with TERM.
             end = leases.expiry.explain(record, machine, end)
         except ProviderError as error:
-            if (listed := record.listed) is None or not (listed.alive and listed.is_queued):
+            listed = record.listed
+            if listed is None or not (listed.alive and listed.is_queued):
                 raise
             why = listed.waiting or "its machine is suspended"
             # Its gang must not start again beside a member that may wake up.
@@ -371,7 +376,9 @@ class Scheduler:
         """Ask the scheduler to end the machine, and return whether the machine counts as gone."""
         if monotonic() < record.destroy_again_at:
             return self._listing.is_slow and self._is_as_good_as_gone(record)
-        poller, run_id, is_first = self._poller, record.identity.run_id, record.destroyed_at is None
+        poller = self._poller
+        run_id = record.identity.run_id
+        is_first = record.destroyed_at is None
         try:
             with poller.changing(record.identity) if is_first else nullcontext():
                 if self._machines.destroy_now(machine):

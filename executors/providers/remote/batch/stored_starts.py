@@ -191,7 +191,8 @@ class StoredStarts:
         self._links.run(begin())
 
     async def _store(self, record: QueueRecord, awaiting: Awaiting, session: Session) -> None:
-        asked, life = awaiting.asked, session.life or ANY_LIFE
+        asked = awaiting.asked
+        life = session.life or ANY_LIFE
         tag = _tag_of(asked.boot, awaiting.context.env)
         is_fit = record.starts_alone == tag and _may_start(asked.boot)
         record.waits(Wait("the storing of its start on the shared disk"))
@@ -220,9 +221,11 @@ class StoredStarts:
         """Advance a stored start after a listing: store it again if needed, or attach to
         the job."""
         self._let_start(record)
-        if (awaiting := self._awaiting.get(record.identity)) is None or record.cause:
+        awaiting = self._awaiting.get(record.identity)
+        if awaiting is None or record.cause:
             return
-        boot, amended = awaiting.asked.boot, self._runner.amended.get(record.identity)
+        boot = awaiting.asked.boot
+        amended = self._runner.amended.get(record.identity)
         if amended is not None and amended != boot.lifecycle:
             awaiting.asked = replace(awaiting.asked, boot=replace(boot, lifecycle=amended))
             awaiting.is_due = True
@@ -235,9 +238,13 @@ class StoredStarts:
         """Let a gang member start once all members are set up.  Without a shared disk, the members
         cannot see that for themselves.
         """
-        node, group = record.node, group_of(record.identity.node)
+        node = record.node
+        group = group_of(record.identity.node)
         session = node.session if node else None
-        if not (node and session and session.awaits_gang and (life := session.asked.life)):
+        if not (node and session and session.awaits_gang):
+            return
+        life = session.asked.life
+        if not life:
             return
         records = self._leases.records.of_run(record.identity.run_id)
         gang = (
@@ -258,11 +265,13 @@ class StoredStarts:
             self._links.run(node.link.ask("all_at_start", name=node.name, life=life))
 
     def _show_or_attach(self, record: QueueRecord, awaiting: Awaiting) -> None:
-        entry, is_storing = record.listed, awaiting.storing is not None
+        entry = record.listed
+        is_storing = awaiting.storing is not None
         if self._awaiting.get(record.identity) is not awaiting or record.cause:
             return
         if entry is not None and entry.alive and entry.address is not None:
-            awaiting.running_since = min(awaiting.running_since, now := monotonic())
+            now = monotonic()
+            awaiting.running_since = min(awaiting.running_since, now)
             may_wait = is_storing or (awaiting.is_stored and len(self._leases.records) > FEW)
             # A long upload moves to the machine's own link, since the machine ends without a link.
             if not may_wait or now >= awaiting.running_since + BRIEF_S:
@@ -295,7 +304,8 @@ class StoredStarts:
             if record.starts_alone:
                 session.add_setup()
             if record.has_stored_start and not record.has_had_login:
-                record.has_had_login, link = True, node.link
+                record.has_had_login = True
+                link = node.link
                 endpoint = HostEndpoint(link.peer_host, link.name, hardware=record.host or None)
                 _report_endpoint(session.context, endpoint)
                 in_background("bypass", partial(self._bypass, record, machine))
@@ -368,7 +378,8 @@ class StoredStarts:
     async def _end_on_disk(
         self, record: QueueRecord, asked: BootstrapSessionSpec, reason: str
     ) -> LifeEnd | None:
-        life, machine = asked.life.number if asked.life else ANY_LIFE, asked.lease_id
+        life = asked.life.number if asked.life else ANY_LIFE
+        machine = asked.lease_id
         if (awaiting := self._awaiting.get(record.identity)) is not None:
             await _cancel(awaiting)
         withdrawal = await self._disk.ask("withdraw", record, machine, life=life)

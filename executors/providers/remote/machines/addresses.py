@@ -60,7 +60,8 @@ class Addresses:
         longer would keep the machine from being destroyed.
         """
         with self._lock:
-            now, is_first = monotonic(), machine not in self._queries
+            now = monotonic()
+            is_first = machine not in self._queries
             query = self._queries.setdefault(machine, _Query())
             query.wanted_at, answer = now, query.answer
             if answer is None and not (is_first or is_urgent or self._takes_turn(query)):
@@ -71,7 +72,8 @@ class Addresses:
         if not wait([answer], max(0.0, query.at + ADDRESS_S - monotonic())).done:
             raise NoAddressYet(f"{self._machines.name}.address has not returned yet")
         with self._lock:
-            query.answer, news, self._news = None, self._news, 0
+            query.answer = None
+            news, self._news = self._news, 0
             try:
                 address = answer.result()
             except Throttled as refusal:

@@ -56,7 +56,10 @@ class CloudRecord(LeaseRecord):
 
     def has_moved(self, entry: Machine) -> bool:
         """Return whether the machine has come back online at a different address."""
-        if not self.was_kept or self.answers or (node := self.node) is None or not node.session:
+        if not self.was_kept or self.answers:
+            return False
+        node = self.node
+        if node is None or not node.session:
             return False
         return entry.alive and entry.address not in {None, node.link.address}
 
@@ -85,7 +88,8 @@ class Cloud:
         self.leases = leases = Leases(self.records, self._listing)
         leases.excuse = self._excuse
         leases.believes, runner.links.broke = self._believes, self._wake
-        self._lock, self._woken = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._woken = threading.Event()
         self._is_polling = False
         self._guard = EmptyListingGuard()
         self._warning: str | None = None
@@ -140,7 +144,8 @@ class Cloud:
             return EndpointLookup(is_queued=True)
         if entry.is_offline and record.answers:
             return EndpointLookup()  # It has answered during the listing.
-        self._give_up(record, reason := self._why_stopped(record, entry))
+        reason = self._why_stopped(record, entry)
+        self._give_up(record, reason)
         raise ProviderError(reason, Disposition.ATTEMPT_ENDING)
 
     def _excuse(self, record: CloudRecord) -> Wait | None:
@@ -154,7 +159,8 @@ class Cloud:
         node, spec = record.node, record.spec
         if node is None or not self.leases.timers.finishes(spec):
             return None
-        if node.session is None or (life := node.session.asked.life) is None or life.is_setup:
+        life = node.session.asked.life if node.session is not None else None
+        if life is None or life.is_setup:
             return None
         left = node.link.down_since + job_time(spec) - monotonic() if job_time(spec) else None
         if left is not None and left <= 0:
@@ -234,7 +240,8 @@ class Cloud:
             self._guard.spared &= {record.identity for record in records.held()}
             self._warn_of_empty_listing()
         for record in records.of_run(listed.run_id):
-            entry, node = listed.find(record.identity, record.machine), record.node
+            entry = listed.find(record.identity, record.machine)
+            node = record.node
             is_due = entry is None and record.is_due(listed.began) and record.is_cut_off
             is_missed = is_due and node is not None and listed.began >= node.link.down_since
             record.misses = record.misses + 1 if is_missed else 0
@@ -263,7 +270,8 @@ class Cloud:
         """
         if not record.offline_since or record.has_died or record.is_ending or not record.holds_work:
             return 0.0
-        waiting, group = [record], group_of(record.identity.node)
+        waiting = [record]
+        group = group_of(record.identity.node)
         if record.lifecycle.together:
             waiting = [
                 member for member in self.records.held() if group_of(member.identity.node) == group
@@ -271,13 +279,13 @@ class Cloud:
         is_free = self._machines.traits.is_free or all(member.bill.rate == 0 for member in waiting)
         if not is_free and self.leases.timers.spending.seconds_left() is None:
             return 0.0
-        return (
-            UNTIL_SPENT if record.keeps_disk else record.lifecycle.resume_timeout
-        ).total_seconds()
+        timeout = UNTIL_SPENT if record.keeps_disk else record.lifecycle.resume_timeout
+        return timeout.total_seconds()
 
     def _keep(self, record: CloudRecord, seconds: float) -> None:
         """Set how long an offline machine is kept, and update the user's warning about it."""
-        before, record.kept_for, warning = record.kept_for, seconds, None
+        before, record.kept_for = record.kept_for, seconds
+        warning = None
         if seconds:
             record.was_kept = True
             record.waits(record.offline_wait())

@@ -92,7 +92,8 @@ class Expiry:
             return end
         if outcome["is_expired"]:
             return await self._expired(record, end, outcome)
-        if (listed := record.listed) is not None and listed.alive and not record.has_died:
+        listed = record.listed
+        if listed is not None and listed.alive and not record.has_died:
             return end  # The machine is unreachable, but has not ended.
         is_own_end = listed is None or listed.exit_code == machine_code(outcome["end"])
         if is_own_end and end.cause is not EndCause.LOST:
@@ -163,7 +164,8 @@ class Expiry:
         if not record.lifecycle.is_job:
             return False
         if self._disk is None:
-            return (end := listed_end(record)) is not None and end.is_success
+            end = listed_end(record)
+            return end is not None and end.is_success
         with suppress(ProviderError):  # The stop asks again.
             outcome = self._links.run(self._disk.outcome(record.identity, machine))
             return outcome["end"] is not None and outcome["end"]["code"] == 0
@@ -188,14 +190,16 @@ def listed_end(record: LeaseRecord) -> LifeEnd | None:
 
 def lost_outputs(record: LeaseRecord) -> NotFetched | None:
     """Return why the outputs are lost, if their machine ended for lack of a reconciler."""
-    last_words, listed = _last_words(record), record.listed
+    last_words = _last_words(record)
+    listed = record.listed
     if last_words is None or listed is None or not is_unattended_end(listed.cause):
         return None
-    if not last_words[1]:
+    end, has_outputs = last_words
+    if not has_outputs:
         return NotFetched("its command had written none of them when its machine ended")
     timeout = format_duration(record.lifecycle.fetch_timeout)
     return NotFetched(
-        f"its command {'has succeeded' if last_words[0].is_success else 'was stopped'}, but they "
+        f"its command {'has succeeded' if end.is_success else 'was stopped'}, but they "
         "are lost with its machine, which has ended because no reconciler was there within "
         f"`unattended` and then `fetch_timeout` ({timeout}); raise one of these"
     )

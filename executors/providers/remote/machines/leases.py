@@ -83,11 +83,13 @@ class Leases(Generic[R]):
         # A plug-in without traits may have been written for five tags, and a limit on their length.
         self.name_tag = name_tag(runner.run_name) if machines.has_traits else {}
         self.timers = Timers(runner.links, machines.traits)
-        self.orders, self.boots = Orders(records, self.timers), Boots(machines)
+        self.orders = Orders(records, self.timers)
+        self.boots = Boots(machines)
         address = machines.traits.shared_disk
         self.disk = None if address is None else SharedDisk(address, records, listing)
         self.expiry = Expiry(records, listing, self.disk)
-        self._addresses, self._last_addresses = Addresses(machines), LastAddresses(runner.ownership)
+        self._addresses = Addresses(machines)
+        self._last_addresses = LastAddresses(runner.ownership)
         self._resumptions = Resumptions(machines, runner.links, self.timers)
         self._extra: dict[AttemptIdentity, set[str]] = {}
         """The duplicate machines of each attempt being destroyed, until their end is confirmed."""
@@ -103,7 +105,8 @@ class Leases(Generic[R]):
         self.records[identity] = record = self.records.new(identity, spec=spec, machine=lease_id)
         record.keeps_disk = self.timers.keeps_disk(spec)
         listed = self.listing.newest(identity.run_id)
-        if listed is not None and (entry := listed.find(identity, lease_id)) is not None:
+        entry = listed.find(identity, lease_id) if listed is not None else None
+        if entry is not None:
             self.records.note(record, entry)
         if lease_id is not None and self._machines.traits.self_destruct:
             in_background("connect", partial(self._connect, record, lease_id))
@@ -161,7 +164,8 @@ class Leases(Generic[R]):
 
     def find(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """Look for the attempt's machine in a fresh listing, and return its lease or None."""
-        listed, record = self.listing.fresh(identity.run_id), self.records.of(identity)
+        listed = self.listing.fresh(identity.run_id)
+        record = self.records.of(identity)
         entry = listed.find(identity, record.machine)
         if entry is not None and entry.is_over:
             return None
@@ -189,7 +193,8 @@ class Leases(Generic[R]):
                 if record is None or record.machine not in {machine.id, None}:
                     record = self.records.new(identity, listed=machine)
                 state = LeaseState.LIVE if machine.alive or machine.is_offline else LeaseState.DEAD
-                lease, digest = self.records.lease(machine.id, record), machine.tags.get(DIGEST, "")
+                lease = self.records.lease(machine.id, record)
+                digest = machine.tags.get(DIGEST, "")
                 detail = machine.waiting if machine.alive else machine.cause
                 leases.append(ListedLease(identity, lease, state, detail, digest))
         return leases + self.disk.leftovers(run_id, directories, leases) if self.disk else leases
@@ -204,7 +209,9 @@ class Leases(Generic[R]):
             key: call for key, call in self._destroys.copy().items() if not call.done()
         }
         for record in self.records.of_run(listed.run_id):
-            for extra in _others_in(listed, record) if record.was_looked_up else ():
+            if not record.was_looked_up:
+                continue
+            for extra in _others_in(listed, record):
                 if extra not in self._destroys and not record.is_ending:
                     text = f"has a second machine, {extra}, which is destroyed"
                     self._links.notices.progress(f"{record.identity.node} {text}")
@@ -226,8 +233,11 @@ class Leases(Generic[R]):
             return EndpointLookup()
         self.orders.check_price(record)
         can_avoid = self._machines.traits.sells or self._machines.can.create_avoiding
-        hardware = (can_avoid and record.host) or None
-        if node is None or (answer := self._runner.endpoint(node, hardware)) is None:
+        hardware = record.host if can_avoid else ""
+        if node is None:
+            return None
+        answer = self._runner.endpoint(node, hardware or None)
+        if answer is None:
             return None
         if record.is_unused:  # A machine on which no command can start is given back at once.
             try:
@@ -384,7 +394,8 @@ class Leases(Generic[R]):
         self, identity: AttemptIdentity, machine: str, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
         """Fetch the outputs from the machine, or else from the shared disk."""
-        record, disk = self.records.of(identity), self.disk
+        record = self.records.of(identity)
+        disk = self.disk
         fetch = partial(self._fetch_from_machine, record, machine, paths, folder)
         with self.noting_outage(identity):
             answer = disk.fetch(record, machine, paths, folder, fetch) if disk else fetch()
@@ -452,7 +463,8 @@ class Leases(Generic[R]):
 
     def destroy_extra(self, identity: AttemptIdentity, machine: str) -> bool:
         """Destroy a duplicate machine that the node does not use.  Return whether it is gone."""
-        if (is_gone := self._machines.destroy(machine)) and self.disk is not None:
+        is_gone = self._machines.destroy(machine)
+        if is_gone and self.disk is not None:
             self._links.run(self.disk.remove(identity, machine, fetched=()))
         return is_gone
 
@@ -503,7 +515,8 @@ class Leases(Generic[R]):
             self._resumptions.forget(identity)
             is_unreached = record.is_new and record.node is None
             with suppress(Exception):  # A rented machine must go, whatever happens on it.
-                if not is_unreached and (node := self._node(record, machine)) is not None:
+                node = None if is_unreached else self._node(record, machine)
+                if node is not None:
                     self._warn_of_new_machine(node.session)
                     record.has_died |= record.is_cut_off
                     self._runner.remove(node)

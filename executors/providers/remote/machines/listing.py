@@ -103,9 +103,11 @@ class Listing:
         result has arrived first.
         """
         self._machines, self._ownership, self._on_listing = machines, ownership, on_listing
-        self._lock, self._callback_lock = threading.RLock(), threading.Lock()
+        self._lock = threading.RLock()
+        self._callback_lock = threading.Lock()
         self._runs: dict[RunId, Calls] = {}
-        self._allowance, self._pacer = Allowance(GAP_S, AT_ONCE), machines.pacers["list"]
+        self._allowance = Allowance(GAP_S, AT_ONCE)
+        self._pacer = machines.pacers["list"]
 
     def calls(self, run_id: RunId) -> Calls:
         """Return the state of the run's `list` calls.  Code outside this class must not
@@ -127,7 +129,8 @@ class Listing:
         machines: dict[AttemptIdentity, list[Machine]] = {}
         ended = {}
         for machine in entries:
-            if (identity := self._ownership.identity(machine.tags)) and identity.run_id == run_id:
+            identity = self._ownership.identity(machine.tags)
+            if identity and identity.run_id == run_id:
                 if machine.is_over:
                     ended[machine.id] = replace(machine, alive=False)
                 else:
@@ -146,7 +149,9 @@ class Listing:
         """Wait for a new listing and return it.  Only a new listing can show that a machine is
         gone.
         """
-        answer, asked_at, timeout = self.ask(run_id), monotonic(), self.calls(run_id).timeout
+        answer = self.ask(run_id)
+        asked_at = monotonic()
+        timeout = self.calls(run_id).timeout
         while (left := max(asked_at, self._pacer.free_at) + timeout - monotonic()) > 0:
             if wait([answer], left).done:
                 return answer.result()
@@ -195,7 +200,8 @@ class Listing:
     def forget(self, identity: AttemptIdentity) -> None:
         """Stop reusing the current listing, because the attempt's machine has been destroyed."""
         with self._lock:
-            if not (calls := self.calls(identity.run_id)).is_running:
+            calls = self.calls(identity.run_id)
+            if not calls.is_running:
                 calls.last = None
 
     def _list(self, run_id: RunId, calls: Calls) -> Listed:
@@ -273,7 +279,8 @@ class QueueListing(Listing):
 
         Check `Listed.began` to see how old the result is.
         """
-        answer, timeout = self._soon(run_id), self.calls(run_id).timeout + NEAR_S
+        answer = self._soon(run_id)
+        timeout = self.calls(run_id).timeout + NEAR_S
         if not wait([answer], timeout).done:
             raise ProviderError(f"{self._machines.name}.list has not returned for {timeout:.0f} s")
         listed = answer.result()
@@ -285,7 +292,8 @@ class QueueListing(Listing):
         try:
             return self.fresh(run_id)
         except ProviderError:
-            if (listed := self.newest(run_id)) is not None and self.is_watched(run_id):
+            listed = self.newest(run_id)
+            if listed is not None and self.is_watched(run_id):
                 return listed  # The poller warns of the fault, and the lease check need not.
             raise
 
@@ -316,15 +324,16 @@ class QueueListing(Listing):
     def mark_gone(self, run_id: RunId, machine: str) -> None:
         """Record that a machine is gone, so that listings that began earlier no longer show it."""
         with self._callback_lock, self._lock:
-            self._gone[machine], calls = monotonic(), self.calls(run_id)
+            self._gone[machine] = monotonic()
+            calls = self.calls(run_id)
             calls.newest = calls.newest and self._without_gone(calls.newest)
 
     def _without_gone(self, listed: Listed) -> Listed:
-        machines = {
-            identity: left
-            for identity, entries in listed.machines.items()
-            if (left := [entry for entry in entries if entry.id not in self._gone])
-        }
+        machines = {}
+        for identity, entries in listed.machines.items():
+            remaining = [entry for entry in entries if entry.id not in self._gone]
+            if remaining:
+                machines[identity] = remaining
         return replace(listed, machines=machines)
 
     def _soon(self, run_id: RunId) -> Future[Listed]:

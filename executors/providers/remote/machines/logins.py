@@ -73,10 +73,11 @@ class Boots:
 
         Raises ProviderError if waiting will not help.
         """
-        node, log = record.node, self._log(record, entry)
-        wait = (
-            self._wait_for_login(node.link, record, log) if node and node.session is None else None
-        )
+        node = record.node
+        log = self._log(record, entry)
+        wait = None
+        if node and node.session is None:
+            wait = self._wait_for_login(node.link, record, log)
         if entry is not None and entry.waiting:
             wait = Wait(f"its machine: {entry.waiting}", entry.waits_at_most)
         record.waits(wait and replace(wait, what=wait.what + log))
@@ -94,7 +95,8 @@ class Boots:
             log.answer = in_background("boot log", partial(self._machines.boot_log, entry.id))
         if log.answer is None or not log.answer.done():
             return log.shown
-        answer, log.answer, log.due_at = log.answer, None, monotonic() + LOG_S
+        answer, log.answer = log.answer, None
+        log.due_at = monotonic() + LOG_S
         if error := answer.exception():
             log.shown = log.shown or f" (its log cannot be read: {error})"
             return log.shown
@@ -112,7 +114,10 @@ class Boots:
         return log.shown
 
     def _wait_for_login(self, link: Link, record: LeaseRecord, log: str) -> Wait:
-        identity, listed, fault, now = record.identity, record.listed, link.fault, monotonic()
+        identity = record.identity
+        listed = record.listed
+        fault = link.fault
+        now = monotonic()
         reason = f"no login to machine {record.machine} at {link.trouble()}{log}"
         is_busy = listed is not None and bool(listed.waiting or listed.is_queued)
         if fault is None or is_busy or not _is_refusal(fault):
@@ -226,7 +231,9 @@ class Resumptions:
         Call this before each request to a machine that keeps its disk.  `is_listed` means that the
         service answers, so this computer's network is not at fault.
         """
-        now, listed, timeout = monotonic(), record.listed, record.lifecycle.fetch_timeout
+        now = monotonic()
+        listed = record.listed
+        timeout = record.lifecycle.fetch_timeout
         effort = self._efforts.setdefault(record.identity, _Effort(now))
         passed, effort.looked_at = min(now - effort.looked_at, GAP_MAX_S), now
         if self.is_paused(record):
@@ -252,7 +259,9 @@ class Resumptions:
 
         Call this repeatedly while waiting for the machine.
         """
-        identity, lifecycle, is_paused = record.identity, record.lifecycle, self.is_paused(record)
+        identity = record.identity
+        lifecycle = record.lifecycle
+        is_paused = self.is_paused(record)
         resumption = self._resumptions.setdefault(identity, _Resumption())
         if resumption.answer is not None and resumption.answer.done():
             error, resumption.answer = resumption.answer.exception(), None
@@ -277,7 +286,8 @@ class Resumptions:
                     "budget.total is reached; once the drain has timed out, `down` gets the rest"
                 )
             what = f"its stopped machine {machine.id}: {state}"
-            state += fault and f". It still bills its full price, because its stop fails{fault}"
+            if fault:
+                state += f". It still bills its full price, because its stop fails{fault}"
         record.waits(Wait(what))
         warning = (
             f"{identity.node}: its stopped machine {machine.id} holds its {contents}, and {state}. "

@@ -86,12 +86,16 @@ class Market:
 
         Raises ProviderError or Throttled.
         """
-        demand, shunned = self._demand(shape), avoided | self.failed_hosts
+        demand = self._demand(shape)
+        shunned = avoided | self.failed_hosts
         search = self._search(demand, shape)
         while search.answer is not None and wait([search.answer], SOON_S).done:
-            age, count, is_final = monotonic() - search.ended, search.count, demand.is_final(search)
+            age = monotonic() - search.ended
+            count = search.count
+            is_final = demand.is_final(search)
             if (error := search.answer.exception()) is None:
-                offers, used = search.answer.result(), {*self.taken, *self._gone}
+                offers = search.answer.result()
+                used = {*self.taken, *self._gone}
                 count = FEW_OFFERS + sum(
                     offer.id in used or offer.host in shunned for offer in offers
                 )
@@ -117,7 +121,8 @@ class Market:
 
     def _demand(self, shape: DesiredNodeShape) -> _Demand:
         with self._lock:
-            now, known = monotonic(), self._demands.items()
+            now = monotonic()
+            known = self._demands.items()
             self._demands = {
                 key: demand for key, demand in known if now < demand.asked_at + UNASKED_S
             }
@@ -133,7 +138,8 @@ class Market:
         count: int = FEW_OFFERS,
     ) -> _Search:
         with self._lock:
-            if (search := demand.search) is None or search is instead_of:
+            search = demand.search
+            if search is None or search is instead_of:
                 demand.search = search = _Search(count)
                 search.answer = in_background("offers", partial(self._ask, shape, search))
             return search
@@ -165,7 +171,8 @@ class Market:
                 raise ProviderError(f"{reason}; {advice}", needs_user=True)
         if limit is not None:
             cheapest = min(offer.price or 0.0 for offer in offers)
-            if not (offers := [offer for offer in offers if (offer.price or 0.0) <= limit]):
+            offers = [offer for offer in offers if (offer.price or 0.0) <= limit]
+            if not offers:
                 reason = f"no offer fits {MAX_PRICE} = {dollars(limit)}"
                 advice = f"the cheapest costs {dollars(cheapest)} per hour, so raise it"
                 raise ProviderError(f"{reason}; {advice}", needs_user=True)
@@ -190,7 +197,8 @@ class Market:
         with self._lock:
             if offer.is_single:
                 self.taken.add(offer.id)
-            if (demand := self._demands.get(_key(shape))) and demand.search:
+            demand = self._demands.get(_key(shape))
+            if demand and demand.search:
                 demand.search.has_served = True
 
     def note_order(self, shape: DesiredNodeShape, refusal: ProviderError | None) -> None:

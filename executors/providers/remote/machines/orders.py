@@ -80,7 +80,8 @@ class Throttle:
         """Return None if the attempt may order now, or else the seconds to wait and the number of
         attempts ahead of it.
         """
-        now, pace = monotonic(), self._pacer.seconds
+        now = monotonic()
+        pace = self._pacer.seconds
         free_at = max(self._pacer.free_at, self._given_at + pace)
         if now >= free_at:
             self._given_at = now
@@ -88,9 +89,14 @@ class Throttle:
             return None
         self._due[identity] = now
         self._due = {attempt: due for attempt, due in self._due.items() if now < due + LATE_S}
-        ahead, step = [*self._due].index(identity), max(pace, STEP_MIN_S)
+        ahead = [*self._due].index(identity)
+        step = max(pace, STEP_MIN_S)
         turns, position = divmod(ahead, STANDING_BY)
-        after = turns + position / 20 if turns < TURNS_MAX else TURNS_MAX - ahead * _SPREAD % 1
+        if turns < TURNS_MAX:
+            after = turns + position / 20
+        else:
+            jitter = ahead * _SPREAD % 1
+            after = TURNS_MAX - jitter
         self._due[identity] = free_at + after * step
         return self._due[identity] - now, ahead
 
@@ -161,7 +167,8 @@ class Refusals:
         """Record that the attempt's order was refused, and return the wait to show in its
         status."""
         with self._lock:
-            line, now = self._lines.setdefault(_key(identity), _Line()), monotonic()
+            line = self._lines.setdefault(_key(identity), _Line())
+            now = monotonic()
             if now >= line.free_at:  # Of orders that were out together, only the first counts.
                 line.pause = min(max(2 * line.pause, PAUSE_S), PAUSE_MAX_S)
             least = (refusal.error.retry_after or timedelta(0)).total_seconds()
@@ -237,14 +244,16 @@ class Orders:
     def _prepare(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> tuple[CreateDeferred | None, Wait | None]:
-        traits, is_limited = self._machines.traits, self._timers.spending.is_limited()
+        traits = self._machines.traits
+        is_limited = self._timers.spending.is_limited()
         if is_limited and not (traits.sells or traits.is_free):
             reason = f"{self._machines.name} tells no prices, so `budget` cannot be kept; remove it"
             raise ProviderError(reason, needs_user=True)
         has_limit = not self._timers.finishes(spec) or job_time(spec)
         if not (has_limit or self._timers.spending.has_total()):
             raise ProviderError(without_limit(spec.group_id), needs_user=True)
-        avoided, offer = self.avoided(identity.node), None
+        avoided = self.avoided(identity.node)
+        offer = None
         admitted = price_max if price_max < math.inf else 0.0
         while True:
             try:
@@ -259,7 +268,8 @@ class Orders:
                 wait = Wait(f"an offer on another host than {offer.host}, which is avoided")
                 return CreateDeferred(timedelta(seconds=RETRY_S)), wait
             offer = offer and offer.with_limit(self._timers.spending.share(spec))
-            if (price := (offer and offer.price) or 0.0) > price_max:
+            price = (offer and offer.price) or 0.0
+            if price > price_max:
                 return CreateDeferred(price=price), None
             with self._lock:
                 if offer is not None and offer.id in self.market.taken:  # Another was faster.
@@ -301,10 +311,14 @@ class Orders:
                     raise
 
     def _submit(self, record: LeaseRecord, spec: LogicalNodeSpec, tags: Mapping[str, str]) -> None:
-        identity, name = record.identity, record.runner.ownership.name(record.identity)
-        offer, machines, has_begun = self._granted.pop(identity), self._machines, False
+        identity = record.identity
+        name = record.runner.ownership.name(record.identity)
+        offer = self._granted.pop(identity)
+        machines = self._machines
+        has_begun = False
         try:
-            order, is_member = None, spec.boot.lifecycle and spec.boot.lifecycle.together
+            order = None
+            is_member = spec.boot.lifecycle and spec.boot.lifecycle.together
             starter = self.starter(identity, spec) if self.starter and not is_member else None
             record.starter_tag = starter.tag if starter else ""
             tags = {**tags, STARTER: starter.tag} if starter else tags
@@ -345,12 +359,15 @@ class Orders:
         This can happen because an order may name no price, and a host may raise its price at any
         time.
         """
-        offer, spec, price = record.bill.offer, record.spec, record.listed and record.listed.price
+        offer = record.bill.offer
+        spec = record.spec
+        price = record.listed and record.listed.price
         if not (record.is_unused and spec and price and offer and offer.price is not None):
             return
         if price <= offer.price + ROUNDING:
             return
-        if (limit := max_price_of(spec.shape)) is not None and price > limit:
+        limit = max_price_of(spec.shape)
+        if limit is not None and price > limit:
             passed = f"{MAX_PRICE} = {dollars(limit)} allows"
         elif not self._timers.spending.affords(record.identity, price):
             passed = "budget.per_hour has room for"
@@ -364,7 +381,8 @@ class Orders:
 
     def end(self, record: LeaseRecord) -> None:
         """Before a machine is destroyed, mark its host as failed if the host may be at fault."""
-        offer, options = record.bill.offer, record.spec.shape.options if record.spec else {}
+        offer = record.bill.offer
+        options = record.spec.shape.options if record.spec else {}
         is_spot = offer.is_spot if offer else RemoteOptions.of(options).spot
         may_be_outbid = is_spot and record.has_had_login
         if record.host and (record.is_unused or (record.has_died and not may_be_outbid)):

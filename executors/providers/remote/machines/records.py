@@ -53,7 +53,8 @@ class Bill(Struct):
         """Return the rate and total cost of a machine that was stopped for `seconds_off` and runs
         again, or None if they cannot be computed.
         """
-        price, disk = self._price(listed), self.stopped_price(listed)
+        price = self._price(listed)
+        disk = self.stopped_price(listed)
         if price is None or disk is None or self.rented_at is None:
             return None
         seconds_on = (datetime.now(UTC) - self.rented_at).total_seconds() - seconds_off
@@ -134,7 +135,8 @@ class LeaseRecord(Struct):
     @property
     def answers(self) -> bool:
         """Return whether the link to the machine is up.  This overrides what a listing says."""
-        return (node := self.node) is not None and node.link.up.is_set()
+        node = self.node
+        return node is not None and node.link.up.is_set()
 
     @property
     def is_cut_off(self) -> bool:
@@ -177,7 +179,8 @@ class LeaseRecord(Struct):
         """
         if self.offline_since is None or self.is_unused:
             return 0.0
-        since = max(self.offline_since, node.link.down_since if (node := self.node) else 0.0)
+        offline_since, node = self.offline_since, self.node
+        since = max(offline_since, node.link.down_since if node else 0.0)
         seconds = max(self.runner.links.settings.lost_after, self.kept_for)
         return max(0.0, since + seconds - monotonic())
 
@@ -239,7 +242,8 @@ class Records(dict[AttemptIdentity, R]):
 
     def note(self, record: R, entry: Machine) -> None:
         """Update a record from the machine's entry in a listing."""
-        record.listed, record.was_seen, is_silent = entry, True, not record.answers
+        is_silent = not record.answers
+        record.listed, record.was_seen = entry, True
         # A disk with a result stays even if its machine cannot start: its user may copy from it.
         has_disk = record.keeps_disk and not (entry.alive or entry.is_offline or entry.is_over)
         record.can_resume = is_silent and (record.can_resume or entry.can_resume or has_disk)

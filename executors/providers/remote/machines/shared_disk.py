@@ -187,9 +187,11 @@ class SharedDisk:
             self._marking[node] = asyncio.create_task(self._mark_shared(node))
         if (session := node.session) is None:
             return
-        identity, others = record.identity, []
+        identity = record.identity
+        others = []
         if session.asked.life is not None and record.lifecycle.together:
-            gang, members = (identity.run_id, group_of(identity.node)), self._nodes.copy().items()
+            gang = (identity.run_id, group_of(identity.node))
+            members = self._nodes.copy().items()
             others = [
                 member.name for key, member in members if (key.run_id, group_of(key.node)) == gang
             ]
@@ -233,7 +235,8 @@ class SharedDisk:
         """Read the command's outcome from its directory: through the machine if it answers, or else
         through the login host.
         """
-        if (node := self._nodes.get(identity)) is not None and node.link.up.is_set():
+        node = self._nodes.get(identity)
+        if node is not None and node.link.up.is_set():
             return await node.link.ask("outcome", name=node.name, outputs=outputs)
         return await self._host.ask("outcome", name=self._name(identity, machine), outputs=outputs)
 
@@ -257,7 +260,8 @@ class SharedDisk:
         A listing that merely lacks the machine proves nothing: it may be wrong, or from another
         cluster.
         """
-        if (listed := self._listed(identity, machine)) is not None and listed.is_over:
+        listed = self._listed(identity, machine)
+        if listed is not None and listed.is_over:
             return False
         outcome = await self.outcome(identity, machine)
         return not outcome["is_quiet"] and outcome["idle"] <= IDLE_S
@@ -269,8 +273,10 @@ class SharedDisk:
 
     async def pass_on_lines(self, identity: AttemptIdentity, machine: str) -> None:
         """Forward the output that the command printed after the link to its machine was lost."""
-        remains, node = self._remains[identity], self._nodes.get(identity)
-        name, session = self._name(identity, machine), node.session if node else None
+        remains = self._remains[identity]
+        node = self._nodes.get(identity)
+        name = self._name(identity, machine)
+        session = node.session if node else None
         position = session.position if session else 0
         heard = node.heard if node else remains.heard
         with suppress(ProviderError):
@@ -302,7 +308,9 @@ class SharedDisk:
         from_machine: Callable[[], FetchAnswer],
     ) -> FetchAnswer:
         """Fetch the outputs from the machine if it answers and has them, or else from the disk."""
-        identity, remains, answer = record.identity, self._remains[record.identity], None
+        identity = record.identity
+        remains = self._remains[record.identity]
+        answer = None
         try:
             if record.answers and not remains.reads_disk:
                 answer = from_machine()
@@ -317,7 +325,8 @@ class SharedDisk:
     def _fetch(
         self, identity: AttemptIdentity, name: str, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
-        remains, link = self._remains[identity], self._links.run(self._host.link())
+        remains = self._remains[identity]
+        link = self._links.run(self._host.link())
         if not remains.reads_disk:
             self._runner.fetches.cancel(identity)
             if not self._links.run(self._host.ask("outcome", name=name, outputs=paths))["exists"]:
@@ -400,19 +409,19 @@ class SharedDisk:
         """Return a dead lease for each directory of the run whose machine has ended and is not in
         `leases`.
         """
-        known, dead = {listed.lease.lease_id for listed in leases}, []
+        known = {listed.lease.lease_id for listed in leases}
+        dead = []
         for name, directory in directories.items():
-            identity, machine = (
-                self._runner.ownership.identity(directory["tags"]),
-                _machine_in(name),
-            )
+            identity = self._runner.ownership.identity(directory["tags"])
+            machine = _machine_in(name)
             if identity is None or identity.run_id != run_id or machine in known:
                 continue
             entry = self._listed(identity, machine)
             # Another cluster may share the disk.
             if directory["idle"] > IDLE_S or (entry and entry.is_over):
                 lease = self._records.lease(machine, self._records.new(identity, listed=entry))
-                cause, digest = entry.cause if entry else "", directory["tags"].get(DIGEST, "")
+                cause = entry.cause if entry else ""
+                digest = directory["tags"].get(DIGEST, "")
                 dead.append(ListedLease(identity, lease, LeaseState.DEAD, cause, digest))
         return dead
 

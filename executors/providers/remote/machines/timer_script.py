@@ -85,9 +85,11 @@ def timer_script(
     After `self_stop`, the next start lasts for `login` seconds.  The script returns at once, and
     holds none of its caller's pipes.  Raises ProviderError if the script is too long.
     """
-    timer, words = _TIMER, _quoted(self_destruct)
+    timer = _TIMER
+    words = _quoted(self_destruct)
     if self_stop:  # The shorter script has the room that released plug-ins count on.
-        timer, words = _STOPPING_TIMER, f"{words} {_quoted(self_stop)} {login}"
+        timer = _STOPPING_TIMER
+        words = f"{words} {_quoted(self_stop)} {login}"
     script = (
         f"if ! grep -qs '^[0-9]* ({NAME}) [^Z]' /proc/[0-9]*/stat; then\n"
         "PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "

@@ -231,7 +231,8 @@ class Timers:
         """Regularly report to the budget how long a fetch of the node's outputs would take."""
         record, reported = timer.record, 0
         while self._timers.get(node) is timer:
-            if (outputs := record.lifecycle.outputs) and self.spending.has_total():
+            outputs = record.lifecycle.outputs
+            if outputs and self.spending.has_total():
                 with suppress(ProviderError):
                     answer = await node.link.ask("size", name=node.name, outputs=outputs)
                     seconds = int(answer["bytes"] / FETCH_BYTES_PER_S)
@@ -279,11 +280,14 @@ class Timers:
             await self._renew(node, timer)
 
     async def _renew(self, node: Node, timer: _Timer) -> None:
-        link, now, record = node.link, monotonic(), timer.record
+        link = node.link
+        now = monotonic()
+        record = timer.record
         # A machine that was started for its result stays for that, also beyond the budget.
         is_exempt = record.keeps_disk and record.was_resumed
         left = math.inf if is_exempt else max(0.0, self._spent_at - now)
-        limit, spare = None if left == math.inf else left, min(SPARE_S, timer.grace / 4)
+        limit = None if left == math.inf else left
+        spare = min(SPARE_S, timer.grace / 4)
         # Read this before the request: an answer from before a sleep does not cover the sleep.
         is_unconfirmed = record.keeps_disk and self.spending.doubts(record.identity)
         try:
@@ -361,7 +365,10 @@ class Timers:
 
 def job_time(spec: LogicalNodeSpec | None) -> float:
     """Return a job's longest duration in seconds, from its checks to KILL, or 0 without a limit."""
-    if spec is None or not (job := spec.boot.lifecycle) or not job.is_job or not job.time_limit:
+    if spec is None:
+        return 0.0
+    job = spec.boot.lifecycle
+    if not job or not job.is_job or not job.time_limit:
         return 0.0
     checks = (spec.boot.verify_time or VERIFY_TIMEOUT) * len(spec.boot.verify_commands)
     return (checks + job.time_limit + spec.boot.stop_time).total_seconds()

@@ -50,7 +50,8 @@ class Allocation(Struct, frozen=True):
 
 def spread(allocations: Mapping[Node, Allocation], count: int) -> dict[Node, float]:
     """Return staggered stop times for a group of `count` services, each as late as possible."""
-    stops, following = {}, math.inf
+    stops = {}
+    following = math.inf
     for node, allocation in sorted(
         allocations.items(), key=lambda item: (-item[1].last_stop, item[0].name)
     ):
@@ -95,14 +96,14 @@ class WallTimes:
         """Set each node's stop time.  Call this when a limit changes or a session starts."""
         groups: dict[_Peers, dict[Node, Allocation]] = defaultdict(dict)
         for identity, node in dict(self._nodes).items():
-            session, ends = node.session, self._ends.get(identity)
+            session = node.session
+            ends = self._ends.get(identity)
             if session is None or node.began is None or ends is None:
                 continue
-            life, lifecycle = session.asked.life, session.asked.boot.lifecycle or Lifecycle()
-            allocation, group = (
-                Allocation(node.began, ends, session.spec["stop_time"]),
-                group_of(identity.node),
-            )
+            life = session.asked.life
+            lifecycle = session.asked.boot.lifecycle or Lifecycle()
+            allocation = Allocation(node.began, ends, session.spec["stop_time"])
+            group = group_of(identity.node)
             has_succeeded = session.life_end is not None and session.life_end.is_success
             if ends == math.inf and not lifecycle.together:
                 node.stop_at(math.inf)
@@ -127,7 +128,8 @@ class WallTimes:
     def _look_before_next_stop(self) -> None:
         if self._looking is not None:
             self._looking.cancel()
-        now, nodes = monotonic(), dict(self._nodes).items()
+        now = monotonic()
+        nodes = dict(self._nodes).items()
         ahead = [(node.stops_at - LOOK_S - now, identity.run_id) for identity, node in nodes]
         if soonest := min((look for look in ahead if 0 < look[0] < math.inf), default=None):
             (seconds, run_id), loop = soonest, asyncio.get_running_loop()
