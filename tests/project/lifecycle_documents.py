@@ -1,8 +1,8 @@
-"""The parts of the documents that are drawn from the code.
+"""Generates the parts of the manual that come from the code.
 
-The decision table is `decider.ROWS`. The lifecycle is what a walk over every state of one node
-(`decider_walk`) has seen happen. The fields of `--json` are those of its Structs; objects without a
-Struct are read from what is printed for a small log. `reference_tables` has the other tables.
+The decision table is `decider.ROWS`. The lifecycle diagram has the transitions found by visiting
+every state of one node (`decider_walk`). The fields of `--json` come from its Structs, or from
+sample output where there is no Struct. `reference_tables` generates the other tables.
 
     python -m tests.project.lifecycle_documents            # print them
     python -m tests.project.lifecycle_documents --write    # put them into docs/
@@ -50,7 +50,7 @@ JSON = (
     DoctorReport, ConformanceReport, reports.ExecReport, reports.CopyReport, reports.ForwardReport,
     HostList, DashboardReport, reports.FetchReport, ResultTable,
 )  # fmt: skip
-"""What a line or a document of `--json` can be."""
+"""The types that `--json` prints at the top level."""
 
 _CAUSES = {
     "BootstrapObserved": ("stage cancelled", "stage converged", "stage ssh_connect_failed"),
@@ -63,20 +63,23 @@ _CAUSES = {
         *(f"bootstrap_convergence_observed {d}" for d in ("attempt_ending", "ambiguous", "definite")),
     ),
 }  # fmt: skip
-"""The causes of the walk by their names in the diagram. An answer without news, or of the wrong
-kind, moves a stage only when it ends a wait that is over."""
+"""Maps each label in the diagram to the causes that it stands for. An empty or unexpected answer
+changes the stage only if a deadline has passed, so those are all labelled "a wait ends"."""
 _WORDS = {cause: word for word, causes in _CAUSES.items() for cause in causes}
 
 
 def decision_table():
-    """`ROWS` in Markdown, in order."""
+    """Return the decider's `ROWS` as a Markdown table."""
     rows = [f"| {n} | {r.facts} | {r.action} | {r.why} |" for n, r in enumerate(ROWS, start=1)]
     return "\n".join(["| | facts | next step | why |", "|---|---|---|---|", *rows])
 
 
 def lifecycle():
-    """Every move from stage to stage that can happen, in Mermaid. Cleanup can end any attempt: the
-    page says so, and the diagram shows it for failed ones."""
+    """Return a Mermaid diagram of all transitions between stages.
+
+    Cleanup can end an attempt at any stage. To stay readable, the diagram shows it only for
+    failed attempts.
+    """
     lines = ["```mermaid", "stateDiagram-v2"]
     for (before, after), causes in sorted(walk().stage_moves.items()):
         words = sorted({_WORDS.get(cause, cause) for cause in causes})
@@ -87,11 +90,11 @@ def lifecycle():
 
 
 def json_fields():
-    """The Structs that `--json` can print, each with its fields and their Structs."""
+    """Return a code block that lists the fields of every object that `--json` can print."""
     found = {}
 
     def structs_of(part):
-        """Look into a field's type; the names of the Structs that it can hold."""
+        """Add the Structs in a field's type to `found`, and return their names."""
         match part:
             case msgspec.inspect.StructType(cls=cls, fields=fields):
                 if cls.__name__ not in found:
@@ -120,7 +123,7 @@ def json_fields():
 
 
 def _plain_objects():
-    """The keys of objects without a Struct, with their places, in what is printed for small files."""
+    """Find the objects without a Struct in sample output, and map their keys to their paths."""
     with tempfile.TemporaryDirectory() as folder:
         run = Recording(Path(folder, "run.jsonl"))
         first, second = run.begin()
@@ -157,7 +160,7 @@ DRAWN = {
 
 
 def filled(text, page):
-    """The text with what is drawn between its markers; raises ValueError without them."""
+    """Regenerate the parts between a page's markers. Raise ValueError if a marker is missing."""
     for marker, draw in DRAWN[page].items():
         begin, end = f"<!-- {marker} -->", f"<!-- /{marker} -->"
         if text.count(begin) != 1 or text.count(end) != 1:

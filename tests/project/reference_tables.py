@@ -33,14 +33,14 @@ TYPES = {bool: "boolean", int: "integer", float: "number", str: "string", timede
 CODE = re.compile(
     r"""(`[^`]*`)|((?:\w+ = )?"[^"]*"|\[\w+\]|(?<![\w/])(?:--?(?=[a-z])|[~$/])[\w/.-]*\w|RANK|[\w.]*\w_\w+)"""
 )
-"""What is in backticks already, or else what belongs there: values, tables, options, paths, names."""
+"""Matches text in backticks, or a value, table, option, path or name that needs them."""
 
 SHARED_FROM = 3
-"""A key that so many kinds declare alike is explained once, and not on the page of each."""
+"""A key that at least this many kinds share is explained once, in the table of shared keys."""
 
 
 def markdown(text):
-    """A text that was written for a terminal or an editor."""
+    """Convert a plain help text to Markdown for a table cell."""
     text = CODE.sub(lambda found: found[1] or f"`{found[2]}`", " ".join(text.split()))
     return text.replace("|", r"\|")
 
@@ -55,7 +55,7 @@ def table(columns, rows):
 
 
 NEEDS_A_UNIT = {"time"}
-"""These take a number only to refuse it with advice."""
+"""Keys whose type allows a number only so that the error can ask for a unit."""
 
 
 def type_of(name, key):
@@ -72,7 +72,7 @@ def type_of(name, key):
 
 
 def key_row(name, key, default=""):
-    """The sentence of the help that begins with "Default:" gets a column."""
+    """Return the cells for a key, moving the "Default:" sentence of its help to its own cell."""
     assert key.help, f"the key {name} needs a help text"
     meaning = []
     for sentence in key.help.split("  "):
@@ -95,7 +95,7 @@ def keys_in(struct):
 
 
 def settings_in(struct):
-    """For a table whose defaults are those of its class."""
+    """Return the table of a Struct's keys, with the defaults of its fields."""
     rows = []
     for field in msgspec.structs.fields(struct):
         value = field.default
@@ -105,7 +105,7 @@ def settings_in(struct):
 
 
 def group_keys():
-    """The everyday keys come first."""
+    """Return the table of a group's keys, with the everyday keys first."""
     keys, first = keys_of(messages.RunNodeGroupSpec), ("count", "command", "provider")
     rare = "role", "group_id", "run_id", "shape", "boot", "swarm_join"
     order = sorted(keys, key=lambda name: (name in rare, name not in first, not keys[name].to))
@@ -113,14 +113,14 @@ def group_keys():
 
 
 def boot_keys():
-    """Without those that the page lists as being the same as in a group."""
+    """Return the table of the keys of `boot` that a group does not also have."""
     of_groups = keys_of(messages.RunNodeGroupSpec)
     keys = keys_of(messages.BootSpec)
     return key_table({name: key for name, key in keys.items() if name not in of_groups})
 
 
 def shared_keys():
-    """By name and help: the key, and the kinds that have it."""
+    """Map the name and help of each shared key to the key and the kinds that have it."""
     found = {}
     for name, kind in kinds.built_in().items():
         for key in kind.provider_keys().values():
@@ -163,7 +163,7 @@ def option_row(action):
 
 
 def subcommands():
-    """Without the options that the page explains for all subcommands."""
+    """Return a section for each subcommand, leaving out the options that all of them take."""
     verbs, parts = make_parser().verbs, []
     choose_the_run = verbs["status"]._option_string_actions["--run"].help
     index = [
@@ -186,14 +186,14 @@ def subcommands():
 
 
 def docstrings(body):
-    """Each assignment among the statements, and the text below it, if any."""
+    """Yield each assignment in `body` with its docstring, or with "" if it has none."""
     for statement, below in pairwise([*body, None]):
         if isinstance(statement, ast.Assign):
             yield statement, markdown(below.value.value) if isinstance(below, ast.Expr) else ""
 
 
 def exit_code_table():
-    """Each constant with the docstring below it."""
+    """Return the table of exit codes, made from the docstrings of their constants."""
     meanings = {exit_codes.after_signal(each): f"Ended by {each.name}." for each in signals.HANDLED}
     for statement, meaning in docstrings(ast.parse(inspect.getsource(exit_codes)).body):
         assert meaning, f"{ast.unparse(statement)} needs a docstring"
