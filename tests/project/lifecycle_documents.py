@@ -65,7 +65,7 @@ _CAUSES = {
 }  # fmt: skip
 """Maps each label in the diagram to the causes that it stands for. An empty or unexpected answer
 changes the stage only if a deadline has passed, so those are all labelled "a wait ends"."""
-_WORDS = {cause: word for word, causes in _CAUSES.items() for cause in causes}
+_LABELS = {cause: word for word, causes in _CAUSES.items() for cause in causes}
 
 
 def decision_table():
@@ -82,7 +82,7 @@ def lifecycle():
     """
     lines = ["```mermaid", "stateDiagram-v2"]
     for (before, after), causes in sorted(walk().stage_moves.items()):
-        words = sorted({_WORDS.get(cause, cause) for cause in causes})
+        words = sorted({_LABELS.get(cause, cause) for cause in causes})
         if words == ["MarkDestroyed"] and before != "failed":
             continue
         lines.append(f"    {before} --> {after}: {', '.join(words)}")
@@ -112,13 +112,13 @@ def json_fields():
         structs_of(msgspec.inspect.type_info(kind))
     lines = []
     for name, fields in found.items():
-        told = ", ".join(f"{field}~{inner}" if inner else field for field, inner in fields)
-        lines += textwrap.wrap(f"{name}: {told}", 100, subsequent_indent="  ")
+        line = ", ".join(f"{field}~{inner}" if inner else field for field, inner in fields)
+        lines += textwrap.wrap(f"{name}: {line}", 100, subsequent_indent="  ")
     known = {", ".join(field for field, _ in fields) for fields in found.values()}
-    for fields, places in _plain_objects().items():
+    for fields, paths in _plain_objects().items():
         if fields not in known:
-            told = f"{' and '.join(places)}: {fields}"
-            lines += textwrap.wrap(told, 100, subsequent_indent="  ")
+            line = f"{' and '.join(paths)}: {fields}"
+            lines += textwrap.wrap(line, 100, subsequent_indent="  ")
     return "\n".join(["```text", *lines, "```"]).replace("~", " ")
 
 
@@ -137,18 +137,18 @@ def _plain_objects():
         plan = json.loads(run_verb("plan", shape, "--json").out)
     found = {}
 
-    def look(place, value):
+    def collect(path, value):
         if isinstance(value, list):
             value = value[0] if value else None
         if isinstance(value, dict) and value:
-            found.setdefault(", ".join(value), []).append(place)
+            found.setdefault(", ".join(value), []).append(path)
             for key, inner in value.items():
-                look(f"{place}.{key}", inner)
+                collect(f"{path}.{key}", inner)
 
     for name in ("nodes", "groups", "phases", "group_phases", "reasons", "operations", "slowest"):
-        look(f"TraceSummary.{name}", summary[name])
-    look("ReplayReport.state", state)
-    look("PlanReport.waves", plan["waves"])
+        collect(f"TraceSummary.{name}", summary[name])
+    collect("ReplayReport.state", state)
+    collect("PlanReport.waves", plan["waves"])
     return found
 
 
