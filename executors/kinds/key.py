@@ -53,6 +53,9 @@ class Findings(Protocol):
     def caution(self, path: Path, text: str) -> None:
         """Add a warning."""
 
+    def notice(self, path: Path, text: str) -> None:
+        """Add a warning that does not fail `--strict`."""
+
     def has_fault(self, path: Path) -> bool:
         """Whether there is a fault at this path or below it."""
 

@@ -110,7 +110,7 @@ class _Slurm(login.SchedulerKind):
         common_keys.check_workdir(findings, place, group, settings)
         if re.search(r"(^|\s)--ch(d|di|dir)=", _text("sbatch", group, settings)):
             text = "--chdir in sbatch does not choose the folder in which the command runs"
-            findings.caution(place, f'{text}; write workdir = "FOLDER" in its place')
+            findings.notice(place, f'{text}; write workdir = "FOLDER" in its place')
         options = {name: _text(name, group, settings) for name in ("gpu", "memory", "sbatch")}
         with suppress(ValueError):  # The key itself has that fault.
             if cause := asked.clash(asked.SlurmOptions.of(options)):

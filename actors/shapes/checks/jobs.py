@@ -120,7 +120,12 @@ def judge_output_folders(
 def _judge_moved_workdir(
     document: Document, checked: Checked, path: Path, is_stored: Callable[[], bool]
 ) -> None:
-    """A fetch replaces a node's folder.  A later step may run there, because it starts after it."""
+    """Report a `workdir` inside a folder that the run moves or deletes.
+
+    A fetch moves the node's old folder to `earlier/`.  That loses no file, so it gets a notice.
+    Old copies of checkpoints are deleted, so a `workdir` in such a copy is refused.  A later step
+    may run in the folders of the jobs that it waits for, because it starts after their fetch.
+    """
     group, (place, workdir) = checked.groups[path], folder_of("workdir", checked, path)
     if not (workdir and os.path.isdir(full := full_path(document.file, workdir))):
         return
@@ -130,13 +135,27 @@ def _judge_moved_workdir(
     for job in checked.groups.values():
         if not job.all_outputs or job.group_id in before or f"/{job.group_id}-" not in real:
             continue
-        target = full_path(document.file, job.of_lifecycle("outputs_to") or OUTPUTS_TO)
-        of_node = rf"(?:incomplete/|{CHECKPOINTS}/)?({re.escape(job.group_id)}-(0|[1-9][0-9]*))/"
-        found = re.match(of_node, f"{os.path.relpath(real, os.path.realpath(target))}/")
-        if found and int(found[2]) < job.count:
-            cause = f"a fetch of the outputs of {found[1]} would move away {quoted(workdir)}"
-            key = "--outputs-to" if document.is_from_options else "outputs_to"
-            remedy = f"run in another folder, or fetch them to another with {key}"
+        from cluster_reconciler.executors.checkpoints import COPY_NAME  # noqa: PLC0415  # rarely needed
+
+        target = job.of_lifecycle("outputs_to") or OUTPUTS_TO
+        relative = os.path.relpath(real, os.path.realpath(full_path(document.file, target)))
+        node = rf"(?P<node>{re.escape(job.group_id)}-(?P<index>0|[1-9][0-9]*))"
+        moved = re.match(rf"(?P<parent>incomplete/|){node}/", f"{relative}/")
+        deleted = re.match(rf"{CHECKPOINTS}/{node}/{COPY_NAME}/", f"{relative}/")
+        key = "--outputs-to" if document.is_from_options else "outputs_to"
+        remedy = f"run in another folder, or fetch them to another with {key}"
+        if moved and int(moved["index"]) < job.count:
+            earlier = os.path.normpath(f"{target}/{moved['parent']}earlier")
+            cause = (
+                f"a fetch of the outputs of {moved['node']} may move {quoted(workdir)} "
+                f"with your files into {quoted(earlier)}"
+            )
+            document.notice(place, f"{cause}; {remedy}")
+        elif deleted and int(deleted["index"]) < job.count:
+            cause = (
+                f"{quoted(workdir)} is in a copy of the checkpoints of {deleted['node']}, "
+                "which the run may delete"
+            )
             if is_stored():
                 document.notice(place, f"{cause}; {remedy}")
             else:

@@ -118,29 +118,44 @@ def test_nodes_that_write_their_outputs_in_one_folder_get_a_notice(user, project
     assert ("use copy instead of workdir" in user("validate --strict")) == is_named
 
 
-@pytest.mark.parametrize(
-    ("workdir", "keys", "code"),
-    [
-        ("outputs/j-0", "", 2),
-        ("outputs/checkpoints/j-0/src", "", 2),
-        ("j-0", 'outputs_to = "."', 2),
-        ("j-2024", 'outputs_to = "."', 0),
-        ("outputs", "", 0),
-    ],
-)
-def test_a_workdir_that_a_fetch_would_move_is_refused(user, project, workdir, keys, code):
-    # given the user's files in a workdir
-    Path(workdir).mkdir(parents=True)
-    Path(workdir, "train.py").touch()
-    job = f'{JOB}command = "touch m"\noutputs = "m"\nworkdir = "{workdir}"\n{keys}'
+def write_job_in(workdir, keys=""):
+    write(f"{workdir}/train.py")
+    job = f'{JOB}command = "echo 42 > m"\noutputs = "m"\nworkdir = "{workdir}"\n{keys}'
     Path("cluster.toml").write_text(job)
 
-    # when
-    said = user("up", code)
 
-    # then
-    assert ("would move away" in said, Path(workdir, "m").exists()) == (code == 2, code == 0)
-    assert Path(workdir, "train.py").exists()
+@pytest.mark.parametrize(
+    ("workdir", "outputs_to", "moved_to"),
+    [
+        ("outputs/j-0", "outputs", "outputs/earlier/j-0-*"),
+        ("outputs/j-0/src", "outputs", "outputs/earlier/j-0-*/src"),
+        ("j-0", ".", "earlier/j-0-*"),
+        ("outputs/checkpoints/j-0/src", "outputs", None),
+        ("j-2024", ".", None),
+        ("outputs", "outputs", None),
+    ],
+)
+def test_a_workdir_among_the_outputs_loses_no_file_and_gets_a_notice_if_a_fetch_moves_it(
+    user, project, workdir, outputs_to, moved_to
+):
+    # given the user's script in a workdir
+    write_job_in(workdir, f'outputs_to = "{outputs_to}"')
+
+    # when the file is checked and run
+    outputs = user("validate --strict"), user("up")
+
+    # then the result is fetched, and the script is either untouched or in earlier/
+    assert all(("notice: a fetch" in output) == bool(moved_to) for output in outputs)
+    assert Path(outputs_to, "j-0/m").read_text() == "42\n"
+    assert len([*project.glob(f"{moved_to or workdir}/train.py")]) == 1
+
+
+def test_a_workdir_in_a_checkpoint_copy_that_the_run_may_delete_is_refused(user, project):
+    # given the user's script in a copy of the job's checkpoints
+    write_job_in("outputs/checkpoints/j-0/20250101-120000-0123456789ab")
+
+    # when the job is started, then it is refused
+    assert "is in a copy of the checkpoints of j-0" in user("up", 2)
 
 
 def test_run_warns_before_its_nodes_share_a_folder(user, project):

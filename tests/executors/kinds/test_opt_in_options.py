@@ -170,6 +170,15 @@ def test_on_slurm_only_the_short_key_chooses_a_workdir(key, folder, capsys):
     ) in capsys.readouterr().out
 
 
+def test_chdir_in_sbatch_gets_a_notice_and_passes_strict_validation(capsys):
+    # given a Slurm group with --chdir
+    nodes("[groups.w]\ncommand = 'a'\nprovider = 'slurm'\nsbatch = '--chdir=/x'")
+
+    # when the file is checked strictly, then it passes with a notice
+    assert main(["validate", "--strict", "cluster.toml"]) == 0
+    assert "notice: --chdir in sbatch" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize(
     ("first", "second", "lacks"),
     [("", ".", False), ("", "~/a", True), ("workdir = '~/a'", "~/a", False)],
