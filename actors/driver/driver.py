@@ -111,10 +111,12 @@ class Driver:
         check_machines: bool = True,
         orders_stops: bool = True,
         limits_gangs: bool = True,
+        obeys_zero_retries: bool = True,
         providers: Collection[str] | None = None,
     ) -> None:
         """`check_plans`: compare each plan with the full plan; `check_invariants` does this too.
-        `check_machines`, `orders_stops`, `limits_gangs`: False only to replay an older trace.
+        `check_machines`, `orders_stops`, `limits_gangs`, `obeys_zero_retries`: False only to replay
+        an older trace.
         `providers`: the kinds that a shape may ask for; None: any.  Raises ShapeError."""
         self._providers = providers
         self.desired: ExpandedShape = expand_shape(shape)
@@ -123,7 +125,8 @@ class Driver:
             self.state = replace(self.state, ordered_until=NO_ORDER)
         if not limits_gangs:
             self.state = replace(self.state, gatherings=None)
-        self.gangs, self.hosts = Gangs(self.desired), Hosts()
+        self.gangs = Gangs(self.desired)
+        self.hosts = Hosts(obeys_zero_retries=obeys_zero_retries)
         self.planning = Planning(self._differs, always=check_invariants or check_plans)
         self.queued = False
         """A RunPass is in the mailbox."""

@@ -32,7 +32,8 @@ class _Avoided(Struct, frozen=True):
 class Hosts:
     """A pass looks only at the jobs that have changed, or whose hosts are judged anew."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, obeys_zero_retries: bool) -> None:
+        self._obeys_zero_retries = obeys_zero_retries
         self._desired: ExpandedShape | None = None
         self._judges: dict[NodeGroupId, Judge] = {}
         self._changed: set[NodeGroupId] = set()
@@ -95,7 +96,7 @@ class Hosts:
                 if node is None or (life := node.life) is None or node_id not in desired.nodes:
                     continue
                 host = unused_host(node, life)
-                revised = judge.revised(node, life)
+                revised = judge.revised(node, life, obeys_zero_retries=self._obeys_zero_retries)
                 if not revised and host in avoided and node.attempt < avoided[host].since:
                     revised = replace(life, leaves=True)
                 if revised is not None:

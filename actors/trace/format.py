@@ -80,6 +80,8 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     """Whether nodes stopped after those that name them; in earlier releases all stopped at once."""
     limits_gangs: bool = False
     """Whether `gather_timeout` applied; in earlier releases a gang held its machines for ever."""
+    obeys_zero_retries: bool = False
+    """Whether a failure under `retries = 0` was final; version 0.4.0 could try another host."""
 
 
 class OpaqueMessage(Struct, frozen=True, tag=True):

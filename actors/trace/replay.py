@@ -111,6 +111,7 @@ class Replay:
             check_machines=header.check_machines,
             orders_stops=header.orders_stops,
             limits_gangs=header.limits_gangs,
+            obeys_zero_retries=header.obeys_zero_retries,
         )
         if header.inherited is not None:
             inherit(self._driver, header.inherited, header.started_at, header.policy)

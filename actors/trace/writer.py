@@ -164,6 +164,7 @@ class TraceWriter:
             check_machines=True,
             orders_stops=True,
             limits_gangs=True,
+            obeys_zero_retries=True,
             inherited=inherited,
         )
         _encode_into(header, self._line)

@@ -9,7 +9,8 @@ Only failures since a host's latest success count against it, and only if anothe
 
 Both get no more jobs.  No job is moved while it has a try left, so none loses files that it would
 have kept.  One that has none left gets back those that it has used on BAD hosts.  If it has failed
-only on hosts that are in doubt, it gets one try on another, which shows who is at fault.
+only on hosts that are in doubt, it gets one try on another, which shows who is at fault.  A job
+with `retries = 0` or `restart = "never"` gets no try back.
 
 The evidence is in the jobs' lives, so the judgement needs nothing else to survive a takeover.  The
 members of a gang fail as one, and services never succeed, so neither gives evidence.
@@ -26,6 +27,7 @@ from cluster_reconciler.decider.life import Life, Setback
 from cluster_reconciler.decider.lives.groups import is_exhausted
 from cluster_reconciler.decider.state import ManagedNode, hardware_of, is_live, lifecycle_of
 from cluster_reconciler.messages import LogicalNodeId
+from cluster_reconciler.messages.pools import is_pool
 
 STRIKES = 3
 HOSTS_MAX = 2
@@ -160,10 +162,16 @@ class Judge:
         is_suspect = is_unproven or name in self._failing or name in self._bad
         return is_suspect and self.has_better(name)
 
-    def revised(self, node: ManagedNode, life: Life) -> Life | None:
-        """The life with the tries that it gets back.  None: it gets none now."""
+    def revised(self, node: ManagedNode, life: Life, *, obeys_zero_retries: bool) -> Life | None:
+        """Return the life with the tries that the job gets back, or None if it gets none now.
+
+        `obeys_zero_retries` is False only to replay a trace of version 0.4.0.
+        """
         lifecycle = lifecycle_of(node)
         if life.may_run or lifecycle.restart == "never" or not is_exhausted(node, life):
+            return None
+        # The command may be unsafe to repeat.  The node of a pool runs only the setup.
+        if obeys_zero_retries and lifecycle.retries == 0 and not is_pool(node.record.desired):
             return None
         owed = sum(one.tries for one in life.setbacks if one.host in self._bad)
         if len(self.doubted(life)) == len(life.setbacks):

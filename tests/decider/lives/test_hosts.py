@@ -3,12 +3,15 @@
 import pytest
 
 from cluster_reconciler import EventKind
-from cluster_reconciler.actors.testing.words import T0
+from cluster_reconciler.actors.driver.hosts import Hosts
+from cluster_reconciler.actors.testing.words import NO_JITTER, T0, shape
+from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider.life import Ending, JobResult, Life, Setback
 from cluster_reconciler.decider.lives.hosts import Judge, Standing
 from cluster_reconciler.messages import EndCause
-from tests.kits.decider.fleet import Fleet
+from tests.kits.decider.fleet import Fleet, Rack
 from tests.kits.decider.lives_kit import gang, job
+from tests.kits.trace.replay_kit import replayed, trace_world
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -36,7 +39,7 @@ def test_a_bad_host_is_named_and_gets_no_more_and_every_job_succeeds(restart_on,
 
 
 def test_jobs_that_have_failed_before_the_first_success_run_again_with_their_outputs():
-    world = Fleet(job(count=7, retries=0, outputs=("log",)), fails=on("a"), seconds=60)
+    world = Fleet(job(count=7, retries=1, outputs=("log",)), fails=on("a"), seconds=60)
     world.work(until=lambda: world.results["failed"] == 3)
     assert not world.told(EventKind.PROGRESS)
     assert "host a gets no jobs of g for now" in world.status().warnings[0]
@@ -60,7 +63,7 @@ def test_two_bad_hosts_do_not_clear_each_other():
 
 @pytest.mark.slow
 def test_a_host_that_breaks_after_a_success_is_avoided_too():
-    world = Fleet(job(count=12, retries=0), fails=lambda index, host: host == "a" and index > 0)
+    world = Fleet(job(count=12, retries=1), fails=lambda index, host: host == "a" and index > 0)
 
     world.work()
 
@@ -101,14 +104,57 @@ def test_a_job_that_fails_everywhere_gets_back_what_a_bad_host_has_cost_it():
     assert (world.starts("g-0").count("a"), len(world.starts("g-0"))) == (4, 8)
 
 
-def test_without_retries_no_command_runs_twice_and_the_host_takes_only_three():
-    world = Fleet(job(count=9, restart="never"), fails=on("a"), seconds=30)
+@pytest.mark.parametrize("reuse", [False, True])
+def test_with_zero_retries_a_task_that_fails_after_another_has_succeeded_runs_once(reuse):
+    world = Fleet(job(count=2, retries=0, reuse=reuse), fails=on(), hosts="ab")
+    if reuse:
+        world.exit("g.pool-0", "g.pool-1")
+    world.exit("g-0")
+
+    world.exit("g-1", code=1)
+    world.run(60)
+
+    assert (world.states["g-1"], len(world.commands("g-1"))) == ("failed", 1)
+
+
+@pytest.mark.parametrize("keys", [{"restart": "never"}, {"retries": 0}])
+def test_without_retries_no_command_runs_twice_and_the_host_takes_only_three(keys):
+    world = Fleet(job(count=9, **keys), fails=on("a"), seconds=30)
 
     world.work()
 
     assert world.results == {"succeeded": 6, "failed": 3}
     assert {len(world.starts(node)) for node in world.states} == {1}
     assert [text for text in world.told(EventKind.PROGRESS) if "`hosts resume a`" in text]
+
+
+def record_a_failure_after_a_success(path, *, as_version_0_4=False):
+    two_tasks = shape(job(count=2, retries=0))
+    world = SteppingWorld(
+        two_tasks, retry=NO_JITTER, providers=lambda now: [Rack(now, "ab", False)]
+    )
+    if as_version_0_4:
+        world.cluster._driver.hosts = Hosts(obeys_zero_retries=False)
+    writer = trace_world(world, path, NO_JITTER)
+    world.settle()
+    for node, exit_code in ("g-0", 0), ("g-1", 1):
+        assert world.provider.exit(world.identity(node), exit_code)
+        world.settle()
+    writer.close()
+    return path
+
+
+def test_a_trace_with_a_final_failure_under_zero_retries_replays(tmp_path):
+    path = record_a_failure_after_a_success(tmp_path / "trace.jsonl")
+
+    assert replayed(path)[0].difference is None
+
+
+def test_an_older_trace_that_retried_despite_zero_retries_replays_by_the_older_rule(tmp_path):
+    path = record_a_failure_after_a_success(tmp_path / "trace.jsonl", as_version_0_4=True)
+
+    assert replayed(path, obeys_zero_retries=False)[0].difference is None
+    assert replayed(path, obeys_zero_retries=True)[0].difference is not None
 
 
 def test_a_failure_on_a_good_host_ends_the_doubt_of_another():
@@ -170,20 +216,21 @@ def test_a_resumed_host_gets_jobs_again_also_after_a_takeover():
 
 
 def test_a_job_that_is_queued_for_another_host_shows_the_way_out():
-    world = Fleet(job(count=3, retries=0), fails=on("a"), hosts="ab", queues=True)
+    world = Fleet(job(count=3, retries=1), fails=on("a"), hosts="ab", queues=True)
     world.order("stop", "g-2")
     world.exit("g-1")
     world.order("start", "g-2")
     world.run(5)  # It takes the good host, and keeps it.
-    world.exit("g-0", code=1)
-    world.run(60)
+    for _ in range(2):
+        world.exit("g-0", code=1)
+        world.run(60)
     [warning] = world.status().warnings
     assert warning.startswith("the next try of g-0 waits for another host than a; `hosts resume a`")
 
     world.order("resume", "a")
     world.run(60)
 
-    assert world.starts("g-0") == "aa"
+    assert world.starts("g-0") == "aaa"
 
 
 def test_a_change_of_the_command_forgets_the_failures():
@@ -197,14 +244,14 @@ def test_a_change_of_the_command_forgets_the_failures():
 
 
 def test_a_stopped_job_and_a_gang_get_no_tries_back():
-    groups = job(count=2, retries=0), gang("h", count=1, retries=0)
+    groups = job(count=2, retries=1), gang("h", count=1, retries=1)
     world = Fleet(*groups, fails=on("a", "c"), seconds=30)
     world.work(until=lambda: world.results["failed"] == 2)
 
     world.order("stop", "g-0")
     world.work()
 
-    assert (world.starts("g-0"), world.starts("g-1"), world.starts("h-0")) == ("a", "b", "c")
+    assert (world.starts("g-0"), world.starts("g-1"), world.starts("h-0")) == ("aa", "b", "cc")
 
 
 def test_a_host_stays_avoided_while_three_jobs_have_failed_only_there():

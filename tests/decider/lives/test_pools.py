@@ -414,7 +414,7 @@ def on_a(_index, host):
 
 
 def test_a_machine_on_a_bad_host_is_given_back_and_every_task_succeeds():
-    world = Fleet(sweep(6, 2, retries=0), fails=on_a)
+    world = Fleet(sweep(6, 2, retries=1), fails=on_a)
 
     world.work()
 
