@@ -113,7 +113,7 @@ def _grown(log: Path, output: Output) -> Iterator[bytes]:
 
 
 def _begun(items: Iterator[TraceItem], *, quick: bool) -> tuple[document.HeaderEntry, Replay]:
-    """Read the header, and start the driver that gets the other items."""
+    """Read the trace's header, and create the replay that takes the remaining items."""
     first = next(items)
     if not isinstance(first, TraceHeader):
         raise TraceError(getattr(first, "reason", "its first line is no header"))
@@ -181,7 +181,7 @@ def _replay(options: Options, output: Output) -> int:
 
 
 def _node(status: NodeStatus, node: ManagedNode) -> document.Row:
-    """Return the status of a node, and what else the driver knows of it."""
+    """Return the status of a node as a JSON object, with the driver's internal fields added."""
     record, pending, retry, progress = node.record, node.pending, node.retry, node.progress
     return asdict(status) | {
         "waits_for": status.waits_for if is_lost(node) else progress and progress.wait,

@@ -21,11 +21,12 @@ from cluster_reconciler.messages import OperationKind, is_adopt_only, kind_of, u
 ROWS_MAX = 20
 _COLOURS = {"failed": 31, "expired": 31, "warning": 31, "retry": 33, "ready": 32, "converged": 32}
 _CODES = {str(code): text for codes in (STAGES, OPERATIONS) for code, text in codes.items()}
+"""The text to display for each code of a phase or a kind of operation."""
 _CODES |= {"ready": "running", "deleting": "stopping", "gone": "stopped"}
 """What people read for a phase or a kind of operation."""
 
 Row = dict[str, object]
-"""A JSON object whose keys are named only where it is made."""
+"""A row of a table as a JSON object.  The code that builds a row chooses its keys."""
 
 
 class HeaderEntry(Struct, frozen=True, tag="header", tag_field="type"):
@@ -68,7 +69,10 @@ class Change(Struct, frozen=True, gc=False):
 
 
 class Entry(Change, frozen=True, gc=False, kw_only=True, tag="message", tag_field="type"):
-    """One message.  `what` and `ok` say how an operation ended, `refused` why it was ignored."""
+    """A message of the trace, with the changes that it caused.
+
+    `what` and `ok` say how an operation ended, and `refused` says why the message was ignored.
+    """
 
     sequence: int
     at: datetime
@@ -78,7 +82,7 @@ class Entry(Change, frozen=True, gc=False, kw_only=True, tag="message", tag_fiel
     changes: tuple[Change, ...] = ()
 
     def __str__(self) -> str:
-        """One line for the message and its changes, and one for each other node that it changed."""
+        """Return a line for the message, and a line for each other node that the message changed."""
         said = super().__str__() if self.message != "DeadlineDue" else ""
         if any(change.reason for change in self.changes):
             said = uncoded.without_reason(said)  # The change gives the reason.
@@ -125,7 +129,7 @@ def entry_of(replayed: Replayed) -> Entry:
 
 
 def _changes(replayed: Replayed) -> Iterator[Change]:
-    """Yield the steps of operations, then the events."""
+    """Yield the changes that a message caused: first to operations, then as events."""
     for step in replayed.steps:
         effect, operation, kind = step.effect, step.effect.operation, kind_of(step.effect.command)
         looks = ", only if it exists already" if is_adopt_only(effect.command) else ""
@@ -143,7 +147,7 @@ def _changes(replayed: Replayed) -> Iterator[Change]:
 
 
 class TraceSummary(Struct, frozen=True, tag="summary", tag_field="type"):
-    """What `trace --summary` prints, and `trace --json` for a file that cannot be read.
+    """The output of `trace --summary`, and of `trace --json` for a file that cannot be read.
 
     The keys of the rows are the columns of the queries in `summary`.
     """
@@ -165,7 +169,7 @@ class TraceSummary(Struct, frozen=True, tag="summary", tag_field="type"):
     slowest: tuple[Row, ...] = ()
 
     def __str__(self) -> str:
-        """All tables except those by group."""
+        """Format all tables of the summary, except the tables by group."""
         parts = []
         for title in ("nodes", "reasons", "phases", "operations", "slowest"):
             if rows := getattr(self, title):
@@ -175,7 +179,10 @@ class TraceSummary(Struct, frozen=True, tag="summary", tag_field="type"):
 
 
 class ReplayReport(Struct, frozen=True, tag="replay", tag_field="type"):
-    """What `replay` prints.  `story` is about the node of --node, or the one that differs."""
+    """The output of `replay`.
+
+    `story` has the messages about the node named by --node, or else about the node that differs.
+    """
 
     file: str
     exit_code: int = 0
@@ -206,7 +213,7 @@ class ReplayReport(Struct, frozen=True, tag="replay", tag_field="type"):
     story: tuple[Entry, ...] = ()
 
     def __str__(self) -> str:
-        """The verdict.  `state`, `before` and `story` are printed above it."""
+        """Format the verdict.  The caller prints `state`, `before` and `story` above it."""
         verdict = "EQUAL: every message led to the same"
         if self.difference is not None:
             verdict = f"DIFFERS at {self.difference}"

@@ -19,7 +19,10 @@ _HINT = "name the file that the running `up --trace` writes, or leave --trace ou
 
 
 def with_waiting(report: PlanReport, log: Path) -> PlanReport:
-    """Return the plan with the nodes that wait at the end of the trace, or with its fault."""
+    """Add to a plan the lost nodes that wait for a restart at the end of the trace.
+
+    If the trace cannot be used, return a failed plan that says why.
+    """
     try:
         replay = _replayed(log, report)
     except (OSError, ShapeRefused, TraceError) as error:
@@ -37,7 +40,7 @@ def with_waiting(report: PlanReport, log: Path) -> PlanReport:
 
 
 def _found(error: Exception) -> str:
-    """The error as the words that follow "found"."""
+    """Describe an error as the end of the message "expected a trace, found ..."."""
     if isinstance(error, NoTrace):
         return "a file that is no trace"
     if isinstance(error, OSError):
@@ -67,7 +70,10 @@ def _replayed(log: Path, report: PlanReport) -> Replay:
 
 
 def _refuse_other_nodes(replay: Replay, report: PlanReport) -> None:
-    """Specs are not compared, because a trace hides their secrets."""
+    """Raise TraceError unless the trace has the same node names as the plan's old shape.
+
+    Specs are not compared, because a trace hides their secrets.
+    """
     traced = {node.node for node in replay.status.nodes if node.desired}
     old = {node.node for node in report.nodes if node.change != "added"}
     if old and not traced:
