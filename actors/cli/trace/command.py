@@ -60,8 +60,8 @@ def trace(options: Options, output: Output) -> int:
 replay = trace
 
 
-def _show(said: Struct, options: Options, output: Output) -> None:
-    text = as_json(said) if options.json else str(said)
+def _show(item: Struct, options: Options, output: Output) -> None:
+    text = as_json(item) if options.json else str(item)
     if text:
         output.data(text if output.colours_data else re.sub(r"\x1b\[\d*m", "", text))
 
@@ -71,13 +71,15 @@ def _trace(options: Options, output: Output) -> int:
     log, found, summary, goes_on = options.log, not any(wanted.values()), None, True
     with suppress(KeyboardInterrupt) if options.follow else nullcontext():
         while goes_on:
-            items = read_lines(log, _grown(log, output)) if options.follow else read_trace(log)
-            header, replay = _begun(items, quick=True)
+            items = (
+                read_lines(log, _follow_lines(log, output)) if options.follow else read_trace(log)
+            )
+            header, replay = _start_replay(items, quick=True)
             summary = Summary(header, replay) if options.summary else None
             if not (summary and options.json):
                 _show(header, options, output)
             for replayed in replay.run(takewhile(lambda _: output.failure is None, items)):
-                entry = _kept(entry_of(replayed), wanted)
+                entry = _filter_entry(entry_of(replayed), wanted)
                 found = found or entry is not None
                 if entry and summary:
                     summary.add(entry, replayed.changes)
@@ -97,7 +99,7 @@ def _trace(options: Options, output: Output) -> int:
     return DONE
 
 
-def _grown(log: Path, output: Output) -> Iterator[bytes]:
+def _follow_lines(log: Path, output: Output) -> Iterator[bytes]:
     """Yield whole lines as they are written, until the file is removed or replaced."""
     with log.open("rb") as file:
         line, is_there = b"", True
@@ -112,7 +114,9 @@ def _grown(log: Path, output: Output) -> Iterator[bytes]:
             time.sleep(POLL_S)
 
 
-def _begun(items: Iterator[TraceItem], *, quick: bool) -> tuple[document.HeaderEntry, Replay]:
+def _start_replay(
+    items: Iterator[TraceItem], *, quick: bool
+) -> tuple[document.HeaderEntry, Replay]:
     """Read the trace's header, and create the replay that takes the remaining items."""
     first = next(items)
     if not isinstance(first, TraceHeader):
@@ -124,11 +128,11 @@ def _begun(items: Iterator[TraceItem], *, quick: bool) -> tuple[document.HeaderE
     return header, Replay(first, quick=quick)
 
 
-def _kept(entry: Entry, wanted: Mapping[str, object]) -> Entry | None:
+def _filter_entry(entry: Entry, wanted: Mapping[str, object]) -> Entry | None:
     """Return the entry if it matches, else the entry with only its matching changes, or None."""
 
-    def matches(said: Change) -> bool:
-        return all(value in (None, getattr(said, name)) for name, value in wanted.items())
+    def matches(change: Change) -> bool:
+        return all(value in (None, getattr(change, name)) for name, value in wanted.items())
 
     if matches(entry):
         return entry
@@ -138,9 +142,9 @@ def _kept(entry: Entry, wanted: Mapping[str, object]) -> Entry | None:
 
 def _replay(options: Options, output: Output) -> int:
     items = read_trace(options.log)
-    header, replay = _begun(items, quick=False)
+    header, replay = _start_replay(items, quick=False)
     entries = map(entry_of, replay.run(items, options.until))
-    matching = filter(None, (_kept(entry, {"node": options.node}) for entry in entries))
+    matching = filter(None, (_filter_entry(entry, {"node": options.node}) for entry in entries))
     latest = deque(matching, REMEMBERED)
     status, difference = replay.status, replay.difference
     known = replay.state.nodes
@@ -152,7 +156,7 @@ def _replay(options: Options, output: Output) -> int:
     }
     about = options.node or (difference and difference.node)
     equal = difference is None and replay.altered_line is None
-    own = {
+    fields = {
         "file": str(options.log),
         "exit_code": DONE if equal else DIFFERS,
         "equal": equal,
@@ -163,10 +167,12 @@ def _replay(options: Options, output: Output) -> int:
         "until": options.until,
         "state": state if options.state else None,
         "before": tuple(latest)[-BEFORE:] if difference else (),
-        "story": tuple(entry for entry in latest if about and _kept(entry, {"node": about})),
+        "story": tuple(
+            entry for entry in latest if about and _filter_entry(entry, {"node": about})
+        ),
     }
     # The other fields have the same names in the header and in the replay.
-    report = convert(asdict(header) | vars(replay) | own, document.ReplayReport)
+    report = convert(asdict(header) | vars(replay) | fields, document.ReplayReport)
     if not options.json:
         shown = {entry.sequence: entry for entry in (*report.story, *report.before)}
         for _, entry in sorted(shown.items()):

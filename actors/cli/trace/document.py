@@ -64,8 +64,8 @@ class Change(Struct, frozen=True, gc=False):
         if self.operation is None:
             return self.text
         took = "" if self.seconds is None else f" after {_cell(self.seconds)}"
-        said = f"{self.operation} {self.what}{took}"
-        return f"{said}: {self.text}" if self.text else said
+        outcome = f"{self.operation} {self.what}{took}"
+        return f"{outcome}: {self.text}" if self.text else outcome
 
 
 class Entry(Change, frozen=True, gc=False, kw_only=True, tag="message", tag_field="type"):
@@ -83,20 +83,22 @@ class Entry(Change, frozen=True, gc=False, kw_only=True, tag="message", tag_fiel
 
     def __str__(self) -> str:
         """Return a line for the message, and a line for each other node that the message changed."""
-        said = super().__str__() if self.message != "DeadlineDue" else ""
+        description = super().__str__() if self.message != "DeadlineDue" else ""
         if any(change.reason for change in self.changes):
-            said = uncoded.without_reason(said)  # The change gives the reason.
+            description = uncoded.without_reason(description)  # The change gives the reason.
         if self.refused is not None:
-            said = uncoded.short_refusal(said, self.refused)
-        told = {(self.node, self.attempt): [joined_lines(said)]} if said else {}
+            description = uncoded.short_refusal(description, self.refused)
+        texts_by_attempt = (
+            {(self.node, self.attempt): [joined_lines(description)]} if description else {}
+        )
         for change in self.changes:
             if change.what != "stage":  # The text of the message already shows a new stage.
                 text = _coloured(str(change), _COLOURS.get(change.what))
-                told.setdefault((change.node, change.attempt), []).append(text)
+                texts_by_attempt.setdefault((change.node, change.attempt), []).append(text)
         time = f"{self.at.astimezone():%m-%d %H:%M:%S.%f}"[:-3]
         return "\n".join(
             f"{time} {joined_lines(node or 'cluster'):<12} {attempt or '':>3} {' -> '.join(texts)}"
-            for (node, attempt), texts in told.items()
+            for (node, attempt), texts in texts_by_attempt.items()
         )
 
 

@@ -76,25 +76,25 @@ class Summary:
         self._messages[entry.message] += 1
         self._refused += entry.refused is not None
         nodes: dict[str | None, NodeChange] = {change.node: change for change in changes}
-        for said in (entry, *entry.changes):
-            if said.node in nodes:
-                fact = said.what, said.reason, said.operation, said.kind, said.seconds
-                row = entry.at.timestamp(), *_node(nodes[said.node]), *fact
+        for change in (entry, *entry.changes):
+            if change.node in nodes:
+                fact = change.what, change.reason, change.operation, change.kind, change.seconds
+                row = entry.at.timestamp(), *_node(nodes[change.node]), *fact
                 self._facts.execute(_INSERT, row)
 
     def report(self, file: str) -> TraceSummary:
         """Return the summary of all added messages."""
         end = self._replay.status.at
-        found = {
+        tables = {
             name: [dict(row) for row in self._facts.execute(query, {"end": end.timestamp()})]
             for name, query in _QUERIES.items()
         }
-        for group in found["groups"]:
+        for group in tables["groups"]:
             slowest = {name: group.pop(name) for name in _SLOWEST}
             group["slowest"] = None if slowest["seconds"] is None else slowest
         messages = dict(sorted(self._messages.items()))
-        own = {"file": file, "ended_at": end, "messages": messages, "refused": self._refused}
-        return convert(asdict(self._header) | own | found, TraceSummary)
+        totals = {"file": file, "ended_at": end, "messages": messages, "refused": self._refused}
+        return convert(asdict(self._header) | totals | tables, TraceSummary)
 
 
 def _node(change: NodeChange) -> tuple[object, ...]:
