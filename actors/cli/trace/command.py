@@ -9,7 +9,7 @@ import re
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from itertools import takewhile
 from pathlib import Path
 
@@ -44,7 +44,10 @@ def trace(options: Options, output: Output) -> int:
     """Run `trace` or `replay`.  Returns 1 if a replay differs, and 2 if the log is not readable."""
     replays = options.verb == "replay"
     try:
-        return _replay(options, output) if replays else _trace(options, output)
+        if replays:
+            return _replay(options, output)
+        with ExitStack() as cleanup:
+            return _trace(options, output, cleanup)
     except (OSError, ShapeRefused) as error:
         text = joined_lines(f"{options.log} cannot be read: {getattr(error, 'strerror', error)}")
     except TraceError as error:
@@ -66,16 +69,22 @@ def _show(item: Struct, options: Options, output: Output) -> None:
         output.data(text if output.colours_data else re.sub(r"\x1b\[\d*m", "", text))
 
 
-def _trace(options: Options, output: Output) -> int:
+def _trace(options: Options, output: Output, cleanup: ExitStack) -> int:
+    """Print the matching entries of a trace, or their summary, which `cleanup` closes."""
     wanted = {name: getattr(options, name) for name in ("node", "attempt", "operation")}
-    log, found, summary, goes_on = options.log, not any(wanted.values()), None, True
+    log = options.log
+    found = not any(wanted.values())
+    summary = None
+    goes_on = True
     with suppress(KeyboardInterrupt) if options.follow else nullcontext():
         while goes_on:
             items = (
                 read_lines(log, _follow_lines(log, output)) if options.follow else read_trace(log)
             )
             header, replay = _start_replay(items, quick=True)
-            summary = Summary(header, replay) if options.summary else None
+            if options.summary:
+                cleanup.close()  # With --follow, a new run replaces the previous summary.
+                summary = cleanup.enter_context(closing(Summary(header, replay)))
             if not (summary and options.json):
                 _show(header, options, output)
             for replayed in replay.run(takewhile(lambda _: output.failure is None, items)):

@@ -71,6 +71,10 @@ class Summary:
         self._facts.execute(_TABLE)
         self._facts.create_function("alike", 1, lambda text: re.sub(r"\w*\d\w*", "0", text)[:100])
 
+    def close(self) -> None:
+        """Close the database that holds the messages."""
+        self._facts.close()
+
     def add(self, entry: Entry, changes: Iterable[NodeChange]) -> None:
         """Add a message, and the nodes that it changed."""
         self._messages[entry.message] += 1
