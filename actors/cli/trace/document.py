@@ -82,7 +82,7 @@ class Entry(Change, frozen=True, gc=False, kw_only=True, tag="message", tag_fiel
     changes: tuple[Change, ...] = ()
 
     def __str__(self) -> str:
-        """Return a line for the message, and a line for each other node that the message changed."""
+        """Return a line for the message, and a line for each other node that changed."""
         description = super().__str__() if self.message != "DeadlineDue" else ""
         if any(change.reason for change in self.changes):
             description = uncoded.without_reason(description)  # The change gives the reason.
