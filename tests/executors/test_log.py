@@ -11,8 +11,8 @@ import pytest
 
 from cluster_reconciler.executors.backlog import Backlog
 from cluster_reconciler.executors.log import logger
-from tests.kits.log_kit import SECONDS_MAX, logged
-from tests.kits.waiting import DEADLINE_S
+from tests.kits.log_kit import logged
+from tests.kits.waiting import DEADLINE, DEADLINE_S
 
 
 class Blocked:
@@ -23,7 +23,7 @@ class Blocked:
 
     def __call__(self, line):
         self.reached.set()
-        assert self.free.wait(SECONDS_MAX)
+        assert self.free.wait(DEADLINE_S)
         self.lines.append(line.strip())
 
 
@@ -33,7 +33,7 @@ def blocked():
     number = loguru.logger.add(sink, format="{message}", level="INFO")
     yield sink
     sink.free.set()
-    assert logger.complete(SECONDS_MAX)
+    assert logger.complete(DEADLINE_S)
     loguru.logger.remove(number)
 
 
@@ -41,7 +41,7 @@ def test_nobody_waits_for_a_sink_and_what_it_misses_is_counted(blocked, monkeypa
     # given a sink that has blocked with the first message
     monkeypatch.setattr(logger._messages, "_capacity", 2)
     logger.info("first")
-    assert blocked.reached.wait(SECONDS_MAX)
+    assert blocked.reached.wait(DEADLINE_S)
 
     # when more is logged than there is room for
     for number in range(5):
@@ -50,7 +50,7 @@ def test_nobody_waits_for_a_sink_and_what_it_misses_is_counted(blocked, monkeypa
 
     # then it gets what there was room for, and the number of the others
     blocked.free.set()
-    assert logger.complete(SECONDS_MAX)
+    assert logger.complete(DEADLINE_S)
     missing = "3 messages are missing here: a sink of the log blocked for too long"
     assert blocked.lines == ["first", "message 0", "message 1", missing]
 
@@ -70,7 +70,7 @@ def test_a_sink_sees_place_time_thread_and_context_of_the_event(blocked):
         thread.start()
         thread.join()
         told = datetime.now().astimezone()
-        assert blocked.reached.wait(SECONDS_MAX)
+        assert blocked.reached.wait(DEADLINE_S)
 
         # when that sink goes on
         blocked.free.set()
@@ -81,7 +81,7 @@ def test_a_sink_sees_place_time_thread_and_context_of_the_event(blocked):
         assert lines == [f"{__name__} tell {line} test_log.py theirs {extra} said [1]"]
         loguru.logger.remove(number)
     [record] = records
-    assert timedelta(0) <= told - record["time"] < timedelta(seconds=SECONDS_MAX)
+    assert timedelta(0) <= told - record["time"] < DEADLINE
     assert record["time"] <= told
 
 
@@ -168,5 +168,5 @@ def test_a_thread_that_cannot_be_started_is_tried_again_with_the_next_item(monke
         assert backlog.put("first")
         assert not backlog.settle(0)
     assert backlog.put("second")
-    assert backlog.settle(SECONDS_MAX)
+    assert backlog.settle(DEADLINE_S)
     assert taken == ["first", "second"]

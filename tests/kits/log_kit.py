@@ -5,15 +5,14 @@ from contextlib import contextmanager
 import loguru
 
 from cluster_reconciler.executors.log import logger
-
-SECONDS_MAX = 20
+from tests.kits.waiting import DEADLINE_S
 
 
 class Lines(list):
     """Whoever looks at them waits until everything that was logged is written."""
 
     def _written(self):
-        assert logger.complete(SECONDS_MAX), "a sink of the log blocks"
+        assert logger.complete(DEADLINE_S), "a sink of the log blocks"
         return tuple(super().__iter__())
 
     def __iter__(self):
@@ -48,5 +47,5 @@ def logged(level="DEBUG", text="{level} {message}", **options):
     try:
         yield lines
     finally:
-        logger.complete(SECONDS_MAX)
+        logger.complete(DEADLINE_S)
         loguru.logger.remove(sink)

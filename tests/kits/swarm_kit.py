@@ -3,13 +3,11 @@
 import json
 import socket
 import threading
-from datetime import timedelta
 
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.messages import AttemptIdentity
-from tests.kits.waiting import DEADLINE_S
+from tests.kits.waiting import DEADLINE_S, NEVER
 
-NEVER = timedelta(hours=1)
 NODE = AttemptIdentity(7, "worker-0", 1)
 JOINED = ("joined", NODE, 5, "me")
 WELCOME = {"type": "welcome", "version": 1, "heartbeat_s": 0.05}

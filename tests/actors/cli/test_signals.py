@@ -11,8 +11,7 @@ import pytest
 
 from cluster_reconciler.actors.cli import signals as signals_module
 from cluster_reconciler.actors.cli.signals import told_of_signals
-
-SECONDS_MAX = 10
+from tests.kits.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize(
@@ -25,7 +24,7 @@ def test_signals_count_as_one_unless_they_are_apart(monkeypatch, apart_s, expect
     with told_of_signals(lambda *call: heard.put(call)):
         for number in (SIGINT, SIGTERM):
             os.kill(os.getpid(), number)
-    assert [heard.get(timeout=SECONDS_MAX) for _ in expected] == expected
+    assert [heard.get(timeout=DEADLINE_S) for _ in expected] == expected
     assert heard.empty()
     assert signal.getsignal(SIGTERM) is before
 

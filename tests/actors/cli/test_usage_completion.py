@@ -13,6 +13,7 @@ import pytest
 from cluster_reconciler.actors.cli.arguments import make_parser
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.cli.usage import SHELLS
+from tests.kits.waiting import DEADLINE_S
 
 TAB, ALL = "\t", "\x1b*"
 """Keys of readline: complete; insert all that could complete."""
@@ -22,7 +23,6 @@ TOLD = """\
 source ../completion.bash
 cluster-reconciler() { printf '%s\\0' "$@" > ../told; exit; }
 """
-SECONDS_MAX = 30
 
 NAMES = (
     "$(touch PWNED).toml", "a b.toml", "a;b.toml", "dir with", "dir.toml", "err or",
@@ -41,7 +41,7 @@ def typed(line, folder):
     )  # fmt: skip
     os.close(its)
     os.write(ours, f"{TOLD}cluster-reconciler {line}\n".encode())
-    seen, deadline = b"", time.monotonic() + SECONDS_MAX
+    seen, deadline = b"", time.monotonic() + DEADLINE_S
     try:
         while bash.poll() is None:
             assert time.monotonic() < deadline, f"it has not ended: {seen!r}"

@@ -10,7 +10,12 @@ from cluster_reconciler.actors.metrics import server as serving
 from cluster_reconciler.actors.metrics.address import MetricsAddress
 from tests.kits.metrics_kit import is_closed, request, scraped
 from tests.kits.runtime.cluster_kit import started
-from tests.kits.waiting import DEADLINE_S
+from tests.kits.waiting import DEADLINE_S, NEVER_S
+
+
+@pytest.fixture(autouse=True)
+def no_client_timeout(monkeypatch):
+    monkeypatch.setattr(serving, "CLIENT_S", NEVER_S)
 
 
 @pytest.mark.parametrize(

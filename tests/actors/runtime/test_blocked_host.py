@@ -6,9 +6,8 @@ import loguru
 
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors.log import logger
-from tests.kits.log_kit import SECONDS_MAX
 from tests.kits.runtime.cluster_kit import nodes, start
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 def test_a_cluster_runs_answers_and_drains_while_a_sink_blocks():
@@ -17,27 +16,27 @@ def test_a_cluster_runs_answers_and_drains_while_a_sink_blocks():
 
     def sink(line):
         reached.set()
-        assert free.wait(SECONDS_MAX)
+        assert free.wait(DEADLINE_S)
         lines.append(line)
 
     number = loguru.logger.add(sink, level="TRACE", format="{message}")
     try:
         with start(count=2) as cluster:
-            assert reached.wait(SECONDS_MAX)
+            assert reached.wait(DEADLINE_S)
 
             # then the cluster starts its nodes, answers, takes a new shape and drains
-            assert cluster.wait_converged(timeout=SECONDS_MAX).converged
+            assert cluster.wait_converged(timeout=DEADLINE_S).converged
             cluster.update_desired(nodes(3, generation=2))
-            assert len(cluster.wait_converged(timeout=SECONDS_MAX).nodes) == 3
+            assert len(cluster.wait_converged(timeout=DEADLINE_S).nodes) == 3
         assert not lines
 
         # and the sink gets all of it when it goes on
         free.set()
-        assert logger.complete(SECONDS_MAX)
+        assert logger.complete(DEADLINE_S)
         assert lines[-1] == "0 nodes are running (generation 3)\n"
     finally:
         free.set()
-        logger.complete(SECONDS_MAX)
+        logger.complete(DEADLINE_S)
         loguru.logger.remove(number)
 
 
@@ -48,18 +47,18 @@ def test_a_cluster_goes_on_while_the_programs_swarm_blocks():
     class Swarm(SwarmListener):
         def retire(self, identity):
             reached.set()
-            assert free.wait(SECONDS_MAX)
+            assert free.wait(DEADLINE_S)
             super().retire(identity)
             retired.append(identity.node)
 
     with start(count=3, swarm=Swarm()) as cluster:
-        cluster.wait_converged(timeout=SECONDS_MAX)
+        cluster.wait_converged(timeout=DEADLINE_S)
 
         # when nodes are stopped
         for generation, count in ((2, 2), (3, 1)):
             cluster.update_desired(nodes(count, generation))
-            assert cluster.wait_converged(timeout=SECONDS_MAX).generation == generation
-        assert reached.wait(SECONDS_MAX)
+            assert cluster.wait_converged(timeout=DEADLINE_S).generation == generation
+        assert reached.wait(DEADLINE_S)
         assert not retired
 
         # then the swarm hears of each when it goes on

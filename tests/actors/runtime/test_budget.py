@@ -17,7 +17,7 @@ from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.decider.lives_kit import job
 from tests.kits.decider.renting import HOUR, RentingProvider
-from tests.kits.waiting import DEADLINE_S
+from tests.kits.waiting import DEADLINE_S, NEVER_S
 
 A_CENT_A_SECOND = (36.0,)
 
@@ -152,6 +152,7 @@ def test_a_budget_refuses_a_provider_that_tells_no_prices():
 
 def test_a_listing_that_lags_for_a_moment_after_a_drain_causes_no_warning(monkeypatch):
     monkeypatch.setattr(lease_check, "RELIST_S", 0.01)
+    monkeypatch.setattr(lease_check, "LAST_LISTING_MAX_S", NEVER_S)
     provider = RentingProvider(settle_time=60)
     with Cluster.start(shape(group("g", 1)), providers=[provider]) as cluster:
         cluster.wait_converged(DEADLINE_S)

@@ -4,7 +4,6 @@ import gc
 import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -24,10 +23,11 @@ from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import AttemptIdentity, LeaseFacts, ShapeRefused
+from tests.kits.clocks import SteppedClock
 from tests.kits.log_kit import logged
 from tests.kits.runtime.cluster_kit import QUICK, first, nodes, start, started, wait_for_threads
 from tests.kits.trace.replay_kit import proved
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, NEVER_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -224,11 +224,16 @@ def test_a_start_fails_when_a_provider_cannot_list_its_leases(answer, why):
 # -- trace, seed and events ------------------------------------------------------------------------
 
 
-def test_a_trace_with_an_operation_that_timed_out_replays_equal(tmp_path):
+def test_a_trace_with_an_operation_that_timed_out_replays_equal(tmp_path, monkeypatch):
+    clock = SteppedClock()
+    clock.drive_clusters(monkeypatch)
     provider, trace = MemoryProvider(), tmp_path / "trace.jsonl"
     hang = provider.script.create("g-1").hang()
-    retry = replace(QUICK, operation_timeout=timedelta(milliseconds=200), seed=5)
+    retry = replace(QUICK, operation_timeout=NEVER, seed=5)
     with start(provider, count=2, retry=retry, trace=trace) as cluster:
+        assert hang.wait_until_reached()
+        until(lambda: cluster.status().counts.ready == 1, "the other node runs")
+        clock.advance(NEVER_S)
         expired = first(cluster.events(past=True), EventKind.RETRY)
         hang.release()
         cluster.wait_converged(timeout=DEADLINE_S)

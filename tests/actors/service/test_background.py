@@ -102,6 +102,7 @@ def test_down_wins_over_a_pause_a_kill_and_a_restart_of_the_service(user, monkey
     monkeypatch.setattr(connection, "HELLO_S", 0.2)
     assert "not answering" in user("ps")
     assert "kill -CONT" in user("down", 1)
+    monkeypatch.setattr(connection, "HELLO_S", DEADLINE_S)
     user.kill()
 
     subprocess.run([*PROGRAM, "up", "--service"], timeout=DEADLINE_S, check=True)

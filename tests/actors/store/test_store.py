@@ -18,7 +18,7 @@ from cluster_reconciler.messages import ClusterShape
 from tests.kits.decider.lives_kit import grid
 from tests.kits.runtime.cluster_kit import identity, nodes, start, started
 from tests.kits.runtime.keeping import Keeping
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 GOLDEN = Path(__file__).with_name("store_version_1.json")
@@ -53,7 +53,7 @@ def test_a_file_that_is_cut_off_or_has_a_changed_byte_is_refused():
 
 
 def test_the_file_has_each_fact_before_the_call_that_needs_it(store, monkeypatch):
-    monkeypatch.setattr(writer, "WAIT_S", 20)
+    monkeypatch.setattr(writer, "WAIT_S", NEVER_S)
     provider, seen = Keeping(), []
 
     def look(_call, effect):
@@ -82,7 +82,7 @@ def test_a_full_or_hanging_disk_stops_nothing(store, monkeypatch, hangs):
     mended = threading.Event()
 
     def fsync(_descriptor):
-        if not mended.wait(20 * hangs):
+        if not mended.wait(DEADLINE_S * hangs):
             raise OSError(errno.ENOSPC, "No space left on device")
 
     with started(Keeping(), store=store) as cluster:

@@ -6,8 +6,8 @@ import pytest
 
 from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmListenError, token_of
 from cluster_reconciler.messages import AttemptIdentity
+from tests.kits.waiting import DEADLINE
 
-PATIENCE = timedelta(seconds=10)
 NODE = AttemptIdentity(7, "worker-0", 1)
 
 
@@ -41,7 +41,7 @@ def test_a_taken_port_is_refused_and_nodes_are_told_the_advertised_host():
         with pytest.raises(SwarmListenError, match=r"in use; if another program .* port 0"):
             SwarmListener(f"127.0.0.1:{port}")
     finally:
-        listener.close(PATIENCE)
+        listener.close(DEADLINE)
 
 
 def test_a_grace_that_is_not_longer_than_the_heartbeat_is_refused():

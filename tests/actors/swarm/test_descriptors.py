@@ -26,7 +26,7 @@ resource.setrlimit(resource.RLIMIT_NOFILE, (40, most))
 print(json.dumps([ticket.address, ticket.token]), flush=True)
 for line in sys.stdin:
     print(time.process_time(), flush=True)
-listener.close(timedelta(seconds=5))
+listener.close(timedelta(hours=1))
 """
 
 

@@ -7,10 +7,11 @@ import pytest
 from cluster_reconciler.actors import EventKind, NotConverged
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
+from tests.kits.clocks import SteppedClock
 from tests.kits.runtime.cluster_kit import first, identity, started
 from tests.kits.swarm_kit import WELCOME, World
 from tests.kits.variants import proofs
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -18,9 +19,9 @@ NODE = identity("g-0", 1)
 
 
 @contextmanager
-def connected(grace=60):
+def connected(grace=NEVER, clock=None):
     world, provider = World(), MemoryProvider()
-    world.listener = SwarmListener(heartbeat=0.05, grace=grace, reconnect_grace=0.05)
+    world.listener = SwarmListener(heartbeat=0.05, grace=grace, reconnect_grace=0.05, clock=clock)
     with started(provider, swarm=world.listener) as cluster:
         assert world.present(identity=NODE)[1] == WELCOME
         yield world, provider, cluster
@@ -50,11 +51,14 @@ def test_a_node_whose_machine_is_gone_is_lost_with_the_look():
 
 @pytest.mark.parametrize("looks_fail", [True, *proofs(False)])
 def test_a_node_that_stays_away_is_restarted_whatever_its_provider_says(looks_fail):
-    with connected(grace=0.5) as (world, provider, cluster):
+    clock = SteppedClock()
+    clock.pause()
+    with connected(grace=0.5, clock=clock.for_actors()) as (world, provider, cluster):
         events = cluster.events()
         if looks_fail:
             provider.script.lookup().refuse("the credentials have expired", times=None)
         world.sockets[0].close()
+        clock.resume()
         assert "did not come back within 2.55 s" in first(events, EventKind.FAILED).text
         provider.script.clear()
         assert first(events, EventKind.READY).attempt == 2
@@ -62,12 +66,17 @@ def test_a_node_that_stays_away_is_restarted_whatever_its_provider_says(looks_fa
 
 def test_an_outage_restarts_one_node_and_the_status_says_so():
     world, provider = World(), MemoryProvider()
-    world.listener = SwarmListener(heartbeat=0.05, grace=0.4, reconnect_grace=0.05)
+    clock = SteppedClock()
+    clock.pause()
+    world.listener = SwarmListener(
+        heartbeat=0.05, grace=0.4, reconnect_grace=0.05, clock=clock.for_actors()
+    )
     with started(provider, count=6, swarm=world.listener) as cluster:
         events, old = cluster.events(), set(provider.world.live)
         for node in old:
             world.present(identity=node)
             world.sockets[-1].close()
+        clock.resume()
         first(events, EventKind.READY)
         [warning] = cluster.wait_converged(timeout=DEADLINE_S).warnings
         assert "only one is restarted" in warning

@@ -4,21 +4,18 @@ import os
 import random
 import socket
 import threading
-import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from cluster_reconciler.actors.swarm.connections import IDLE_WAIT_S
 from cluster_reconciler.actors.swarm.frames import KEEPERS_HEARTBEAT, Heartbeat, encode
 from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmListenError
 from cluster_reconciler.actors.system.clock import ManualClock
 from cluster_reconciler.executors.log import logger
+from tests.kits.clocks import SteppedClock
 from tests.kits.log_kit import logged
 from tests.kits.swarm_kit import JOINED, NEVER, NODE, WELCOME, World, receive, send
-from tests.kits.waiting import DEADLINE_S, until
-
-PATIENCE = timedelta(seconds=DEADLINE_S)
+from tests.kits.waiting import DEADLINE, DEADLINE_S, NEVER_S, until
 
 
 def refused(reason):
@@ -39,7 +36,7 @@ def world():
     world = World()
     yield world
     if world.listener is not None:
-        world.listener.close(PATIENCE)
+        world.listener.close(DEADLINE)
     for connected in world.sockets:
         connected.close()
     logger.complete()
@@ -66,8 +63,12 @@ def test_a_node_joins_with_its_ticket_and_leaves_with_its_reason(world, listen):
 
 
 def test_a_silent_member_is_lost_after_the_grace_and_its_session_cannot_come_back(world):
-    world.listen(grace=0.2)
+    clock = SteppedClock()
+    clock.pause()
+    world.listen(grace=0.2, clock=clock.for_actors())
     connected = world.join()
+
+    clock.resume()
     assert world.wait_told(2)[1] == ("lost", NODE, "no heartbeat for 0.2 s")
     assert receive(connected) == refused("lost: no heartbeat for 0.2 s")
     assert is_closed(connected)
@@ -75,14 +76,14 @@ def test_a_silent_member_is_lost_after_the_grace_and_its_session_cannot_come_bac
     assert answer["reason"].endswith("has ended: no heartbeat for 0.2 s")
 
 
-def test_a_member_without_a_connection_is_lost_after_the_reconnect_grace(world):
+def test_a_member_without_a_connection_is_lost_after_the_reconnect_grace(world, monkeypatch):
+    # The listener must wake for the grace although no connection is left.
+    monkeypatch.setattr("cluster_reconciler.actors.swarm.connections.IDLE_WAIT_S", NEVER_S)
     world.listen(reconnect_grace=0.1)
     connected = world.join()
-    began = time.monotonic()
     connected.close()
     reason = "its connection ended and did not come back within 0.1 s"
     assert world.wait_told(2)[1] == ("lost", NODE, reason)
-    assert time.monotonic() - began < IDLE_WAIT_S / 2  # It wakes without any connection.
 
 
 def test_a_reconnect_replaces_the_old_connection_and_is_not_reported(world):
@@ -237,20 +238,20 @@ def test_a_callback_that_raises_ends_neither_the_listener_nor_the_other_callback
 
 
 def test_closing_does_not_wait_for_a_callback_that_hangs(world):
-    entered, release = threading.Event(), threading.Event()
+    entered, release, returned = (threading.Event() for _ in range(3))
 
     def stuck(*_what):
         entered.set()
         release.wait(DEADLINE_S)
+        returned.set()
 
     listener = world.listen(joined=stuck)
     world.present()
     assert entered.wait(DEADLINE_S)
-    began = time.monotonic()
     listener.close(timedelta(milliseconds=50))
-    took = time.monotonic() - began
+    has_waited = returned.is_set()
     release.set()
-    assert took < DEADLINE_S / 2
+    assert not has_waited
 
 
 @pytest.mark.parametrize("started", [False, True])
@@ -261,7 +262,7 @@ def test_closing_frees_the_port_and_every_descriptor(started):
         listener.start(lambda *_joined: None, lambda *_lost: None)
     port = int(listener.address.rpartition(":")[2])
     for _ in range(2):
-        listener.close(PATIENCE)
+        listener.close(DEADLINE)
     with socket.socket() as probe:
         assert probe.connect_ex(("127.0.0.1", port)) != 0
     listener.process_dead(NODE, "late")

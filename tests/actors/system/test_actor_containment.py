@@ -1,7 +1,7 @@
 """What an actor survives, what ends it, and who is told: with and without a thread."""
 
 import threading
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 import pykka
 import pytest
@@ -10,10 +10,9 @@ from cluster_reconciler.actors.system.actor import ActorStartFailed, ActorSystem
 from cluster_reconciler.actors.system.clock import ManualClock
 from cluster_reconciler.messages import NodeLost, NodeObserved
 from tests.kits.log_kit import logged
-from tests.kits.waiting import DEADLINE_S
+from tests.kits.waiting import DEADLINE, DEADLINE_S
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
-PATIENCE = timedelta(seconds=DEADLINE_S)
 SECRET = "hunter2-of-the-environment"
 
 
@@ -47,7 +46,7 @@ def log():
 def system():
     system = ActorSystem("test", ManualClock(START))
     yield system
-    assert (system.stop(PATIENCE), system.names()) == ((), ())
+    assert (system.stop(DEADLINE), system.names()) == ((), ())
 
 
 def fail():
@@ -96,7 +95,7 @@ def test_a_base_exception_ends_only_its_actor_and_the_watchers_are_told(system, 
     dying.tell(leave)
     dying.tell("behind")
     dying.tell("behind too")
-    assert dying.join(PATIENCE)
+    assert dying.join(DEADLINE)
 
     # then the watchers know why, and nothing more was handled
     reason = "actor dying died: SystemExit(3) in handling function"
@@ -141,7 +140,7 @@ def test_messages_from_before_a_stop_are_handled_and_later_ones_reported(system,
     actor.tell("before")
     actor.stop()
     actor.tell("behind the stop")
-    assert actor.join(PATIENCE)
+    assert actor.join(DEADLINE)
     actor.tell("after the end")
     assert (actor.seen, actor.death, actor.deaths) == (["before"], None, [])
     assert system.undelivered == 2
@@ -162,7 +161,7 @@ def test_each_message_that_races_with_the_stop_is_handled_or_reported(system):
         teller.start()
     gate.wait(DEADLINE_S)
     actor.stop()
-    assert actor.join(PATIENCE)
+    assert actor.join(DEADLINE)
     for teller in tellers:
         teller.join(DEADLINE_S)
     assert len(actor.seen) + system.undelivered == 1000

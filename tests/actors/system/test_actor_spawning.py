@@ -17,9 +17,7 @@ from cluster_reconciler.actors.system.spawning import (
     ThreadSpawner,
 )
 from cluster_reconciler.executors.log import logger
-from tests.kits.waiting import DEADLINE_S, until
-
-PATIENCE = timedelta(seconds=DEADLINE_S)
+from tests.kits.waiting import DEADLINE, DEADLINE_S, NEVER_S, until
 
 
 class Notes:
@@ -62,7 +60,7 @@ def pump(spawner):
 def system():
     system = ActorSystem("test", ManualClock(datetime(2026, 1, 1, tzinfo=UTC)))
     yield system
-    assert system.stop(PATIENCE) == ()
+    assert system.stop(DEADLINE) == ()
 
 
 def test_a_thread_goes_on_after_failures_and_its_death_is_reported(system):
@@ -106,7 +104,7 @@ def test_many_short_threads_leave_none_behind_and_are_numbered_in_order(system, 
         handle.stop()
         if number % 4 == 3:  # Up to four at a time.
             assert notes.done.wait(DEADLINE_S)
-    assert system.stop(PATIENCE) == ()
+    assert system.stop(DEADLINE) == ()
     logger.complete()
     assert threading.active_count() == before
     by_actor = {}
@@ -181,7 +179,7 @@ def test_two_live_actors_of_one_name_are_refused(system):
 
 
 def test_a_free_thread_takes_the_next_work_and_a_busy_one_delays_none(monkeypatch):
-    monkeypatch.setattr(threads, "LINGER_S", DEADLINE_S)
+    monkeypatch.setattr(threads, "LINGER_S", NEVER_S)
     pool, ran, go = threads.ReusedThreads(), SimpleQueue(), threading.Event()
 
     def run(name, then=bool):

@@ -7,7 +7,7 @@ import pytest
 
 from cluster_reconciler.actors.system.clock import END_OF_TIME, ManualClock, SystemClock
 from cluster_reconciler.actors.system.timers import ManualTimers, ThreadTimers
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE, DEADLINE_S, until
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
@@ -37,7 +37,7 @@ def timers():
 def threaded():
     timers = ThreadTimers(SystemClock())
     yield timers
-    assert timers.close(timedelta(seconds=DEADLINE_S))
+    assert timers.close(DEADLINE)
 
 
 def nothing():
@@ -140,7 +140,7 @@ def test_closing_waits_no_longer_than_it_may_and_later_timers_are_ignored():
     assert entered.wait(DEADLINE_S)
     assert not timers.close(timedelta(milliseconds=10))
     release.set()
-    assert timers.close(timedelta(seconds=DEADLINE_S))
+    assert timers.close(DEADLINE)
     timers.schedule("key", datetime.now(UTC), nothing)
     assert "timers-of-this-test" not in [thread.name for thread in threading.enumerate()]
     assert timers.close(timedelta(0))

@@ -6,8 +6,9 @@ import sys
 
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.executors.log import logger
-from tests.kits.log_kit import SECONDS_MAX, logged
+from tests.kits.log_kit import logged
 from tests.kits.trace.trace_kit import START, Recording
+from tests.kits.waiting import DEADLINE_S
 
 PROGRAM = """
 import loguru
@@ -23,7 +24,7 @@ assert logger.wants("INFO")
 
 def test_details_are_not_wanted_until_the_program_sets_up_a_log():
     plain = {name: value for name, value in os.environ.items() if not name.startswith("LOGURU_")}
-    subprocess.run([sys.executable, "-c", PROGRAM], env=plain, check=True, timeout=SECONDS_MAX)
+    subprocess.run([sys.executable, "-c", PROGRAM], env=plain, check=True, timeout=DEADLINE_S)
 
 
 def test_a_log_that_begins_late_gets_the_next_failure_as_the_first(tmp_path, monkeypatch):

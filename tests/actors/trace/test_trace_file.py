@@ -48,8 +48,8 @@ from cluster_reconciler.messages import (
     Trigger,
     UpdateDesired,
 )
-from tests.kits.log_kit import SECONDS_MAX, logged
-from tests.kits.waiting import until
+from tests.kits.log_kit import logged
+from tests.kits.waiting import DEADLINE_S, until
 
 NOW = datetime(2026, 1, 1, 12, 30, 1, 234_567, tzinfo=UTC)
 NODE, KIND = "worker-0", "memory"
@@ -91,7 +91,7 @@ def log():
 def starved(monkeypatch):
     """The writer's thread gets no time to encode, until this is set."""
     free = threading.Event()
-    monkeypatch.setattr(writer, "sleep", lambda _seconds: free.wait(SECONDS_MAX))
+    monkeypatch.setattr(writer, "sleep", lambda _seconds: free.wait(DEADLINE_S))
     yield free
     free.set()
 
@@ -194,7 +194,7 @@ def test_a_message_is_written_as_it_was_when_it_was_handled(path, starved):
     traced = begin(path, ExecutorResult(NODE, OPERATION, LeaseCreated(lease)))
     lease.provider_metadata["zone"] = "b"
     starved.set()
-    traced.close(SECONDS_MAX)
+    traced.close(DEADLINE_S)
     _, line = read_trace(path)
     assert line.message.outcome.lease.provider_metadata == {"zone": "a"}
 
@@ -206,7 +206,7 @@ def test_a_driver_that_outruns_the_thread_fills_no_memory_and_loses_no_line(
     traced = begin(path, *[LOST] * 2_000)
     assert len(traced._waiting) <= 50
     starved.set()
-    traced.close(SECONDS_MAX)
+    traced.close(DEADLINE_S)
     _, *lines = read_trace(path)
     assert [line.sequence for line in lines] == [*range(1, 2_001)]
 

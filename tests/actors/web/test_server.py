@@ -17,7 +17,7 @@ from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.web import logs, runs
 from cluster_reconciler.executors.providers import ssh_agents
 from tests.kits.control.customer import shop
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 from tests.kits.web.web_kit import simulated
 
 __all__ = ["shop"]
@@ -61,13 +61,13 @@ def test_a_run_is_shown_and_changed_from_its_start_to_after_its_end(site):
         assert {event["attempt"] for event in events} == {1}
 
 
-@pytest.mark.parametrize(("interval", "factor"), [(30, 0), (0, 1e9)])
+@pytest.mark.parametrize(("interval", "factor"), [(NEVER_S, 0), (0, 1e9)])
 def test_many_tabs_ask_once_in_an_interval_that_grows_with_the_cost(
     site, monkeypatch, interval, factor
 ):
     monkeypatch.setattr(runs, "INTERVAL_S", interval)
     monkeypatch.setattr(runs, "PAUSE_FACTOR", factor)
-    monkeypatch.setattr(runs, "TIMEOUT_S", 30)
+    monkeypatch.setattr(runs, "TIMEOUT_S", NEVER_S)
     with simulated(2), ThreadPoolExecutor(8) as tabs:
         monkeypatch.setattr(ssh_agents, "offer", lambda _: pytest.fail("it displaces the user's"))
         run = site.run("sim")
@@ -85,7 +85,7 @@ def printed(node, first, last):
 
 
 def test_output_is_followed_and_searched_in_bounded_answers(site, monkeypatch):
-    monkeypatch.setattr(logs, "READ_S", 30)
+    monkeypatch.setattr(logs, "READ_S", NEVER_S)
     with simulated(2):
         path = f"{site.run('sim')}/logs"
         printed("g-0", 1, 1200)
@@ -149,7 +149,7 @@ def test_a_paused_or_dead_reconciler_is_named_and_down_works_without_one(site, u
     user.kill(name="job")
     assert "takes over" in site.until(run, state_is("unattended"))["warnings"][0]
     assert "no reconciler" in site.post(f"{run}/restart", 503, names=["w"])["error"]
-    monkeypatch.setattr(connection, "HELLO_S", 5.0)
+    monkeypatch.setattr(connection, "HELLO_S", DEADLINE_S)
     site.post(f"{run}/down")
     site.until(run, state_is("ended"))
     user.commands(0)

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.cli.conformance_file import anonymous
-from cluster_reconciler.actors.cli.signals import SAME_S
 from cluster_reconciler.executors.conformance import LAWS
 from cluster_reconciler.executors.conformance.meter import Meter
 from cluster_reconciler.executors.conformance.paid_run import (
@@ -22,6 +21,7 @@ from cluster_reconciler.executors.conformance.paid_run import (
     STOPS_A_MACHINE,
     laws_in_order,
 )
+from tests.kits.cli.cli_kit import insist
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_kit import PROGRAM, project_at_vast
@@ -155,8 +155,7 @@ def test_a_machine_that_cannot_be_destroyed_is_named(project):
         project.fake.outage = "503"
         process.send_signal(signal.SIGINT)
         assert any("a second Ctrl-C" in line for line in process.stdout)
-        time.sleep(SAME_S)  # Sooner, the two signals would count as one.
-        process.send_signal(signal.SIGINT)
+        insist(process, signal.SIGINT)
         said = process.stdout.read()
         process.wait(DEADLINE_S)
 

@@ -12,9 +12,7 @@ from cluster_reconciler.executors import SubmissionRefused
 from cluster_reconciler.messages import Disposition, EffectError, LeaseCreated
 from tests.kits.executors_kit import Rig
 from tests.kits.executors_kit import create as create_on
-from tests.kits.waiting import until
-
-PATIENCE = timedelta(seconds=20)
+from tests.kits.waiting import DEADLINE, DEADLINE_S, until
 
 
 class Threads(Rig):
@@ -42,13 +40,13 @@ def threads():
     rig = Threads()
     yield rig
     rig.provider.close()
-    assert rig.executors.close(PATIENCE) == ()
-    assert rig.system.stop(PATIENCE) == ()
+    assert rig.executors.close(DEADLINE) == ()
+    assert rig.system.stop(DEADLINE) == ()
     until(lambda: threading.active_count() <= before, "the end of all threads")
 
 
 def test_operations_of_different_attempts_run_together(threads):
-    together = threading.Barrier(8, timeout=PATIENCE.total_seconds())
+    together = threading.Barrier(8, timeout=DEADLINE_S)
 
     def meet(_call, effect):
         together.wait()  # Returns only when all eight calls are here.
@@ -64,7 +62,7 @@ def test_operations_of_different_attempts_run_together(threads):
 def test_the_late_machine_of_a_hanging_call_is_adopted(threads):
     stuck, submit = threads.create().hang(), threads.executors.submit
     submit(create(1))
-    assert stuck.wait_until_reached(PATIENCE)
+    assert stuck.wait_until_reached(DEADLINE)
 
     # While it runs, other operations of its attempt are refused, and other attempts go on
     with pytest.raises(SubmissionRefused, match=r"op\(1,1\) \(create_lease\) .* is running"):
@@ -111,6 +109,6 @@ def test_threads_end_with_the_work_of_their_attempts(threads):
 def test_closing_names_what_still_runs(threads):
     stuck = threads.create().hang()
     threads.executors.submit(create(1))
-    assert stuck.wait_until_reached(PATIENCE)
+    assert stuck.wait_until_reached(DEADLINE)
     [running] = threads.executors.close(timedelta(0))
     assert str(running).startswith("create_lease op(1,1) (run 7, node g-1, attempt 1, since ")

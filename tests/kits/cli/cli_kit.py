@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -109,7 +108,8 @@ def start(loaded, trace, drain_timeout):
     if "refuses" in behaviour:
         raise RunLocked("run 7 is driven by process 42 already")
     print("started", file=sys.stderr, flush=True)
-    time.sleep(behaviour.get("start_takes", 0))
+    while behaviour.get("start_waits") and not os.path.exists("go"):
+        time.sleep(0.01)
     return Fake(loaded.shape)
 
 prepare_streams()
@@ -148,7 +148,7 @@ class Up:
 
     def send_again(self, number):
         """A second signal, as a person sends one: some time after the first, and once more when
-        nothing happens.  The seconds until it has ended."""
+        nothing happens.  Returns the exit code."""
         return insist(self.process, number)
 
     def end(self):
@@ -178,13 +178,19 @@ def run(tmp_path):
 
 
 def insist(process, number):
-    """Signal until it has ended: two signals within a few milliseconds count as one."""
-    began = time.monotonic()
-    while process.poll() is None and time.monotonic() - began < 30:
+    """Signal the process until it ends, and return its exit code.
+
+    Two signals within a few milliseconds count as one, so a single further signal may not do.
+    """
+
+    def has_ended():
         process.send_signal(number)
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(timeout=0.1)
-    return time.monotonic() - began
+        return process.returncode is not None
+
+    until(has_ended, "the process ends")
+    return process.returncode
 
 
 def report_of(out):

@@ -186,7 +186,7 @@ class Watched:
             self.session.signal_came(Signals.SIGINT, 1)
             self.thread.join(DEADLINE_S)
         assert not self.thread.is_alive()
-        return self.codes.get(timeout=1)
+        return self.codes.get_nowait()
 
 
 @pytest.fixture

@@ -59,7 +59,6 @@ class Command:
         self.process.send_signal(number)
 
     def insist(self, number):
-        """Send a second signal until the process ends; the seconds that it takes."""
         return insist(self.process, number)
 
     def wait(self):
@@ -86,7 +85,6 @@ class Command:
         return sorted((self.state / "cluster-reconciler").glob("run-*/*"))
 
     def await_nothing_left(self):
-        """Sooner than the default stop time, so that a node that ignores TERM must be killed."""
         until(lambda: not self.processes(), lambda: f"still running: {self.processes()}")
 
     def kill(self):

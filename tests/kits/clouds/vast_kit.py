@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 
 from tests.kits.clouds.fake_vast import KEY, FakeVast
 from tests.kits.clouds.rack import Rack
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 PROGRAM = (sys.executable, "-m", "cluster_reconciler")
 
@@ -39,7 +39,7 @@ class Project:
             f"{self.fake.table()}{provider}\n[groups.worker]\nprovider = 'vast'\n{group}\n"
         )
 
-    def run(self, *words, seconds=100):
+    def run(self, *words, seconds=DEADLINE_S):
         """The exit code, and all that it has printed."""
         done = subprocess.run(
             [*PROGRAM, *words], cwd=self.folder, env=self.env, stdin=subprocess.DEVNULL, text=True,
@@ -48,9 +48,13 @@ class Project:
         return done.returncode, done.stdout
 
     def up(self):
+        self.start("up", "--logs")
+
+    def start(self, *words):
+        """Start a command in the background.  `said` returns its output."""
         with self.log.open("a") as log:
             self.process = subprocess.Popen(
-                [*PROGRAM, "up", "--logs"], cwd=self.folder, env=self.env, stdout=log, stderr=log,
+                [*PROGRAM, *words], cwd=self.folder, env=self.env, stdout=log, stderr=log,
                 stdin=subprocess.DEVNULL, start_new_session=True,
             )  # fmt: skip
 

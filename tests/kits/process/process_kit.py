@@ -30,7 +30,7 @@ from cluster_reconciler.messages import (
     SwactorJoined,
     SwarmJoinSpec,
 )
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE, DEADLINE_S, NEVER, until
 
 KIND = "process"
 SLEEP = "exec sleep 1000"
@@ -133,7 +133,7 @@ class Ground:
     def __init__(self, state_dir, containment, unattended=0):
         self.state_dir = state_dir
         self.nodes = {}
-        self.swarm = SwarmListener(heartbeat=timedelta(milliseconds=100))
+        self.swarm = SwarmListener(heartbeat=timedelta(milliseconds=100), grace=NEVER)
         self.swarm.start(
             lambda identity, _session, _swactor: self.nodes[identity].joined.set(),
             lambda identity, reason: self.nodes[identity].left.append(reason),
@@ -142,7 +142,7 @@ class Ground:
             state_dir,
             containment=containment,
             join_after=0.05,
-            verify_timeout=10,
+            verify_timeout=NEVER,
             unattended=unattended,
         )
 
@@ -197,7 +197,7 @@ class Ground:
 
     def close(self):
         self.provider.close()
-        self.swarm.close(timedelta(seconds=1))
+        self.swarm.close(DEADLINE)
         for node in self.nodes.values():
             for pid in node.processes():  # Of unattended nodes, or of a failed test.
                 with contextlib.suppress(ProcessLookupError):

@@ -24,6 +24,7 @@ from cluster_reconciler.executors import Executors, SwarmTicket
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.memory import MemoryProvider
+from tests.kits.waiting import DEADLINE
 
 WARM_UP = 1_000
 """After so many attempts the driver remembers as many messages as it ever will."""
@@ -98,7 +99,7 @@ class FailingForLong:
         }
 
     def close(self):
-        assert self._timers.close(timedelta(seconds=10)), "the timers' thread does not end"
+        assert self._timers.close(DEADLINE), "the timers' thread does not end"
 
 
 def grown(first, last):

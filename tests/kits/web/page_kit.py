@@ -9,13 +9,14 @@ from contextlib import contextmanager
 
 from tests.kits.cli.process_kit import MODULE, Command
 from tests.kits.ssh.hosts import IP, lacks, run
+from tests.kits.waiting import DEADLINE_S
 
 OFFLINE = (
     "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
     "--disable-component-update", "--disable-sync",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
 )  # fmt: skip
-PATIENCE_MS = 30_000
+PATIENCE_MS = 1000 * DEADLINE_S
 CLONE_NEWNET = 0x40000000
 
 

@@ -22,12 +22,13 @@ from cluster_reconciler.actors.cli.arguments import Options, make_parser
 from cluster_reconciler.actors.cli.output import Output, prepare_streams
 from cluster_reconciler.actors.cli.up.command import up
 from cluster_reconciler.executors.providers.memory import MemoryProvider
+from tests.kits.waiting import NEVER
 
 provider = MemoryProvider("process")
-hangs = [provider.script.create(node).hang() for node in ("w-2", "w-3", "w-4")]
+hangs = [provider.script.create(node).hang(limit=NEVER) for node in ("w-2", "w-3", "w-4")]
 refused, hung = sys.argv[1:3]
 provider.script.destroy(refused).refuse("the cloud says no", times=None)
-provider.script.destroy(hung).hang()
+provider.script.destroy(hung).hang(limit=NEVER)
 
 def start(loaded, trace, drain_timeout):
     cluster = Cluster.start(loaded.shape, providers=[provider], retry=loaded.retry,
@@ -90,7 +91,7 @@ def test_the_first_ctrl_c_waits_for_the_creates_in_flight_and_leaves_nothing(com
 def test_the_second_ctrl_c_ends_at_once_and_says_what_was_asked_for_each_lease(command, tmp_path):
     up = interrupted(command, tmp_path, refused="w-1", hung="w-0")
     up.wait_for("the cloud says no")
-    assert up.insist(signal.SIGINT) < 2
+    assert up.insist(signal.SIGINT) == 1
     report = report_of(up)
     assert (report.exit_code, report.drained) == (1, False)
     unknown = [left for left in report.left if not left.certain]

@@ -44,7 +44,7 @@ def test_a_full_terminal_does_not_delay_the_second_signal(on_pty, scene):
     up.read_until("Ctrl-C stops them")
     scene.set(events=[["warning", None, "on and on " * 20_000]])
     up.wait_until_full()
-    assert insist(up.process, signal.SIGINT) < 2 + 1
+    assert insist(up.process, signal.SIGINT) == 1
 
 
 def test_a_terminal_whose_writes_do_not_block_gets_everything(on_pty, scene):

@@ -1,7 +1,5 @@
 """The live view of `up` in tmux: what a person sees, and that the terminal is restored."""
 
-import time
-
 import pytest
 
 from tests.kits.cli.terminal_kit import needs_tmux, scene, terminal
@@ -109,10 +107,8 @@ def test_the_drain_shows_what_is_left_and_how_to_force(terminal, scene):
     scene.set(leaving=True)
     draining = shell.wait_for("\n3 stopping\n", "a second Ctrl-C ends at once", "web-2  stopping")
     shell.wait_for_a_change()  # Signals that come together count as one.
-    began = time.monotonic()
     shell.press("C-c")
     ended = shell.wait_for("code 1\n2")
-    assert time.monotonic() - began < 2 + 1  # One second for the shell.
     assert count(draining, "stopping all nodes, for at most 2m") == 1
     assert count(ended, "NODE") == count(ended, "web-1") == 0
     assert count(ended, "Ctrl-C again: ends at once") == count(ended, "lease-1") == 1

@@ -113,10 +113,11 @@ class TestSignals:
         assert decoded == ["ready\nindeed \x1b[31m", "hello"]
         assert (code, report_of(out).exit_code, report_of(out).signal) == (130, 130, "SIGINT")
 
-    def test_during_the_start_it_drains_as_soon_as_there_is_a_cluster(self, run):
-        up = run(start_takes=0.5)
+    def test_during_the_start_it_drains_as_soon_as_there_is_a_cluster(self, run, tmp_path):
+        up = run(start_waits=True)
         up.wait_for("started")
         up.send(signal.SIGINT)
+        (tmp_path / "go").touch()
         code, _, errors = up.end()
         assert code == 130
         assert "drained: nothing is left" in errors
@@ -133,7 +134,7 @@ class TestSignals:
         up.wait_for("converged")
         up.send(signal.SIGINT)
         up.wait_for("Ctrl-C: stopping")
-        assert up.send_again(signal.SIGTERM) < 2
+        assert up.send_again(signal.SIGTERM) == 1
         assert LEFT in up.errors.read_text()
 
     def test_a_driver_that_dies_ends_the_run(self, up_here):

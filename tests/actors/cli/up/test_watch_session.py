@@ -1,5 +1,8 @@
 """`up --watch`: what an edit does to a cluster that runs, what it says, and what interrupts it."""
 
+import pytest
+
+from cluster_reconciler.actors.cli.up.screen import UpScreen
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.service.changes import file_watcher
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
@@ -13,7 +16,8 @@ from tests.kits.cli.cli_watch_kit import (
     watch,
     with_count,
 )
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.clocks import SteppedClock
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 __all__ = ["converged", "heard", "watch"]
 
@@ -118,37 +122,63 @@ class TestAnEdit:
         assert asked(cluster) == [(2, 3)]
 
 
-def test_an_edit_before_the_first_convergence_starts_the_timeout_again(watch, heard):
-    watched, cluster = watch("--timeout", "1500ms", converges=False)
+@pytest.fixture
+def clock(monkeypatch):
+    """The paused clock by which `--timeout` passes."""
+    clock = SteppedClock()
+    clock.pause()
+    monkeypatch.setattr("cluster_reconciler.actors.service.startup.monotonic", clock.monotonic)
+    return clock
+
+
+def test_an_edit_before_the_first_convergence_starts_the_timeout_again(watch, heard, clock):
+    # given an edit shortly before the timeout
+    watched, cluster = watch("--timeout", "100ms", converges=False)
+    until(lambda: cluster.waits)
+    clock.advance(0.09)
     watched.save(with_count(2))
-    until(lambda: asked(cluster) == [(2, 2)])
+    until(lambda: len(cluster.waits) == 2)
+
+    # when the first timeout has passed, then `up` still takes edits
+    clock.advance(0.09)
+    watched.save(with_count(3))
+    until(lambda: len(cluster.waits) == 3)
+    assert asked(cluster) == [(2, 2), (3, 3)]
+
+    # when the whole time has passed since the last edit, then the latest shape is named
+    clock.advance(0.11)
     watched.thread.join(DEADLINE_S)
-    # then the time was waited for in full after the edit, and the latest shape is named
-    _, edited, ended = cluster.waits
-    assert (watched.end(), ended - edited > 1.4) == (4, True)
-    assert "not all nodes are running in time: 2 of 2" in heard.err
+    assert watched.end() == 4
+    assert "not all nodes are running in time: 3 of 3" in heard.err
 
 
-def test_a_cluster_that_has_converged_is_not_drained_for_an_edit_that_does_not(converged):
+def test_a_cluster_that_has_converged_is_not_drained_for_an_edit_that_does_not(converged, clock):
     watched, cluster = converged("--timeout", "100ms")
     cluster.may_converge.clear()
-    waits = len(cluster.waits)  # A slow start has had one more, at its timeout.
+    waits = len(cluster.waits)
     watched.save(with_count(2))
     until(lambda: len(cluster.waits) > waits)
-    watched.thread.join(0.5)
+    clock.advance(NEVER_S)
+    watched.save(with_count(3))
+    until(lambda: asked(cluster) == [(2, 2), (3, 3)])
     assert watched.end() == 130
 
 
 def test_that_most_nodes_go_is_told_before_it_happens_and_another_edit_prevents_it(
     converged, heard, monkeypatch
 ):
-    monkeypatch.setattr(file_watcher, "SECOND_THOUGHTS_S", 1.0)
+    def edit_at_the_warning(screen, text, warn=UpScreen.warn):
+        warn(screen, text)
+        if "3 of 5 nodes are removed" in text:
+            watched.save(with_count(4))
+
+    monkeypatch.setattr(file_watcher, "SECOND_THOUGHTS_S", 0.1)
+    monkeypatch.setattr(UpScreen, "warn", edit_at_the_warning)
     watched, cluster = converged("--json")
     watched.save(with_count(5))
     heard.wait_for("converged: 5 of 5")
     watched.save(with_count(2))
-    heard.wait_for("3 of 5 nodes are removed in 1 s, unless the file changes again")
-    watched.save(with_count(4))
+    heard.wait_for("3 of 5 nodes are removed in 0.1 s, unless the file changes again")
     heard.wait_for("converged: 4 of 4")
     until(lambda: len(shape_lines(heard)) == 3)  # Another thread writes the line of an edit.
     assert [(line["accepted"], line["reason"]) for line in shape_lines(heard)] == [
@@ -156,7 +186,6 @@ def test_that_most_nodes_go_is_told_before_it_happens_and_another_edit_prevents_
         (False, "the file has changed again"),
         (True, None),
     ]
-    monkeypatch.setattr(file_watcher, "SECOND_THOUGHTS_S", 0.1)
     watched.save(with_count(1))
     heard.wait_for("converged: 1 of 1", times=2)
     watched.end()

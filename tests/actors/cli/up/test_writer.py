@@ -12,8 +12,8 @@ from cluster_reconciler.actors.service.report import UpReport
 from cluster_reconciler.actors.system import writer
 from tests.kits.cli.cli_watch_kit import json_lines
 from tests.kits.cli.live_words import T0, status
+from tests.kits.waiting import DEADLINE_S
 
-SECONDS_MAX = 20
 REPORT = UpReport("shape.toml", drained=True)
 
 
@@ -29,7 +29,7 @@ class Recorded(Output):
 
     def data(self, text, end="\n"):
         self.writes.set()
-        assert self.flows.wait(SECONDS_MAX)
+        assert self.flows.wait(DEADLINE_S)
         self.out += text + end
 
     def say(self, text, end="\n", fit=True):
@@ -49,7 +49,7 @@ def stalled():
         options = make_parser().parse_args(["up", "shape.toml", *flags], Options())
         screen = UpScreen(options, output, lost=print)
         screen.event(event("first"))
-        assert output.writes.wait(SECONDS_MAX)
+        assert output.writes.wait(DEADLINE_S)
         return screen, output
 
     return start

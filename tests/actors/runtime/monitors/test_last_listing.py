@@ -11,7 +11,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
 from tests.kits.runtime.cluster_kit import identity, nodes, started
 from tests.kits.runtime.leases import make
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -51,29 +51,32 @@ def test_a_listing_that_lags_behind_confirmed_ends_is_only_a_warning():
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-def test_a_listing_that_fails_or_hangs_is_only_a_warning(hangs):
+def test_a_listing_that_fails_or_hangs_is_only_a_warning(hangs, monkeypatch):
+    monkeypatch.setattr(checks, "LAST_LISTING_MAX_S", 0 if hangs else NEVER_S)
     provider = MemoryProvider()
     with started(provider, count=0) as cluster:
         if hangs:
             provider.script.list().hang()
         else:
             provider.script.list().fail(OSError("down"))
-        cluster.drain(timeout=1)
+        cluster.drain()
         [warning] = cluster.status().warnings
         provider.script.clear()
     assert warning.startswith("provider memory could not list its machines at the end: ")
 
 
-def test_a_refused_listing_is_told_in_the_words_of_its_provider_alone():
+def test_a_refused_listing_is_told_in_the_words_of_its_provider_alone(monkeypatch):
+    monkeypatch.setattr(checks, "LAST_LISTING_MIN_S", NEVER_S)
     provider = MemoryProvider()
     with started(provider, count=0) as cluster:
         provider.script.list().fail(ProviderError("log in again"))
-        cluster.drain(timeout=1)
+        cluster.drain()
         [warning] = cluster.status().warnings
     assert "could not list its machines at the end: log in again;" in warning
 
 
-def test_a_close_without_a_drain_ends_the_wait_for_the_listing():
+def test_a_close_without_a_drain_ends_the_wait_for_the_listing(monkeypatch):
+    monkeypatch.setattr(checks, "LAST_LISTING_MIN_S", NEVER_S)
     provider = MemoryProvider()
     cluster = started(provider)
     events = cluster.events()
@@ -83,7 +86,7 @@ def test_a_close_without_a_drain_ends_the_wait_for_the_listing():
         draining = threads.submit(cluster.drain)
         assert hang.wait_until_reached()
         cluster.close(drain=False)
-        draining.result(timeout=2)
+        draining.result(timeout=DEADLINE_S)
     hang.release()
     assert any("closed before the answer" in event.text for event in events)
 
@@ -125,7 +128,7 @@ def test_an_end_that_did_not_happen_counts_as_left_after_the_settle_time(settle_
 
 
 def test_a_drain_whose_last_machine_ends_during_the_listing_is_complete(monkeypatch):
-    monkeypatch.setattr(checks, "LAST_LISTING_MIN_S", 20)
+    monkeypatch.setattr(checks, "LAST_LISTING_MIN_S", NEVER_S)
     provider, listing = MemoryProvider(), threading.Event()
     with started(provider) as cluster:
         destroy = provider.destroy_lease

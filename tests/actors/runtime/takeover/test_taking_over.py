@@ -17,7 +17,7 @@ from cluster_reconciler.executors.provider import LeaseState
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
 from tests.kits.runtime.cluster_kit import QUICK, identity, nodes, start
 from tests.kits.runtime.keeping import Keeping
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 SHORT = timedelta(milliseconds=10)
@@ -181,7 +181,7 @@ def test_machines_of_a_missing_provider_are_named_until_it_is_back(run):
 
 @pytest.mark.parametrize("fault", ["hang", "refuse", "empty"])
 def test_nodes_are_attached_without_a_listing(run, monkeypatch, fault):
-    monkeypatch.setattr(resume, "SHORT_TIMEOUT", SHORT)
+    monkeypatch.setattr(resume, "SHORT_TIMEOUT", SHORT if fault == "hang" else NEVER)
     run.left_with(nodes(1))
     getattr(run.provider.script.list(), fault)()
 

@@ -15,7 +15,7 @@ from cluster_reconciler.actors.service.costs import uploads
 from cluster_reconciler.actors.service.resume import earlier_run
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.control.customer import JOB, SERVICE, shop
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 __all__ = ["shop"]
 
@@ -112,7 +112,7 @@ def test_what_cannot_start_is_refused_before_renting(user, shop, group, budget, 
 
 @slow
 def test_the_question_names_what_is_uploaded(user, shop, monkeypatch):
-    monkeypatch.setattr(uploads, "COUNT_S", 60)
+    monkeypatch.setattr(uploads, "COUNT_S", NEVER_S)
     for name, text in {"code/a.py": "12", "code/.env": "A=1", "set/x": "1" * 2000}.items():
         (user.folder / name).parent.mkdir(exist_ok=True)
         (user.folder / name).write_text(text)
@@ -321,7 +321,7 @@ def test_a_background_run_outlasts_a_service_that_undeletable(user, shop):
     # and so does the one that a second `down` starts
     assert "not all nodes have ended within 1s" in user("down --timeout 1s", 1)
     shop.knobs()
-    said = user("down")  # The reconciler's own next try may come first, and end the run.
+    said = user("down --timeout 1h")  # The reconciler's next try may end the run first.
     assert "nothing is left; about $" in said or "there is no run of this project" in said
     until(lambda: (shop.machines, run_folders()) == (0, []))
 
@@ -336,7 +336,7 @@ def test_a_foreground_run_says_what_its_leftovers_cost(user, shop):
     assert "bill $1.00 per hour until they destroy themselves, in 2h at the latest" in said
     assert "`down -r job` removes them" in said
     shop.knobs()
-    user("down")
+    user("down --timeout 1h")
     assert shop.machines == 0
 
 
@@ -412,7 +412,7 @@ def test_a_later_down_tries_with_its_own_keys(user, shop, monkeypatch, is_late):
 
     # when `down` is given where the key is set, then the machines go
     monkeypatch.setenv("SHOP_KEY", "fake")
-    assert "nothing is left" in user("down --timeout 30s")
+    assert "nothing is left" in user("down --timeout 1h")
     assert (shop.machines, run_folders()) == (0, [])
 
 
@@ -427,7 +427,7 @@ def test_down_does_not_replace_a_service_whose_manager_would_rent_again(user, sh
 
     assert run_folders()[0].pid() == service.process.pid
     shop.knobs()
-    user("down")
+    user("down --timeout 1h")
 
 
 @slow

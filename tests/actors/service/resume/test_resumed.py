@@ -75,12 +75,12 @@ def test_a_corrected_command_does_not_wait_for_the_old_backoff(user):
     file = user.folder / "cluster.toml"
     text = "[retry]\ninitial_delay = '1h'\nmax_delay = '1h'\n[groups.w]\ncommand = '{}'"
     file.write_text(text.format("exit 3"))
-    user("up -d --timeout 1s", 4)
+    user("up -d --timeout 1ms", 4)
     until(lambda: "its restart after a failure" in user("status"))
 
     file.write_text(text.format("exec sleep 300"))
 
-    assert "1 of 1" in user("apply -y --timeout 30s")
+    assert "1 of 1" in user("apply -y --timeout 1h")
 
 
 def test_the_node_of_another_machine_with_this_home_is_named_and_holds_nothing_up(user):

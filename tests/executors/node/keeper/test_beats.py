@@ -7,6 +7,7 @@ import pytest
 
 from cluster_reconciler.executors.node import loop as loops
 from cluster_reconciler.executors.node.keeper.connections import Connection
+from tests.kits.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -29,7 +30,7 @@ def test_beats_go_on_and_never_land_inside_a_report(beating):
 
     loop.watch(theirs.fileno(), lambda: heard.extend(theirs.recv(4096)))
 
-    assert loop.run_until(lambda: heard.endswith(b"\n\n\n"), 20)
+    assert loop.run_until(lambda: heard.endswith(b"\n\n\n"), DEADLINE_S)
     assert heard.rstrip(b"\n") == report
 
 
@@ -52,5 +53,5 @@ def test_a_beat_that_cannot_be_written_closes_the_connection(beating):
 
     theirs.shutdown(socket.SHUT_RD)
 
-    assert loop.run_until(lambda: not connection.is_open, 20)
+    assert loop.run_until(lambda: not connection.is_open, DEADLINE_S)
     assert loop.beats == []

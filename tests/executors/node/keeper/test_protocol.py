@@ -25,7 +25,7 @@ from cluster_reconciler.executors.providers.common.keeper_program import (
 )
 from cluster_reconciler.executors.providers.process.processes import kill_lease, processes_of_lease
 from tests.kits.process.process_kit import SLEEP, STUBBORN
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 PYTHONS = [sys.executable, *filter(None, os.environ.get("KEEPER_PYTHONS", "").split(":"))]
 HELLO = {"t": "hello", "owner": "me", "epoch": 1, "position": 0, "silence": None}
@@ -35,7 +35,7 @@ READY |= {"failures": 1, "check_time": 10}
 JOB = {"number": 1, "digest": "d", "may_end": True, "results": [], "in_gang": False}
 SPEC = {
     "verify": [],
-    "verify_time": 10,
+    "verify_time": NEVER_S,
     "env": {"PATH": os.defpath},
     "secrets": [],
     "sources": {},

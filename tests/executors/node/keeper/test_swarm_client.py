@@ -10,6 +10,8 @@ import time
 import pytest
 
 from cluster_reconciler.executors.node.keeper.swarm_client import SwarmClient
+from tests.kits.clocks import SteppedClock
+from tests.kits.waiting import DEADLINE_S, NEVER_S
 
 SHORT_S = 0.02
 IDENTITY = {"run_id": 7, "node": "wörker-0", "attempt": 3, "session_id": 41}
@@ -35,7 +37,7 @@ class Wire:
 
     def run_until(self, holds):
         """Run the keeper's loop, with a deadline."""
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + DEADLINE_S
         while not (found := holds()):
             assert time.monotonic() < deadline, f"never; notes {self.notes}, got {self.received!r}"
             self.loop.run_until(lambda: False, 0.002)
@@ -126,13 +128,17 @@ def test_the_swarm_sets_the_heartbeat_and_a_long_farewell_is_cut_to_fit_a_frame(
     assert (left["type"], set(left["reason"])) == ("leave", {"\U0001f40d"})
 
 
-def test_the_pauses_between_connections_grow_to_a_bound(wire):
+def test_the_pauses_between_connections_grow_to_a_bound(wire, monkeypatch):
+    clock = SteppedClock()
+    clock.pause()
+    clock.advance(NEVER_S)  # The loop reads the real time, and must find nothing due.
+    monkeypatch.setattr("cluster_reconciler.executors.node.keeper.swarm_client.time", clock)
     wire.listener.close()
     pauses = []
     for known in range(8):
-        wire.client.tick(time.monotonic() + 1000)  # Everything is due now.
+        wire.client.tick(clock.monotonic() + 1000)  # Everything is due now.
         wire.run_until(lambda known=known: len(wire.notes) > known)
-        pauses.append(wire.client.tick(time.monotonic()))
+        pauses.append(round(wire.client.tick(clock.monotonic()), 3))
     assert pauses[0] <= 0.1
     assert 1.0 < pauses[-1] <= max(pauses) <= 2.0
     assert "t0ken" not in "".join(wire.notes)

@@ -9,7 +9,7 @@ from cluster_reconciler import Group, ProcessProvider, ProviderError
 from cluster_reconciler.executors.providers.gpus import queue as gpu_queue
 from cluster_reconciler.executors.providers.gpus import sites, waiting_line
 from tests.kits.gpus.queue import Run
-from tests.kits.waiting import until
+from tests.kits.waiting import NEVER_S, until
 
 
 @pytest.fixture
@@ -17,7 +17,7 @@ def run(bench, monkeypatch):
     monkeypatch.setattr(sites, "USABLE_S", 0)
     monkeypatch.setattr(waiting_line, "PAUSE_S", 0.01)
     monkeypatch.setattr(gpu_queue, "TIDY_S", 0.01)
-    monkeypatch.setattr(gpu_queue, "SURVEY_S", 30)
+    monkeypatch.setattr(gpu_queue, "SURVEY_S", NEVER_S)
 
     def made(name, **keys):
         provider = stack.enter_context(closing(ProcessProvider(bench.folder / name, run_name=name)))
@@ -125,7 +125,7 @@ def test_what_can_never_be_met_is_said_at_once_and_by_doctor(
 
 def test_a_slow_nvidia_smi_holds_up_no_call_and_is_not_asked_twice(machine, run, monkeypatch):
     monkeypatch.setattr(gpu_queue, "SURVEY_S", 0)
-    monkeypatch.setattr(sites, "USABLE_S", 30)
+    monkeypatch.setattr(sites, "USABLE_S", NEVER_S)
     machine.set(fault="hang")
     made = run("run", gpu=1)
 

@@ -13,15 +13,14 @@ from cluster_reconciler.messages.boot import time_before_stop
 from tests.kits.log_kit import logged
 from tests.kits.process.lives import live, new
 from tests.kits.process.process_kit import SLEEP, STUBBORN
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, until
 
 __all__ = ["new"]
 
-LONG = timedelta(hours=1)
 SERVER = "trap 'echo TERM; exit' TERM; echo up; sleep 1000 & wait"
 
 
-def started(ground, before_stop, command=SERVER, stop_time=LONG, **boot):
+def started(ground, before_stop, command=SERVER, stop_time=NEVER, **boot):
     node = ground.start(command, before_stop=before_stop, stop_time=stop_time, **boot)
     node.wait_said("up")
     return node
@@ -78,7 +77,7 @@ def test_it_needs_a_stop_time():
 @pytest.mark.parametrize("case", ["exit", "verify", "setup", "forced"])
 def test_it_is_skipped(new, tmp_path, case):
     ground, waits = new(), f"echo up; {SLEEP}"
-    boot = {"before_stop": f"touch {tmp_path}/ran", "stop_time": LONG}
+    boot = {"before_stop": f"touch {tmp_path}/ran", "stop_time": NEVER}
     if case == "setup":
         node = live(ground, LifeSpec(1, is_setup=True), waits, **boot)
     else:

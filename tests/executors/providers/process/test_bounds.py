@@ -7,7 +7,6 @@ import os
 import signal
 import stat
 import threading
-from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -21,7 +20,7 @@ from cluster_reconciler.executors.providers.process.processes import processes_o
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.kits.process.fixtures import ANY_CONTAINMENT
 from tests.kits.process.process_kit import Ground
-from tests.kits.waiting import until
+from tests.kits.waiting import NEVER, until
 
 
 def level():
@@ -178,7 +177,7 @@ def test_nodes_get_signals_that_their_host_blocks(ground):
         ended = ground.start("exit 3", name="ends")
         node = ground.start(
             "trap 'echo heard; exit' TERM; echo up; while :; do sleep 0.05; done",
-            stop_time=timedelta(seconds=10),
+            stop_time=NEVER,
         )
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)

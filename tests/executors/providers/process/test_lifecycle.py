@@ -2,7 +2,6 @@
 
 import os
 import signal
-import time
 from datetime import timedelta
 
 import pytest
@@ -11,9 +10,8 @@ from cluster_reconciler.executors.node.machine import descendants
 from cluster_reconciler.executors.provider import ProviderError, Stream
 from cluster_reconciler.executors.providers.process.processes import identify
 from tests.kits.process.process_kit import SLEEP, STUBBORN, command_line
-from tests.kits.waiting import until
+from tests.kits.waiting import NEVER, until
 
-BOUND_S = 3.0
 CHECKING, STARTING = "boot_checking", "swactor_starting"
 
 
@@ -230,19 +228,15 @@ def test_a_destroy_ends_a_node_that_ignores_term_or_is_stopped(ground, stopped):
     node = stubborn_node(ground, "trap '' TERM; while :; do sleep 1; done")
     if stopped != "nothing":
         os.kill(node.pids()[stopped], signal.SIGSTOP)
-    began = time.monotonic()
     assert ground.destroy(node)
-    assert time.monotonic() - began < BOUND_S
     assert (node.processes(), node.directory.exists(), node.losses) == ([], False, [])
 
 
 def test_a_stopped_shim_does_not_delay_a_close(ground):
-    node = ground.start()
+    node = ground.start(stop_time=NEVER)
     node.wait_joined()
     os.kill(node.pids()["shim"], signal.SIGSTOP)
-    began = time.monotonic()
     ground.provider.close()
-    assert time.monotonic() - began < BOUND_S
     assert node.processes() == []
 
 

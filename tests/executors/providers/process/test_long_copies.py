@@ -1,15 +1,13 @@
 """A copy into a node's folder that takes longer than `operation_timeout`."""
 
 import threading
-from datetime import timedelta
 
 import pytest
 
 from cluster_reconciler import Cluster, ProcessProvider, RetryPolicy, load_shape
 from cluster_reconciler.executors.providers.process import copy_progress, working_folder
-from tests.kits.waiting import until
-
-LIMIT = timedelta(seconds=1.5)
+from tests.kits.clocks import SteppedClock
+from tests.kits.waiting import NEVER, NEVER_S, until
 
 
 @pytest.mark.slow
@@ -31,20 +29,27 @@ def test_only_a_copy_that_stands_still_times_out(tmp_path, monkeypatch, moves):
     monkeypatch.setattr(copy_progress, "LOOK_S", 0.05)
     shape = load_shape(file).shape
     provider = ProcessProvider(tmp_path / "state", kind=shape.groups[0].provider, join_after=0.1)
-    retry = RetryPolicy(operation_timeout=LIMIT)
+    retry, clock = RetryPolicy(operation_timeout=NEVER, join_timeout=10 * NEVER), SteppedClock()
+    clock.drive_clusters(monkeypatch)
     with Cluster.start(shape, providers=[provider], retry=retry, debug_invariants=True) as cluster:
 
         def node():
             return cluster.status().nodes[0]
 
+        def time_left():
+            [state] = cluster._driver.state.nodes.values()
+            return state.pending.deadline - cluster.status().at
+
         try:
+            until(lambda: node().waits_for == "the copy of its files", "the copy")
             if moves:
-                until(lambda: node().waits_for == "the copy of its files", "the copy")
-                began = cluster.status().at
-                until(lambda: cluster.status().at > began + 1.2 * LIMIT, "the limit")
+                for _ in range(2):
+                    clock.advance(0.6 * NEVER_S)
+                    until(lambda: time_left() > 0.9 * NEVER, "the timeout is renewed")
                 assert not node().last_error
             else:
-                until(lambda: "operation_timeout" in (node().last_error or ""), "a warning")
+                clock.advance_until(lambda: node().last_error, step=NEVER_S)
+                assert "operation_timeout" in node().last_error
         finally:
             go.set()
         until(lambda: node().ready and not node().waits_for, "it runs")

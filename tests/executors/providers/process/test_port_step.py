@@ -61,6 +61,6 @@ def test_a_replica_names_the_one_that_has_its_port_and_the_remedy_works(user):
     assert "of run api on the same machine; set ready.port_step = 1" in " ".join(user.out.split())
 
     (user.folder / "cluster.toml").write_text(f"name = 'api'\n{text}ready.port_step = 1\n")
-    user("apply --yes --timeout 30s")
+    user("apply --yes --timeout 1h")
     assert user("exec w-1 -- printenv CLUSTER_RECONCILER_PORT").split() == [str(port + 1)]
     user("down")

@@ -11,9 +11,9 @@ import pytest
 from cluster_reconciler.messages import ReadyCheck
 from tests.kits.process.fixtures import ANY_CONTAINMENT
 from tests.kits.process.process_kit import SLEEP, STUBBORN
-from tests.kits.waiting import until
+from tests.kits.waiting import NEVER, until
 
-SHORT, LONG = timedelta(seconds=0.3), timedelta(seconds=60)
+SHORT = timedelta(seconds=0.3)
 GO = "echo waits; until [ -e go ]; do sleep 0.01; done; "
 WORKER = "sh -c 'trap \"sleep 0.3; echo saved; exit\" TERM; echo up; while :; do sleep 0.05; done'"
 
@@ -115,14 +115,14 @@ IN_A_THREAD = (
     ids=["below a shell", "a daemon", "a thread's child"],
 )
 def test_each_process_gets_term_and_the_time_to_end(ground, command):
-    node = ground.start(command, stop_time=LONG)
+    node = ground.start(command, stop_time=NEVER)
     node.wait_said("up")
     assert ground.destroy(node)
     assert node.said == ["up", "saved"]
 
 
 def test_a_failure_is_reported_at_once_while_the_rest_has_its_time_to_stop(ground):
-    node = ground.start(f"{STUBBORN}{GO}exit 3", stop_time=LONG)
+    node = ground.start(f"{STUBBORN}{GO}exit 3", stop_time=NEVER)
     node.wait_said("stubborn")
 
     node.touch("go")
@@ -135,7 +135,7 @@ def test_a_failure_is_reported_at_once_while_the_rest_has_its_time_to_stop(groun
 
 @pytest.mark.parametrize("paused", ["keeper", "command"])
 def test_a_paused_node_goes_on_to_save(ground, paused):
-    node = ground.start(f"exec {WORKER}", stop_time=LONG)
+    node = ground.start(f"exec {WORKER}", stop_time=NEVER)
     node.wait_said("up")
     os.kill(node.pids()[paused], signal.SIGSTOP)
     assert ground.destroy(node)
@@ -143,7 +143,7 @@ def test_a_paused_node_goes_on_to_save(ground, paused):
 
 
 def test_a_check_that_is_ended_leaves_no_process(ground):
-    check = "timeout 100 sh -c 'echo $$ >pid; exec sleep 99'; false"
+    check = "timeout 1000 sh -c 'echo $$ >pid; exec sleep 1000'; false"
     gone = f"if [ -s pid ]; then ! kill -0 $(cat pid); else {check}; fi"
     ground.start(ready=ReadyCheck(command=gone, check_time=SHORT)).wait_joined()
 
@@ -161,7 +161,7 @@ def test_the_kept_logs_have_the_end_of_a_long_source_and_the_cause(ground):
 @ANY_CONTAINMENT
 def test_a_secret_stays_hidden_when_the_node_fails_between_its_halves(ground):
     command = "trap '' TERM; printf s3c; (until [ -e go ]; do sleep 0.01; done; echo r3t) & exit 1"
-    node = ground.start(command, resolved={"KEY": "s3cr3t"}, env={"KEY": "env:K"}, stop_time=LONG)
+    node = ground.start(command, resolved={"KEY": "s3cr3t"}, env={"KEY": "env:K"}, stop_time=NEVER)
     node.wait_lost()
     node.touch("go")
     ground.destroy(node)

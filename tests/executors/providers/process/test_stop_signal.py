@@ -11,14 +11,13 @@ from cluster_reconciler.executors.providers.process import Containment
 from cluster_reconciler.messages import BootSpec, ClusterShape, ReadyCheck
 from tests.kits.process.process_kit import Ground
 from tests.kits.process.servers import IN_ORDER, master_in, record_in
-from tests.kits.waiting import until
+from tests.kits.waiting import NEVER, until
 
-LONG = timedelta(seconds=60)
 one_containment = pytest.mark.parametrize("containment", [Containment.SUBREAPER])
 
 
 def started(ground, folder, command, **boot):
-    boot = {"env": master_in(folder), "stop_time": LONG, "ready": ReadyCheck(output="up"), **boot}
+    boot = {"env": master_in(folder), "stop_time": NEVER, "ready": ReadyCheck(output="up"), **boot}
     node = ground.start(command, **boot)
     node.wait_joined()
     return node

@@ -5,7 +5,6 @@ import os
 import shutil
 import signal
 import threading
-from datetime import timedelta
 from unittest.mock import Mock
 
 import pytest
@@ -17,13 +16,12 @@ from cluster_reconciler.executors.providers.process import kept, reader, session
 from cluster_reconciler.executors.providers.process.spawning import KeeperProcess
 from cluster_reconciler.messages import LogicalNodeSpec
 from tests.kits.process.process_kit import KIND, STUBBORN, Ground
-from tests.kits.waiting import until
+from tests.kits.waiting import NEVER, until
 
 POLITE = (
     "trap 'echo term; until [ -e go ]; do sleep 0.02; done; echo saved; exit' TERM; echo up; "
     "until [ -e fail ]; do sleep 0.02; done; echo broken >&2; exit 3"
 )
-LONG = timedelta(seconds=30)
 
 
 @pytest.fixture
@@ -43,7 +41,7 @@ def new(tmp_path, containment):
 
 
 def polite(ground):
-    node = ground.start(POLITE, stop_time=LONG)
+    node = ground.start(POLITE, stop_time=NEVER)
     node.wait_joined()
     node.wait_said("up")
     return node
@@ -114,7 +112,7 @@ def test_a_node_that_died_alone_has_its_reason_and_is_not_started_again(new):
     listed = lambda: ground.provider.list_leases(7)[0]
     until(lambda: listed().detail.startswith("exited with code 3: broken; "), "its exit")
     assert listed().state is LeaseState.LIVE  # A takeover attaches to it, and counts the exit.
-    assert "code 3" in ground.start(POLITE, stop_time=LONG).wait_lost()
+    assert "code 3" in ground.start(POLITE, stop_time=NEVER).wait_lost()
     assert (node.directory / "stdout.log").read_text() == "up\n"
 
 
@@ -152,7 +150,7 @@ def test_a_stop_goes_on_without_its_provider(new):
     (stop := threading.Thread(target=ground.destroy, args=(old,))).start()
     old.wait_said("term")
 
-    node = (ground := new()).start(POLITE, stop_time=LONG)
+    node = (ground := new()).start(POLITE, stop_time=NEVER)
     stop.join()
 
     assert node.wait_lost() == STOPPED_EARLIER
@@ -166,7 +164,7 @@ def test_a_start_that_is_cut_off_gives_one_command(new, monkeypatch, sent):
     write = KeeperProcess.write
     with monkeypatch.context() as patch:
         patch.setattr(KeeperProcess, "write", lambda keeper, data: write(keeper, data[:sent]))
-        new().start(POLITE, stop_time=LONG)
+        new().start(POLITE, stop_time=NEVER)
     node = polite(new())
     assert (node.directory / "stdout.log").read_text() == "up\n"
 

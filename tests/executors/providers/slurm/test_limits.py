@@ -8,6 +8,7 @@ import pytest
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines
 from tests.kits.schedulers.slurm_kit import SERVICE, project
+from tests.kits.waiting import DEADLINE_S
 
 __all__ = ["project"]
 
@@ -31,7 +32,9 @@ def listed(slurm, *jobs):
 
     slurm.until(have_reasons)
     clients = Clients(None, "python3", None)
-    with closing(SlurmMachines(clients, python="python3", poll_s=0, timeout=9)) as machines:
+    with closing(
+        SlurmMachines(clients, python="python3", poll_s=0, timeout=DEADLINE_S)
+    ) as machines:
         found = {one.id: one for one in machines.list({"a": "b"})}
     return [found[job] for job in jobs]
 

@@ -11,6 +11,7 @@ from cluster_reconciler.executors.providers.remote.transport.programs import Fin
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines
 from cluster_reconciler.messages import DesiredNodeShape
+from tests.kits.waiting import DEADLINE_S
 
 TAGS, NOW = {OWNER: "me"}, 1_800_000_000
 
@@ -47,7 +48,7 @@ def controller(tmp_path, monkeypatch):
 
 def process():
     clients = Clients(None, "python3", None)
-    return SlurmMachines(clients, python="python3", poll_s=0, timeout=1, run_name="my run")
+    return SlurmMachines(clients, python="python3", poll_s=0, timeout=DEADLINE_S, run_name="my run")
 
 
 def submitted():

@@ -219,12 +219,13 @@ def test_after_an_expired_login_down_keeps_the_run_and_the_timer_keeps_trying(pr
     project.kill()
     until(lambda: fake.calls("destroy"), "its timer is refused")
 
-    def names_the_cause():
-        code, said = project.run("down", "--timeout", "3s")
-        assert code != 0, said
-        return "for a key that lasts" in said
-
-    until(names_the_cause, "`down` has been refused, and says what to do")
+    # when `down` is refused, then it says what to do, and fails once its time is up
+    project.log.write_text("")
+    project.start("down", "--timeout", "1h")
+    project.until(lambda: "for a key that lasts" in project.said(), "`down` names the cause")
+    project.kill()
+    code, said = project.run("down", "--timeout", "1ms")
+    assert code != 0, said
 
     assert not rental.ended
     fake.expired = [KEY]

@@ -12,6 +12,7 @@ from tests.kits.clouds.rack import Rack
 from tests.kits.clouds.vast_kit import environment
 from tests.kits.conformance.shares import OF_A_KIND, OF_A_MACHINE, others
 from tests.kits.variants import proofs
+from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +26,9 @@ def subject(tmp_path, monkeypatch):
     monkeypatch.setattr(node, "RECONNECT_S", 0.2)  # For machines that listings still have.
     shape = DesiredNodeShape("pytorch/pytorch", options={"join_after": "0.2", "gpu": "4090"})
     with Rack(tmp_path / "rack") as rack, FakeVast(rack, speed=200, lag=0.05) as fake:
-        yield Subject(lambda: VastProvider(unattended=60, **fake.settings()), shape, 30, 0.3)
+        yield Subject(
+            lambda: VastProvider(unattended=60, **fake.settings()), shape, DEADLINE_S, 0.3
+        )
         assert not fake.existing()
         assert not fake.faults
 

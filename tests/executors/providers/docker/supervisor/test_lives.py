@@ -312,7 +312,7 @@ def test_the_status_has_the_figures_of_an_upload(make, tmp_path, monkeypatch):
         until(lambda: any(figures.search(str(waits_for(one))) for one in cluster.status().nodes))
         is_seen.set()
 
-        assert not waits_for(cluster.wait_converged(timeout=30).nodes[0])
+        assert not waits_for(cluster.wait_converged(timeout=DEADLINE_S).nodes[0])
 
 
 def test_random_outputs_arrive_as_rsync_brings_them_to_the_second(make, tmp_path):

@@ -22,7 +22,7 @@ from cluster_reconciler.executors.providers.common.outputs import Transfer
 from cluster_reconciler.executors.providers.remote.agent import download
 from tests.kits.file_trees import read, write
 from tests.kits.origin_kit import stamped
-from tests.kits.waiting import DEADLINE_S
+from tests.kits.waiting import DEADLINE_S, until
 
 
 class Machine:
@@ -135,9 +135,10 @@ def test_no_second_answer_is_asked_for_while_the_link_carries_one(monkeypatch):
     async def fetches():
         link.loop = asyncio.get_running_loop()
         found = [await asyncio.to_thread(download._small_outputs, link, {}) for _ in range(2)]
+        await asyncio.to_thread(until, lambda: asked)
         assert (found, len(asked)) == ([b"", b""], 1)
         arrives.set()
-        monkeypatch.setattr(download, "SMALL_S", 30)
+        monkeypatch.setattr(download, "SMALL_S", DEADLINE_S)
         assert await asyncio.to_thread(download._small_outputs, link, {}) == b"late"
 
     monkeypatch.setattr(download, "SMALL_S", 0.01)

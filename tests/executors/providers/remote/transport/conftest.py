@@ -1,5 +1,5 @@
 """A lab of SSH hosts."""
 
-from tests.kits.ssh.fixtures import impatient, lab, own_user, start, time_for_a_loaded_machine
+from tests.kits.ssh.fixtures import lab, own_user, start, time_for_a_loaded_machine
 
-__all__ = ["impatient", "lab", "own_user", "start", "time_for_a_loaded_machine"]
+__all__ = ["lab", "own_user", "start", "time_for_a_loaded_machine"]

@@ -7,6 +7,7 @@ import pytest
 
 from cluster_reconciler import EventKind, StartFailed
 from cluster_reconciler.executors.machines import SshAddress
+from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.remote.transport import ssh_target
 from cluster_reconciler.executors.providers.remote.transport.host_names import host_text, parse_host
 from cluster_reconciler.executors.providers.ssh import host_pool
@@ -155,7 +156,8 @@ def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, s
 
 
 @pytest.mark.slow
-def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, impatient):
+def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, monkeypatch):
+    monkeypatch.setattr(link, "PAUSE_MAX_S", 0.2)
     host, tries, settings = lab.host(), lab.folder / "tries", lab.config.read_text()
     cluster = start(workers(1))
     cluster.wait_converged(DEADLINE_S)

@@ -12,6 +12,7 @@ import pytest
 from cluster_reconciler import EventKind, StartFailed
 from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.node.machine import descendants, read
+from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.remote.transport import ssh_program, ssh_target
 from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
 from tests.kits.ports import free_port
@@ -90,7 +91,8 @@ def test_the_users_master_carries_the_run_and_outlives_it(lab, start):
 
 
 @slow
-def test_nodes_outlast_the_end_of_the_master_if_another_is_opened(lab, start, impatient):
+def test_nodes_outlast_the_end_of_the_master_if_another_is_opened(lab, start, monkeypatch):
+    monkeypatch.setattr(link, "PAUSE_MAX_S", 0.2)
     master, cluster = open_master(lab), start(workers(1))
     cluster.wait_converged(DEADLINE_S)
 
