@@ -4,4 +4,4 @@ PROJECT_FILE = "cluster.toml"
 """The default shape file."""
 
 PARALLEL = 32
-"""On how many nodes of a group `exec` and `cp` work at a time, by default."""
+"""The default number of nodes that `exec` and `cp` work on at the same time."""

@@ -1,4 +1,4 @@
-"""What the verbs for a running cluster raise."""
+"""The errors raised by operations on a running cluster."""
 
 from typing import TYPE_CHECKING
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:  # Slow, and every command imports this module.
 
 
 class ControlError(PicklableError):
-    """The base class of the errors below."""
+    """The base class of all errors from operations on a run."""
 
 
 class RequestRefused(ControlError):
@@ -25,7 +25,7 @@ class NoAnswer(ControlError):
 
 
 class NotReady(ControlError):
-    """The time is up, or nodes keep failing.  The reconciler goes on."""
+    """A wait has timed out, or nodes keep failing.  The reconciler keeps running."""
 
     def __init__(self, text: str, status: "RunStatus") -> None:
         super().__init__(text)
@@ -33,7 +33,7 @@ class NotReady(ControlError):
 
 
 class RunFailed(NotReady):
-    """The jobs have ended, or their run has, and not all have succeeded."""
+    """Not all jobs had succeeded when the jobs or the run ended."""
 
 
 class OutOfBudget(RunFailed):
@@ -41,7 +41,7 @@ class OutOfBudget(RunFailed):
 
 
 class BudgetUsedUp(RequestRefused):
-    """The last run has spent this total, so nothing is started."""
+    """The last run already used up this same budget, so nothing is started."""
 
 
 class NodeError(ControlError):
@@ -49,7 +49,7 @@ class NodeError(ControlError):
 
 
 class NodeConnectionLost(NodeError):
-    """The way to the node has broken during a command or copy."""
+    """The connection to the node broke during a command or copy."""
 
 
 class CommandFailed(ControlError):

@@ -19,19 +19,19 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.messages import ShapeRefused
 
 CLIENTS_MAX = 64
-"""One more disconnects the oldest, if possible one that has not said anything."""
+"""The most clients at once.  One more disconnects the oldest, preferably one without a request."""
 TIMEOUT_S = 10.0
 REQUEST_MAX = 1024 * 1024
 
 
 class Server:
-    """Only the holder of the run's lock may make one."""
+    """Serves requests on a run's socket.  Only the holder of the run's lock may create one."""
 
     def __init__(self, folder: Path, handle: Callable[[Request], Answer | socket.socket]) -> None:
-        """Raises OSError, or RuntimeError if no thread can be started."""
+        """Start listening.  Raises OSError, or RuntimeError if no thread can be started."""
         self._handle = handle
         self._clients: dict[socket.socket, bool] = {}
-        """Oldest first, with whether it has sent its request."""
+        """Maps each connected client, oldest first, to whether it has sent its request."""
         self._closed = threading.Event()
         self._socket = socket.socket(socket.AF_UNIX)
         try:
@@ -46,7 +46,7 @@ class Server:
             raise
 
     def close(self) -> None:
-        """Take no more clients."""
+        """Stop accepting clients."""
         self._closed.set()
         protocol.disconnect(self._socket)
         self._socket.close()

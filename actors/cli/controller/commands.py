@@ -1,4 +1,4 @@
-"""The subcommands that `route` has found to be for a controller.  They raise ControlError."""
+"""Runs the subcommands that `route` sends to a controller.  All of them raise ControlError."""
 
 # ruff: noqa: PLC0415  # `status` needs none of the slow modules
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 _SESSIONS = {"exec": "commands", "cp": "files", "port-forward": "ports"}
 _READS_FILE = {"apply", "restart", "start", "scale"}
-"""The reconciler looks at the project for these."""
+"""The subcommands for which the reconciler reads the project, so the mirror must be current."""
 _INTERRUPTED = exit_codes.after_signal(signal.SIGINT)
 
 
@@ -51,11 +51,12 @@ def _link_to(run: Controlled, output: Output) -> Iterator[Link]:
 
 
 def of_runs(words: list[str], runs: list[Controlled], options: Options, output: Output) -> int:
-    """A subcommand for a run that is up or has ended."""
+    """Forward a subcommand for a running or ended run to its controller; return the exit code."""
     run, verb, given = runs[0], str(options.verb), dict[str, Any]()
     names, is_own = getattr(options, "names", []), run.file == str(whereabouts()[1])
     is_named = bool(options.run) or (verb != "cp" and any(map(run.is_called, names[:1])))
-    # In its project the host chooses as this machine would, and its advice needs no `-r`.
+    # Inside the run's project, the controller selects the run by itself, and its hints then need no
+    # `-r`.
     if run.name and not (is_named or runs[1:] or run.names[1:] or is_own):
         options.run = given["run"] = run.name
     if verb in _SESSIONS or verb == "dashboard":
@@ -94,7 +95,12 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
 
 
 def _applied_since(file: str, run: Controlled, options: Options) -> "Project | None":
-    """The host has named the file, so it is read only if the user has named it too."""
+    """Load the shape file that the controller reports as the run's current one.
+
+    The controller must not choose which local files are read, so the file is loaded only if the
+    user has applied it from this machine.  Otherwise `apply` is refused, and other subcommands get
+    None.
+    """
     if file not in run.applied and options.verb == "apply":
         raise RequestRefused(f"the run now has the file {file!r}; name that or another to apply")
     return _to_change(file, run, options) if file in run.applied else None
@@ -103,10 +109,14 @@ def _applied_since(file: str, run: Controlled, options: Options) -> "Project | N
 def _without_record(
     link: Link, run: Controlled, name: str | None, options: Options
 ) -> tuple[Controlled, str]:
-    """What a record would have, and why the outputs cannot come to this machine, if so."""
+    """Rebuild a run's missing local record from the shape file and the controller's answer.
+
+    Returns the record, and the reason why the outputs cannot be downloaded (empty if they can).
+    """
     try:
         chosen = requests.ask(link, requests.Ask(name), requests.Chosen)
-    except ControlError:  # The verb reports it.  Outputs may be older than any stored run.
+    except ControlError:
+        # The subcommand reports the error.  Outputs may still exist after their run is forgotten.
         with suppress(ControlError):
             run = _project(run.file, None, starts=False).run
         return run, ""
@@ -126,13 +136,18 @@ def _without_record(
 
 
 def _to_change(file: str, run: Controlled, options: Options) -> "Project | None":
-    """Only `apply` needs a file without faults.  Otherwise the run goes on as it was applied."""
+    """Load the project for a subcommand that changes the run.
+
+    If the shape file is refused, `apply` raises RequestRefused.  Other subcommands get None, and
+    use the version that was applied last.
+    """
     with suppress(*(() if options.verb == "apply" else (RequestRefused,))):
         return _project(file, run, starts=False)
     return None
 
 
 def _with_sessions(run: Controlled, options: Options, output: Output) -> int:
+    """Run `exec`, `cp`, `port-forward` or `dashboard` locally, connected via the controller."""
     from cluster_reconciler.actors.cli.controller.sessions import HostedDashboard, HostedRun
     from cluster_reconciler.actors.cli.exec.common import WAY_TO_RUN
 
@@ -152,7 +167,7 @@ def _with_sessions(run: Controlled, options: Options, output: Output) -> int:
 def of_file(
     words: list[str], file: str, runs: list[Controlled], options: Options, output: Output
 ) -> int:
-    """`up`, `doctor`, `offers` or `gc`, for a file that names a controller."""
+    """Forward `up`, `doctor`, `offers` or `gc` to the controller that the shape file names."""
     starts, verb = options.verb == "up", options.verb
     if starts:
         _refuse_options(options)
@@ -180,7 +195,7 @@ def _refuse_options(options: Options) -> None:
 
 
 def run(words: list[str], options: Options, output: Output) -> int:
-    """`run -H`."""
+    """Carry out `run -H`: build the shape from the options, and start it on the controller."""
     from cluster_reconciler.actors.cli.controller.project import project_of
     from cluster_reconciler.actors.cli.run import declared
 
@@ -196,6 +211,7 @@ def run(words: list[str], options: Options, output: Output) -> int:
 
 
 def _start(project: "Project", verb: requests.Verb, options: Options, output: Output) -> int:
+    """Mirror the project, forward the subcommand, and download the outputs of a finished run."""
     from cluster_reconciler.actors.cli.controller.outputs import awaits_fetch, look
 
     starts, run = options.verb in {"up", "run"}, project.run
@@ -224,7 +240,10 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
 
 
 def _refuse_unless_own(run: Controlled) -> None:
-    """Two machines may have different projects at one path, which then share a mirror."""
+    """Raise RequestRefused unless this machine started the controller's run of this file.
+
+    Two machines may have different projects at the same path, which would then share a mirror.
+    """
     if not any(one.is_open and run.file in {one.file, *one.applied} for one in controlled_runs()):
         raise RequestRefused(
             f"{run.host} has a run of {run.file} that was started from another machine or state "
@@ -234,7 +253,11 @@ def _refuse_unless_own(run: Controlled) -> None:
 
 
 def _project(file: str, earlier: Controlled | None, *, starts: bool) -> "Project":
-    """A file with faults is not mirrored: a misspelt `env_file` would travel with the code."""
+    """Load the shape file, and work out which files and secrets the controller needs for it.
+
+    An invalid file is refused before anything is mirrored: with a misspelt `env_file` key, the
+    secrets would be uploaded with the code.
+    """
     from cluster_reconciler.actors.cli.controller.project import project_of
     from cluster_reconciler.actors.control.client.selection import hint
     from cluster_reconciler.actors.control.run_dir.folder import run_folders
@@ -270,6 +293,7 @@ def _recording() -> Iterator[None]:
 
 
 def _hand_over(link: Link, run: Controlled) -> None:
+    """Send the run's secrets to the controller, if it uses any."""
     if run.variables or run.secret_files or run.clouds:
         from cluster_reconciler.actors.cli.controller.project import secrets_of
 
@@ -277,6 +301,7 @@ def _hand_over(link: Link, run: Controlled) -> None:
 
 
 def _hold(link: Link, project: "Project", output: Output) -> None:
+    """Lock the project's paths on the controller, waiting for other commands that use them."""
     with requests.begin(link, requests.Hold([*project.code, *project.data])) as stream:
         while path := requests.reply_in(stream, str):
             cause = f"another command uses {path} on {project.run.host}"
@@ -317,8 +342,12 @@ def _bring_home(
     *,
     lacks: str = "",
 ) -> int:
-    """Closes the record of a run that has ended, once all its outputs are here.  `code`: that of
-    the verb, which goes before a failure here."""
+    """Download the outputs of the runs from the controller, and return the exit code.
+
+    The local record of an ended run is closed once all its outputs are here.  `code` is the
+    subcommand's own exit code, which takes precedence over a failed download.  `lacks` is an
+    earlier error to report with those of the download.
+    """
     from cluster_reconciler.actors.cli.controller.outputs import bring_home, is_over
     from cluster_reconciler.actors.cli.log import logging_to
     from cluster_reconciler.actors.cli.running.command import tell_fetched
@@ -340,7 +369,7 @@ def _bring_home(
 
 
 def ps(runs: list[Controlled], options: Options, output: Output) -> int:
-    """This machine's runs and those that it has started elsewhere, or with -H all of that host."""
+    """List the runs started from this machine, or with -H all runs on that controller."""
     from concurrent.futures import ThreadPoolExecutor
 
     from cluster_reconciler.actors.cli.running import tables
@@ -381,7 +410,7 @@ def ps(runs: list[Controlled], options: Options, output: Output) -> int:
 
 
 def forget(runs: list[Controlled], options: Options, output: Output) -> int:
-    """`gc --forget` for hosts among which is a controller."""
+    """Carry out `gc --forget`, first deleting the local records of runs on those controllers."""
     from cluster_reconciler.actors.cli.running.gc import gc
     from cluster_reconciler.executors.providers.common import abandoned
 

@@ -44,7 +44,9 @@ _LOADER = "exec(eval(open(0,'rb',0,closefd=False).readline()))"
 
 
 def files_in(folder: str, name: str) -> Iterator[tuple[str, str]]:
-    """Each file with its path below `name`, and its full path."""
+    """Yield each file under `folder` as a pair: its relative path prefixed with `name`, and its
+    full path.  Hidden folders and `__pycache__` are skipped.
+    """
     for found in os.scandir(folder):
         if not found.is_dir():
             yield f"{name}/{found.name}", found.path
@@ -53,7 +55,10 @@ def files_in(folder: str, name: str) -> Iterator[tuple[str, str]]:
 
 
 def own_files(plug_ins: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """Of these modules and this package.  In an editable install, no list has them."""
+    """Yield the relative and full path of each file of this package and of the plug-in modules.
+
+    The folders are scanned because an editable install has no list of its files.
+    """
     for spec in filter(None, map(find_spec, plug_ins)):
         for folder in spec.submodule_search_locations or ():
             yield from files_in(folder, spec.name)
@@ -67,7 +72,11 @@ def own_files(plug_ins: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 
 def _release(run: Controlled) -> str:
-    """A name that changes with the code, with what is installed beside it, and with the needs."""
+    """Return the name of the release's installation folder on the controller.
+
+    The name changes with the code, the installed libraries, and the run's Python, extras and
+    plug-ins.
+    """
     files = [full for _, full in own_files(run.plug_ins)]
     versions = [((about := os.stat(file)).st_size, about.st_mtime_ns) for file in sorted(files)]
     beside = [n for n in os.listdir(f"{msgspec.__path__[0]}/..") if n.endswith("-info")]
@@ -76,7 +85,10 @@ def _release(run: Controlled) -> str:
 
 
 def _script(run: Controlled) -> bytes:
-    """This machine's version of Python comes first, because it needs no download."""
+    """Return the shell script that starts this release on the controller, or its installer.
+
+    The script tries this machine's Python version first, because that needs no downloads.
+    """
     versions = dict.fromkeys([f"3.{sys.version_info[1]}", "3", *(f"3.{n}" for n in range(11, 20))])
     pythons = " ".join(f'python{one} "$HOME/.local/bin/python{one}"' for one in versions)
     if run.python:
@@ -88,8 +100,12 @@ def _script(run: Controlled) -> bytes:
 
 @contextmanager
 def connected(run: Controlled, say: Callable[[str], None]) -> Iterator[Link]:
-    """Raises ControlError, also if the connection breaks during the block."""
-    # During the login, and once: an edit of an editable install would name another release.
+    """Connect to the run's controller, install this release there if needed, and yield the link.
+
+    Raises ControlError if connecting fails, or if the connection breaks during the block.
+    """
+    # Build the script lazily, to overlap the login, and only once: editing an editable install in
+    # between would change the release's name.
     script = cache(partial(_script, run))
     try:
         with ExitStack() as opened:
@@ -113,7 +129,11 @@ def connected(run: Controlled, say: Callable[[str], None]) -> Iterator[Link]:
 
 
 def _refuse_other_host(host: str, host_id: str) -> None:
-    """It would know of no run, so `down` would succeed and `up` would start a second one."""
+    """Raise NoAnswer if the host name now leads to another controller than when a run started.
+
+    That controller would not know the run, so `down` would succeed and `up` would start a second
+    one.
+    """
     for run in controlled_runs():
         if run.is_open and run.host == host and run.host_id not in {"", host_id}:
             cause = f"it is another machine, account or state directory than run {run.name} has"
@@ -144,7 +164,9 @@ def _no_python(run: Controlled) -> str:
 def _greeted(
     run: Controlled, script: Callable[[], bytes], opened: ExitStack
 ) -> tuple[socket.socket, str]:
-    """The connection, and the word after the mark or else why there is none."""
+    """Log in and send the start script.  Return the socket and the controller's greeting, or an
+    error message in place of the greeting.
+    """
     with suppress(OSError, ValueError, NotImplementedError, Broken), ExitStack() as trial:
         peer = repeated(run.host, trial)
         peer.sendall(script())
@@ -163,6 +185,7 @@ def _greeted(
 
 
 def _word_from(peer: socket.socket, seconds: float, said: list[str]) -> str:
+    """Read up to the controller's greeting and return it, adding earlier lines to the list."""
     deadline = time.monotonic() + seconds
     while MARK not in (line := _line_from(peer, deadline)):
         said += filter(None, [line])
@@ -180,6 +203,7 @@ def _line_from(peer: socket.socket, deadline: float) -> str:
 
 
 def _through_transport(run: Controlled, opened: ExitStack) -> socket.socket:
+    """Log in with the full ssh transport, and save its command line for faster logins later."""
     import asyncio
     from concurrent.futures import Future
 

@@ -1,4 +1,4 @@
-"""The host's end of a connection.  It lasts as long as that, and keeps nothing running.
+"""Serves one connection on the controller.  The process exits when the connection closes.
 
 STATE/controller/releases/NAME/   see `installer`
 STATE/controller/mirror/PATH      what the laptop has at PATH, so relative paths stay valid
@@ -93,6 +93,7 @@ class _Host:
                 stream.join(socket.create_connection(("127.0.0.1", self._dashboard)))
 
     def _shown(self, value: object) -> object:
+        """Convert the value to JSON data, with mirror paths turned back into the laptop's paths."""
         text = json.dumps(msgspec.to_builtins(value))
         return json.loads(text.replace(json.dumps(self.mirror.root)[1:-1], ""))
 
@@ -102,7 +103,11 @@ class _Host:
         return f"{self._folder}/{kind}/{sha256(os.fsencode(path)).hexdigest()[:16]}"
 
     def _hold(self, paths: list[str], stream: Stream) -> None:
-        """Projects may lie in each other.  All commands lock in one order, so none deadlock."""
+        """Lock these mirror paths exclusively, and their parent folders in shared mode.
+
+        The parents are locked because projects may be nested.  All commands lock in sorted order,
+        so they cannot deadlock.
+        """
         above = {str(one) for path in paths for one in Path(path).parents}
         for path in sorted({*above, *paths}):
             file, mode = Path(self._records("locks", path)), LOCK_EX if path in paths else LOCK_SH
@@ -123,7 +128,7 @@ class _Host:
         work = Path(self.mirror.of(path)).parent
         for above in (*reversed(work.parents), work):
             if above.is_relative_to(self.mirror.root) and above.is_symlink():
-                above.unlink()  # An earlier tree has brought it, and it may lead anywhere.
+                above.unlink()  # An earlier upload created this link, which may point anywhere.
         records = self._records("trees", path)
         spare = partial(spare_results, records, str(work), is_data=is_data)
         receive_tree(records, str(work), Reader(stream.pieces()), stream.write, before=spare)
@@ -187,7 +192,10 @@ def _request_in(stream: Stream) -> requests.Request:
 
 
 def _own_id() -> str:
-    """Empty on a disk that has always been full."""
+    """Return the random id of this controller's state directory, creating it on first use.
+
+    The id is empty if it could not be written, as on a full disk.
+    """
     path = default_state_dir() / "controller/id"
     with suppress(OSError):
         path.symlink_to(os.urandom(8).hex())
@@ -195,7 +203,11 @@ def _own_id() -> str:
 
 
 def main() -> None:
-    """A verb gets the main thread.  Programs that it starts must not read or write the link."""
+    """Serve the laptop's requests over standard input and output until the connection closes.
+
+    Subcommands run on the main thread.  The link moves to other descriptors, so that child
+    processes cannot read or write it.
+    """
     source, sink, nowhere = os.dup(0), os.dup(1), os.open(os.devnull, os.O_RDWR)
     os.write(sink, f"\n{requests.MARK}ready:{_own_id()}\n".encode())
     for number in range(3):
@@ -206,7 +218,8 @@ def main() -> None:
     assert isinstance(begin, requests.Begin), "that is the first request"
     host = _Host(begin)
     while True:
-        with suppress(KeyboardInterrupt, Broken):  # It was meant for a verb that has ended.
+        # Ignore a Ctrl-C for a subcommand that has already ended.
+        with suppress(KeyboardInterrupt, Broken):
             request = _request_in(stream := link.accepted.get())
             if isinstance(request, requests.Secrets):
                 host.take(request)

@@ -1,4 +1,4 @@
-"""Runs a verb on the host as if on the laptop: with its kinds of streams, and its paths."""
+"""Runs a subcommand on the controller, with the laptop's paths and terminal settings."""
 
 # ruff: noqa: PLC0415  # a command pays only for its own verb
 
@@ -28,26 +28,26 @@ from cluster_reconciler.actors.control.run_dir.controlled import MIRROR_LOCKS, O
 
 
 class Mirror(Struct, frozen=True):
-    """Where the laptop's paths are on the host."""
+    """Translates between the laptop's paths and their copies on the controller."""
 
     host: str
     root: str
     directory: str
-    """The laptop's current one."""
+    """The current directory on the laptop."""
 
     def of(self, path: str) -> str:
-        """For an absolute path of the laptop."""
+        """Return the controller's path for this absolute path of the laptop."""
         return self.root + path.rstrip("/")
 
     def shown(self, text: str) -> str:
-        """Text or JSON, for a reader on the laptop."""
+        """Turn the mirror paths in this text or JSON back into the laptop's paths."""
         for form in self.root, json.dumps(self.root)[1:-1]:
             text = text.replace(form, "")
         return text
 
 
 class _Standard(io.TextIOBase):
-    """In place of a standard stream.  The laptop prints the text, and fits it to its terminal."""
+    """Replaces a standard stream on the controller, and sends what is written to the laptop."""
 
     encoding = ""
 
@@ -57,7 +57,7 @@ class _Standard(io.TextIOBase):
         self._descriptor = None if number else 0
 
     def lose_reader(self) -> None:
-        """From now on it is a pipe that nobody reads."""
+        """Make `fileno` return a broken pipe, so that the subcommand sees its reader has gone."""
         reader, writer = os.pipe()
         os.close(reader)
         self._descriptor = writer
@@ -81,7 +81,10 @@ class _Standard(io.TextIOBase):
 
 
 def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
-    """For the main thread.  Raises Broken."""
+    """Run a forwarded subcommand, and send its output and exit code to the laptop.
+
+    Call it on the main thread.  Raises Broken if the connection is lost.
+    """
     os.environ.update(verb.environment)
     time.tzset()
     OF_THE_LAPTOP.update(verb.local_runs)
@@ -122,6 +125,7 @@ def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
 
 
 def _run(shape: dict[str, Any], mirror: Mirror, options: Options, output: Output) -> int:
+    """Carry out a forwarded `run`, with the paths in its shape translated to the mirror."""
     from cluster_reconciler.actors.cli.run import GROUP, in_folder
     from cluster_reconciler.actors.cli.running.reporting import reported
     from cluster_reconciler.actors.cli.up import detached
@@ -144,7 +148,7 @@ def _run(shape: dict[str, Any], mirror: Mirror, options: Options, output: Output
 
 
 def _attached(options: Options, output: Output) -> int:
-    """`up` in the foreground: `up -d`, and then `wait`."""
+    """Imitate a foreground `up` by running `up -d` and then `wait`."""
     from cluster_reconciler.actors.cli.running import command
     from cluster_reconciler.actors.cli.up import detached
     from cluster_reconciler.actors.control.client.run import Run

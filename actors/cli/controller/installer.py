@@ -23,7 +23,7 @@ UNUSED_S, SILENCE_S = 7 * 24 * 3600, 60.0
 
 
 def facts() -> dict[str, str]:
-    """What decides which compiled libraries this Python can load."""
+    """Return the platform details that decide which compiled libraries this Python can load."""
     libc = ""
     with suppress(ValueError, OSError):
         _, libc = (os.confstr("CS_GNU_LIBC_VERSION") or "").split()
@@ -37,7 +37,9 @@ def facts() -> dict[str, str]:
 
 
 def main() -> None:
-    """The last argument is the folder of the release."""
+    """Receive a release on standard input, and install it in the folder named by the last
+    argument.
+    """
     folder = sys.argv[-1]
     threads = "t" * bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
     site = f"{folder}/lib/python{facts()['python']}{threads}/site-packages"
@@ -47,7 +49,7 @@ def main() -> None:
         sys.stdout.buffer.flush()
 
     def read() -> bytes:
-        """A laptop that has vanished must not keep the lock from its next try."""
+        """Read input with a timeout, so that a vanished laptop does not leave the lock held."""
         return os.read(0, 2**18) if select.select([0], [], [], SILENCE_S)[0] else b""
 
     os.umask(0o077)
@@ -76,7 +78,10 @@ def _finish(folder: str, site: str, tree: Tree) -> None:
 
 
 def _remove_unused(folder: str) -> None:
-    """A reconciler imports from its release at any time, so none goes while a run is stored."""
+    """Delete the releases that are over a week old, unless any run is stored on this host.
+
+    A run's reconciler may import from its release at any time.
+    """
     releases = os.path.dirname(folder)
     with suppress(OSError):
         if not os.listdir(f"{releases}/../../runs"):

@@ -1,4 +1,4 @@
-"""Many streams of messages on one connection.  A stream that nobody reads holds no other up."""
+"""Multiplexes message streams over one connection.  An unread stream does not block the others."""
 
 import os
 import select
@@ -20,11 +20,14 @@ _OPEN, _DATA, _READ, _CLOSE, _BEAT = range(5)
 
 
 class Broken(Exception):
-    """The connection or the stream is gone.  It is no OSError, for which a disk would be blamed."""
+    """The connection or the stream has closed.
+
+    This is not an OSError, because callers would report that as a disk failure.
+    """
 
 
 def in_background(work: Callable[..., object], *arguments: object) -> threading.Thread:
-    """The thread ends quietly with the connection, and does not keep the process alive."""
+    """Run `work` on a daemon thread that exits silently if the connection breaks."""
 
     def run() -> None:
         with suppress(Broken):
@@ -35,7 +38,10 @@ def in_background(work: Callable[..., object], *arguments: object) -> threading.
 
 
 class Stream:
-    """For one reader, and any number of writers.  Methods raise Broken."""
+    """A two-way stream of messages on a link.
+
+    One thread may read, and any number may write.  Methods raise Broken once the stream is closed.
+    """
 
     def __init__(self, link: "Link", number: int) -> None:
         self._link, self._number = link, number
@@ -47,14 +53,14 @@ class Stream:
         return self
 
     def __exit__(self, *_error: object) -> None:
-        """The other side still reads what was written."""
+        """Close the stream.  The other side can still read what was already written."""
         self._link.streams.pop(self._number, None)
         self.take(_CLOSE)
         with suppress(Broken):
             self._link.send(_CLOSE, self._number)
 
     def write(self, data: bytes) -> None:
-        """One message.  It waits while the other side has much to read."""
+        """Send one message, blocking while the other side has too much unread data."""
         with self._changed:
             self._changed.wait_for(lambda: self._room > 0 or self._is_closed)
             if self._is_closed:
@@ -64,7 +70,7 @@ class Stream:
             self._link.send(_DATA, self._number, data)
 
     def read(self, seconds: float | None = None) -> bytes:
-        """The next message.  Also raises queue.Empty."""
+        """Return the next message.  Raises queue.Empty if none arrives within `seconds`."""
         if (data := self._arrived.get(timeout=seconds)) is None:
             self._arrived.put(None)
             raise Broken
@@ -75,11 +81,11 @@ class Stream:
         return data
 
     def pieces(self) -> Iterator[bytes]:
-        """All further messages."""
+        """Return an iterator over the incoming messages."""
         return iter(self.read, b"")
 
     def take(self, kind: int, data: bytes = b"") -> None:
-        """For the link."""
+        """Handle a frame that the link has received for this stream."""
         if kind != _READ:
             self._arrived.put(None if kind == _CLOSE else data)
         if kind in {_READ, _CLOSE}:
@@ -89,7 +95,9 @@ class Stream:
                 self._changed.notify_all()
 
     def join(self, peer: socket.socket) -> None:
-        """Pass all on in both directions.  Closes both when `peer` has no more to say."""
+        """Relay data both ways between this stream and the socket, and close both when
+        either ends.
+        """
 
         def to_peer() -> None:
             with suppress(OSError):
@@ -104,40 +112,46 @@ class Stream:
                 while piece := peer.recv(PIECE_BYTES):
                     self.write(piece)
             except Broken:
-                writer.join()  # The other side's last words are still to be passed on.
+                writer.join()  # Deliver the data that has already arrived.
 
 
 class Link:
-    """The laptop opens the streams, and each side shows that it is still there."""
+    """A connection between laptop and controller that carries many streams.
+
+    Only the laptop opens streams.  Both sides send heartbeats.
+    """
 
     def __init__(
         self, source: int, sink: int, *, is_host: bool, broken: Callable[[], object]
     ) -> None:
-        """`broken` is called once, and must end a write to `sink` that hangs."""
+        """Start reading from the descriptor `source`, and sending heartbeats to `sink`.
+
+        `broken` is called once when the connection is lost.  It must unblock any write to `sink`.
+        """
         self.streams: dict[int, Stream] = {}
         self.accepted = SimpleQueue[Stream]()
         self.is_broken = threading.Event()
         self.host_id = ""
-        """See `Controlled`."""
+        """The id of the controller's state directory, as sent in its greeting."""
         self._source, self._sink, self._is_host, self._broken = source, sink, is_host, broken
         self._numbers, self._writing = count(1), threading.Lock()
         self.reader = in_background(self._read)
         in_background(self._beat)
 
     def open(self) -> Stream:
-        """Raises Broken."""
+        """Open a new stream.  Raises Broken if the connection is lost."""
         number = next(self._numbers)
         stream = self.streams[number] = Stream(self, number)
         self.send(_OPEN, number)
         return stream
 
     def close_streams(self) -> None:
-        """End all waits on this side."""
+        """Close all streams on this side, which wakes their blocked readers and writers."""
         for stream in self.streams.copy().values():
             stream.take(_CLOSE)
 
     def send(self, kind: int, number: int, data: bytes = b"") -> None:
-        """For streams.  Raises Broken."""
+        """Send one frame for the stream with this number.  Raises Broken if that fails."""
         with self._writing, suppress(OSError):
             if not self.is_broken.is_set():
                 return write_bytes(self._sink, _HEAD.pack(kind, number, len(data)) + data)

@@ -1,7 +1,7 @@
-"""Repeats the last `ssh` that has reached a controller.
+"""Logs in to a controller quickly, by repeating the last `ssh` command that worked.
 
-`status` begins that before the program's slow imports, which then take no time of their own.  So
-this module imports next to nothing.
+`status` starts the login before the program's slow imports, so that the two overlap.  This module
+therefore imports very little.
 """
 
 import json
@@ -15,18 +15,21 @@ from cluster_reconciler.actors.control.run_dir.projects import project_file
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 COMMAND = "exec sh -c 'read -r line; eval \"$line\"'"
-"""Every login shell reads this alike.  All that varies comes on standard input."""
+"""The remote command, which reads a script from standard input.  It works in any login shell."""
 _BEGUN: dict[str, tuple[socket.socket, int]] = {}
 
 
 def login_file(host: str) -> Path:
-    """It has the command line."""
+    """Return the path of the file that stores the last working `ssh` command for this host."""
     return default_state_dir() / "controllers" / f"{os.fsencode(host).hex()}.ssh"
 
 
 def begin_early() -> None:
-    """If this project has a run on a controller.  A login that is not used ends with its input."""
-    with suppress(Exception):  # The verb meets the same fault, and reports it.
+    """Start logging in ahead of time if the current project has a run on a controller.
+
+    An unused login exits when its input closes.
+    """
+    with suppress(Exception):  # The subcommand hits the same error, and reports it.
         for path in (default_state_dir() / "controllers").glob("*.json"):
             run = json.loads(path.read_bytes())  # See `Controlled`.
             if run["is_open"] and run["file"] == str(project_file(Path.cwd())):
@@ -34,7 +37,10 @@ def begin_early() -> None:
 
 
 def repeated(host: str, opened: ExitStack) -> socket.socket:
-    """Raises OSError, ValueError or NotImplementedError."""
+    """Return a socket to the host, using the early login or the saved `ssh` command.
+
+    Closing `opened` kills the `ssh` process.  Raises OSError, ValueError or NotImplementedError.
+    """
     peer, pid = _BEGUN.pop(host) if host in _BEGUN else _spawned(host)
     opened.enter_context(peer)
     opened.callback(os.waitpid, pid, 0)
@@ -43,7 +49,10 @@ def repeated(host: str, opened: ExitStack) -> socket.socket:
 
 
 def _spawned(host: str) -> tuple[socket.socket, int]:
-    """In a session of its own, so that it gets no Ctrl-C and has no terminal to ask on."""
+    """Start the saved `ssh` command, and return its socket and pid.
+
+    The process has its own session, so it gets no Ctrl-C and cannot prompt on the terminal.
+    """
     line = [*json.loads(login_file(host).read_bytes()), COMMAND]
     environment = {**os.environ, "SSH_ASKPASS_REQUIRE": "never"}
     ours, theirs = socket.socketpair()

@@ -1,6 +1,7 @@
-"""Brings the folders that the host has fetched to the same places on the laptop.
+"""Downloads output folders from the controller to the matching paths on the laptop.
 
-The host keeps its copies, which `after` and `up --failed` need.  Each laptop notes what it has had.
+The controller keeps its copies, which `after` and `up --failed` need.  Each laptop records which
+folders it has downloaded.
 """
 
 import os
@@ -50,7 +51,10 @@ _CHECKPOINT = re.compile(rf"/{CHECKPOINTS}/[^/]+-\d+/\d{{8}}[^/]*$")
 
 
 def folders_in(outputs: str, *, is_top: bool = True) -> Iterator[str]:
-    """On the host: the folders of nodes, without their older checkpoints.  Raises OSError."""
+    """Yield the nodes' folders under `outputs`, skipping all but each node's newest checkpoint.
+
+    Runs on the controller.  Raises OSError.
+    """
     for name in _names_in(outputs):
         path = f"{outputs}/{name}"
         if name == CHECKPOINTS and is_top:
@@ -71,19 +75,24 @@ def _names_in(folder: str) -> list[str]:
 
 
 def _copies_in(folder: str) -> list[str]:
-    """Of checkpoints, the oldest first.  One that was set aside or renamed is none."""
+    """Return the names of the checkpoint copies in the folder, oldest first.
+
+    Copies that were set aside or renamed are left out.
+    """
     return [name for name in _names_in(folder) if re.fullmatch(COPY_NAME, name)]
 
 
 def _is_hidden(name: str) -> bool:
-    """A group's name may begin with a dot too."""
+    """Return whether the folder is hidden, as opposed to a node whose name starts with a dot."""
     return name.startswith(".fetching-") or (name[0] == "." and not re.search(r"-\d+$", name))
 
 
 def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None:
-    """On the host: keep a delivery out of the folders that a reconciler has fetched there.
+    """Keep an upload from overwriting or deleting results that the controller has fetched.
 
-    The tree may have an older copy of one, as when another shape file names it.  Raises OSError.
+    The uploaded tree may hold an older copy of a result, as when another shape file names it.
+    Those entries are dropped from `tree`.  Raises OSError, also if the tree is input data that
+    differs from the result.
     """
 
     @cache
@@ -104,7 +113,10 @@ def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None
 
 
 def send_folder(folder: str, stream: Stream) -> None:
-    """On the host.  Raises OSError, BadStream and Broken."""
+    """Send the laptop the files that it lacks from this folder on the controller.
+
+    Raises OSError, BadStream and Broken.
+    """
     lister, reader = Lister(checks_ctime=False), Reader(stream.pieces())
     for path in copied_files.all_in(folder):
         lister.add(path, f"{folder}/{path}", os.lstat(f"{folder}/{path}"))
@@ -117,30 +129,34 @@ def send_folder(folder: str, stream: Stream) -> None:
 
 
 def key_of(folder: str) -> str:
-    """It stays when the folder is moved to `earlier`.  Raises OSError."""
+    """Return an id for an output folder that survives its move to `earlier/`.  Raises OSError."""
     origin, about = origins.read(folder), os.stat(folder)
     return origin.ids[0] if origin else f"{about.st_ino}-{about.st_mtime_ns}"
 
 
 def look(link: Link, run: Controlled) -> Found:
-    """A folder that has no origin and is here too has come from here, as an input or with the
-    code.  Raises ControlError and Broken."""
+    """Ask the controller whether the run is up, and which output folders it has.
+
+    A folder that has no origin record and also exists locally is left out: it was uploaded from
+    here, as an input or with the code.  Raises ControlError and Broken.
+    """
     found = requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
     results = [one for one in found.results if one.origin or not os.path.lexists(one.folder)]
     return msgspec.structs.replace(found, results=results)
 
 
 def is_over(link: Link, run: Controlled) -> bool:
-    """Whether the run has ended, and all its results have been home."""
+    """Return whether the run has ended and all its results have been downloaded."""
     found = look(link, run)
     return not found.is_up and all(_note_of(one).exists() for one in found.results)
 
 
 def awaits_fetch(link: Link, run: Controlled) -> bool:
-    """Whether the last start of this run has ended with work that a new one would repeat unseen.
+    """Return whether the run has ended with successful jobs that the user has not collected.
 
-    A record is open also after a start that was cut short.  And the host forgets a run after a
-    week, but keeps its outputs.
+    A new start would repeat those jobs unnoticed.  An open record alone proves nothing, because an
+    interrupted start leaves one too.  The output folders are also checked, because the controller
+    forgets a run after a week but keeps its outputs.
     """
     for last in controlled_runs():
         if last.is_open and (last.path, last.name) == (run.path, run.name):
@@ -156,7 +172,11 @@ def _is_success(result: Result) -> bool:
 
 
 def _note_of(result: Result) -> Path:
-    """The folders of one fetch, as in `incomplete` and `rescued`, differ only in their time."""
+    """Return the path of the marker file which records that this result was downloaded.
+
+    The name includes the fetch time, because folders of the same fetch (as in `incomplete` and
+    `rescued`) differ only in that.
+    """
     text = ascii((result.key, result.origin and result.origin["fetched_at"]))
     return default_state_dir() / "controllers/home" / sha256(text.encode()).hexdigest()
 
@@ -164,8 +184,11 @@ def _note_of(result: Result) -> Path:
 def bring_home(
     link: Link, run: Controlled, say: Callable[[str], None], *, again: bool
 ) -> dict[str, str]:
-    """Each folder, with why it has failed or nothing.  `again`: also what was home before, and is
-    gone.  Raises ControlError and Broken."""
+    """Download the run's new output folders, and map each to its error (empty on success).
+
+    With `again`, also download folders that were downloaded before and have since been deleted.
+    Raises ControlError and Broken.
+    """
     results = look(link, run).results
     wanted = [one for one in results if not _note_of(one).exists() or (again and _is_gone(one))]
     for result in wanted:
@@ -191,7 +214,10 @@ def bring_home(
 
 
 def _remove_older_copies(result: Result, kept: set[str]) -> None:
-    """A job's success, or a newer checkpoint, replaces those that the host no longer offers."""
+    """Delete the local checkpoints that this successful result or newer checkpoint supersedes.
+
+    Checkpoints whose keys are in `kept` stay, because the controller still has them.
+    """
     above, name = os.path.split(result.folder)
     home = above if _CHECKPOINT.search(result.folder) else f"{above}/{CHECKPOINTS}/{name}"
     if not (new := origins.read(result.folder)) or not (home == above or _is_success(result)):
@@ -211,7 +237,7 @@ def _is_gone(result: Result) -> bool:
 
 
 class _Sender(Struct):
-    """See `base_folder.Sender`."""
+    """Implements `base_folder.Sender` for a download from the controller."""
 
     stream: Stream
     reader: Reader
@@ -221,11 +247,11 @@ class _Sender(Struct):
         return self.reader.section()
 
     def keep_waiting(self) -> None:
-        """The host waits without a limit."""
+        """Do nothing, because the controller waits without a timeout."""
 
 
 def _bring(link: Link, result: Result, transfers: list[Transfer]) -> str:
-    """Returns why it has failed."""
+    """Download one output folder.  Return the error message, or an empty string on success."""
     stamp = None
     if result.origin:
         origin = msgspec.convert(result.origin, origins.Origin)
@@ -253,7 +279,7 @@ def _bring(link: Link, result: Result, transfers: list[Transfer]) -> str:
         transfer.run(receive)
     except (ProviderError, ControlError) as error:
         return str(error)
-    with suppress(OSError):  # Then it is only compared once more.
+    with suppress(OSError):  # Without the marker, the next fetch just compares again.
         _note_of(result).parent.mkdir(0o700, parents=True, exist_ok=True)
         _note_of(result).touch()
     return ""

@@ -37,7 +37,11 @@ def release_tree(
     scratch: str,
     say: Callable[[str], None],
 ) -> Tree:
-    """`plug_ins`: top-level modules.  `scratch` takes downloads.  Raises RequestRefused."""
+    """List the files to install on the controller: this package, plug-ins and dependencies.
+
+    `plug_ins` names top-level modules.  Libraries that need another build are downloaded into
+    `scratch`.  Raises RequestRefused.
+    """
     files, lacking = dict(own_files(plug_ins)), list[str]()
     owners = metadata.packages_distributions() if plug_ins else {}
     roots = [f"{PROGRAM}[{','.join(extras)}]", *(n for m in plug_ins for n in owners.get(m, ()))]
@@ -71,7 +75,11 @@ def _offering(modules: Sequence[str]) -> Iterator[str]:
 
 
 def _closure(roots: Sequence[str], host: Facts) -> dict[str, metadata.Distribution | None]:
-    """What is installed of their requirements.  None: only the host's older Python needs it."""
+    """Map these requirements and all their dependencies to the installed distributions.
+
+    The value is None for a package that is not installed here, but that the controller's older
+    Python needs.
+    """
     found: dict[str, metadata.Distribution | None] = {}
     waiting, seen = [*roots], {*roots}
     while waiting:

@@ -1,4 +1,4 @@
-"""What a shape file needs on its controller: files for the mirror, secrets, and libraries.
+"""Works out which files, secrets and libraries a shape file needs on its controller.
 
 A relative path is the laptop's, and is mirrored.  Any other is the host's.  Secrets are read on the
 laptop whatever their path, and are left out of the mirror, as are the files of accounts.
@@ -38,21 +38,24 @@ _ACCOUNT_KEYS = ("ssh_key", "kubeconfig")
 _ACCOUNTS = (".ssh", ".aws", ".kube", ".docker", ".config/vastai", ".vast_api_key", ".netrc")
 _AWS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 _TAKEN_IN = re.compile(rb"(?m)\$\{(\w+)|^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*(?:#.*|\r)?$")
-"""The variables that a `.env` file takes from the environment."""
+"""Matches the names of the variables that a `.env` file takes from the environment."""
 
 
 class Project(Struct, frozen=True):
-    """Paths are absolute."""
+    """The local files and folders to mirror to the controller for a run, as absolute paths."""
 
     run: Controlled
     code: frozenset[str]
-    """Folders that travel by the rules of `copy`."""
+    """The folders that are uploaded with the ignore rules of `copy`."""
     data: frozenset[str]
-    """Files and folders that travel whole."""
+    """The files and folders that are uploaded in full, without ignore rules."""
     accounts: frozenset[str]
 
     def trees(self, scratch: str) -> Iterator[tuple[str, Tree]]:
-        """Each with its path, the outer ones first.  Raises OSError and ProviderError."""
+        """Yield each path to upload with its file listing, outer folders first.
+
+        Secrets and account files are left out.  Raises OSError and ProviderError.
+        """
         barred = set()
         secrets = (path for run in (self.run, *controlled_runs()) for path in run.secret_files)
         for path in (*self.accounts, *secrets):  # Also those of the project's other files.
@@ -72,7 +75,11 @@ class Project(Struct, frozen=True):
             yield top, lister.tree
 
     def _code_in(self, top: str) -> list[str]:
-        """Without the links on the way to other parts, through which those would be written."""
+        """List the files to upload from a code folder, without its data, outputs and secrets.
+
+        Symbolic links on the way to other parts of the project are left out too, because those
+        parts would be written through them.
+        """
         others = {*self.data, *self.run.outputs, *self.run.secret_files}
         below = [os.path.relpath(one, top) for one in others if one.startswith(f"{top}/")]
         inner = [os.path.relpath(one, top) for one in self.code if one.startswith(f"{top}/")]
@@ -82,7 +89,10 @@ class Project(Struct, frozen=True):
 
 
 def _add_what_git_knows(lister: Lister, top: str, paths: list[str], scratch: str) -> None:
-    """The mirror has no repository, and would take a tracked file that is ignored for ignored."""
+    """Add the list of copied files and the current Git commit to the upload.
+
+    The mirror has no repository, so it would otherwise skip tracked files that match `.gitignore`.
+    """
     name = os.path.basename(top)
     lister.tree.entries.append(Entry(f"{name}/.git", stat.S_IFDIR | 0o700))
     notes = {copied_files.MIRRORED: os.fsencode("".join(f"{path}\0" for path in paths))}
@@ -95,8 +105,11 @@ def _add_what_git_knows(lister: Lister, top: str, paths: list[str], scratch: str
 
 
 def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> Project:
-    """`files`: see `Loading`.  Without `run.file`, all paths are the laptop's.  Raises
-    RequestRefused."""
+    """Work out which files, secrets and libraries the shape needs on the controller.
+
+    `files` is `Loading.files`.  If `run.file` is empty, as for the `run` subcommand, all paths
+    refer to the laptop.  Raises RequestRefused.
+    """
     file = full_name(loaded.file)
     tree = read_document(file).tree
     texts = [text for _, text in texts_in(tree)]
@@ -171,12 +184,15 @@ def _runs_a_command(loaded: LoadedShape) -> bool:
 
 
 def _joined(new: list[str], old: tuple[str, ...]) -> tuple[str, ...]:
-    """Nodes of an earlier version of the file may still run."""
+    """Merge new and old values without duplicates.  Nodes that still run may need the old ones."""
     return tuple(dict.fromkeys([*new, *old]))
 
 
 def secrets_of(run: Controlled) -> Secrets:
-    """What cannot be read is left out.  The host reports that if it needs it."""
+    """Read the variables, secret files and cloud keys that the run needs on the controller.
+
+    Unreadable secrets are left out.  The controller reports them if it needs them.
+    """
     files, names = {}, {*run.variables}
     for path in filter(os.path.isfile, run.secret_files):
         with suppress(OSError), open(path, "rb") as file:

@@ -1,4 +1,4 @@
-"""Has the host run a command line, and joins it to this machine's standard streams."""
+"""Runs a subcommand on the controller, connected to this machine's standard streams."""
 
 import json
 import os
@@ -20,7 +20,10 @@ LOOK_S = 0.5
 
 
 def forward(link: Link, verb: requests.Verb, output: Output) -> int:
-    """Returns the exit code.  The first Ctrl-C goes to the host.  Raises Broken."""
+    """Run the subcommand on the controller, print its output here, and return its exit code.
+
+    The first Ctrl-C is passed on to the controller.  Raises Broken if the connection is lost.
+    """
     terminals = [os.isatty(0) and not is_in_background(0), os.isatty(1), os.isatty(2)]
     minutes = time.localtime().tm_gmtoff // 60
     zone = f"<LOC>{'-' if minutes > 0 else '+'}{abs(minutes) // 60}:{abs(minutes) % 60:02}"
@@ -43,7 +46,7 @@ def forward(link: Link, verb: requests.Verb, output: Output) -> int:
 def _relay(stream: Stream, output: Output) -> int:
     is_told = False
     while True:
-        if output.failure and not is_told:  # The verb decides whether that ends it.
+        if output.failure and not is_told:  # The subcommand decides whether to stop.
             is_told = True
             in_background(stream.write, requests.READER_GONE)
         try:
@@ -57,7 +60,8 @@ def _relay(stream: Stream, output: Output) -> int:
             output.data(text, end="")
         else:
             output.say(text, end="", fit=text.endswith("\n"))
-            if not text.endswith("\n"):  # A question.  Other input stays with the shell.
+            # Read stdin only for a prompt, to leave other input to the shell.
+            if not text.endswith("\n"):
                 in_background(_answer, stream)
 
 

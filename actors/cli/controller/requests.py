@@ -1,4 +1,7 @@
-"""The first message of each stream, and the answers.  Paths are the laptop's, and absolute."""
+"""The requests that a laptop sends to its controller, and the replies.
+
+Each stream starts with one request.  All paths are absolute paths on the laptop.
+"""
 
 import json
 from typing import Any, TypeVar
@@ -11,10 +14,13 @@ from cluster_reconciler.actors.control import errors
 
 T = TypeVar("T")
 MARK = "cluster-reconciler-controller:"
-"""Begins the host's first line.  What comes before it is from a login script."""
+"""The prefix of the controller's greeting.  Any output before it comes from a login script."""
 EXIT, INTERRUPT, READER_GONE = 0, b"\x03", b"\x04"
-"""For a `Verb`, the host sends pairs: 1 or 2 with text for that stream, or `EXIT` with the code.
-The laptop sends lines that answer a question, `INTERRUPT` or `READER_GONE`."""
+"""The control codes on the stream of a forwarded subcommand.
+
+The controller sends pairs: 1 or 2 with text for stdout or stderr, or `EXIT` with the exit code.
+The laptop sends answers to prompts, `INTERRUPT` or `READER_GONE`.
+"""
 
 
 class _Request(Struct, frozen=True, tag=True):
@@ -22,50 +28,58 @@ class _Request(Struct, frozen=True, tag=True):
 
 
 class Begin(_Request, frozen=True):
-    """The first of a connection.  It has no answer."""
+    """The first request on a connection, which gives the user's directory.  It gets no reply."""
 
     host: str
     directory: str
     project: str
-    """The file that makes the directory part of a project, if there is one."""
+    """The shape file of the project that contains the directory, or empty if there is none."""
 
 
 class Secrets(_Request, frozen=True):
-    """It has no answer."""
+    """Passes the run's secrets to the controller.  It gets no reply."""
 
     variables: dict[str, str]
     files: dict[str, bytes]
     written: dict[str, str]
-    """For those of the files whose path in the shape file is not relative: that path."""
+    """Maps each secret file to its path as written in the shape file (empty if that is relative).
+    """
     keys: dict[str, str]
-    """The variables in which a cloud's library looks for its key."""
+    """The environment variables that hold the API keys of cloud providers."""
 
 
 class Hold(_Request, frozen=True):
-    """Lock these parts of the mirror.  Each answer names one that is waited for, the last none."""
+    """Asks the controller to lock these paths of the mirror.
+
+    Each reply names a path whose lock is being waited for.  An empty reply means that all are
+    locked.
+    """
 
     paths: list[str]
 
 
 class Mirror(_Request, frozen=True):
-    """A tree follows, whose top has the last name of this path."""
+    """Announces the upload of the file or folder at `path`, which follows on the same stream."""
 
     path: str
     is_data: bool
 
 
 class Verb(_Request, frozen=True):
-    """Run a command line."""
+    """Asks the controller to run a subcommand."""
 
     words: list[str]
     options: dict[str, Any] = {}
-    """They replace those of the words."""
+    """Option values that override those parsed from `words`."""
     paths: dict[str, str | list[str]] = {}
-    """So do these, as paths in the mirror."""
+    """Overrides for options that hold paths, which the controller translates to its mirror."""
     command: dict[str, Any] | None = None
-    """The shape of `run`."""
+    """The shape that the `run` subcommand has built, or None for other subcommands."""
     terminals: list[bool] = []
-    """For each standard stream, whether it is one.  `forward` sets this and the rest."""
+    """Whether the laptop's stdin, stdout and stderr are terminals.
+
+    `forward` fills in this field and the following ones.
+    """
     environment: dict[str, str] = {}
     encoding: str = ""
     local_runs: list[int] = []
@@ -73,13 +87,16 @@ class Verb(_Request, frozen=True):
 
 
 class Runs(_Request, frozen=True):
-    """The answer is a list of `RunInfo`."""
+    """Asks for the controller's runs.  The reply is a list of `RunInfo`."""
 
     ended: bool = False
 
 
 class Look(_Request, frozen=True):
-    """The answer is a `Found`.  Without `names`, only a run that is surely of `file` counts."""
+    """Asks whether a run is up and which output folders exist.  The reply is a `Found`.
+
+    If `names` is empty, only a run that is known to belong to `file` counts.
+    """
 
     file: str
     names: tuple[str, ...]
@@ -87,26 +104,29 @@ class Look(_Request, frozen=True):
 
 
 class Send(_Request, frozen=True):
-    """The files of a `Result` follow."""
+    """Asks the controller to send the files of this output folder."""
 
     folder: str
 
 
 class Ask(_Request, frozen=True):
-    """A request of the control protocol.  Without one, the answer is a `Chosen`."""
+    """Passes an encoded control-protocol request to a run's reconciler.
+
+    If `request` is empty, the reply is a `Chosen` that identifies the run.
+    """
 
     run: str | None
     request: bytes = b""
 
 
 class Serve(_Request, frozen=True):
-    """Start the dashboard.  The answer is its address."""
+    """Asks the controller to start the dashboard.  The reply is the dashboard's address."""
 
     run: str | None
 
 
 class Visit(_Request, frozen=True):
-    """A connection to that dashboard follows."""
+    """Asks the controller to connect this stream to the dashboard's port."""
 
 
 Request = Begin | Secrets | Hold | Mirror | Verb | Runs | Look | Send | Ask | Serve | Visit
@@ -121,7 +141,10 @@ class Result(Struct, frozen=True):
 
 
 class Found(Struct, frozen=True):
-    """`is_up` was read first, so without a run there will be no more results."""
+    """The controller's report of whether a run is up, and of its output folders.
+
+    `is_up` is read first, so if it is false, `results` is complete.
+    """
 
     is_up: bool
     results: list[Result]
@@ -130,7 +153,7 @@ class Found(Struct, frozen=True):
 
 
 class Chosen(Struct, frozen=True):
-    """The run that a command means."""
+    """The run that the controller has selected for a subcommand."""
 
     name: str
     file: str
@@ -138,7 +161,7 @@ class Chosen(Struct, frozen=True):
 
 
 class Reply(Struct, frozen=True):
-    """A value, or the text and the class of a ControlError."""
+    """The reply to a request: either a value, or the message and class name of a ControlError."""
 
     value: Any = None
     error: str = ""
@@ -146,18 +169,24 @@ class Reply(Struct, frozen=True):
 
 
 def send(stream: Stream, message: object) -> None:
-    """With `json`, which also carries names that are not UTF-8.  Raises Broken."""
+    """Send the message as JSON.  Raises Broken if the stream is closed.
+
+    The `json` module is used because it can also encode file names that are not UTF-8.
+    """
     stream.write(json.dumps(msgspec.to_builtins(message)).encode())
 
 
 def begin(link: Link, request: Request) -> Stream:
-    """Raises Broken."""
+    """Open a stream, send the request on it, and return the stream.  Raises Broken."""
     send(stream := link.open(), request)
     return stream
 
 
 def reply_in(stream: Stream, kind: type[T]) -> T:
-    """A value of this type.  Raises ControlError and Broken."""
+    """Read the next reply, and return its value as `kind`.
+
+    Raises ControlError if the reply is an error, and Broken if the stream is closed.
+    """
     reply = msgspec.convert(json.loads(stream.read()), Reply)
     if reply.error:
         known = errors.NotUp, errors.RequestRefused, errors.NoAnswer, errors.NodeError
@@ -166,6 +195,6 @@ def reply_in(stream: Stream, kind: type[T]) -> T:
 
 
 def ask(link: Link, request: Request, kind: type[T]) -> T:
-    """See `reply_in`."""
+    """Send a request, and return the value of its reply.  Raises ControlError and Broken."""
     with begin(link, request) as stream:
         return reply_in(stream, kind)

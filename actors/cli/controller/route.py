@@ -1,4 +1,7 @@
-"""Decides whether a subcommand is for a controller.  Every command asks, so this imports little."""
+"""Decides whether to forward a subcommand to a controller.
+
+Every subcommand passes through this module, so it imports little.
+"""
 
 # ruff: noqa: PLC0415  # see above
 
@@ -28,7 +31,9 @@ _SUFFIXES = (".toml", ".yaml", ".yml", ".json")
 
 
 def verb_for(words: list[str], options: Options) -> Verb | None:
-    """None: it is this machine's own business."""
+    """Return a function that forwards the subcommand to a controller, or None if it runs
+    locally.
+    """
     if is_controller() or not ("run" in options or options.verb in _OF_NO_RUN):
         return None
     try:
@@ -44,6 +49,8 @@ def _tell(error: ControlError, options: Options, output: Output) -> int:
 
 
 def _later(name: str, *arguments: object) -> Verb:
+    """Return a wrapper for a function of `commands` that imports that module only when called."""
+
     def run(options: Options, output: Output) -> int:
         from cluster_reconciler.actors.cli.controller import commands
 
@@ -85,7 +92,7 @@ def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | 
 
 
 def _lacks_nodes_on(hosts: list[str]) -> bool:
-    """Whether there are hosts, and this machine has given up no node on them."""
+    """Return whether `hosts` is not empty and this machine has abandoned no node on them."""
     from cluster_reconciler.executors.providers.common.abandoned import given_up
 
     return bool(hosts) and not any(node.login.host in hosts for node in given_up())
@@ -110,7 +117,11 @@ def _of_files(words: list[str], options: Options, runs: list[Controlled]) -> Ver
 
 
 def _refuse_if_moved(file: str, name: str, runs: list[Controlled]) -> None:
-    """The host still has the project at its old path, and would take this one for another."""
+    """Raise RequestRefused if the project was moved while its run is on a controller.
+
+    The controller knows the project by its old path, and would treat the new path as another
+    project.
+    """
     for run in (one for one in runs if one.is_open and one.file and name in one.names):
         if file not in run.applied and not any(map(os.path.exists, (run.file, *run.applied))):
             raise RequestRefused(
@@ -121,7 +132,11 @@ def _refuse_if_moved(file: str, name: str, runs: list[Controlled]) -> None:
 
 
 def _keys_in(file: str, *, reads_all: bool = False) -> tuple[str, str, str]:
-    """`controller`, `controller_python` and `name`.  The loader refuses what is wrong with them."""
+    """Return the shape file's `controller`, `controller_python` and `name`.
+
+    Missing and invalid values are empty; the loader reports errors later.  Unless `reads_all` is
+    set, a file without the word "controller" is not parsed.
+    """
     with suppress(OSError, ValueError):
         if os.path.isfile(file) and (reads_all or b"controller" in Path(file).read_bytes()):
             from cluster_reconciler.actors.shapes.syntax.reading import read_document
@@ -134,14 +149,18 @@ def _keys_in(file: str, *, reads_all: bool = False) -> tuple[str, str, str]:
 
 
 def whereabouts() -> tuple[Path | None, Path | None]:
-    """The current directory, unless it was removed, and its `project_file`."""
+    """Return the current directory and its project's shape file, each None if it does not exist."""
     with suppress(OSError):
         return Path.cwd(), project_file(Path.cwd())
     return None, None
 
 
 def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
-    """The records that a subcommand may mean, all of one host.  The host chooses the run."""
+    """Return the records of the controller runs that the subcommand may refer to.
+
+    All are on the same controller, which makes the final choice.  An empty list means that the
+    subcommand runs locally.
+    """
     words = options.names if options.verb not in {"cp", "dashboard"} else []
     name = options.run or next((w for w in words[:1] if any(r.is_called(w) for r in runs)), None)
     if name and not options.run and _is_of_local_group(name, options):
@@ -164,7 +183,7 @@ def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
 
 
 def _is_of_local_group(word: str, options: Options) -> bool:
-    """Whether the first word means a node or group, although a run has this name."""
+    """Return whether the first argument means a node or group, although a run has that name too."""
     if options.verb in {"exec", "port-forward"} and not options.names[1:]:
         return True
     if options.verb in {"wait", "down", "fetch"} or not _has_local("runs"):
@@ -181,7 +200,7 @@ def _has_local(*kinds: str) -> bool:
 
 
 def _of_folder(runs: list[Controlled], here: Path | None, project: Path | None) -> list[Controlled]:
-    """As `selection` chooses among the runs of one machine."""
+    """Return the controller runs that belong to this directory, by the rules for local runs."""
     folders = {here, project and project.parent}
     rules: list[Callable[[Controlled], bool]] = [
         lambda run: run.is_of(str(project)) and run.is_open,
@@ -193,7 +212,7 @@ def _of_folder(runs: list[Controlled], here: Path | None, project: Path | None) 
 
 
 def _is_local(first: str, name: str | None, found: list[Controlled], project: Path | None) -> bool:
-    """Whether a run of this machine goes before these."""
+    """Return whether a local run takes precedence over the matching runs on a controller."""
     run = found[0]
     folders = run.directory, os.path.dirname(run.file)
     is_stray = not (name or project) and os.getcwd() not in folders

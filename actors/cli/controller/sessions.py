@@ -16,23 +16,23 @@ from cluster_reconciler.actors.control.errors import NoAnswer
 
 
 class HostedRun(Connection):
-    """What `ExecSessions` needs of a run."""
+    """A connection to a run on a controller, with just the methods that `ExecSessions` needs."""
 
     def __init__(self, link: Link, host: str, name: str | None) -> None:
-        """Raises ControlError."""
+        """Look up the run on the controller.  Raises ControlError."""
         self._link, self._host, self._given = link, host, name
         self.name = requests.ask(link, requests.Ask(name), requests.Chosen).name
 
     def hint(self, verb: str, *words: str) -> str:
-        """See `Connection`."""
+        """Format a subcommand for this run as the user would type it, in backticks."""
         return f"`{shlex.join([verb, *([f'--run={self._given}'] if self._given else ()), *words])}`"
 
     def has_ended(self) -> bool:
-        """Raises Broken."""
+        """Ask the controller whether the run has ended.  Raises Broken."""
         return requests.ask(self._link, requests.Ask(self._given), requests.Chosen).has_ended
 
     def answer_to(self, request: protocol.Request) -> protocol.Answer | socket.socket:
-        """Raises ControlError."""
+        """Send a request via the controller, and return the answer.  Raises ControlError."""
         ask = requests.Ask(self._given, msgspec.json.encode(request))
         try:
             if not isinstance(request, protocol.Open):
@@ -47,17 +47,20 @@ class HostedRun(Connection):
 
 
 class HostedDashboard:
-    """A port of the laptop that leads to the dashboard on the host.  See `web.server.Dashboard`."""
+    """Forwards a local port to the controller's dashboard, in place of `web.server.Dashboard`."""
 
     def __init__(self, link: Link, port: int, run: str | None) -> None:
-        """Raises OSError, ControlError and Broken."""
+        """Listen on the local port, and start the dashboard on the controller.
+
+        Raises OSError, ControlError and Broken.
+        """
         self._link, self._listener = link, socket.create_server(("127.0.0.1", port))
         self.port: int = self._listener.getsockname()[1]
         there = requests.reply_in(requests.begin(link, requests.Serve(run)), str)
         self.address = f"http://127.0.0.1:{self.port}/#{there.partition('#')[2]}"
 
     async def serve(self, stop: asyncio.Event) -> None:
-        """Raises Broken."""
+        """Forward connections until `stop` is set.  Raises Broken if the link is lost."""
         in_background(self._accept)
         while not stop.is_set():
             if self._link.is_broken.is_set():

@@ -1,4 +1,4 @@
-"""A tree on its way to the host.  The installer runs this too, so it imports only `node`."""
+"""Uploads a file tree to the controller.  The installer uses this, so it imports only `node`."""
 
 import os
 from collections.abc import Callable, Iterable
@@ -19,7 +19,10 @@ Write = Callable[[bytes], object]
 
 
 def send_tree(tree: Tree, reader: Reader, write: Write) -> str:
-    """Returns why the host could not take it, or nothing.  Raises BadStream and OSError."""
+    """Upload the files that the controller lacks.  Return its error, or "" on success.
+
+    Raises BadStream and OSError.
+    """
     write_blocks(section(packed(tree.entries)), write)
     if error := _text_in(reader):
         return error
@@ -37,10 +40,10 @@ def receive_tree(
     before: Callable[[Tree], object] = bool,
     after: Callable[[Tree], object] = bool,
 ) -> None:
-    """Make `work` match the tree.  Nothing in it changes until all files have arrived.
+    """Receive a file tree, and make the folder `work` match it once all files have arrived.
 
-    `records`: a folder for this tree alone.  `before` and `after` surround the change, and may
-    raise OSError.  Raises BadStream.
+    `records` is a bookkeeping folder for this tree alone.  `before` and `after` are called around
+    the change, and an OSError from them is reported to the sender.  Raises BadStream.
     """
     entries, error, files = unpacked(reader.section()), "", f"{records}/cache"
     blocks: Iterable[bytes] = ()
@@ -64,7 +67,7 @@ def receive_tree(
 
 
 def write_blocks(blocks: Iterable[bytes], write: Write) -> None:
-    """Raises what `write` raises."""
+    """Pass each block to `write`."""
     for block in blocks:
         write(block)
 

@@ -1,4 +1,4 @@
-"""What a run costs, as data for other processes and in words."""
+"""Presents a run's costs, as report data and as text."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -14,7 +14,7 @@ from cluster_reconciler.messages.money import Budget, Spend, dollars
 
 
 def view_of(spend: Spend | None) -> SpendView | None:
-    """As the subcommands report it."""
+    """Convert the internal spend estimate to the form that subcommands report."""
     if spend is None:
         return None
     budget = spend.budget or Budget()
@@ -33,8 +33,11 @@ def view_of(spend: Spend | None) -> SpendView | None:
 
 
 def stored_spend(store: Path, lasts: float | None, alone: float) -> SpendView | None:
-    """Of a run that has had no reconciler for `alone` seconds.  `lasts`: how long its machines
-    last without one."""
+    """Estimate the spend from the store of a run that has had no reconciler for `alone` seconds.
+
+    `lasts` is how many seconds its machines last without a reconciler.  Returns None if the store
+    cannot be read or has no costs.
+    """
     from cluster_reconciler.actors.store import file  # noqa: PLC0415  # slow
 
     try:
@@ -49,33 +52,36 @@ def stored_spend(store: Path, lasts: float | None, alone: float) -> SpendView | 
 
 
 def unattended(spend: SpendView, left: float | None) -> SpendView:
-    """The spend from the moment when no reconciler runs.  `left`: the seconds that the machines'
-    timers have, which also end them within the budget."""
+    """Adapt the spend to a run without a reconciler, by setting when its machines will end.
+
+    `left` is the seconds remaining on the machines' timers.  The timers fire earlier if the budget
+    runs out first.
+    """
     if left is not None and spend.budget_total is not None and spend.per_hour:
         left = min(left, (spend.budget_total - spend.total) / spend.per_hour * 3600)
     return replace(spend, stops_in=None, ends_in=None if left is None else max(0.0, left))
 
 
 def about(seconds: float) -> str:
-    """A span that is only an estimate."""
+    """Format an estimated duration, rounding longer ones to minutes or hours."""
     step = 3600 if seconds >= 36_000 else 60 if seconds >= 600 else 1
     most = timedelta(days=3650).total_seconds()
     return format_duration(timedelta(seconds=max(1, round(min(seconds, most) / step)) * step))
 
 
 def spent_text(spend: SpendView) -> str:
-    """Such as `about $1.20 of $25.00 spent`."""
+    """Describe the spend so far, such as `about $1.20 of $25.00 spent`."""
     limit = "" if spend.budget_total is None else f" of {dollars(spend.budget_total)}"
     return f"about {dollars(spend.total)}{limit} spent"
 
 
 def is_priced(spend: SpendView) -> bool:
-    """Whether it has figures to show.  A plug-in that tells no prices has none."""
+    """Return whether there is a cost or budget to show.  Some plug-ins report no prices."""
     return bool(spend.total or spend.machines or spend.budget_per_hour or spend.budget_total)
 
 
 def cost_line(spend: SpendView) -> str:
-    """The rate, the spend, and when the budget stops the run."""
+    """Return a line with the hourly rate, the spend, and when the budget will stop the run."""
     parts = []
     if spend.machines:
         most = spend.budget_per_hour
@@ -94,7 +100,10 @@ def cost_line(spend: SpendView) -> str:
 
 
 def warm_text(status: RunStatus, down: str) -> str:
-    """How long the idle machines stay, and at what price.  `down`: the command that ends them."""
+    """Describe how long the idle machines stay and what they cost, or return "" without any.
+
+    `down` is the command to suggest for ending them.
+    """
     if not (machines := warm_machines(status)):
         return ""
     seconds = max((node.until - status.at).total_seconds() for node in machines if node.until)
@@ -107,13 +116,13 @@ def warm_text(status: RunStatus, down: str) -> str:
 
 
 def disks_text(machines: int, per_day: float) -> str:
-    """What so many machines cost while they are stopped.  0: that is not known."""
+    """Describe the daily cost of the disks of stopped machines.  `per_day` is 0 if unknown."""
     price = f"{dollars(per_day)} a day" if per_day else "what the provider asks"
     return f"stopped, {'its disk costs' if machines == 1 else 'their disks cost'} {price}"
 
 
 def billing_text(spend: SpendView | None) -> str:
-    """For machines that no reconciler keeps.  Empty: none is rented."""
+    """Describe how machines go on billing without a reconciler, or return "" if none is rented."""
     if spend is None or (spend.ends_in is None and not spend.machines + spend.unpriced):
         return ""
     if spend.keep_disks and spend.ends_in is not None:
@@ -137,7 +146,7 @@ def billing_text(spend: SpendView | None) -> str:
 
 
 def why_out_of_budget(status: RunStatus) -> str | None:
-    """For a run that has ended.  None: the budget has not stopped it, or nothing was left to do."""
+    """Return a message if the budget stopped this ended run with work left, or else None."""
     jobs = jobs_of(status)
     is_done = bool(jobs) and status.ends_with_jobs and all(j.state == j.result for j in jobs)
     if is_done or not is_spent(status):
@@ -150,7 +159,10 @@ def why_out_of_budget(status: RunStatus) -> str | None:
 
 
 def way_on(rerun: str | None) -> str:
-    """What follows `why_out_of_budget`.  `rerun`: the command for the jobs, if there are any."""
+    """Return advice on how to continue a run that the budget has stopped.
+
+    `rerun` is the command that runs the unfinished jobs, or None if the run has no jobs.
+    """
     if rerun is None:
         return "to go on, raise budget.total and start it again, which counts from $0"
     return (

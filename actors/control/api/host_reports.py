@@ -12,23 +12,23 @@ class HostView(Struct, frozen=True):
     provider: str
     state: HostState
     cause: str | None = None
-    """Why it does not answer, whatever its state is."""
+    """The reason why the host does not answer.  It may be set in any `state`."""
     address: str | None = None
     labels: tuple[str, ...] = ()
     slots: int = 0
     nodes: tuple[str, ...] = ()
-    """Those of the run that have a slot there."""
+    """The nodes of this run that have a slot on the host."""
     kept_for: tuple[str, ...] = ()
-    """Nodes of the run that are restarting, and whose slots wait for them."""
+    """The restarting nodes of this run for which the host reserves slots."""
     others: int = 0
-    """How many slots other runs hold."""
+    """The number of slots that other runs hold on the host."""
     gpus: tuple[HostGpu, ...] = ()
     kept_outputs: tuple[str, ...] = ()
-    """Working folders there whose outputs were never fetched.  Only a person removes them."""
+    """The host's working folders whose outputs were never fetched.  Only the user removes them."""
     slots_taken: int = 0
-    """By all runs.  A node that only its GPUs limit takes none."""
+    """The number of slots that all runs hold.  A node limited only by its GPUs takes no slot."""
     staying: tuple[str, ...] = ()
-    """Services that go on there although it is drained, because no other host has capacity."""
+    """The services that stay on this drained host because no other host has capacity."""
 
 
 class HostList(Struct, frozen=True, tag_field="type", tag="hosts"):
@@ -36,8 +36,8 @@ class HostList(Struct, frozen=True, tag_field="type", tag="hosts"):
 
     hosts: tuple[HostView, ...]
     marked: tuple[str, ...] = ()
-    """The hosts that the request was about."""
+    """The hosts that the request drained, resumed or declared gone."""
 
     def of_marked(self) -> list[HostView]:
-        """In the order of the list."""
+        """Return the entries of `hosts` that are named in `marked`."""
         return [host for host in self.hosts if host.name in self.marked]

@@ -1,4 +1,4 @@
-"""What a status says about jobs, and when a wait for them is over."""
+"""Reads the progress of jobs from a run's status, and decides when a wait for them is over."""
 
 import os
 import shlex
@@ -22,12 +22,12 @@ _ORDER = ("succeeded", "failed", "skipped", "running", "finishing", "setup", "st
 
 
 def jobs_of(status: RunStatus) -> list[NodeView]:
-    """The nodes whose command is meant to end."""
+    """Return the nodes that are jobs."""
     return [node for node in status.nodes if node.is_job]
 
 
 def warm_machines(status: RunStatus) -> list[NodeView]:
-    """The nodes of pools that keep a run up whose jobs have ended."""
+    """Return the idle pool nodes that keep the run up after its jobs have ended."""
     is_kept = status.is_warm and status.finished and status.run.state == "running"
     return [node for node in status.nodes if is_kept and _is_spare(node)]
 
@@ -37,7 +37,7 @@ def _is_spare(node: NodeView) -> bool:
 
 
 def with_rows_of(status: RunStatus, shape: ClusterShape) -> ClusterShape:
-    """The shape, in which the tasks of the status keep their names."""
+    """Return the shape with its matrix rows numbered so that existing tasks keep their names."""
     known: dict[NodeGroupId, dict[int, Row]] = {}
     for task in (node for node in (*status.removed, *status.nodes) if node.values):
         if (index := task.node.rpartition("-")[2]).isdecimal():
@@ -48,41 +48,41 @@ def with_rows_of(status: RunStatus, shape: ClusterShape) -> ClusterShape:
 
 
 def stopped_jobs(status: RunStatus) -> list[str]:
-    """Those that `stop` has taken out before their result.  The run cannot finish without them."""
+    """Return the names of the jobs that `stop` has halted.  The run cannot finish without them."""
     is_up = status.run.state == "running"
     return [node.node for node in jobs_of(status) if is_up and node.state == "stopped"]
 
 
 def ends_for_lack_of_jobs(status: RunStatus) -> bool:
-    """Whether the run ends or has ended because it has job groups, and no group has a node."""
+    """Return whether the run ends because it has job groups, but every group's count is 0."""
     is_empty = not any(group.count for group in status.groups)
     return status.ends_with_jobs and is_empty and any(group.is_job for group in status.groups)
 
 
 def is_of_jobs(results: RunStatus) -> bool:
-    """Whether `status` and `wait` have something to say about this run after its end."""
+    """Return whether this ended run has an outcome for `status` and `wait` to report."""
     return bool(results.run.jobs) or ends_for_lack_of_jobs(results) or is_cut_short(results)
 
 
 def is_spent(status: RunStatus) -> bool:
-    """Whether the budget has stopped the run."""
+    """Return whether the budget has stopped the run."""
     return status.run.spend is not None and status.run.spend.is_spent
 
 
 def is_cut_short(status: RunStatus) -> bool:
-    """Whether the run ends or has ended for lack of money or of machines."""
+    """Return whether the run is ending or has ended for lack of money or machines."""
     return is_spent(status) or status.refusal is not None
 
 
 def with_counts(run: RunInfo, nodes: Sequence[NodeView]) -> RunInfo:
-    """The run with the numbers of its jobs."""
+    """Return `run` with its counts of jobs and idle pool machines filled in from `nodes`."""
     run = replace(run, spare=sum(map(_is_spare, nodes)))
     states = Counter(node.state for node in nodes if node.is_job)
     return replace(run, jobs=states.total(), succeeded=states["succeeded"], failed=states["failed"])
 
 
 def tally(states: Iterable[str]) -> str:
-    """Such as `7 of 20 jobs succeeded, 1 failed, 4 running, 8 queued`."""
+    """Summarize job states, such as `7 of 20 jobs succeeded, 1 failed, 4 running, 8 queued`."""
     counts = Counter(states)
     total = counts.total()
     head = f"{counts.pop('succeeded', 0)} of {counted(total, 'job')} succeeded"
@@ -91,7 +91,7 @@ def tally(states: Iterable[str]) -> str:
 
 
 def why_unsuccessful(status: RunStatus) -> str | None:
-    """For a run whose jobs have ended, or that is ending.  None: all have succeeded."""
+    """Explain why not all jobs of a finished or ending run succeeded, or return None if all did."""
     jobs = jobs_of(status)
     if failed := [node for node in jobs if node.state == "failed"]:
         cause = status.failure or f"{failed[0].node}: {failed[0].error}"
@@ -106,10 +106,11 @@ def why_unsuccessful(status: RunStatus) -> str | None:
 def awaited_at_start(
     nodes: Sequence[NodeView], unwanted: Container[str] = (), launched: Container[str] = ()
 ) -> list[NodeView]:
-    """The nodes that keep a run from having started.  A service must run, but one job stands for
-    its group: the tasks of a sweep keep coming and going, and a setup may take an hour.
+    """Return the nodes that must still start before the run counts as started.
 
-    Only the reconciler knows which nodes are `unwanted`, and on which a start was `launched`.
+    Every service must run, but one started job is enough for its group: the tasks of a sweep keep
+    coming and going, and a setup may take an hour.  Only the reconciler knows which nodes are
+    `unwanted`, and on which a start was `launched`.
     """
     jobs = [node for node in nodes if node.is_job and node.node not in unwanted]
     is_crowded = any(job.machine and job.wait_kind != WaitKind.QUEUE for job in jobs)
@@ -118,7 +119,8 @@ def awaited_at_start(
 
     def is_awaited(node: NodeView) -> bool:
         if node.is_pool:
-            return served_by(node.group) not in begun  # Its tasks cannot tell what is wrong.
+            # Only the pool node, not its tasks, shows why the machine is missing.
+            return served_by(node.group) not in begun
         if node.state in {"stopped", "queued"} or node.wait_kind == WaitKind.NAMED_NODES:
             return False
         if node.is_job and node.node not in unwanted:
@@ -135,12 +137,14 @@ def _has_begun(job: NodeView) -> bool:
 
 
 def is_under_way(status: RunStatus) -> bool:
-    """Whether a job has a machine, and so will make room for another one."""
+    """Return whether an unfinished job holds a machine, which it will later free for
+    another job.
+    """
     return any(node.machine and not node.result for node in jobs_of(status))
 
 
 def short_path(path: str) -> str:
-    """Relative if it is in the current directory."""
+    """Return the path relative to the current directory if it is inside it, or else unchanged."""
     try:
         return path.removeprefix(os.path.join(os.getcwd(), ""))
     except OSError:
@@ -148,7 +152,7 @@ def short_path(path: str) -> str:
 
 
 def rerun_command(file: str, *, background: bool = False) -> str:
-    """The `up` that runs again what has not succeeded, in backticks."""
+    """Return the `up --failed` command for this shape file, in backticks."""
     file = short_path(file)
     named = [] if file == PROJECT_FILE else ["--", file] if file.startswith("-") else [file]
     flags = ["-d"] if background else []
@@ -156,13 +160,16 @@ def rerun_command(file: str, *, background: bool = False) -> str:
 
 
 class FetchProgress:
-    """Thins out the events of fetches, which come several times a second.  For one thread."""
+    """Rate-limits the progress events of fetches, for each node.  Not thread-safe."""
 
     def __init__(self) -> None:
         self._told: dict[str | None, datetime] = {}
 
     def is_too_soon(self, node: str | None, step: Step, at: datetime) -> bool:
-        """A fetch that ends at once shows only its result."""
+        """Return whether to skip this event because it is fetch progress that comes too soon.
+
+        The first interval is skipped too, so a quick fetch shows only its result.
+        """
         if step is not Step.FETCHING:
             self._told.pop(node, None)
             return False

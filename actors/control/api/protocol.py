@@ -1,4 +1,4 @@
-"""What goes over a run's socket, as lines of JSON: a `Hello`, one request, one answer.
+"""The protocol on a run's socket, as JSON lines: a `Hello`, one request, and one answer.
 
 The server speaks first.  So a client that gives up on a paused reconciler has sent nothing that
 could be carried out later.  The answer to `Open` carries a descriptor.
@@ -24,13 +24,15 @@ from cluster_reconciler.executors.fleet import Cordon
 from cluster_reconciler.executors.redaction import handed_over
 
 VERSION = 1
-"""Goes up only for a change that the other side would misread.  New fields need none."""
+"""The protocol version.  Raise it only if the other side would misread a change; new fields do not
+need a new version.
+"""
 NOT_UNDERSTOOD = "the reconciler does not understand the request"
-"""How every release begins its answer to a request of a later one."""
+"""The start of the error with which every release answers a request that it does not know."""
 
 
 class Hello(Struct, frozen=True):
-    """The server's first line."""
+    """The greeting with which the server announces its protocol version."""
 
     version: int
 
@@ -40,103 +42,116 @@ class _Message(Struct, frozen=True, tag_field="type", tag=str.lower):
 
 
 class Status(_Message, frozen=True):
-    """`details`: also ask the providers."""
+    """Asks for the run's status.  With `details`, the reconciler also queries the providers."""
 
     details: bool = True
 
 
 class Plan(_Message, frozen=True):
-    """Compare the file at this absolute path with the run."""
+    """Asks what applying the shape file at this absolute path would change."""
 
     file: str
 
 
 class Apply(_Message, frozen=True):
-    """With the token of a plan, it is refused if that plan is out of date."""
+    """Asks to apply a shape file.  It is refused if `token` belongs to an outdated plan."""
 
     file: str
     token: str | None = None
     keep: bool = False
-    """From now on the run goes on when its jobs have ended."""
+    """Whether the run should from now on stay up after its jobs have ended."""
 
 
 class Scale(_Message, frozen=True):
-    """Set the counts of groups."""
+    """Asks to set the number of nodes in these groups."""
 
     counts: dict[str, int]
 
 
 class Price(_Message, frozen=True):
-    """What `Scale` would cost.  The answer is a `Quote`, or `Done` if there is nothing to say."""
+    """Asks what scaling would cost.  The answer is a `Quote`, or `Done` if there is no cost to
+    show.
+    """
 
     counts: dict[str, int]
 
 
 class Restart(_Message, frozen=True):
-    """Replace these nodes or groups, a few at a time."""
+    """Asks to restart these nodes or groups, a few nodes at a time."""
 
     names: tuple[str, ...]
 
 
 class Rerun(_Message, frozen=True):
-    """Run the failed jobs among these nodes or groups again.  No names: all of them.
+    """Asks to rerun the failed jobs among these nodes or groups, or all failed jobs without names.
 
-    It is no field of `Restart`, which an older reconciler would carry out for all the nodes.
+    This is not a flag on `Restart`, because an older reconciler would ignore the flag and restart
+    all the nodes.
     """
 
     names: tuple[str, ...] = ()
 
 
 class Again(_Message, frozen=True):
-    """Use this file and the edited code, and run the jobs of a run that `is_warm` again."""
+    """Asks a run that has kept its idle machines to rerun its jobs, with the current file
+    and code.
+    """
 
     file: str
     only_failed: bool
     variables: str
-    """A digest of those that the file refers to, as the caller has them."""
+    """A digest of the caller's values for the environment variables that the file refers to."""
 
 
 class Stop(_Message, frozen=True):
-    """Take these nodes or groups out."""
+    """Asks to stop these nodes or groups until a `Start` request."""
 
     names: tuple[str, ...]
 
 
 class Start(_Message, frozen=True):
-    """Undo `Stop`."""
+    """Asks to start stopped nodes or groups again."""
 
     names: tuple[str, ...]
 
 
 class Down(_Message, frozen=True):
-    """Begin to end the run."""
+    """Asks the reconciler to begin ending the run."""
 
     abandon_outputs: bool = False
     replaces: bool = False
-    """A reconciler whose drain is stuck may end without an answer.  The caller starts the next."""
+    """Whether a reconciler whose drain is stuck may exit without answering, so that the caller can
+    start a new one.
+    """
     only_idle: bool = False
-    """It is refused unless the run `is_warm`."""
+    """Whether to refuse the request unless the run's jobs have ended and its machines are idle."""
 
 
 class Resolve(_Message, frozen=True):
-    """Which nodes does the name of this node or group stand for?  The answer is `Members`."""
+    """Asks which nodes a node or group name refers to.  The answer is `Members`."""
 
     name: str
 
 
 class Open(_Message, frozen=True):
-    """Begin an exec session.  `Done` comes with its own socket, which carries the streams."""
+    """Asks for an exec session on a node.
+
+    The answer carries a socket for the session's streams.
+    """
 
     node: str
     request: inside.Request | inside.Sync
 
 
 class Hosts(_Message, frozen=True):
-    """The answer is a `HostList`."""
+    """Asks for the run's hosts.  The answer is a `HostList`."""
 
 
 class MarkHosts(_Message, frozen=True):
-    """Set the mark of these hosts, or remove it.  `force`: their nodes leave at once."""
+    """Asks to mark these hosts as drained or gone, or to clear the mark if `mark` is None.
+
+    With `force`, their nodes leave at once.
+    """
 
     hosts: tuple[str, ...]
     mark: Cordon | None
@@ -144,26 +159,29 @@ class MarkHosts(_Message, frozen=True):
 
 
 class HandOver(_Message, frozen=True):
-    """On a controller: what the laptop has read for the references of the run's file."""
+    """Passes the secrets that the laptop has read to a reconciler on a controller."""
 
     secrets: handed_over.Secrets
 
 
 class Members(_Message, frozen=True):
-    """`idle`: the state of each further node, which is not meant to have a machine now."""
+    """The nodes that a name refers to.
+
+    Nodes that are not meant to have a machine now are listed in `idle` instead, with their states.
+    """
 
     nodes: tuple[str, ...]
     idle: dict[str, str] = {}
 
 
 class Done(_Message, frozen=True):
-    """The request is accepted.  `lines` are for the user."""
+    """The answer to an accepted request, with lines to show to the user."""
 
     lines: tuple[str, ...] = ()
 
 
 class Failed(_Message, frozen=True):
-    """`refused`: the fault is the request's, and nothing has changed."""
+    """The answer to a failed request.  `refused` means that it was invalid and changed nothing."""
 
     error: str
     refused: bool = True
@@ -177,7 +195,7 @@ Answer = RunStatus | RunPlan | Quote | Members | HostList | Done | Failed
 
 @contextmanager
 def socket_path(folder: Path) -> Iterator[str]:
-    """A name of the folder's socket that fits into an address, which has 104 bytes on macOS."""
+    """Yield a path to the folder's socket that fits in a socket address (104 bytes on macOS)."""
     with ExitStack() as held:
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
         held.callback(os.close, descriptor)
@@ -192,7 +210,11 @@ def socket_path(folder: Path) -> Iterator[str]:
 
 
 def is_own(peer: socket.socket) -> bool:
-    """Whether the other end is this user's.  Except on Linux, the folder's mode must do."""
+    """Return whether the peer process belongs to this user.
+
+    Only Linux can check this.  Elsewhere the result is True, and the folder's mode keeps others
+    out.
+    """
     if not hasattr(socket, "SO_PEERCRED"):
         return True
     _, uid, _ = struct.unpack("iII", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
@@ -200,13 +222,13 @@ def is_own(peer: socket.socket) -> bool:
 
 
 def send(peer: socket.socket, message: Struct, seconds: float) -> None:
-    """Raises OSError."""
+    """Send the message as one JSON line within `seconds`.  Raises OSError."""
     peer.settimeout(seconds)
     peer.sendall(msgspec.json.encode(message) + b"\n")
 
 
 def receive(peer: socket.socket, seconds: float, size_max: int = 2**31) -> bytearray:
-    """One line.  Raises OSError, also TimeoutError."""
+    """Read one line within `seconds`.  Raises OSError, including TimeoutError."""
     line, deadline = bytearray(), monotonic() + seconds
     while not line.endswith(b"\n"):
         peer.settimeout(max(0.001, deadline - monotonic()))
@@ -217,6 +239,6 @@ def receive(peer: socket.socket, seconds: float, size_max: int = 2**31) -> bytea
 
 
 def disconnect(peer: socket.socket) -> None:
-    """Also wakes the thread that waits on it."""
+    """Shut the socket down, which also wakes any thread that is blocked on it."""
     with suppress(OSError):
         peer.shutdown(socket.SHUT_RDWR)

@@ -1,6 +1,6 @@
-"""What the verbs for a running cluster return, and print with `--json`.
+"""The reports that subcommands return for a running cluster, and print with `--json`.
 
-Programs rely on it: fields may be added, but not renamed or removed.  Spans are seconds.
+Programs rely on them: fields may be added, but not renamed or removed.  Durations are in seconds.
 """
 
 from datetime import datetime
@@ -27,83 +27,88 @@ class SpendView(Struct, frozen=True):
     """The estimated costs of a run, in US dollars."""
 
     total: float
-    """So far, also under earlier reconcilers."""
+    """The amount spent so far, including under earlier reconcilers."""
     per_hour: float
     machines: int
     unpriced: int = 0
-    """Further rented machines, whose price is unknown."""
+    """The number of additional rented machines whose price is unknown."""
     budget_per_hour: float | None = None
     budget_total: float | None = None
     stops_in: float | None = None
-    """When the budget stops the run, if the rate stays as it is."""
+    """The seconds until the budget stops the run, at the current rate."""
     ends_in: float | None = None
-    """Without a reconciler: when the last machine destroys itself or stops.  None: never."""
+    """The seconds until the last machine destroys itself or stops, or None for never.  Set only
+    while no reconciler runs.
+    """
     is_spent: bool = False
-    """The budget has stopped the run."""
+    """Whether the budget has stopped the run."""
     keep_disks: int = 0
-    """How many machines stop and keep their disks when no reconciler is there."""
+    """The number of machines that stop and keep their disks when no reconciler runs."""
     disks_per_day: float = 0.0
-    """What they cost then, as far as that is known."""
+    """The daily cost of the disks of those machines that stop, as far as it is known."""
 
 
 class Quote(Struct, frozen=True, tag_field="type", tag="quote"):
-    """What a start or a change would cost, in US dollars, at the present offers."""
+    """The estimated cost of a start or a change, in US dollars, at current offers."""
 
     machines: int
-    """How many it rents, without those that replace the machine of an ended job."""
+    """The number of machines to rent, not counting those that replace an ended job's machine."""
     per_hour: float | None
-    """The highest rate of the whole run from then on.  None: a price is unknown."""
+    """The whole run's highest hourly rate after the change, or None if a price is unknown."""
     lines: tuple[str, ...]
     warnings: tuple[str, ...] = ()
     repeats: str | None = None
-    """The last run has spent this very total, so the start needs an explicit yes."""
+    """A warning that the last run used up this same budget, so the start needs an explicit yes."""
 
 
 class RunInfo(Struct, frozen=True):
-    """A run of this machine."""
+    """The summary of one run, as `ps` lists it."""
 
     name: str
-    """Its number if it has no name."""
+    """The run's name, or its number if it has no name."""
     id: str
-    """Tells runs of the same name apart."""
+    """An identifier that distinguishes runs with the same name."""
     folder: str
     state: RunState
     pid: int | None
-    """None: no reconciler runs."""
+    """The reconciler's process id, or None if no reconciler runs."""
     run_id: int | None = None
     file: str = ""
     background: bool = False
     started_at: datetime | None = None
     unattended: float = 0.0
     unattended_left: float | None = None
-    """How long the nodes go on at most.  None while a reconciler runs."""
+    """The most seconds that the nodes will keep running, or None while a reconciler runs."""
     wanted: int | None = None
     running: int | None = None
-    """None: not known."""
+    """The number of running nodes, or None if unknown."""
     jobs: int = 0
-    """How many of its nodes are jobs."""
+    """The number of nodes that are jobs."""
     succeeded: int = 0
     failed: int = 0
     spend: SpendView | None = None
-    """None: it has no budget, and has rented nothing."""
+    """The estimated costs, or None if the run has no budget and has rented nothing."""
     left: int = 0
-    """So many machines have outlasted its drain.  A reconciler that still runs keeps trying."""
+    """The number of machines that the drain failed to remove.  A running reconciler keeps trying.
+    """
     other_host: str | None = None
-    """The host of `pid`, if that is a controller, or has the same state directory."""
+    """The reconciler's host, if that is a controller or another host with this state directory."""
     finishes_jobs: bool = False
-    """Its jobs run to their end without a reconciler.  The two times are then for its services."""
+    """Whether jobs run to their end without a reconciler.  If so, `unattended` and
+    `unattended_left` apply only to services.
+    """
     commands: tuple[str, ...] = ()
-    """One for each group, with secrets masked.  Empty if an earlier release has stored the run."""
+    """Each group's command, with secrets masked.  Empty if an earlier release stored the run."""
     ended_at: datetime | None = None
-    """Only `ps --all` sets this and the next."""
+    """The time at which the run ended.  Only `ps --all` sets it."""
     outputs: tuple[str, ...] = ()
-    """Of each group, the first folder of fetched outputs, where it is now."""
+    """The current path of each group's first folder of outputs.  Only `ps --all` sets it."""
     spare: int = 0
-    """So many machines of its pools have no task, and wait for their `idle_timeout`."""
+    """The number of pool machines that have no task and wait for their `idle_timeout`."""
 
 
 class GroupView(Struct, frozen=True):
-    """The numbers of one group."""
+    """The node counts and main settings of one group."""
 
     group: str
     provider: str
@@ -111,39 +116,41 @@ class GroupView(Struct, frozen=True):
     count_in_file: int
     running: int
     stopped: int = 0
-    """So many of `count` are taken out by `stop`."""
+    """The number of nodes that `stop` has stopped.  They are included in `count`."""
     is_job: bool = False
     together: bool = False
     outputs_to: str | None = None
-    """None: the group has no `outputs`."""
+    """The folder that outputs are fetched to, or None if the group has no `outputs`."""
     outputs: tuple[str, ...] = ()
     restart_on: str | None = None
-    """same-machine or new-machine.  None: its reconciler is too old to tell."""
+    """Where nodes restart: same-machine or new-machine.  None if the reconciler is too old."""
     workdir: str | None = None
-    """The user's own folder in which its nodes work.  None: each has one that goes with it."""
+    """The user's folder in which the nodes work, or None if each has a temporary folder."""
     summary: str | None = None
-    """The one of `outputs` whose numbers `results` shows."""
+    """The output file whose numbers `results` shows."""
 
 
 class UsageView(Struct, frozen=True, gc=False):
-    """What a node uses, as last measured.  None: not known."""
+    """A node's resource usage, as last measured.  Unknown values are None."""
 
     cpu: float | None = None
-    """Cores in use, over the last interval."""
+    """The number of cores in use, averaged over the last interval."""
     memory: int | None = None
-    """In bytes."""
+    """The memory in use, in bytes."""
     gpu: float | None = None
-    """In percent, as the mean over the node's devices."""
+    """The GPU utilization in percent, averaged over the node's devices."""
     gpu_memory: int | None = None
-    """In bytes, as the sum over the node's devices."""
+    """The GPU memory in use in bytes, summed over the node's devices."""
     idle_for: float | None = None
-    """For how long it has been idle.  None also while it works."""
+    """The seconds for which the node has been idle, or None if it is busy or not measured."""
     silent_for: float | None = None
-    """For how long the command of a job or gang has printed nothing."""
+    """The seconds since the command of a job or gang last printed anything."""
 
 
 class NodeView(Struct, frozen=True, gc=False):
-    """One node.  Without a reconciler its state is `unknown`, and the rest is as last seen."""
+    """The status of one node.  Without a reconciler, `state` is `unknown` and the other fields are
+    as last seen.
+    """
 
     node: str
     group: str
@@ -157,59 +164,63 @@ class NodeView(Struct, frozen=True, gc=False):
     waits_for: str | None = None
     until: datetime | None = None
     error: str | None = None
-    """Only while it fails."""
+    """The current error, set only while the node is failing."""
     last_failure: str | None = None
     last_failure_at: datetime | None = None
     details: dict[str, str] = {}
     address: str | None = None
     ports: tuple[str, ...] = ()
     exit_code: int | None = None
-    """Of the last command that ended by itself, also after the node's restart."""
+    """The exit code of the last command that ended by itself.  It stays after a restart."""
     is_job: bool = False
     result: str | None = None
-    """Of a job: succeeded, failed or skipped.  `error` then says why it has not succeeded."""
+    """A job's result: succeeded, failed or skipped.  For the last two, `error` says why."""
     duration: float | None = None
-    """For how long its command ran."""
+    """The seconds for which the node's command ran."""
     outputs: str | None = None
-    """The folder that its outputs were fetched to."""
+    """The folder that the node's outputs were fetched to."""
     missing_outputs: tuple[str, ...] = ()
     has_old_code: bool = False
-    """`copy` has changed since the node got it."""
+    """Whether the `copy` folder has changed since the node received it."""
     price: float | None = None
-    """Of its machine, in US dollars per hour."""
+    """The price of the node's machine, in US dollars per hour."""
     usage: UsageView | None = None
     is_idle: bool = False
-    """It has been idle for minutes, and costs money, holds GPUs or is a silent job or gang."""
+    """Whether the node has been idle for minutes while it costs money, holds GPUs, or is a job or
+    gang that prints nothing.
+    """
     wait_kind: str | None = None
-    """The code for `waits_for`: a value of `WaitKind`.  None if that is None."""
+    """The machine-readable form of `waits_for`: a value of `WaitKind`, or None without a wait."""
     origin: str | None = None
     """The id of the fetch that has filled `outputs`."""
     code: str | None = None
-    """The fingerprint of the snapshot of `copy` that it has got."""
+    """The fingerprint of the snapshot of `copy` that the node received."""
     command_digest: str | None = None
-    """Of a job whose command has succeeded.  It is equal for equal commands."""
+    """A digest of the job's command, set once that command has succeeded."""
     has_old_command: bool = False
-    """It has succeeded with another command, setup, image or `env` than its group has now."""
+    """Whether the job succeeded with another command, setup, image or `env` than it has now."""
     checkpoint: str | None = None
-    """The newest copy of its `checkpoints`, unless a fetch has brought later ones."""
+    """The folder with the newest copy of `checkpoints`, unless fetched outputs are newer."""
     checkpoint_at: datetime | None = None
-    """When its command wrote them."""
+    """The time at which the command wrote the files in `checkpoint`."""
     is_torn: bool = False
-    """The checkpoints among its `outputs` may be cut short, so they are not put back."""
+    """Whether the checkpoints in `outputs` may be incomplete.  If so, they are not restored."""
     values: dict[str, str] = {}
-    """Its row of the group's `matrix`."""
+    """The task's row of the group's `matrix`."""
     cost: float | None = None
-    """Of a job with a result: the estimate for all its machines.  None: not known."""
+    """The estimated cost of all machines of a finished job, or None if unknown."""
     is_pool: bool = False
-    """It holds a machine for the tasks of a group with `reuse`, and is neither job nor service."""
+    """Whether the node only holds a machine for the tasks of a group with `reuse`.  Such a node is
+    neither a job nor a service.
+    """
     runs_on: str | None = None
-    """Of such a task: the node whose machine it has now."""
+    """The pool node whose machine this task uses now, in a group with `reuse`."""
     starts_alone: bool = False
-    """It waits in a scheduler's queue, and its command starts there without a reconciler."""
+    """Whether the node is in a scheduler's queue and will start even without a reconciler."""
 
     @property
     def is_service(self) -> bool:
-        """Whether it is meant to run until it is stopped."""
+        """Return whether the node is meant to run until it is stopped."""
         return not (self.is_job or self.is_pool)
 
     def __post_init__(self) -> None:
@@ -217,7 +228,7 @@ class NodeView(Struct, frozen=True, gc=False):
             force_setattr(self, "wait_kind", wait_kind_of(self.waits_for))
 
     def at_rest(self, state: str) -> "NodeView":
-        """In this state, and without what only holds while a reconciler keeps the node."""
+        """Return a copy in this state, with the live data (waits and usage) cleared."""
         return replace(
             self, state=state, waits_for=None, wait_kind=None, until=None, usage=None, is_idle=False
         )
@@ -233,13 +244,13 @@ class LogLine(Struct, frozen=True, gc=False, tag_field="type", tag="log"):
     number: int
     text: str
     life: int = 0
-    """How often the command had been restarted on the machine of this attempt."""
+    """The number of times that the command had been restarted on this attempt's machine."""
     missing: int = 0
-    """If it is not 0, this is no output, but a note that so many lines were not kept."""
+    """The number of lines lost here.  If it is not 0, `text` is a note rather than output."""
 
 
 class RunEvent(Struct, frozen=True, gc=False, tag_field="type", tag="run_event"):
-    """One thing that happened.  `kind` is a value of `EventKind`."""
+    """One event in a run's history.  `kind` is a value of `EventKind`."""
 
     at: datetime
     kind: str
@@ -247,17 +258,17 @@ class RunEvent(Struct, frozen=True, gc=False, tag_field="type", tag="run_event")
     attempt: int | None
     text: str
     details: str = ""
-    """Of a failure: the command and its last output, as they follow the text."""
+    """The failed command and its last output, to be shown after `text`."""
     exit_code: int | None = None
     host: str | None = None
     same_machine: bool = False
-    """Of a restart: the command starts again within its attempt."""
+    """Whether a restart keeps the node's machine and attempt."""
     nodes: tuple[str, ...] = ()
-    """Of an event without a `node`: the jobs that begin or cease to wait for their turn."""
+    """The jobs that start or stop waiting for their turn, in an event without a `node`."""
     step: str = ""
-    """A value of `Step`."""
+    """The machine-readable code for what happened: a value of `Step`."""
     cause: str = ""
-    """Of a failure: the text without the time of the next try."""
+    """A failure's `text` without the time of the next try."""
 
     def __post_init__(self) -> None:
         if not self.step:  # It is from an older reconciler.
@@ -267,7 +278,7 @@ class RunEvent(Struct, frozen=True, gc=False, tag_field="type", tag="run_event")
 
 
 class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
-    """A run with its groups and nodes."""
+    """The status of a run, with its groups and nodes."""
 
     run: RunInfo
     at: datetime
@@ -276,45 +287,46 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     groups: tuple[GroupView, ...] = ()
     nodes: tuple[NodeView, ...] = ()
     differences: tuple[str, ...] = ()
-    """How the run differs from its file."""
+    """The ways in which the run differs from its shape file."""
     warnings: tuple[str, ...] = ()
     stalled: str | None = None
-    """Why a change does not go on."""
+    """The reason why the current change makes no progress, if it is stuck."""
     found: str | None = None
-    """What the reconciler found of an earlier one."""
+    """A description of what the reconciler found left over from an earlier reconciler."""
     output: tuple[LogLine, ...] = ()
-    """The last lines, if one node was asked for."""
+    """The last lines of output, if the status of a single node was requested."""
     started: bool = False
-    """There are jobs, the services run, and each job group that can start has begun."""
+    """Whether the run has jobs, all services run, and each job group that can start has begun."""
     finished: bool = False
-    """There are jobs, and each has its result."""
+    """Whether the run has jobs and all of them have a result."""
     failure: str | None = None
-    """The first cause for which a job has failed."""
+    """The cause of the first job failure."""
     ends_with_jobs: bool = False
-    """The run ends by itself when it is `finished`."""
+    """Whether the run ends by itself once its jobs have finished."""
     unfetched: tuple[str, ...] = ()
     """The outputs that were given up at the run's end, each with its node and the cause."""
     refusal: str | None = None
-    """Why the run ends before a node has worked: it gets no machines until somebody acts."""
+    """The provider's refusal to supply machines, if that ends the run before any node has run."""
     silent_hosts: tuple[str, ...] | None = None
-    """Those `warnings` that give the way around a host for which nodes wait.  None: not told."""
+    """The `warnings` about unreachable hosts that nodes wait for.  None if not reported."""
     outdated: tuple[str, ...] = ()
-    """The jobs that were to run again when the run's end began, after a change or a restart."""
+    """The jobs that were due to rerun after a change or restart when the run began to end."""
     removed: tuple[NodeView, ...] = ()
-    """Of a run that is ending or has ended: the tasks that were taken out of a `matrix` after they
-    had begun.  `up --failed` goes on from them if their rows come back."""
+    """The tasks that were removed from a `matrix` after they had begun, listed once the run is
+    ending.  `up --failed` continues them if their rows come back.
+    """
     is_warm: bool = False
-    """Its jobs have ended, and it lasts only for an `idle_timeout`.  An `up` runs them again."""
+    """Whether the jobs have ended and only `idle_timeout` keeps the run up.  `up` reruns them."""
     results_wait: tuple[str, ...] = ()
-    """With `unattended = "finish"`: where jobs leave their results, and for how long."""
+    """Lines that say where and how long results are kept, with `unattended = "finish"`."""
 
 
 class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):
-    """What a file would change in a run."""
+    """The changes that applying a shape file would make to a run."""
 
     file: str
     token: str
-    """Stands for the file and the run as they were compared."""
+    """A fingerprint of the compared file and run, by which `apply` detects an outdated plan."""
     changed: bool
     summary: str
     kept: int
@@ -325,24 +337,24 @@ class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):
     needs_restart: tuple[str, ...]
     warnings: tuple[str, ...]
     restarted: int = 0
-    """How many of the kept nodes start their command again, on the same machine."""
+    """The number of kept nodes whose command restarts on the same machine."""
     edited_code: tuple[str, ...] = ()
     """The groups whose `copy` folder was edited."""
     repeated: tuple[str, ...] = ()
     """The jobs that have succeeded, and would run again."""
     quote: Quote | None = None
-    """None: it rents nothing that has a price, and leaves the budget as it is."""
+    """The cost of the change, or None if it rents nothing priced and keeps the budget."""
 
 
 class DownReport(Struct, frozen=True, tag_field="type", tag="down"):
-    """The end of a run."""
+    """The outcome of taking a run down."""
 
     name: str
     drained: bool
     left: tuple[str, ...] = ()
     error: str | None = None
     unfetched: tuple[str, ...] = ()
-    """See `RunStatus`."""
+    """The outputs that were given up at the run's end, each with its node and the cause."""
     spend: SpendView | None = None
     unchecked: tuple[str, ...] = ()
     """The hosts and services that could not be asked at the end, each with what to do."""
@@ -351,17 +363,17 @@ class DownReport(Struct, frozen=True, tag_field="type", tag="down"):
 
 
 class FetchReport(Struct, frozen=True, tag_field="type", tag="fetch"):
-    """What `fetch --json` prints."""
+    """The report that `fetch --json` prints."""
 
     name: str
     folders: tuple[str, ...]
-    """Those that have come from the controller.  Without one: all that the run has fetched."""
+    """The folders downloaded from the controller, or without a controller all fetched folders."""
     errors: tuple[str, ...]
     exit_code: int
 
 
 class Orphan(Struct, frozen=True):
-    """A machine with this user's mark that no run knows."""
+    """A machine that is tagged as this user's, but belongs to no known run."""
 
     provider: str
     run_id: int
@@ -372,40 +384,42 @@ class Orphan(Struct, frozen=True):
 
 
 class GcReport(Struct, frozen=True, tag_field="type", tag="gc"):
-    """`errors` names what could not be listed or removed."""
+    """The orphaned machines that `gc` found.  `errors` names what it could not list or remove."""
 
     machines: tuple[Orphan, ...]
     errors: tuple[str, ...]
     of_other_owners: tuple[Orphan, ...] = ()
-    """They are of a run with a file's name.  Only those that were named are removed."""
+    """Other owners' machines whose run has the same name as in a given shape file.  They are
+    removed only if named explicitly.
+    """
 
 
 class RunList(Struct, frozen=True, tag_field="type", tag="runs"):
-    """What `ps --json` prints."""
+    """The list of runs that `ps --json` prints."""
 
     runs: tuple[RunInfo, ...]
 
 
 class ExecResult(Struct, frozen=True):
-    """A command on one node.  Bytes of its output that are not UTF-8 become U+FFFD."""
+    """The result of a command on one node.  Output bytes that are not UTF-8 become U+FFFD."""
 
     node: str
     exit_code: int | None
-    """128 + N after signal N.  None: see `error`."""
+    """The exit code, or 128 + N after signal N.  If it is None, `error` says why."""
     stdout: str = ""
     stderr: str = ""
     error: str | None = None
-    """Why it has not run, or why its end is not known."""
+    """The reason why the command did not run, or why its outcome is unknown."""
     timed_out: bool = False
 
     @property
     def ok(self) -> bool:
-        """Whether it has succeeded."""
+        """Return whether the command exited with code 0."""
         return self.exit_code == 0
 
 
 class ExecReport(Struct, frozen=True, tag_field="type", tag="exec"):
-    """What `exec --json` prints.  `skipped`: the state of each node that has no machine."""
+    """The report of `exec --json`.  `skipped` has the state of each node without a machine."""
 
     results: tuple[ExecResult, ...]
     exit_code: int
@@ -413,8 +427,9 @@ class ExecReport(Struct, frozen=True, tag_field="type", tag="exec"):
 
 
 class CopyResult(Struct, frozen=True):
-    """A copy to or from one node.  `size` is in bytes.  `unchanged`: so many of the `files` were
-    there already, and not sent."""
+    """The result of a copy to or from one node.  `size` is in bytes.  `unchanged` counts the
+    `files` that were already there and were not sent.
+    """
 
     node: str
     files: int = 0
@@ -424,7 +439,7 @@ class CopyResult(Struct, frozen=True):
 
 
 class CopyReport(Struct, frozen=True, tag_field="type", tag="cp"):
-    """What `cp --json` prints.  See `ExecReport`."""
+    """The report of `cp --json`.  `skipped` has the state of each node without a machine."""
 
     results: tuple[CopyResult, ...]
     exit_code: int
@@ -432,7 +447,7 @@ class CopyReport(Struct, frozen=True, tag_field="type", tag="cp"):
 
 
 class ForwardReport(Struct, frozen=True, tag_field="type", tag="port_forward"):
-    """What `port-forward --json` prints for each port, once it listens."""
+    """The report that `port-forward --json` prints for each port, once it listens."""
 
     node: str
     port: int
@@ -441,7 +456,7 @@ class ForwardReport(Struct, frozen=True, tag_field="type", tag="port_forward"):
 
 
 class ErrorReport(Struct, frozen=True, tag_field="type", tag="error"):
-    """What `--json` prints for a `ControlError`."""
+    """The report that `--json` prints for a `ControlError`."""
 
     error: str
     exit_code: int

@@ -13,28 +13,35 @@ from cluster_reconciler.messages.addresses import group_of
 Cell = str | bool | int | float | None
 
 _NUMBER = re.compile(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
-"""`assets/plot.js` judges alike."""
+"""Matches text that counts as a number.  `assets/plot.js` uses the same rule."""
 _WORDS = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 
 
 class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
-    """A row for each job.  Programs rely on it: fields may be added, but not renamed or removed."""
+    """A table of results, with a row for each job.  Programs rely on it: fields may be added, but
+    not renamed or removed.
+    """
 
     name: str
     columns: tuple[str, ...]
-    """`node`, the `settings`, `state`, `duration`, `cost`, the `numbers`, and `note`."""
+    """The column names: `node`, the `settings`, `state`, `duration`, `cost`, the `numbers`, and
+    `note`.
+    """
     settings: tuple[str, ...]
     """The columns that come from a matrix.  Their cells are text."""
     numbers: tuple[str, ...]
-    """The columns that come from the summaries."""
+    """The columns that come from the jobs' summary files."""
     rows: tuple[dict[str, Cell], ...]
-    """Each has all columns.  None: it has no such value, or that is not known."""
+    """The rows, each with every column.  A missing or unknown value is None."""
     warnings: tuple[str, ...] = ()
-    """Why the rows may be out of date."""
+    """The reasons why the rows may be out of date."""
 
     def sorted_by(self, *columns: str, descending: bool = False) -> "ResultTable":
-        """A later column decides among equal rows.  In either direction, numbers come first, then
-        texts, NaN and infinities, and empty cells.  A column that it lacks changes nothing."""
+        """Return the table sorted by these columns, with later columns breaking ties.
+
+        In either direction, numbers come first, then texts, then NaN and infinities, then empty
+        cells.  Unknown columns are ignored.
+        """
         order = [*range(len(self.rows))]
         for column in (one for one in reversed(columns) if one in self.columns):
             if column == "node":  # The status has trial-2 before trial-10.
@@ -46,8 +53,11 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         return replace(self, rows=tuple(self.rows[index] for index in order))
 
     def mean_over(self, *settings: str) -> "ResultTable":
-        """One row for the jobs of a group that differ only in these settings, with the means of
-        those that have succeeded.  `node` names the group, and `state` counts them."""
+        """Merge the rows of a group that differ only in these settings, such as a seed.
+
+        A merged row has the means of the successful jobs.  Its `node` names the group, and its
+        `state` says how many jobs succeeded.
+        """
         others = tuple(name for name in self.settings if name not in settings)
         columns = tuple(name for name in self.columns if name not in settings)
         alike: dict[tuple[Cell, ...], list[dict[str, Cell]]] = {}
@@ -69,13 +79,13 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         return replace(self, columns=columns, settings=others, rows=rows)
 
     def matching(self, pattern: str) -> list[str]:
-        """The column of this name, or else those that match it as a glob."""
+        """Return the column with exactly this name, or else all columns that match it as a glob."""
         if pattern in self.columns:
             return [pattern]
         return [name for name in self.columns if fnmatchcase(name, pattern)]
 
     def narrowed(self, *patterns: str) -> "ResultTable":
-        """With only these columns, and those that tell what a row is and whether it counts."""
+        """Return a table with only the matching columns, plus node, settings, state and note."""
         chosen = (name for one in patterns for name in self.matching(one) if name != "note")
         columns = (*dict.fromkeys(("node", *self.settings, "state", *chosen)), "note")
         numbers = tuple(name for name in columns if name in self.numbers)
@@ -83,28 +93,31 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         return replace(self, columns=columns, numbers=numbers, rows=rows)
 
     def without_nan(self) -> "ResultTable":
-        """For JSON, which has no such numbers.  They become the texts that `float` reads."""
+        """Return the table with NaN and infinities as strings, because JSON has no such numbers."""
         rows = ({name: spelled(cell) for name, cell in row.items()} for row in self.rows)
         return replace(self, rows=tuple(rows))
 
 
 def spelled(cell: Cell) -> Cell:
-    """NaN and the infinities as Python's `json` writes them.  Any other cell stays as it is."""
+    """Convert NaN or an infinity to the word that Python's `json` uses; keep any other cell."""
     return _WORDS[str(cell)] if type(cell) is float and not isfinite(cell) else cell
 
 
 def is_number(text: str) -> bool:
-    """Whether it looks like one, as the setting "1e-3" does."""
+    """Return whether the text looks like a number, such as "1e-3"."""
     return _NUMBER.fullmatch(text) is not None
 
 
 def is_same(setting: str, cell: Cell) -> bool:
-    """Whether the cell only repeats the setting, as 0.001 does "1e-3"."""
+    """Return whether the cell has the same value as the matrix setting, like 0.001 and "1e-3"."""
     return setting == str(cell) or (type(cell) is float and _rank(setting) == (0, cell))
 
 
 def _mean(cells: list[Cell]) -> Cell:
-    """Of the cells that are not empty.  A text stays only if all agree."""
+    """Return the mean of the non-empty cells.
+
+    Text is kept if all agree, and otherwise gives None.
+    """
     given = [cell for cell in cells if cell is not None]
     if len({*given}) < 2:
         return given[0] if given else None

@@ -1,4 +1,4 @@
-"""The verbs that concern all runs of this machine."""
+"""The operations that concern all runs of this machine: `ps` and `gc`."""
 
 import os
 from concurrent.futures import ThreadPoolExecutor
@@ -17,8 +17,10 @@ from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
 
 
 def list_runs(*, ended: bool = False) -> tuple[RunInfo, ...]:
-    """`ps`: this user's runs, with or without a reconciler.  `ended`: after them, those that have
-    ended, the latest first.  `connect` takes the `id` of each."""
+    """Return this user's runs, with or without a reconciler, as `ps` lists them.
+
+    With `ended`, the ended runs follow, latest first.  Each run's `id` can be passed to `connect`.
+    """
     with ThreadPoolExecutor(32) as threads:
         found = filter(None, threads.map(_info, run_folders()))
         runs = sorted(found, key=lambda run: run.name)
@@ -49,7 +51,10 @@ def _info(folder: RunFolder) -> RunInfo | None:
 
 
 def collect_garbage(*files: Path | str, remove: bool = False) -> GcReport:
-    """`gc`: the machines that no run knows, also at the providers of these files.  It runs in a
-    process of its own, because it imports the plug-ins of all runs.  Raises ControlError."""
+    """Find the machines that belong to no run, as `gc` does, and destroy them if `remove` is set.
+
+    The providers of the given shape files are searched too.  The search runs in a subprocess,
+    because it imports the plug-ins of all runs.  Raises ControlError.
+    """
     flags = ["--yes"] if remove else []
     return report_of(["gc", *flags, *map(os.path.abspath, files)], GcReport)

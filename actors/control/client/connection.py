@@ -1,4 +1,4 @@
-"""The way from another process to a run: its socket, or else what its folder has."""
+"""Reaches a run from another process: through its socket, or else by reading its folder."""
 
 import os
 import socket
@@ -26,7 +26,10 @@ from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.uncoded import is_not_understood
 
 HELLO_S, ANSWER_S = 5.0, 75.0
-"""The greeting needs only a thread.  An answer may wait for the start, and for the driver."""
+"""The timeouts for the reconciler's greeting and for its answer, in seconds.
+
+The greeting is immediate, but an answer may have to wait for the startup and for the driver.
+"""
 POLL_S = 0.1
 
 _REPEATABLE = protocol.Status | protocol.Plan | protocol.Price | protocol.Resolve | protocol.Down
@@ -35,12 +38,20 @@ T = TypeVar("T")
 
 
 class Connection:
-    """It holds nothing open, and outlasts restarts of the reconciler."""
+    """Sends requests to a run's reconciler.
+
+    Each request opens a new socket, so the object stays usable when the reconciler restarts.
+    """
 
     def __init__(
         self, folder: RunFolder, progress: Callable[[RunEvent], None] | None, *, polls: bool = False
     ) -> None:
-        """`polls`: it offers no ssh-agent, which would keep displacing that of the user's shell."""
+        """Prepare to talk to the run, and offer it this process's ssh-agent and handed-over
+        secrets.
+
+        A client that `polls` offers no ssh-agent, because it would keep displacing the agent of the
+        user's shell.
+        """
         self.folder, self._polls = folder, polls
         self.name = self.readable().info().name
         self.progress = progress or (lambda _: None)
@@ -51,21 +62,25 @@ class Connection:
                 self.ask(protocol.HandOver(handed_over.HELD), protocol.Done)
 
     def hint(self, verb: str, *words: str) -> str:
-        """The subcommand for this run as a user would type it here."""
+        """Format a subcommand for this run as the user would type it in the current directory."""
         return hint(self.readable(), verb, *words)
 
     def has_ended(self) -> bool:
-        """Whether only its `logs`, `events` and results are left."""
+        """Return whether the run has ended, leaving only its logs, events and results."""
         return is_archived(self.folder) or not self.folder.path.exists()
 
     def readable(self) -> RunFolder:
-        """The folder with the run's output and events, also after its end."""
+        """Return the folder with the run's output and events, which is archived when the
+        run ends.
+        """
         if self.folder.path.exists():
             return self.folder
         return next((f for f in ended_runs() if id_of(f) == id_of(self.folder)), self.folder)
 
     def status(self, *, details: bool = False) -> RunStatus:
-        """The reconciler's answer, or the results of a run with jobs that has ended."""
+        """Ask the reconciler for the status, or return the stored results of an ended run
+        of jobs.
+        """
         if is_archived(self.folder):
             return self.folder.last_status()
         try:
@@ -77,7 +92,10 @@ class Connection:
             raise
 
     def tell(self, news: Cursor[RunEvent]) -> list[RunEvent]:
-        """Pass the new events on.  At the run's end they move with its folder."""
+        """Read the new events, pass each to the progress callback, and return them.
+
+        The cursor follows the run's folder when that moves to the archive.
+        """
         news.folder = self.readable().path / "events"
         events = news.read()
         for event in events:
@@ -85,23 +103,26 @@ class Connection:
         return events
 
     def warn(self, text: str) -> None:
-        """Pass on a warning of this process."""
+        """Pass a client-side warning to the progress callback."""
         self.progress(RunEvent(datetime.now(UTC), "warning", None, None, text))
 
     def news(self) -> Cursor[RunEvent]:
-        """A reader of the events from now on."""
+        """Return a cursor that reads the events from now on."""
         cursor = Cursor(self.folder.path / "events", RunEvent)
         cursor.read()
         return cursor
 
     def ask(self, request: protocol.Request, kind: type[T]) -> T:
-        """Raises ControlError."""
+        """Send a request, and return its answer, which must be a `kind`.  Raises ControlError."""
         answer = self.answer_to(request)
         assert isinstance(answer, kind), f"the reconciler answered {type(answer)}"
         return answer
 
     def answer_to(self, request: protocol.Request) -> protocol.Answer | socket.socket:
-        """Raises ControlError."""
+        """Send a request, retrying briefly if that is safe, and return the answer.
+
+        Raises ControlError if the request fails or no reconciler answers.
+        """
         if not self._polls:
             ssh_agents.offer(self.folder.path)
         deadline = time.monotonic() + HELLO_S
@@ -133,7 +154,10 @@ class Connection:
         return answer
 
     def _try(self, request: protocol.Request) -> protocol.Answer | socket.socket | None:
-        """None: there was no answer, and the request can be repeated."""
+        """Send the request once.
+
+        Return the answer, or None if there is none and a retry is safe.
+        """
         is_sent = False
         try:
             with socket.socket(socket.AF_UNIX) as peer:
@@ -187,15 +211,18 @@ class Connection:
         return start_hint(self.folder) if self.folder.origin().file else "its program"
 
     def why_alone(self, ended: Container[str] | None = None) -> str:
-        """The message for a run without a reconciler.  `ended`: jobs that have ended since, or
-        None if the caller has not looked."""
+        """Return a message that explains that the run has no reconciler, and what to do about it.
+
+        `ended` has the jobs that have ended since the reconciler left, or is None if the caller has
+        not checked.
+        """
         run = self.folder.info()
         queued = self._queued(ended or (), may_be_behind=ended is None and run.finishes_jobs)
         parts = self._way_back(run), queued, billing_text(run.spend), self._outputs_left()
         return "; ".join(filter(None, parts))
 
     def _queued(self, ended: Container[str], *, may_be_behind: bool) -> str:
-        """What those do that were in a scheduler's queue when the reconciler left."""
+        """Describe what happens to the nodes that were queued when the reconciler exited."""
         stored = () if self.folder.is_ending() else self.folder.queued_nodes()
         nodes = [node for node in stored if node.node not in ended]
         parts = []
@@ -261,7 +288,7 @@ class Connection:
 
 
 def _receive_answer(peer: socket.socket) -> protocol.Answer | socket.socket:
-    """The answer, or the socket that comes with it.  Raises OSError or DecodeError."""
+    """Read the answer, or the session socket sent with it.  Raises OSError or DecodeError."""
     peer.settimeout(ANSWER_S)
     first, descriptors, flags, _ = socket.recv_fds(peer, 1, 1)
     if descriptors:
@@ -277,5 +304,5 @@ def _receive_answer(peer: socket.socket) -> protocol.Answer | socket.socket:
 
 
 def damaged(folder: RunFolder) -> str:
-    """The message for a folder whose record cannot be read."""
+    """Return the message for a run whose `run.json` cannot be read."""
     return f"{folder.path}/run.json is damaged; {start_hint(folder)} finds the machines again"

@@ -28,11 +28,14 @@ from cluster_reconciler.executors.inside import Visit, VisitFailed
 PIECE_BYTES = 64 * 1024
 COMMAND_BYTES_MAX = 128 * 1024
 OPENING_MAX = 8
-"""Far below the reconciler's limit of clients, so that a burst of sessions pushes nobody out."""
+"""The most sessions that are being opened at once.
+
+This is far below the reconciler's client limit, so that a burst disconnects no other client.
+"""
 TIDY_S = 2.0
-"""The time that an interrupted copy gets to tidy up."""
+"""The seconds that an interrupted copy gets to clean up."""
 SIGNAL_S = 1.0
-"""At its timeout, a command gets so long to end after each signal."""
+"""The seconds that a timed-out command gets to exit after each signal."""
 
 T = TypeVar("T")
 Progress = Callable[[int], object]
@@ -43,21 +46,24 @@ class TimeIsUp(NodeError):
 
 
 class ExecSessions:
-    """Those of one call.  Safe for threads.  Methods raise ControlError."""
+    """Manages the sessions that one `exec`, copy or port forward opens on nodes.
+
+    It is thread-safe.  Methods raise ControlError.
+    """
 
     def __init__(self, run: Connection, timeout: timedelta | None = None) -> None:
-        """`timeout` counts for each session."""
+        """Start with no sessions.  `timeout` applies to each session separately."""
         self.run, self._timeout = run, timeout
         self._sessions: set[Visit] = set()
         self._opening = threading.Semaphore(OPENING_MAX)
         self._is_closed = self.is_interrupted = False
 
     def members(self, name: str) -> protocol.Members:
-        """The nodes of a group, or just this node."""
+        """Return the nodes of the named group, or just the named node."""
         return self.run.ask(protocol.Resolve(name), protocol.Members)
 
     def only_node(self, name: str) -> str:
-        """The node, or the only one of this group."""
+        """Resolve the name to a single node.  Raises RequestRefused for a group with several."""
         first, *others = self.members(name).nodes
         if others:
             raise RequestRefused(f"{name} is a group; name one of its nodes, such as {first}")
@@ -67,8 +73,10 @@ class ExecSessions:
     def open(
         self, node: str, request: inside.Request | inside.Sync, spent: float = 0.0
     ) -> Iterator[Visit]:
-        """It is hung up at the end of the block, at the timeout, or by `close`.  `spent`: the
-        seconds of the timeout that earlier tries have taken."""
+        """Open a session on the node, which lasts until the block ends, the timeout, or `close`.
+
+        `spent` is the seconds of the timeout that earlier tries have used.
+        """
         with self._opening:
             self._refuse_if_closed(node)
             session = Visit(self.run.ask(protocol.Open(node, request), socket.socket))
@@ -88,20 +96,26 @@ class ExecSessions:
             raise NodeError(f"{node}: not begun, because the call was interrupted")
 
     def interrupt(self) -> bool:
-        """Send SIGINT to all commands, and begin no more.  It never blocks.  False: none runs."""
+        """Send SIGINT to all commands without blocking, and refuse new sessions.
+
+        Returns whether any command was running.
+        """
         self._is_closed = self.is_interrupted = True
         for session in (running := self._sessions.copy()):
             in_background(session.signal, "INT")
         return bool(running)
 
     def close(self) -> None:
-        """Hang all up, and begin no more."""
+        """Close all sessions, and refuse new ones."""
         self._is_closed = True
         for session in self._sessions.copy():
             session.close()
 
     def each(self, nodes: Sequence[str], work: Callable[[str], T], parallel: int) -> list[T]:
-        """The results of `work`, in the order of the nodes.  An exception ends all sessions."""
+        """Call `work` for each node, `parallel` at a time, and return the results in node order.
+
+        An exception closes all sessions and is raised again.
+        """
         waiting, results, errors = iter(nodes), dict[str, T](), list[BaseException]()
 
         def serve(ended: threading.Event) -> None:
@@ -138,8 +152,11 @@ class ExecSessions:
         take: Callable[[bool, bytes], object],
         during: Callable[[Visit], AbstractContextManager[object]] = nullcontext,
     ) -> ExecResult:
-        """Run a command.  `take` gets its output, and whether that is standard error.  A timeout
-        is in the result."""
+        """Run a command on the node, with `source` as its input.
+
+        Output is passed to `take(is_stderr, data)`.  A timeout is reported in the result, not
+        raised.
+        """
         faults: list[Exception] = []
         try:
             with self.open(node, request) as session, during(session):
@@ -162,7 +179,9 @@ class ExecSessions:
         stdout: IO[bytes] | None = None,
         stderr: IO[bytes] | None = None,
     ) -> ExecResult:
-        """Like `execute`.  The result has the output that no file has taken."""
+        """Run a command, writing its output to the given files or else capturing it in the
+        result.
+        """
         kept = BytesIO(), BytesIO()
         files = stdout or kept[0], stderr or kept[1]
         result = self.execute(node, request, source, lambda is_error, x: files[is_error].write(x))
@@ -172,7 +191,9 @@ class ExecSessions:
     def copy_each(
         self, nodes: Sequence[str], work: Callable[[str], CopyResult], parallel: int
     ) -> list[CopyResult]:
-        """Like `each`.  What fails on one node is only in its result."""
+        """Run the copy `work` for each node, recording failures in the results instead of
+        raising.
+        """
 
         def tried(node: str) -> CopyResult:
             try:
@@ -213,7 +234,7 @@ class ExecSessions:
 
 
 def command_of(arguments: Sequence[str], terminal: inside.Terminal | None = None) -> inside.Run:
-    """Raises RequestRefused."""
+    """Build the request that runs this command.  Raises RequestRefused if it cannot be sent."""
     encoded = tuple(map(_encoded, arguments))
     if sum(len(argument) + 1 for argument in encoded) > COMMAND_BYTES_MAX:
         raise RequestRefused(
@@ -224,12 +245,14 @@ def command_of(arguments: Sequence[str], terminal: inside.Terminal | None = None
 
 
 def why_failed(node: str, error: ControlError) -> str:
-    """The text of an error, which names the node in any case."""
+    """Return the error's message, prefixed with the node's name unless it already starts
+    with it.
+    """
     return str(error) if str(error).startswith(node) else f"{node}: {error}"
 
 
 def refuse_missing(source: str) -> None:
-    """Before any node is asked.  Raises RequestRefused."""
+    """Raise RequestRefused if the local source of a copy is missing or inaccessible."""
     try:
         os.stat(source)
     except (OSError, ValueError) as error:
@@ -238,7 +261,7 @@ def refuse_missing(source: str) -> None:
 
 
 def folder_for(node: str, target: str) -> str:
-    """Where a copy from a group puts the files of this node.  Raises NodeError."""
+    """Create and return the node's subfolder for a download from a group.  Raises NodeError."""
     folder = os.path.join(target, node.replace("/", "%2F"), "")
     try:
         os.makedirs(folder, exist_ok=True)
@@ -248,7 +271,11 @@ def folder_for(node: str, target: str) -> str:
 
 
 def feed(session: Visit, source: Iterable[bytes], faults: list[Exception]) -> None:
-    """Send all input.  If it cannot be read, hang up: an end would pass a part off as the whole."""
+    """Send everything from `source` as the session's input.
+
+    If reading fails, add the error to `faults` and close the session.  A normal end of input would
+    make partial data look complete.
+    """
     try:
         if all(map(session.send, source)):
             session.end_input()
@@ -258,7 +285,7 @@ def feed(session: Visit, source: Iterable[bytes], faults: list[Exception]) -> No
 
 
 def in_background(work: Callable[..., object], *arguments: object) -> threading.Thread:
-    """The thread does not keep the process alive: it may wait for input that never comes."""
+    """Run `work` on a daemon thread, since it may wait for input that never comes."""
     thread = threading.Thread(target=work, args=arguments, name="exec", daemon=True)
     thread.start()
     return thread
@@ -275,6 +302,7 @@ def _encoded(text: str) -> bytes:
 def _limited(
     session: Visit, node: str, request: object, timeout: timedelta | None, spent: float
 ) -> Iterator[None]:
+    """End the session and raise TimeIsUp if the block outlasts the rest of the timeout."""
     if timeout is None:
         yield
         return

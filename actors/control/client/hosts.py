@@ -25,17 +25,20 @@ from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.codes import FOR_CAPACITY
 
 ACTIONS: dict[str, Cordon | None] = {"drain": "drained", "gone": "gone", "resume": None}
-"""The actions of the command line."""
+"""Maps each action of the `hosts` subcommand to the mark that it sets on a host."""
 LOOK_S = 0.5
 NO_ROOM_S = 3.0
-"""A service that finds no slot for so long waits for a person."""
+"""The seconds after which a service that finds no free slot counts as stuck."""
 _AT_WORK = {"running", "setup"}
 _AT_REST = {"running", "stopped"}
 _START_S = waiting.WAIT.total_seconds()
 
 
 def ask(run: Connection, request: protocol.Hosts | protocol.MarkHosts) -> HostList:
-    """Without a reconciler the command line is asked, because it makes the run's providers."""
+    """Send a request about hosts to the reconciler, and return the list of hosts.
+
+    Without a reconciler, run the `hosts` subcommand instead, which can create the run's providers.
+    """
     if run.folder.pid() is not None:
         try:
             return run.ask(request, HostList)
@@ -52,7 +55,7 @@ def ask(run: Connection, request: protocol.Hosts | protocol.MarkHosts) -> HostLi
 def set_cordon(
     run: Connection, request: protocol.MarkHosts, *, wait: bool, timeout: timedelta | float | None
 ) -> HostList:
-    """See `Run.drain_hosts` and `Run.declare_gone`."""
+    """Mark hosts as drained or gone, and with `wait`, wait until their nodes have moved."""
     limit = None if timeout is None else duration("timeout", timeout)
     before = status_of(run) if wait and request.mark == "drained" else None
     news, answer = run.news(), ask(run, request)
@@ -76,10 +79,13 @@ class _Moves:
         self._began = self._had_room_at = time.monotonic()
         self._failures = Failures(only_waits=True)
         self._hopeless: dict[str | None, str] = {}
-        """Why each node that keeps failing is not waited for."""
+        """Maps each node that keeps failing to the reason for no longer waiting for it."""
 
     def await_empty(self, limit: timedelta | None) -> HostList:
-        """There is no default limit, because a job may run for days."""
+        """Wait until the marked hosts have no nodes.
+
+        There is no default time limit, because a job may run for days.
+        """
         run, told = self._run, set[str]()
         force = run.hint("hosts drain --force", *self._answer.marked)
         while full := not_empty(self._answer):
@@ -109,7 +115,7 @@ class _Moves:
         return self._answer
 
     def await_services(self, names: Collection[str], limit: timedelta | None) -> None:
-        """Until those that have left the hosts run again."""
+        """Wait until these services, which have left the marked hosts, run again elsewhere."""
         until = time.monotonic() + min(self._time_left(limit), inf if limit else _START_S)
         while names and (status := status_of(self._run)) and status.run.state == "running":
             self._tell()
@@ -134,7 +140,7 @@ class _Moves:
         return events
 
     def await_running(self, limit: timedelta | None) -> HostList:
-        """As after any other change."""
+        """Wait until all nodes run again, and return the updated list of hosts."""
         while (status := status_of(self._run)) and status.run.state == "running":
             try:
                 waiting.wait_after(self._run, self._news, timedelta(seconds=LOOK_S))
@@ -163,23 +169,23 @@ class _Moves:
 
 
 def without_place(status: RunStatus) -> list[str]:
-    """The services that wait for a slot or for GPUs."""
+    """Return the names of the services that wait for a slot or for GPUs."""
     return [n.node for n in status.nodes if n.is_service and n.wait_kind in FOR_CAPACITY]
 
 
 def not_empty(answer: HostList) -> str:
-    """Which nodes the marked hosts still have.  Empty: none."""
+    """Describe which nodes are still on the marked hosts, or return "" if there are none."""
     full = (host for host in answer.of_marked() if host.nodes)
     return "; ".join(f"{host.name} still has {some(host.nodes)}" for host in full)
 
 
 def note(text: str) -> RunEvent:
-    """A line of progress."""
+    """Create a progress event with this text."""
     return RunEvent(datetime.now(UTC), "progress", None, None, text)
 
 
 def status_of(run: Connection) -> RunStatus | None:
-    """None: no reconciler runs."""
+    """Return the run's status, or None if no reconciler runs."""
     try:
         return run.ask(protocol.Status(details=False), RunStatus)
     except (NoAnswer, RequestRefused):

@@ -20,15 +20,15 @@ from cluster_reconciler.executors.redaction import handed_over
 
 PROGRAM = (sys.executable, "-P", "-m", "cluster_reconciler")
 STARTED = "started"
-"""What the reconciler reports if there is no error."""
+"""The message with which a new reconciler reports a successful start."""
 _ASKS, _YES = b"\0", b"y"
-"""The first begins a line with a quote, to which the second agrees."""
+"""The byte that starts a reconciler's line with a price quote, and the byte that accepts it."""
 
 T = TypeVar("T")
 
 
 def report_of(arguments: Sequence[str], kind: type[T]) -> T:
-    """Run a verb in a process of its own, and return what it prints.  Raises ControlError."""
+    """Run a subcommand in a subprocess, and return its JSON report.  Raises ControlError."""
     command = [*PROGRAM, arguments[0], "--json", *arguments[1:]]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     try:
@@ -42,10 +42,10 @@ def report_of(arguments: Sequence[str], kind: type[T]) -> T:
 
 
 class Launch:
-    """A new reconciler.  It reports over a socket what its start costs, and whether it worked."""
+    """Starts a background reconciler, which reports its price quote and outcome over a socket."""
 
     def __init__(self, arguments: Sequence[str]) -> None:
-        """`arguments` are options of `up`.  Raises OSError."""
+        """Start the reconciler with these options of `up`.  Raises OSError."""
         self._socket, theirs = socket.socketpair()
         nowhere, secrets = subprocess.DEVNULL, handed_over.HELD
         arguments = ["--handed-over", *arguments] if secrets else arguments
@@ -70,8 +70,11 @@ class Launch:
         threading.Thread(target=self._process.wait, name="reconciler", daemon=True).start()
 
     def error(self, seconds: float, agree: Callable[[Quote], None] = lambda _: None) -> str | None:
-        """Why it has not started.  None: it has, or it needs more time.  Call it once.  If `agree`
-        raises, the reconciler ends without having rented."""
+        """Wait for the reconciler to start, and return its error message if it fails.
+
+        Returns None on success and on a timeout.  Call it only once.  `agree` receives the price
+        quote; if it raises, the reconciler exits without renting anything.
+        """
         with self._socket, self._socket.makefile("rb") as reports:
             while True:
                 if not self._has_news(seconds):
@@ -99,21 +102,24 @@ class Launch:
 
 
 def take_secrets() -> None:
-    """For a new reconciler that is started with `--handed-over`."""
+    """Read the secrets from standard input, in a reconciler started with `--handed-over`."""
     handed_over.take(msgspec.convert(json.load(sys.stdin), handed_over.Secrets))
 
 
 class StartReport:
-    """The new reconciler's end of that socket."""
+    """Lets a new reconciler report its price quote and outcome to the process that launched it."""
 
     def __init__(self, pipe: int | None) -> None:
-        """None: nobody listens."""
+        """Report on the descriptor `pipe`, or nowhere if it is None."""
         self._pipe = pipe
         if pipe is not None:
             os.set_inheritable(pipe, False)
 
     def is_agreed(self, quote: Quote, is_over: Callable[[], bool]) -> bool:
-        """Ask the caller, until it answers or ends, or `is_over`."""
+        """Send the quote to the launching process, and return whether it accepts.
+
+        Returns False if that process exits or `is_over()` becomes true first.
+        """
         assert self._pipe is not None, "somebody listens, and the start is not over"
         with suppress(OSError):
             with open(self._pipe, "wb", closefd=False) as file:
@@ -122,7 +128,7 @@ class StartReport:
         return False
 
     def send(self, text: str) -> None:
-        """`STARTED`, or an error.  Only the first call counts."""
+        """Report `STARTED` or an error message.  Later calls do nothing."""
         pipe, self._pipe = self._pipe, None
         if pipe is not None:
             with suppress(OSError), open(pipe, "wb") as file:
@@ -130,7 +136,7 @@ class StartReport:
 
 
 def has_input(descriptor: int, is_over: Callable[[], bool]) -> bool:
-    """Wait for something to read.  False: `is_over` came first."""
+    """Wait until the descriptor is readable.  Return False if `is_over()` becomes true first."""
     while not is_over():
         if select.select([descriptor], [], [], 0.1)[0]:
             return not is_over()

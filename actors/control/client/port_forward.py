@@ -31,9 +31,10 @@ class PortRefused(RequestRefused):
 
 
 class Forward:
-    """Made by `Run.port_forward`.  It listens until `close`, or the end of its `with` block.
+    """Forwards a local port to a node until `close`, or the end of its `with` block.
 
-    Each connection finds the node anew, so it outlasts restarts of the node and the reconciler.
+    Create it with `Run.port_forward`.  Each connection looks the node up again, so forwarding
+    survives restarts of the node and the reconciler.
     """
 
     def __init__(
@@ -44,7 +45,7 @@ class Forward:
         local_port: int,
         on_error: Callable[[str], None],
     ) -> None:
-        """Raises RequestRefused."""
+        """Start listening.  Raises RequestRefused if a port is invalid or unavailable."""
         for number, least in (port, 1), (local_port, 0):
             if type(number) is not int or not least <= number <= 65535:
                 raise RequestRefused(f"expected a port from {least} to 65535, found {number!r}")
@@ -52,7 +53,7 @@ class Forward:
         self.node, self.port = node, port
         self.local_host, self.local_port = LOOPBACK, int(self._listener.getsockname()[1])
         self.last_error: str | None = None
-        """Why the latest connection has failed.  None: it has not."""
+        """The reason why the latest connection failed, or None if it did not fail."""
         self._exec_sessions, self._on_error = ExecSessions(run), on_error
         self._clients: set[socket.socket] = set()
         self._closed, self._telling = threading.Event(), threading.Lock()
@@ -60,12 +61,12 @@ class Forward:
 
     @property
     def address(self) -> tuple[str, int]:
-        """For `socket.create_connection`."""
+        """Return the local host and port, in the form that `socket.create_connection` takes."""
         return self.local_host, self.local_port
 
     @property
     def url(self) -> str:
-        """For a node that speaks HTTP on that port."""
+        """Return the HTTP URL of the local port."""
         return f"http://{self.local_host}:{self.local_port}"
 
     def __enter__(self) -> Self:
@@ -135,7 +136,7 @@ class Forward:
                 raise
 
     def _tell(self, text: str) -> None:
-        """Once, while the fault stays the same: a browser tries again every second."""
+        """Report an error unless it repeats the last one, since a browser retries every second."""
         with self._telling:
             is_news, self.last_error = text != self.last_error, text
         if is_news and not self._closed.is_set():

@@ -14,17 +14,17 @@ _HAS_MACHINE = {Step.MACHINE_CREATED, Step.MACHINE_REACHABLE}
 
 
 class Failures:
-    """Used by one thread."""
+    """Counts how often each node has failed in the same way.  Not thread-safe."""
 
     def __init__(self, *, only_waits: bool = False) -> None:
         self._only_waits = only_waits
         self._ends: Counter[tuple[str, str]] = Counter()
         self._refusals: Counter[tuple[str, str]] = Counter()
         self._machines: dict[str, int | None] = {}
-        """For each node, the latest attempt that got a machine."""
+        """Maps each node to its latest attempt that got a machine."""
 
     def why_give_up(self, event: ClusterEvent | RunEvent) -> str | None:
-        """Count the event.  If it is its node's last try, return what to print."""
+        """Count the event.  Return a message if its node has now failed too often, or else None."""
         node = str(event.node)
         if event.step in _HAS_MACHINE:
             if node not in self._machines:

@@ -1,4 +1,4 @@
-"""`connect`: the verbs for a run that `up` keeps in another process."""
+"""The Python API for a run that `up` manages in another process: `connect` and `Run`."""
 
 import os
 import sys
@@ -73,10 +73,10 @@ def connect(
     progress: Callable[[RunEvent], None] | None = None,
     ended: bool = False,
 ) -> "Run":
-    """The run of this name, or the one that the command line would choose in this directory.
+    """Return the run with this name, or the one that the command line would choose here.
 
-    `progress` gets the events while a call waits.  `ended`: also accept a run that has ended, for
-    its `logs` and `events`.  One with jobs is always accepted, for its results.  Raises
+    `progress` receives events while a call waits.  With `ended`, an ended run is accepted too, for
+    its `logs` and `events`.  An ended run with jobs is always accepted, for its results.  Raises
     RequestRefused.
     """
     project = str(current_project())
@@ -88,7 +88,8 @@ def connect(
 
 
 class Run:
-    """A run of this machine.  It holds nothing open, and outlasts restarts of the reconciler.
+    """Inspects and controls a run on this machine.  It needs no closing, and stays usable when the
+    reconciler restarts.
 
     All methods raise ControlError.  A change waits until all nodes run and jobs have begun, unless
     `wait=False`.  Without a timeout it leaves nodes in a scheduler's queue to `wait`.  Durations
@@ -98,21 +99,23 @@ class Run:
     def __init__(
         self, folder: RunFolder, progress: Callable[[RunEvent], None] | None = None
     ) -> None:
-        """Use `connect`."""
+        """Attach to the run in this folder.  Use `connect` instead of calling this directly."""
         self._run = Connection(folder, progress)
         self.name = self._run.name
         self._summaries = Summaries()
 
     def hint(self, verb: str, *words: str) -> str:
-        """The subcommand for this run as a user would type it here, for messages."""
+        """Format a subcommand for this run as the user would type it in the current directory."""
         return self._run.hint(verb, *words)
 
     # -- reading ----------------------------------------------------------------------------------
 
     def status(self, node: str | None = None, *, details: bool = True) -> RunStatus:
-        """Of all nodes, a group, or one node with its last output.  Without a reconciler it is
-        what was stored, with a warning that says what to run.  `details`: also ask the providers,
-        which may take three seconds."""
+        """Return the status of all nodes, of a group, or of one node with its last output.
+
+        Without a reconciler, return the stored status with a warning that says what to do.  With
+        `details`, the providers are queried too, which may take three seconds.
+        """
         try:
             status = self._run.status(details=details)
         except NoAnswer:
@@ -137,8 +140,11 @@ class Run:
         columns: str | Sequence[str] = (),
         mean_over: str | Sequence[str] = (),
     ) -> ResultTable:
-        """The table of these jobs or groups.  By default: of those with a matrix or a summary, or
-        else of all jobs.  The options take one name or several; see `ResultTable` for them."""
+        """Return the table of results for these jobs or groups.
+
+        Without names, the table has the jobs with a matrix or a summary, or else all jobs.  `sort`,
+        `columns` and `mean_over` each take one name or several; see `ResultTable`.
+        """
         sort, columns, mean_over = (
             [one] if isinstance(one, str) else list(one or ()) for one in (sort, columns, mean_over)
         )
@@ -178,10 +184,12 @@ class Run:
         follow: bool = False,
         idle: Callable[[], None] = lambda: None,
     ) -> Iterator[LogLine]:
-        """The output of these nodes or groups, or of every node: of the command's present start,
-        the `previous` one, or `all` that are kept.  It is read as the caller goes through it.
-        `tail` counts for each node.  `follow` goes on until the run has ended, and calls `idle`
-        between its looks."""
+        """Iterate lazily over the output of these nodes or groups, or of all nodes.
+
+        By default this covers the command's current start; `previous` selects the start before it,
+        and `all` every stored start.  `tail` limits the lines for each node.  `follow` continues
+        until the run ends, and calls `idle` between polls.
+        """
         if previous and all:
             raise RequestRefused("--all includes the previous output; give one of them, not both")
         folder = self._run.readable()
@@ -229,11 +237,14 @@ class Run:
         return self._follow(lines, read, idle)
 
     def node_names(self, *names: str) -> list[str]:
-        """The nodes of these groups, or all, as stored last.  It never waits for the reconciler."""
+        """Return the names of the nodes in these groups, or of all nodes.
+
+        This reads the stored status, so it never waits for the reconciler.
+        """
         return [*self.node_values(*names)]
 
     def node_values(self, *names: str) -> dict[str, dict[str, str]]:
-        """The same nodes, each with its row of the group's `matrix`."""
+        """Map each node in these groups, or every node, to its row of the group's `matrix`."""
         return {n.node: n.values for n in _named(self._run.readable().last_status(), names)}
 
     def events(
@@ -244,8 +255,11 @@ class Run:
         follow: bool = False,
         idle: Callable[[], None] = lambda: None,
     ) -> Iterator[RunEvent]:
-        """What has happened, also under earlier reconcilers.  `steps`: also each step of a start or
-        stop.  The other arguments are those of `logs`."""
+        """Iterate over the run's events, including those under earlier reconcilers.
+
+        `steps` adds each step of starting or stopping a node.  The other arguments work as in
+        `logs`.
+        """
         folder = self._run.readable()
         reader, status = EventReader(folder.path), folder.last_status()
 
@@ -271,15 +285,15 @@ class Run:
         yield from read()  # A slow reader finds the rest in the folder of the ended run.
 
     def has_ended(self) -> bool:
-        """Whether only its `logs`, `events` and results are left."""
+        """Return whether the run has ended, leaving only its logs, events and results."""
         return self._run.has_ended()
 
     def plan(self, file: Path | str) -> RunPlan:
-        """What `apply` would do with this file now."""
+        """Return the changes that `apply` would make with this file now."""
         return self._run.ask(protocol.Plan(os.path.abspath(file)), RunPlan)
 
     def quote(self, counts: Mapping[str, int]) -> Quote | None:
-        """What `scale` would cost now.  None: it rents nothing that has a price."""
+        """Return what `scale` would cost now, or None if it rents nothing that has a price."""
         try:
             answer = self._run.answer_to(protocol.Price(dict(counts)))
         except RequestRefused as refused:
@@ -298,8 +312,11 @@ class Run:
         timeout: Span | None = None,
         keep: bool = False,
     ) -> RunStatus:
-        """Make the run match the file.  A plan is refused if the file or the run has changed.
-        `keep`: from now on, the run goes on when its jobs have ended."""
+        """Make the run match a shape file, or carry out a plan from `plan`.
+
+        A plan is refused if the file or the run has changed since.  With `keep`, the run stays up
+        after its jobs have ended.
+        """
         if isinstance(file, RunPlan):
             return self._change(protocol.Apply(file.file, file.token, keep), wait, timeout)
         return self._change(protocol.Apply(os.path.abspath(file), None, keep), wait, timeout)
@@ -344,19 +361,24 @@ class Run:
     # -- hosts: these also work without a reconciler, and while the run ends ----------------------
 
     def hosts(self) -> HostList:
-        """The SSH hosts, each with its state, GPUs and nodes."""
+        """Return the SSH hosts, each with its state, GPUs and nodes."""
         return hosts.ask(self._run, protocol.Hosts())
 
     def drain_hosts(
         self, *names: str, force: bool = False, wait: bool = True, timeout: Span | None = None
     ) -> HostList:
-        """Empty these hosts, and wait for that without a default limit.  Services move a few at a
-        time, and jobs run to their end.  `force`: all leave at once, and start anew elsewhere."""
+        """Move all nodes off these hosts, waiting without a time limit by default.
+
+        Services move a few at a time, and jobs run to their end.  With `force`, all nodes leave at
+        once and restart elsewhere.
+        """
         request = protocol.MarkHosts(names, "drained", force)
         return hosts.set_cordon(self._run, request, wait=wait, timeout=timeout)
 
     def declare_gone(self, *names: str, wait: bool = True, timeout: Span | None = None) -> HostList:
-        """Say that these silent hosts are off, so that their nodes start elsewhere at once."""
+        """Declare these unreachable hosts to be off, so that their nodes start elsewhere at
+        once.
+        """
         return hosts.set_cordon(
             self._run, protocol.MarkHosts(names, "gone"), wait=wait, timeout=timeout
         )
@@ -402,7 +424,7 @@ class Run:
         timeout: Span | None = None,
         parallel: int = PARALLEL,
     ) -> list[ExecResult]:
-        """Run it on each node of a group.  What fails on one node is only in its result."""
+        """Run the command on each node of a group.  Failures are in the results, not raised."""
         sessions, request = self._exec_sessions(timeout), _request(command)
 
         def work(node: str) -> ExecResult:
@@ -438,8 +460,10 @@ class Run:
         timeout: Span | None = None,
         parallel: int = PARALLEL,
     ) -> list[CopyResult]:
-        """Copy from a node.  From a group, each node's copy goes into `target`/NODE/.  Raises as
-        `upload`."""
+        """Copy a file or folder from a node, or from each node of a group into `target`/NODE/.
+
+        Raises NodeError after all nodes were tried, if any has failed.
+        """
         sessions, remote, local = self._exec_sessions(timeout), os.fspath(source), os.fspath(target)
 
         def work(node: str) -> CopyResult:
@@ -457,8 +481,10 @@ class Run:
         local_port: int = 0,
         on_error: Callable[[str], None] = lambda _: None,
     ) -> Forward:
-        """Listen on 127.0.0.1, by default on a free port, and pass connections on to this port of
-        the node.  `on_error` is told, on another thread, why one has failed."""
+        """Forward a port on 127.0.0.1, by default a free one, to this port of the node.
+
+        When a connection fails, `on_error` is called with the reason, on another thread.
+        """
         return Forward(
             self._run, ExecSessions(self._run).only_node(node), port, local_port, on_error
         )
@@ -479,31 +505,36 @@ class Run:
         return waiting.wait(self._run, timeout)
 
     def complete_ending(self) -> RunStatus:
-        """Carry on with an end that was interrupted, and return the results of the run.  They
-        count as untold until the caller says otherwise."""
+        """Finish an interrupted teardown, and return the run's results.
+
+        The results stay marked as unreported until the caller clears that mark.
+        """
         return teardown.complete_teardown(self._run)
 
     def news(self) -> Cursor[RunEvent]:
-        """A reader of the events from now on."""
+        """Return a cursor that reads the events from now on."""
         return self._run.news()
 
     def wait_after(
         self, news: Cursor[RunEvent], timeout: timedelta | None, default: timedelta = waiting.WAIT
     ) -> RunStatus:
-        """Wait as a change does, with the events from an earlier moment."""
+        """Wait until all nodes run and jobs have begun, reporting the events from `news`."""
         MIRROR_LOCKS.close()
         return waiting.wait_after(self._run, news, timeout, default, leaves_queues=True)
 
     def down(self, timeout: Span | None = None, *, abandon_outputs: bool = False) -> DownReport:
-        """End all nodes and the run, and wait for that.  If no reconciler runs, one is started for
-        it.  `timeout` ends only the wait; the default is longer than the drain may take, and grows
-        while outputs arrive.  `abandon_outputs`: do not wait for those."""
+        """End all nodes and the run, and wait until that is done.
+
+        If no reconciler runs, one is started for the teardown.  `timeout` ends only the wait; the
+        default is longer than the drain may take, and is extended while outputs arrive.  With
+        `abandon_outputs`, unfetched outputs are given up.
+        """
         self._run.folder.mark_told()
         return teardown.down(self._run, timeout, abandon_outputs=abandon_outputs)
 
 
 def unknown_name(name: str, groups: Sequence[str]) -> RequestRefused:
-    """The error for a name that is neither a node nor a group."""
+    """Return the error for a name that is neither a node nor a group."""
     known = ", ".join(groups) or "none"
     return RequestRefused(f"there is no node or group {name}; the groups are: {known}")
 
@@ -513,12 +544,15 @@ def _named(status: RunStatus, names: Sequence[str]) -> tuple[NodeView, ...]:
 
 
 def is_step(event: RunEvent) -> bool:
-    """Whether only `events -v` shows it.  A run with jobs converges anew after each of them."""
+    """Return whether the event is a detail that only `events -v` shows.
+
+    That includes the convergence of a run with jobs, which recurs after every job.
+    """
     return event.kind in _STEPS or event.step == Step.CONVERGED_WITH_JOBS
 
 
 def is_about(event: RunEvent, names: Sequence[str]) -> bool:
-    """Whether it concerns one of these nodes or groups.  No names: all."""
+    """Return whether the event concerns one of these nodes or groups, or `names` is empty."""
     return not names or event.kind == "dropped" or not _names_of(event).isdisjoint(names)
 
 

@@ -32,7 +32,7 @@ from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 
 
 def current_directory() -> Path | None:
-    """None if it was removed."""
+    """Return the current directory, or None if it was removed."""
     try:
         return Path.cwd()
     except OSError:
@@ -40,25 +40,29 @@ def current_directory() -> Path | None:
 
 
 def current_project() -> Path | None:
-    """The file that makes the current directory, or the nearest one above it, a project."""
+    """Return the nearest project file, such as `cluster.toml`, in or above the current
+    directory.
+    """
     return project_file(current_directory())
 
 
 def is_called(folder: RunFolder, name: str) -> bool:
-    """By its name, its id, its number, or the id that `ps --all` shows after its end."""
+    """Return whether `name` is the run's name, id, number, or the id that `ps --all` shows."""
     key = id_of(folder)
     names = folder.origin().name, key, key.rpartition("-")[0]
     return bool(name) and (name in names or is_exactly(folder, name))
 
 
 def is_exactly(folder: RunFolder, name: str | None) -> bool:
-    """Whether it has ended, and the name can mean no other run."""
+    """Return whether the run has ended and `name` is its unique id from `ps --all`."""
     return "@" in (name or "") and is_archived(folder) and name == ended_id(folder)
 
 
 def local_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
-    """Those that belong to the current directory, or else to its project.  The run of a
-    `cluster.toml` goes before the runs of other files beside it."""
+    """Return the runs that belong to the current directory, or else to its project.
+
+    The run of a `cluster.toml` takes precedence over the runs of other files beside it.
+    """
     origins = [(folder, run) for folder in folders if not (run := folder.origin()).is_command]
     here, project = current_directory(), current_project()
     if here is None:
@@ -89,13 +93,13 @@ def local_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
 
 
 def _was_started_elsewhere(run: Origin, project: Path) -> bool:
-    """Whether it was started elsewhere, from a file other than the project's own."""
+    """Return whether the run was started outside the project, and not from the project file."""
     is_own = any(project / name in run.files for name in PROJECT_FILES)
     return not is_own and bool(run.directory) and project_of(Path(run.directory)) != project
 
 
 def candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolder]:
-    """Those that this name means, or without one, the current directory."""
+    """Return the runs that match the name, or that match the current directory if it is None."""
     if name is not None:
         return [folder for folder in folders if is_called(folder, name)]
     own = _own_runs(folders)
@@ -122,7 +126,7 @@ def _own_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
 
 
 def _guests(folders: Sequence[RunFolder]) -> list[RunFolder]:
-    """Those that were started here from a file that belongs elsewhere."""
+    """Return the runs that were started here from a shape file that belongs elsewhere."""
     return [
         folder
         for folder in folders
@@ -133,7 +137,7 @@ def _guests(folders: Sequence[RunFolder]) -> list[RunFolder]:
 
 
 def _was_started_here(run: Origin) -> bool:
-    """In the current directory, or anywhere in its project."""
+    """Return whether the run was started in the current directory or anywhere in its project."""
     if not run.directory or run.is_displaced:
         return False
     start, project = Path(run.directory), current_project()
@@ -148,7 +152,10 @@ def _began_after(folder: RunFolder, ended: Sequence[RunFolder]) -> bool:
 
 
 def still_up_here(besides: RunFolder | None = None) -> list[str]:
-    """A line for each run that a `down` without a name could have been meant to end."""
+    """Return a reminder for each run that is still up and may have been started here.
+
+    The user may have meant a `down` without a name to end those runs.
+    """
     lines = []
     for folder in run_folders():
         if besides is not None and id_of(folder) == id_of(besides):
@@ -163,25 +170,30 @@ def still_up_here(besides: RunFolder | None = None) -> list[str]:
 
 
 def may_have_started_here() -> bool:
-    """Whether a run is up that might be chosen here, had it stored where it was started."""
+    """Return whether any run is up whose start directory is unknown, and so might be this one."""
     return any(_has_unknown_directory(folder.origin()) for folder in run_folders())
 
 
 def _has_unknown_directory(run: Origin) -> bool:
-    """Version 0.2.0 stored none.  A run that was handed to another file has none on purpose."""
+    """Return whether the run's start directory was never stored, as in version 0.2.0.
+
+    A run that was switched to another file has no directory on purpose, and does not count.
+    """
     return not run.directory and run.own_file == run.first_file
 
 
 def _commands_here(folders: Sequence[RunFolder]) -> list[RunFolder]:
-    """Those that `run` has started in the current directory."""
+    """Return the runs that the `run` subcommand has started in the current directory."""
     here = str(current_directory())
     return [f for f in folders if (run := f.origin()).is_command and run.directory == here]
 
 
 def find_run(name: str | None, *, ended: bool = False, results: bool = False) -> RunFolder:
-    """The run of this name, or that of the current directory.  `ended`: if there is none, the
-    latest such run that has ended.  `results`: the same, if that run had jobs or is named
-    exactly.  Raises RequestRefused."""
+    """Return the folder of the named run, or of the current directory's run.
+
+    If no such run is up, `ended` accepts the latest one that has ended.  `results` does the same,
+    but only if that run had jobs or is named by its unique id.  Raises RequestRefused.
+    """
     folders = run_folders()
     found = candidates(folders, name)
     if len(found) == 1:
@@ -215,7 +227,7 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
 
 
 def way_to_continue(ended: RunFolder, *, background: bool = True) -> str:
-    """How to keep the work of a run that has ended unfinished.  Empty: it has none to keep."""
+    """Return advice on continuing a run that ended unfinished, or "" if it has no work to keep."""
     results = ended.results()
     if results is None or not results.run.file or is_superseded(ended):
         return ""
@@ -230,14 +242,18 @@ def way_to_continue(ended: RunFolder, *, background: bool = True) -> str:
 
 
 def rerun_of(ended: RunFolder, file: str, *, background: bool) -> str:
-    """What runs the jobs that have not succeeded in this run."""
+    """Describe the command that reruns the unsuccessful jobs of this ended run."""
     if (origin := ended.origin()).is_command:
         return f"the same `run` with `{shlex.join(['--name', origin.name, '--failed'])}`"
     return rerun_command(file, background=background)
 
 
 def _way_up(project: Path, folders: Sequence[RunFolder]) -> str:
-    """A plain `up -d` would be refused in a project that was moved or copied."""
+    """Return advice on how to start the project.
+
+    If the project was moved or copied, a plain `up -d` would be refused, so the advice explains the
+    conflict with the existing run.
+    """
     file = project.name if project.parent == current_directory() else str(project)
     name = declared_name(project)
     for folder in folders:
@@ -250,7 +266,7 @@ def _way_up(project: Path, folders: Sequence[RunFolder]) -> str:
 
 
 def belongs_elsewhere(folder: RunFolder, file: str) -> str:
-    """The message for a file that would take the nodes of another one."""
+    """Return the error message for a shape file that would take over another file's run."""
     run, origin = folder.info(), folder.origin()
     move = hint(folder, "up -d" if run.pid is None else "apply", file, anywhere=True)
     is_gone = origin.is_displaced or not os.path.exists(origin.own_file)
@@ -264,7 +280,7 @@ def belongs_elsewhere(folder: RunFolder, file: str) -> str:
 
 
 def id_taken(folder: RunFolder, remedy: str) -> str:
-    """The message for a start that would take the machines of this run."""
+    """Return the error message for a new run that has the same id as this existing run."""
     run, origin = folder.info(), folder.origin()
     owner = origin.own_file or f"a Python program in {origin.directory or 'another directory'}"
     kept = f" and is kept by process {run.pid}" if run.pid else ""
@@ -276,15 +292,20 @@ def id_taken(folder: RunFolder, remedy: str) -> str:
 
 
 def end_hint(folder: RunFolder, *, anywhere: bool = False) -> str:
-    """The commands that remove its machines.  `down` cannot make a dead program's providers."""
+    """Return the commands that remove the run's machines, for use in a message.
+
+    The run of an exited Python program also needs `gc`, because `down` cannot create its providers.
+    """
     needs_gc = folder.pid() is None and not folder.origin().own_file
     down = hint(folder, "down", anywhere=anywhere)
     return f"{down} and then `gc --yes`" if needs_gc else down
 
 
 def hint(folder: RunFolder, verb: str, *words: str, anywhere: bool = False) -> str:
-    """A command for this run, in backticks, that works in the current directory.  `anywhere`: for a
-    reader whose directory is not known."""
+    """Format a subcommand for this run in backticks, adding `-r` if this directory needs it.
+
+    With `anywhere`, always add `-r`, because the reader's directory is unknown.
+    """
     chosen = [] if anywhere else candidates(run_folders(), None)
     if not anywhere and not chosen and is_archived(folder):
         chosen = candidates(ended_runs(), None)[:1]
@@ -295,7 +316,7 @@ def hint(folder: RunFolder, verb: str, *words: str, anywhere: bool = False) -> s
 
 
 def start_hint(folder: RunFolder) -> str:
-    """The command that gives this run a new reconciler."""
+    """Return the command that starts a new reconciler for this run, in backticks."""
     origin = folder.origin()
     if origin.own_file and (origin.is_displaced or not os.path.exists(origin.own_file)):
         return hint(folder, "up -d", "FILE", anywhere=True)
@@ -303,7 +324,7 @@ def start_hint(folder: RunFolder) -> str:
 
 
 def unique_name(folder: RunFolder) -> str:
-    """Its name, or its id if another run is called the same."""
+    """Return the run's name, or its id if another run has the same name."""
     name = folder.info().name
     if is_archived(folder):
         meant = [f.path for f in (*run_folders(), *ended_runs()) if is_called(f, name)]

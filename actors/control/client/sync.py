@@ -22,9 +22,12 @@ from cluster_reconciler.executors.node.trees.listing import BadStream, Changed
 from cluster_reconciler.executors.node.trees.stream import BEAT
 
 SMALL_BYTES_MAX = 128 * 1024
-"""A copy of so much saves a login, and heartbeats wait behind it."""
+"""The size up to which a copy shares the node's main connection.
+
+Sharing saves a login, but delays heartbeats.
+"""
 RECONNECT_S, RETRY_S = 60.0, 1.0
-"""A copy is given up so long after a break, unless it has made progress since."""
+"""The seconds for which a disconnected copy is retried without progress, and between retries."""
 CHANGES_MAX = 3
 BEAT_S = 1.0
 
@@ -32,12 +35,15 @@ Open = Callable[[Sync], AbstractContextManager[Visit]]
 
 
 class _Large(Exception):
-    """A copy needs a connection of its own."""
+    """The copy is too large for the shared connection, and must restart on its own one."""
 
 
 @contextmanager
 def _beating(session: Visit) -> Iterator[None]:
-    """A node takes a silence for a break, but this side may list or read files for any time."""
+    """Send heartbeats on the session during the block.
+
+    The node treats silence as a lost connection, but listing or reading local files may take long.
+    """
     done = threading.Event()
 
     def beat() -> None:
@@ -52,8 +58,11 @@ def _beating(session: Visit) -> Iterator[None]:
 
 
 class NodeCopy:
-    """One copy.  The target's files are its only state, so it just begins again when it turns out
-    to be large, after a break, and when a file has changed."""
+    """Copies files to or from one node, sending only what the target lacks.
+
+    The target's files are the only state.  So the copy simply restarts when it turns out to be
+    large, when the connection breaks, or when a file changes.
+    """
 
     def __init__(
         self, node: str, request: Read | Write, local: str, progress: Callable[[int], object]
@@ -65,8 +74,11 @@ class NodeCopy:
         self._bytes, self._has_begun = 0, False
 
     def run(self, opened: Open, may_retry: Callable[[], bool]) -> CopyResult | None:
-        """None: it takes a tar stream, as with Docker, plug-ins and the reconcilers of earlier
-        releases.  Raises ControlError."""
+        """Carry out the copy, with retries, and return its result.  Raises ControlError.
+
+        Returns None if the caller must use a tar stream instead, as with Docker, plug-ins and the
+        reconcilers of earlier releases.
+        """
         copy, changes, most, until = self._copy, 0, -1, 0.0
         while True:
             try:
@@ -83,14 +95,14 @@ class NodeCopy:
             except ControlError as error:
                 if isinstance(error, RequestRefused) and not self._has_begun:
                     return None
-                # The reconciler's errors are no NodeError.  They may pass after a break.
+                # Retry only lost connections and errors of the reconciler, which may be temporary.
                 if isinstance(error, RequestRefused | NodeError) and not isinstance(
                     error, NodeConnectionLost
                 ):
                     raise
                 if isinstance(error, NodeConnectionLost) and copy.progress.size > most:
                     most, until = copy.progress.size, monotonic() + RECONNECT_S
-                # A copy that may stand already would be made again inside itself.
+                # Retrying a copy that may have completed would nest the folder inside itself.
                 if copy.is_sent or monotonic() > until or not may_retry():
                     raise
                 sleep(RETRY_S)
@@ -125,7 +137,8 @@ class NodeCopy:
 
     def _passed(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
         for piece in pieces:
-            if self._copy.unchanged is None:  # It is the list; `Copy` announces the content.
+            # This is still the file list; `Copy` announces the size of the content.
+            if self._copy.unchanged is None:
                 self._take(len(piece))
             self._progress(self._copy.progress.size)
             yield piece

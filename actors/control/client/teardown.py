@@ -22,7 +22,7 @@ from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.uncoded import names_silent_host
 
 FETCH_S = 60.0
-"""For so long after the progress of a fetch or the end of a machine, a drain goes on."""
+"""The seconds that a drain may continue after a fetch progresses or a machine is removed."""
 _NO_RECORD = "the record of its end could not be kept; `gc FILE` looks for machines"
 _NO_PROVIDERS = "only its Python program can ask its providers; `gc` looks for machines"
 
@@ -34,8 +34,11 @@ def down(
     abandon_outputs: bool,
     replaces: bool = True,
 ) -> DownReport:
-    """See `Run.down`.  `replaces`: a reconciler whose drain is stuck makes way for one with the
-    environment of this process, which may have the keys that it lacks."""
+    """End the run and wait for the teardown, as `Run.down` describes.
+
+    With `replaces`, a reconciler whose drain is stuck is replaced by one with this process's
+    environment, which may have the missing credentials.
+    """
     folder, record, news = run.folder, run.folder.record(), run.news()
     default = (record.drain_seconds if record else 0) + ANSWER_S
     limit = duration("timeout", default if timeout is None else timeout)
@@ -51,7 +54,8 @@ def down(
     is_next = False
     if replaces and folder.pid() is not None:
         is_next = not _ask_to_end(run, replace(request, replaces=True))
-    for text in _awaited_hosts(run) if was_ending else ():  # Their events were earlier.
+    # Repeat the warnings that were issued before this command started.
+    for text in _awaited_hosts(run) if was_ending else ():
         run.warn(text)
     return _await_end(run, request, news, limit, grows=timeout is None, is_next=is_next)
 
@@ -65,13 +69,16 @@ def _await_end(
     grows: bool,
     is_next: bool,
 ) -> DownReport:
-    """`grows`: the limit does, while outputs arrive or machines go.  `is_next`: the reconciler has
-    made way for this process."""
+    """Wait until the run has ended, starting a reconciler for the teardown if none runs.
+
+    With `grows`, the time limit is extended while outputs arrive or machines are removed.
+    `is_next` means that the old reconciler has exited so that this process can start the next one.
+    """
     folder, record = run.folder, run.folder.record()
     deadline, tries, error = time.monotonic() + limit.total_seconds(), 0, None
     asked: int | None = None
     has_failed_before = bool(record and record.left and folder.pid() is not None)
-    # The open file tells this run from a later one in the same place.
+    # Keeping the lock file open distinguishes this run from a later one at the same path.
     with suppress(FileNotFoundError), folder.lock.open("ab") as lock:
         while True:
             pid, record = folder.pid(), folder.record()
@@ -105,7 +112,7 @@ def _await_end(
 
 
 def silent_hosts(status: RunStatus) -> list[str]:
-    """The warnings that give the way around a host for which nodes wait."""
+    """Return the warnings about unreachable hosts that nodes are waiting for."""
     if status.silent_hosts is None:
         return [text for text in status.warnings if names_silent_host(text)]
     return list(status.silent_hosts)
@@ -123,7 +130,7 @@ def _incomplete(run: Connection, error: str) -> DownReport:
 
 
 def _ended(run: Connection, news: Cursor[RunEvent]) -> DownReport:
-    """The results, and the events after the last look, have moved with the folder."""
+    """Report the last events from the run's archived folder, and build the final report."""
     ended = next((f for f in ended_runs() if id_of(f) == id_of(run.folder)), None)
     if ended is None:
         return DownReport(run.name, True, unchecked=(_NO_RECORD,))
@@ -145,7 +152,10 @@ def _report_of_end(run: Connection, ended: RunFolder) -> DownReport:
 
 
 def _refuse_to_forget_outputs(run: Connection) -> None:
-    """`gc` removes the machines of a run that is forgotten, and fetches nothing."""
+    """Raise RequestRefused if a node of an exited Python program may hold unfetched outputs.
+
+    Once the run is forgotten, `gc` removes its machines without fetching anything.
+    """
     status = run.folder.last_status()
     groups = {group.group for group in status.groups if group.outputs_to}
     if owing := [n.node for n in status.nodes if n.group in groups and n.machine]:
@@ -157,7 +167,10 @@ def _refuse_to_forget_outputs(run: Connection) -> None:
 
 
 def _forget(run: Connection) -> DownReport:
-    """End the run of a program that is gone.  Its providers cannot be made without it."""
+    """Archive the run of an exited Python program, and report the machines that it has left.
+
+    They cannot be removed here, because only that program can create its providers.
+    """
     folder = run.folder
     nodes = (node for node in folder.last_status().nodes if node.state != "stopped")
     left = tuple(f"{n.node} at provider {n.provider}: {n.machine or 'unknown'}" for n in nodes)
@@ -175,14 +188,14 @@ def _forget(run: Connection) -> DownReport:
 
 
 def _ask_to_end(run: Connection, request: protocol.Down) -> bool:
-    """False: the reconciler is gone."""
+    """Ask the reconciler to end the run.  Return False if it has exited without answering."""
     try:
         run.ask(request, protocol.Done)
     except NoAnswer as error:
         if run.folder.other_host():
             if request.abandon_outputs:
                 raise
-            return True  # It acts on the mark.
+            return True  # The reconciler will see the `down` marker file.
         if run.folder.pid() is not None:
             raise NoAnswer(f"{error}.  The run ends as soon as a reconciler works") from None
         return False
@@ -192,8 +205,10 @@ def _ask_to_end(run: Connection, request: protocol.Down) -> bool:
 
 
 def complete_teardown(run: Connection, timeout: timedelta | None = None) -> RunStatus:
-    """Carry on with an end that was interrupted, and return the results of the run.  They
-    count as untold until the caller says otherwise."""
+    """Finish an interrupted teardown, and return the run's results.
+
+    The results stay marked as unreported until the caller clears that mark.
+    """
     run.folder.mark_untold()
     report = down(run, timeout, abandon_outputs=False)
     if report.left or not run.has_ended() or (results := run.readable().results()) is None:
@@ -203,14 +218,14 @@ def complete_teardown(run: Connection, timeout: timedelta | None = None) -> RunS
 
 
 def way_out(folder: RunFolder) -> str:
-    """What to do when a drain has left machines that may have outputs."""
+    """Return advice for when a drain has left machines that may hold outputs."""
     again, abandon = hint(folder, "down"), hint(folder, "down --abandon-outputs")
     first = keeps_trying(folder) or f"{again} tries again"
     return f"{first}\n{abandon} ends the machines without their outputs"
 
 
 def keeps_trying(folder: RunFolder) -> str:
-    """What to know of a reconciler that goes on after its drain.  Empty: there is none."""
+    """Return advice if the reconciler is still retrying a failed drain, or else ""."""
     pid, record = folder.pid(), folder.record()
     if not (pid and record and record.keeps_trying):
         return ""

@@ -37,13 +37,13 @@ from cluster_reconciler.messages.codes import AT_SCHEDULER, CORDONED, WaitKind
 KEPT_NAMED_MAX = 5
 WAIT = timedelta(minutes=10)
 BRIEF = timedelta(seconds=1)
-"""A wait that is no longer is one of many, whose caller tells what holds it up."""
+"""The timeout up to which a wait prints no warnings, because its caller polls and reports them."""
 QUEUE_S = 10.0
-"""How long a change watches nodes in a queue, so that it sees a quick start or a refusal."""
+"""The seconds for which a change watches queued nodes, to catch a quick start or a refusal."""
 
 
 def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
-    """See `Run.wait`."""
+    """Wait until all jobs have ended, or without jobs until all nodes run.  See `Run.wait`."""
     limit = None if timeout is None else duration("timeout", timeout)
     news, began = run.news(), time.monotonic()
     while True:
@@ -57,7 +57,7 @@ def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
 
 
 def successful(results: RunStatus) -> RunStatus:
-    """The results of a run that has done its work.  Raises why it has not."""
+    """Return `results` if the run succeeded, or else raise the error that explains why not."""
     if results.refusal is not None:
         remains = remains_of(results)
         end = "the run has ended" if remains else "the run has ended, and nothing is left"
@@ -70,7 +70,7 @@ def successful(results: RunStatus) -> RunStatus:
 
 
 def remains_of(results: RunStatus) -> list[str]:
-    """Lines about what the drain of a run that has ended has left, or could not look at."""
+    """Return lines about the outputs that an ended run left behind, and what it could not check."""
     record = RunFolder(Path(results.run.folder)).record() if results.run.state == "ended" else None
     if record is None:
         return []
@@ -79,7 +79,10 @@ def remains_of(results: RunStatus) -> list[str]:
 
 
 def kept_lines(folders: Sequence[str]) -> list[str]:
-    """For `DownReport.kept_outputs`.  A sweep may leave a hundred on each machine."""
+    """Return lines that tell the user which folders hold unfetched outputs.
+
+    Many folders share one line, because a sweep may leave a hundred on each machine.
+    """
     if len(folders) > KEPT_NAMED_MAX:
         where = f"{len(folders)} folders: {some(folders, KEPT_NAMED_MAX)}"
         advice = "copy what you need, then remove them"
@@ -91,7 +94,10 @@ def kept_lines(folders: Sequence[str]) -> list[str]:
 def _wait_for_jobs(
     run: Connection, news: Cursor[RunEvent], limit: timedelta | None
 ) -> RunStatus | None:
-    """Or for the end of a run that is cut short.  None: there are no jobs, or no more."""
+    """Wait until the jobs have finished or the run has ended, and return the status.
+
+    Returns None if the run has no jobs, unless it is ending for lack of money or machines.
+    """
     deadline = time.monotonic() + (inf if limit is None else limit.total_seconds())
     told = ""
     while True:
@@ -125,7 +131,7 @@ def _wait_for_jobs(
 
 
 def _why_held(run: Connection, status: RunStatus) -> str:
-    """The stopped jobs, with the ways out.  Empty: there is none."""
+    """Return a message if stopped jobs keep the run from finishing, or else ""."""
     if not (stopped := stopped_jobs(status)):
         return ""
     names = stopped
@@ -146,8 +152,10 @@ def wait_after(
     *,
     leaves_queues: bool = False,
 ) -> RunStatus:
-    """Wait until all nodes run and jobs have begun, with the events from an earlier moment.
-    `leaves_queues`: without a timeout, also return when only a scheduler holds the run up."""
+    """Wait until all nodes run and jobs have begun, reporting the events from `news`.
+
+    With `leaves_queues` and no timeout, also return when only a scheduler's queue holds the run up.
+    """
     from cluster_reconciler.actors.control.client.repeated_failures import Failures  # noqa: PLC0415 - slow
 
     deadline = time.monotonic() + (default if timeout is None else timeout).total_seconds()
@@ -178,7 +186,8 @@ def wait_after(
         elif (status.started if jobs else status.converged) or began >= queued_at + QUEUE_S:
             return status
         earlier, barred = barred, _waits_for_cordoned_hosts(status)
-        told |= _warn(run, (earlier & barred) - told, timeout)  # One look may see a wait that ends.
+        # Warn only after two polls in a row, because the wait may be about to end.
+        told |= _warn(run, (earlier & barred) - told, timeout)
         if timeout is None and any(map(_has_own_limit, status.nodes)):
             deadline = time.monotonic() + default.total_seconds()
         if why and timeout is None:
@@ -190,7 +199,7 @@ def wait_after(
 
 
 def in_queues(status: RunStatus) -> list[NodeView]:
-    """The nodes that wait for their turn at a scheduler."""
+    """Return the nodes that wait in a scheduler's queue."""
     return [node for node in status.nodes if node.wait_kind == WaitKind.QUEUE]
 
 
@@ -205,7 +214,10 @@ def _waits_only_for_queues(status: RunStatus) -> bool:
 
 
 def _waits_for_cordoned_hosts(status: RunStatus) -> set[str]:
-    """A person has caused these, perhaps long ago, and can end them."""
+    """Return a warning for each group that waits for cordoned hosts.
+
+    A user cordoned those hosts, perhaps long ago, and can put them back into use.
+    """
     first = {n.group: n.waits_for for n in reversed(status.nodes) if n.wait_kind in CORDONED}
     return {f"group {group} waits for {what}" for group, what in first.items()}
 
@@ -217,7 +229,10 @@ def _warn(run: Connection, texts: set[str], timeout: timedelta | None) -> set[st
 
 
 def _has_own_limit(node: NodeView) -> bool:
-    """A setup, a fetch and a scheduler's queue may take far longer than a start."""
+    """Return whether the node is in a setup, fetch or queue, where the default timeout is paused.
+
+    These may take far longer than a start.
+    """
     if node.wait_kind in AT_SCHEDULER:
         return True
     is_fetched = node.wait_kind == WaitKind.FETCH and not node.error

@@ -21,7 +21,7 @@ from cluster_reconciler.executors.provider import ProviderError
 KEPT_FOR = timedelta(days=7)
 RUNS_MAX = 50
 BYTES_MAX = 512 * 1024 * 1024
-"""Of all together.  The oldest go first, and the latest stays whatever its size."""
+"""The size limit for all ended runs together.  The oldest go first; the latest always stays."""
 
 _KEPT = {
     "output",
@@ -37,7 +37,7 @@ _KEPT = {
 
 
 def archive(folder: RunFolder) -> None:
-    """Move the folder of a run that has ended.  If that fails, it is removed."""
+    """Move an ended run's folder to the archive, or delete the folder if the move fails."""
     root = folder.path.parent.with_name(ENDED_RUNS)
     # The slow part comes first, because clients take the move for the reconciler's end.
     earlier = _unexpired(root)
@@ -64,7 +64,7 @@ def archive(folder: RunFolder) -> None:
 
 
 def ended_runs() -> list[RunFolder]:
-    """The latest first."""
+    """Return the folders of the ended runs in the archive, latest first."""
     try:
         return [RunFolder(path) for path in _unexpired(runs_dir().with_name(ENDED_RUNS))]
     except ProviderError:
@@ -72,35 +72,38 @@ def ended_runs() -> list[RunFolder]:
 
 
 def is_archived(folder: RunFolder) -> bool:
-    """Whether it is one of `ended_runs`."""
+    """Return whether the folder is in the archive of ended runs."""
     return folder.path.parent.name == ENDED_RUNS
 
 
 def ended_at(folder: RunFolder) -> float:
-    """When one of `ended_runs` has ended, in seconds since the epoch."""
+    """Return when an archived run ended, in seconds since the epoch."""
     return int(folder.path.name.partition(".")[0]) / 1e9
 
 
 def id_of(folder: RunFolder) -> str:
-    """The id that the run has, or had before its end."""
+    """Return the run's id, without the timestamp that archiving adds to the folder's name."""
     return folder.path.name.rpartition(".")[2]
 
 
 def ended_id(folder: RunFolder) -> str:
-    """Tells one of `ended_runs` from all others, also from those of the same file."""
+    """Return an id of the form NAME@HASH that distinguishes this ended run from all others."""
     number = id_of(folder).rpartition("-")[0]
     name = name if (name := folder.origin().name).isprintable() else ""
     return f"{name or number}@{crc32(folder.path.name.encode()) % 16**6:06x}"
 
 
 def is_superseded(folder: RunFolder) -> bool:
-    """Whether it has ended, and another run has had its id since."""
+    """Return whether the run has ended and a later run has used the same id."""
     same = (one for one in (*run_folders(), *ended_runs()) if id_of(one) == id_of(folder))
     return is_archived(folder) and next(same, folder).path != folder.path
 
 
 def _unexpired(root: Path) -> list[Path]:
-    """Also removes the others: no process stays behind to do that on time."""
+    """Return the archived folders that have not expired, latest first, and delete the others.
+
+    Readers do the cleanup because no background process exists for it.
+    """
     found, oldest = [], (time.time() - KEPT_FOR.total_seconds()) * 1e9
     with suppress(OSError):
         for path in sorted(root.iterdir(), reverse=True):

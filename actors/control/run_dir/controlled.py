@@ -23,59 +23,65 @@ from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 CLOSED_S = 7 * 24 * 3600
 OF_THE_LAPTOP: set[int] = set()
-"""On a controller: the ids of the runs that the caller's own machine keeps."""
+"""The ids of the runs that the connected laptop manages itself.  Used only on a controller."""
 MIRROR_LOCKS = ExitStack()
-"""On a controller: they keep the project as it is until the reconciler has read it."""
+"""The locks that keep a controller's copy of the project unchanged until the reconciler reads it.
+"""
 
 
 class Controlled(Struct, frozen=True):
-    """A shape file or a `run`, and what its later subcommands need without reading it."""
+    """The local record of a run on a controller.
+
+    It holds what later subcommands need, so that they do not have to read the shape file.
+    """
 
     host: str
     python: str = ""
     file: str = ""
-    """Empty for `run`."""
+    """The path of the shape file, or empty if the `run` subcommand started the run."""
     directory: str = ""
     names: tuple[str, ...] = ()
-    """The latest first.  A file starts another run when its name is changed."""
+    """The run names that the file has had, latest first.  A changed name starts another run."""
     run_ids: tuple[int, ...] = ()
-    """As this machine computes them.  They are the host's too if the file has `owner`."""
+    """The run ids as computed on this machine.  They match the controller's if `owner` is set."""
     outputs: tuple[str, ...] = ()
     variables: tuple[str, ...] = ()
     secret_files: dict[str, str] = {}
-    """Each with the path that is written in the shape file, unless that is relative."""
+    """Maps each secret file to its path as written in the shape file (empty if that is relative).
+    """
     extras: tuple[str, ...] = ("dashboard", "metrics")
     plug_ins: tuple[str, ...] = ()
     clouds: tuple[str, ...] = ()
     applied: tuple[str, ...] = ()
-    """The shape files that the user has named.  The host cannot have another one read."""
+    """The shape files that the user has applied.  The controller may ask only for these."""
     host_id: str = ""
-    """Of the host's state directory, since a name may come to lead elsewhere."""
+    """The id of the controller's state directory, to detect a host name that now leads elsewhere.
+    """
     is_open: bool = False
     saved_at: float = 0.0
-    """When it was opened or closed."""
+    """The time at which the record was opened or closed, in seconds since the epoch."""
 
     @property
     def path(self) -> Path:
-        """Where it is stored."""
+        """Return the path of the file that stores this record."""
         text = ascii(self.file or (self.names, self.directory)).encode()
         return default_state_dir() / "controllers" / f"{crc32(text):08x}{adler32(text):08x}.json"
 
     @property
     def name(self) -> str:
-        """For `--run`."""
+        """Return the run's latest name, which `--run` accepts."""
         return self.names[0] if self.names else ""
 
     def is_called(self, name: str) -> bool:
-        """Also by the id that `ps --all` shows for one of its ended runs."""
+        """Return whether `name` is one of the run's names, or a NAME@HASH id from `ps --all`."""
         return name in self.names or name.rpartition("@")[0] in filter(None, self.names)
 
     def is_of(self, file: str) -> bool:
-        """Also where `apply` has handed the run to a project that was moved."""
+        """Return whether the run belongs to this shape file, even if it was moved and reapplied."""
         return file == self.file or (file in self.applied and not os.path.exists(self.file))
 
     def save(self) -> None:
-        """It outlasts a power cut when this returns.  Raises OSError."""
+        """Write the record atomically, and sync it to disk.  Raises OSError."""
         from cluster_reconciler.executors.synced import sync_folder, write_synced  # noqa: PLC0415
 
         self.path.parent.mkdir(0o700, parents=True, exist_ok=True)
@@ -87,8 +93,10 @@ class Controlled(Struct, frozen=True):
 
     @contextmanager
     def starting(self, host_id: str) -> Iterator[None]:
-        """Opens the record, which nothing closes during the block.  Raises OSError, and
-        RequestRefused if a start elsewhere has come first."""
+        """Save the record as open, and keep other commands from closing it during the block.
+
+        Raises OSError, and RequestRefused if the run was started on another controller first.
+        """
         with locked(self.path.with_suffix(".lock"), fcntl.LOCK_SH):
             with locked(self.path.with_name("lock"), fcntl.LOCK_EX):
                 name = "" if self.name in map(str, self.run_ids) else self.name
@@ -98,7 +106,11 @@ class Controlled(Struct, frozen=True):
             yield
 
     def close_if(self, is_over: Callable[["Controlled"], bool]) -> None:
-        """No start overlaps the question, which is asked of the record as it is stored now."""
+        """Close the record if `is_over` is true for its currently stored version.
+
+        A lock keeps starts from overlapping the check.  Nothing happens while a start is in
+        progress.
+        """
         lock = locked(self.path.with_suffix(".lock"), fcntl.LOCK_EX | fcntl.LOCK_NB)
         with suppress(OSError), lock:
             for now in controlled_runs():
@@ -108,7 +120,7 @@ class Controlled(Struct, frozen=True):
 
 @contextmanager
 def locked(path: Path, mode: int) -> Iterator[None]:
-    """With this mode of `flock`.  Raises OSError."""
+    """Hold a `flock` of this mode on the file during the block.  Raises OSError."""
     path.parent.mkdir(0o700, parents=True, exist_ok=True)
     with open(path, "a+b") as file:
         fcntl.flock(file, mode)
@@ -116,7 +128,7 @@ def locked(path: Path, mode: int) -> Iterator[None]:
 
 
 def controlled_runs() -> list[Controlled]:
-    """The latest first."""
+    """Return the records of runs on controllers, latest first, and delete the expired ones."""
     found = []
     with suppress(Exception):  # There is no state directory, and so there are no records.
         for path in (default_state_dir() / "controllers").glob("*.json"):
@@ -130,14 +142,17 @@ def controlled_runs() -> list[Controlled]:
 
 
 def is_kept_elsewhere(run_id: int) -> bool:
-    """Whether the other machine of the two may have a run of this id."""
+    """Return whether this run id may be in use on a controller, or on a controller's laptop."""
     return run_id in OF_THE_LAPTOP or any(
         run_id in r.run_ids for r in controlled_runs() if r.is_open
     )
 
 
 def why_not_at(host: str, file: str, name: str) -> str | None:
-    """Why this file, by its `full_name`, must not start at this host, or without one here."""
+    """Return an error message if this run is already on another controller than `host`.
+
+    An empty `host` means this machine.  `file` must come from `full_name`.
+    """
     from shlex import quote  # noqa: PLC0415
 
     for run in controlled_runs():

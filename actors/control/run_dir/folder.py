@@ -44,15 +44,21 @@ from cluster_reconciler.executors.synced import sync_folder
 from cluster_reconciler.messages.codes import WaitKind
 
 VERSION = 3
-"""The latest of `run.json`.  From 2 on it stands inside a cover: see `_covered`.  3 has
-`finishes_jobs`, without which an earlier release would stop the jobs that it takes over."""
+"""The latest format version of `run.json`.
+
+From version 2 on, the record is wrapped in a placeholder: see `_covered`.  Version 3 adds
+`finishes_jobs`, without which an earlier release would stop the jobs that it takes over.
+"""
 ENDED_RUNS = "ended-runs"
-"""The folder beside that of the runs, to which a run moves at its end."""
+"""The name of the archive folder, next to `runs`, to which a run moves when it ends."""
 HANDOVER_S = 15.0
 SILENT_S = 120.0
-"""A reconciler of another host counts as dead when it has not touched its lock for so long."""
+"""The seconds after which a reconciler on another host counts as dead if its lock is untouched."""
 _PID_BYTES = 20
-"""Earlier releases read so much of the lock.  The holder's pid, host and boot follow."""
+"""The length of the pid field that starts the lock file, which is all that earlier releases read.
+
+The holder's pid, host and boot id follow.
+"""
 
 
 _NOT_RECORDED = Unchecked(
@@ -63,71 +69,80 @@ _NOT_RECORDED = Unchecked(
 
 
 class Record(Struct, frozen=True):
-    """`run.json`: what `ps`, `down` and `gc` need when neither reconciler nor shape file exists."""
+    """The content of `run.json`, which lets `ps`, `down` and `gc` work without a reconciler or a
+    shape file.
+    """
 
     version: int
     name: str
     run_id: int
     file: str
-    """The one that was used last.  Empty if a Python program has made the shape."""
+    """The shape file that was applied last, or empty if a Python program made the shape."""
     first_file: str
-    """The one of the start."""
+    """The shape file with which the run was started."""
     background: bool
     unattended: float
     started_at: datetime
     places: tuple[str, ...]
-    """Where its machines are.  Runs of one number that share none of these are different runs."""
+    """The provider locations of the run's machines.  Runs with the same number are different runs
+    if they share no location.
+    """
     files: dict[str, Any]
-    """The content of these two files when they were used, by path."""
+    """The parsed contents of `file` and `first_file` when they were applied, by path."""
     providers: dict[str, Any]
-    """The settings of the providers that have its machines."""
+    """The settings of the providers that hold the run's machines."""
     environment: dict[str, str] = {}
     """The variables that choose the Docker engine."""
     drain_seconds: float = 120.0
     left: tuple[str, ...] = ()
     error: str | None = None
-    """Why the last try to end the run has failed."""
+    """The reason why the last try to end the run failed."""
     directory: str = ""
-    """The current directory of the start."""
+    """The directory in which the run was started."""
     owner: str = ""
-    """The file whose project has the run.  Empty in records of version 0.2.0: `first_file`."""
+    """The shape file whose project owns the run.  If empty (version 0.2.0), `first_file` applies.
+    """
     typed: str = ""
-    """`owner` as it was given, perhaps through a link that later leads to a newer version."""
+    """The path of `owner` as the user typed it, with links that may later point to a newer version.
+    """
     inode: int = 0
-    """That of the owner's directory."""
+    """The inode of the directory that contains the `owner` file."""
     program: str = ""
-    """Set if a Python program keeps the run: its store, or else its directory."""
+    """The store path, or else the directory, of the Python program that manages the run, if any."""
     keep: bool = False
-    """The run goes on when its jobs have ended."""
+    """Whether the run stays up after its jobs have ended."""
     is_command: bool = False
-    """`run` has made its file, so it is no project's run."""
+    """Whether the `run` subcommand generated the shape file, so that no project owns the run."""
     keeps_trying: bool = False
-    """The reconciler that has written `left` goes on until those machines are gone."""
+    """Whether the reconciler keeps trying to remove the machines listed in `left`."""
     is_detached: bool = False
-    """With `keeps_trying`: a later `down` replaces that reconciler."""
+    """Whether a later `down` may replace the reconciler that is retrying a failed drain."""
     machines_last: float | None = None
-    """The seconds after which its machines destroy themselves without a reconciler."""
+    """The seconds after which the run's machines destroy themselves without a reconciler."""
     unchecked: tuple[Unchecked, ...] = (_NOT_RECORDED,)
-    """What its drain could not look at."""
+    """The hosts and services that the drain could not check for leftover machines."""
     kept_outputs: tuple[str, ...] = ()
-    """See `DownReport`."""
+    """The working folders whose outputs were never fetched, each as HOST:PATH."""
     outputs_last: float | None = None
-    """The seconds after `unattended` at which the first pod ends with its outputs."""
+    """The seconds from the end of the `unattended` time until the first pod's outputs are lost."""
     finishes_jobs: bool = False
-    """`unattended = "finish"`.  The field `unattended` is then the time of all but the jobs."""
+    """Whether the shape has `unattended = "finish"`.  If so, `unattended` does not limit jobs."""
     commands: tuple[str, ...] = ()
-    """See `RunInfo`.  They stay when the run's end removes `files`."""
+    """Each group's command, with secrets masked.  These stay when archiving clears `files`."""
 
     @property
     def leaves_nodes(self) -> bool:
-        """Whether nodes may run on after the end of its reconciler."""
+        """Return whether nodes may keep running after the reconciler exits."""
         return bool(self.unattended) or self.finishes_jobs
 
 
 def _covered(record: Record) -> dict[str, object]:
-    """Version 0.2.0 would set a newer store aside and destroy machines with unfetched outputs, and
-    its `up` overwrites a record of a higher version.  So it is shown a background run of another
-    name and without a file, which its `up`, `down` and `gc` all leave alone."""
+    """Wrap the record in a version 1 placeholder that keeps release 0.2.0 from touching the run.
+
+    That release would set a newer store aside and destroy machines with unfetched outputs, and its
+    `up` overwrites a record of a higher version.  The placeholder shows a background run with
+    another name and no file, which its `up`, `down` and `gc` all leave alone.
+    """
     cover = Record(
         1,
         f"{record.name or record.run_id} (needs upgrade)",
@@ -145,7 +160,9 @@ def _covered(record: Record) -> dict[str, object]:
 
 
 class Origin(Struct, frozen=True):
-    """Whose run it is.  This much is also read from a record of a newer format."""
+    """The fields of `run.json` that say which project owns the run, readable in newer
+    formats too.
+    """
 
     name: str = ""
     file: str = ""
@@ -158,19 +175,23 @@ class Origin(Struct, frozen=True):
 
     @property
     def own_file(self) -> str:
-        """The file of the project that has the run.  Empty if a Python program made the shape."""
+        """Return the shape file that owns the run, or "" if a Python program made the shape."""
         return self.owner or self.first_file or self.file
 
     @property
     def is_displaced(self) -> bool:
-        """Whether a project with another name has taken the path of this run's project."""
+        """Return whether a project with another name now occupies the path of this run's
+        project.
+        """
         file = Path(self.own_file)
         is_new = bool(self.inode) and inode_of(file.parent) not in {0, self.inode}
         return is_new and declared_name(file) != self.name
 
     @property
     def files(self) -> set[Path]:
-        """Those that stand for this run.  There is none if a Python program has made the shape."""
+        """Return the shape files that refer to this run (none if a Python program made the
+        shape).
+        """
         if self.is_displaced:
             return set()
         linked = self.typed and full_name(self.typed)
@@ -178,8 +199,10 @@ class Origin(Struct, frozen=True):
 
     @property
     def directories(self) -> set[Path]:
-        """Those of its files, and their projects.  The one where it was started counts only if
-        the run is part of no project."""
+        """Return the directories of the run's shape files and of their projects.
+
+        If the run is part of no project, the directory in which it was started is included.
+        """
         parents = {file.parent for file in self.files}
         projects = {*filter(None, map(project_of, parents))}
         counts = self.directory and not projects and not self.is_displaced
@@ -195,7 +218,7 @@ class _Versioned(Struct):
 
 
 class _Holder(Struct, frozen=True):
-    """What the lock file says.  Earlier releases name no host."""
+    """The process that the lock file names as its holder.  Earlier releases store only the pid."""
 
     pid: int
     host: str = ""
@@ -215,9 +238,11 @@ class _Holder(Struct, frozen=True):
         return f"{first}{self.pid}\n{self.host}\n{self.boot}\n".encode(errors="replace")
 
     def may_be_unseen(self, descriptor: int) -> bool:
-        """Whether it lives although the lock is free: on some shared file systems, a lock holds
-        only for the host that has taken it."""
-        # The boot tells another host from a container of this one, or this one under a new name.
+        """Return whether the holder may be alive on another host although the lock looks free.
+
+        On some shared file systems, a lock is visible only on the host that took it.
+        """
+        # The same boot id means this host, even in a container or under a new name.
         if self.host in {"", socket.gethostname()} or self.boot == boot_id():
             return False
         return abs(time.time() - os.fstat(descriptor).st_mtime) < SILENT_S
@@ -227,7 +252,7 @@ T = TypeVar("T")
 
 
 class RunFolder:
-    """The folder need not exist."""
+    """Reads and writes the files in one run's state folder, which need not exist yet."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -237,19 +262,24 @@ class RunFolder:
         self._held: int | None = None
 
     def record(self) -> Record | None:
-        """None if it is missing or damaged, or if a newer version wrote it."""
+        """Read `run.json`.  Return None if it is missing, damaged, or from a newer release."""
         found = self._read("run.json", Record)
         return found if found and found.version <= VERSION else None
 
     def origin(self) -> Origin:
-        """From the last status if the record is damaged.  Empty if nothing tells."""
+        """Return which project owns the run, using the last status if `run.json` is damaged.
+
+        All fields are empty if neither can be read.
+        """
         if (origin := self._read("run.json", Origin)) and (origin.own_file or origin.directory):
             return origin
         status = self._read("status.json", _StatusHead)
         return status.run if status else Origin()
 
     def why_too_new(self) -> str | None:
-        """A message if a newer release has stored this run.  Then nothing may change it."""
+        """Return an error message if a newer release stored this run, which must then stay
+        as is.
+        """
         from cluster_reconciler.actors.store import file as store  # noqa: PLC0415  # slow
 
         for name, known in ("run.json", VERSION), (self.store.name, store.VERSION):
@@ -280,16 +310,21 @@ class RunFolder:
             (self.path / name).unlink()
 
     def pid(self) -> int | None:
-        """The reconciler's.  None: none runs.  0: one runs, and has not written its pid.  Ask
-        `other_host` before you signal it."""
+        """Return the reconciler's pid, None if none runs, or 0 if it has not written its pid.
+
+        Check `other_host` before sending a signal to the pid.
+        """
         return holder.pid if (holder := self._holder()) else None
 
     def host(self) -> str | None:
-        """Where the reconciler runs.  None: none does, or it has not said so."""
+        """Return the reconciler's host name, or None if none runs or its host is not recorded."""
         return (holder.host or None) if (holder := self._holder()) else None
 
     def other_host(self) -> str | None:
-        """`host`, unless it is this one.  Login nodes share their home folders."""
+        """Return the reconciler's host name if that is not this host, or else None.
+
+        This happens on login nodes, which share their home folders.
+        """
         return host if (host := self.host()) != socket.gethostname() else None
 
     def _holder(self) -> _Holder | None:
@@ -303,20 +338,23 @@ class RunFolder:
         return None
 
     def is_ending(self) -> bool:
-        """Whether `down` was asked for."""
+        """Return whether `down` was requested."""
         return os.path.exists(self.path / "down")
 
     def mark_ending(self) -> None:
-        """Make `down` outlast a kill.  Without room for the mark, the request alone must do."""
+        """Record that `down` was requested, so that the request survives a killed reconciler.
+
+        A failure to write the marker, as on a full disk, is ignored.
+        """
         self._touch("down")
 
     def is_hurried(self) -> bool:
-        """Whether a new start waits for the end, which then waits for no silent host."""
+        """Return whether a new start is waiting, so the teardown should skip unreachable hosts."""
         return os.path.exists(self.path / "hurry")
 
     @contextmanager
     def hurried(self) -> Iterator[None]:
-        """For the time of such a wait."""
+        """Signal, during the block, that a new start is waiting for this run's teardown."""
         self._touch("hurry")
         try:
             yield
@@ -324,37 +362,37 @@ class RunFolder:
             self._unlink("hurry")
 
     def mark_handed_over(self) -> None:
-        """The reconciler ends for a `down` that starts the next one."""
+        """Record that the reconciler exits so that a `down` command can start its replacement."""
         self._touch("handed-over")
 
     def is_handed_over(self) -> bool:
-        """Whether that was so lately that others leave the start to that `down`."""
+        """Return whether a `down` command is about to start a replacement for the reconciler."""
         with suppress(OSError):
             return 0 <= time.time() - (self.path / "handed-over").stat().st_mtime < HANDOVER_S
         return False
 
     def is_untold(self) -> bool:
-        """Whether the command that was to report the results has not got that far."""
+        """Return whether the run's results have yet to be reported to the user."""
         return os.path.exists(self.path / "untold")
 
     def mark_untold(self) -> None:
-        """The mark moves to the archive with the results, and stays until `mark_told`."""
+        """Mark the run's results as not yet reported.  The marker is archived with them."""
         self._touch("untold")
 
     def mark_told(self) -> None:
-        """From now on, a start runs all jobs anew."""
+        """Mark the run's results as reported, so that the next start runs all jobs again."""
         self._unlink("untold")
 
     def is_continuation(self) -> bool:
-        """Whether `up --failed` has begun this run with the results of another."""
+        """Return whether `up --failed` started this run from the results of an earlier one."""
         return os.path.exists(self.path / "continuation")
 
     def mark_continuation(self) -> None:
-        """The mark moves to the archive."""
+        """Record that this run continues an earlier one.  The marker is archived with the run."""
         self._touch("continuation")
 
     def info(self) -> RunInfo:
-        """What can be told without the reconciler's answer."""
+        """Build the run's summary from its files, without asking the reconciler."""
         run = self._stored_info()
         if self.path.parent.name != ENDED_RUNS:
             return run
@@ -404,12 +442,14 @@ class RunFolder:
         )
 
     def stored_spend(self) -> SpendView | None:
-        """As the store has it now, with or without a reconciler."""
+        """Return the spend according to the store, whether or not a reconciler runs."""
         return self.info().spend or stored_spend(self.store, None, 0.0)
 
     def results(self, *, finds_outputs: bool = True) -> RunStatus | None:
-        """The last status of a run with jobs or outputs, from the moment when its end begins.
-        `finds_outputs`: look for those that a later run has moved, which is slow."""
+        """Return the final status of a run with jobs or outputs, or None before it begins to end.
+
+        With `finds_outputs`, also locate the outputs that a later run has moved, which is slow.
+        """
         if (found := self._status_in("results.json")) is None:
             return None
         run = self.info()
@@ -419,12 +459,17 @@ class RunFolder:
         return replace(found, run=with_counts(run, found.nodes))
 
     def queued_nodes(self) -> list[NodeView]:
-        """Those that had a machine in a scheduler's queue, by the status that was stored last."""
+        """Return the nodes that were in a scheduler's queue, according to the last stored
+        status.
+        """
         nodes = last.nodes if (last := self._status_in("status.json")) else ()
         return [node for node in nodes if node.machine and node.wait_kind == WaitKind.QUEUE]
 
     def last_status(self) -> RunStatus:
-        """The status as it was stored last.  No node counts as running, because nobody knows."""
+        """Return the last stored status.
+
+        No node is shown as running, since that may be outdated.
+        """
         if results := self.results():
             return results
         if (last := self._status_in("status.json")) is None:
@@ -459,7 +504,7 @@ class RunFolder:
     # -- for the reconciler -----------------------------------------------------------------------
 
     def acquire(self, *, create: bool = True) -> bool:
-        """Take the lock.  False: another process has it.  Raises OSError."""
+        """Take the run's lock.  Return False if another process holds it.  Raises OSError."""
         for _ in range(25):  # `pid` holds it for a moment.
             for folder in (self.path.parent.parent, self.path.parent, self.path) if create else ():
                 folder.mkdir(0o700, parents=True, exist_ok=True)
@@ -485,11 +530,11 @@ class RunFolder:
 
     @property
     def is_held(self) -> bool:
-        """Whether this object has the lock."""
+        """Return whether this object holds the run's lock."""
         return self._held is not None
 
     def beat(self) -> None:
-        """Note that the nodes are attended now."""
+        """Touch the lock file, to record that a reconciler is managing the nodes now."""
         with suppress(OSError):
             os.utime(self.lock)
 
@@ -503,28 +548,28 @@ class RunFolder:
         new.replace(self.path / name)
 
     def write_record(self, record: Record) -> None:
-        """Raises OSError."""
+        """Replace `run.json` atomically, and sync it to disk.  Raises OSError."""
         content = msgspec.to_builtins(record) if record.version == 1 else _covered(record)
         self.write("run.json", json.dumps(content).encode(), durable=True)
 
     def write_results(self, results: RunStatus) -> None:
-        """They outlast a power cut when this returns.  Raises OSError."""
+        """Write the final status to `results.json`, and sync it to disk.  Raises OSError."""
         self.write("results.json", msgspec.json.encode(results), durable=True)
         sync_folder(self.path, is_optional=True)
 
     def forget_results(self) -> None:
-        """The run goes on, or begins anew."""
+        """Delete the stored results, because the run continues or starts again."""
         self._unlink("results.json")
 
     def remove(self) -> None:
-        """Others see the whole folder or none."""
+        """Delete the folder.  It is renamed first, so that no reader sees it half deleted."""
         with suppress(OSError):
             self.path.rename(self.path.with_name(f".gone-{os.urandom(6).hex()}"))
         for folder in [*self.path.parent.glob(".gone-*")]:
             shutil.rmtree(folder, ignore_errors=True)
 
     def release(self) -> None:
-        """May be called again."""
+        """Release the run's lock if this object holds it."""
         if self._held is not None:
             with suppress(OSError):  # Other hosts need not wait for `SILENT_S`.
                 before = os.fstat(self._held)
@@ -535,27 +580,30 @@ class RunFolder:
 
 
 def private(path: str, flags: int) -> int:
-    """An opener for files that only the user can read."""
+    """Open a file, creating it with access for this user only.
+
+    Use it as the `opener` of `open`.
+    """
     return os.open(path, flags, 0o600)
 
 
 def runs_dir() -> Path:
-    """Raises ProviderError if the user has no state directory."""
+    """Return the directory of run folders.  Raises ProviderError without a state directory."""
     return default_state_dir() / "runs"
 
 
 def commands_dir() -> Path:
-    """Where `run` writes its shape files.  Raises ProviderError."""
+    """Return the directory for the shape files that `run` generates.  Raises ProviderError."""
     return default_state_dir() / "commands"
 
 
 def is_command(file: str) -> bool:
-    """Whether `run` has written this shape file.  Raises ProviderError."""
+    """Return whether the `run` subcommand generated this shape file.  Raises ProviderError."""
     return Path(full_name(file)).is_relative_to(os.path.realpath(commands_dir()))
 
 
 def run_folders() -> list[RunFolder]:
-    """Of all runs of this user."""
+    """Return the folders of all this user's runs that have not ended."""
     try:
         found = [RunFolder(path) for path in sorted(runs_dir().glob("[!.]*"))]
     except (OSError, ProviderError):
@@ -569,5 +617,5 @@ def run_folders() -> list[RunFolder]:
 
 
 def folders_with_id(run_id: int) -> list[RunFolder]:
-    """Runs at different providers may have the same id."""
+    """Return the folders of all runs with this id, which runs at different providers may share."""
     return [folder for folder in run_folders() if folder.path.name.startswith(f"{run_id}-")]

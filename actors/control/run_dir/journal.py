@@ -41,18 +41,23 @@ if TYPE_CHECKING:
 
 EVENTS_PART = 1024 * 1024
 OUTPUT_PART = KEPT_BYTES
-"""Of a service.  It counts the bytes that the node has printed, not those of the file."""
+"""The size at which a service's output file is rotated, counted in bytes that the node printed."""
 FREE_MIN = 1024**3
-"""With less room on its disk, or a tenth of a small one, little of a job's output is kept: the
-run's store needs that disk too."""
+"""The free disk space below which little job output is kept, to leave room for the run's store.
+
+On a small disk, the threshold is a tenth of its size.
+"""
 LIVES_PART = 64 * 1024
 ATTEMPTS_MAX, JOB_ATTEMPTS_MAX = 3, 20
-"""A job that continues on a new machine, or after `up --failed`, is still the same work."""
+"""The number of attempts whose output is kept, for a service and for a job.
+
+Jobs keep more, because a job that continues on a new machine is still the same work.
+"""
 REMOVED_MAX = 100
-"""For how many removed nodes the output is kept."""
+"""The number of removed nodes whose output is kept."""
 PENDING_MAX = 1000
 BLOCKS_MAX = 50_000
-"""How many wait in memory for one attempt."""
+"""The most blocks of unwritten output that are held in memory for one attempt."""
 TEXT_MAX, LINE_MAX = 16 * 1024, 64 * 1024
 BLOCK_TIME = timedelta(milliseconds=10)
 """Lines that come within this time are stored together, with the time of the first."""
@@ -63,21 +68,28 @@ _STREAMS = ("stdout", "stderr")
 
 
 class _Record(Struct, frozen=True, array_like=True):
-    """Consecutive lines of one stream."""
+    """A stored block of consecutive output lines from one stream."""
 
     at: datetime
     attempt: int
     is_error: bool
     numbers: tuple[int, int]
-    """The latest of both streams, because the last line of the quieter one may be overwritten."""
+    """The latest line numbers of stdout and stderr.
+
+    Both are stored because rotation may remove the last line of the quieter stream.
+    """
     text: str
     count: int | None = None
-    """Of its lines.  0: one without a number.  None: one line or note, stored by version 0.2.0."""
+    """The number of lines in the block.  It is 0 for a single unnumbered line, and None for a
+    single line or note that version 0.2.0 stored.
+    """
 
 
 class _Limit(Struct, frozen=True):
-    """How much output of an attempt stays: so many first parts, and the last two.  And of how many
-    attempts."""
+    """The limits on a node's stored output.
+
+    For each of the latest `attempts`, the first `first_parts` files and the last two are kept.
+    """
 
     part_size: int
     first_parts: int = 0
@@ -89,7 +101,7 @@ class _Limit(Struct, frozen=True):
 
 
 class _Restart(Struct, frozen=True, array_like=True):
-    """Lines from this time on belong to this life of the attempt."""
+    """The time at which a command restarted on its machine.  Later lines belong to `life`."""
 
     attempt: int
     at: datetime
@@ -97,12 +109,12 @@ class _Restart(Struct, frozen=True, array_like=True):
 
 
 def output_folder(run: Path, node: str) -> Path:
-    """Where the output of this node is kept."""
+    """Return the folder that stores this node's output."""
     return run.joinpath("output", _folder_name(node))
 
 
 def _folder_name(node: str) -> str:
-    """A node's name may be long, and may have any character."""
+    """Return the node's name if it is a safe folder name, or else a hash of it."""
     return node if _PLAIN.fullmatch(node) else sha256(ascii(node).encode()).hexdigest()
 
 
@@ -117,19 +129,19 @@ def _writable(text: str) -> str:
 
 
 class _Block(Struct):
-    """A `_Record` that is not written yet, with the provider's numbers."""
+    """Consecutive output lines that are not written yet, numbered as the provider sent them."""
 
     at: datetime
     is_error: bool
     first: int
     other: int
-    """The latest number of the other stream."""
+    """The latest line number of the other stream (stderr for a block of stdout, and vice versa)."""
     lines: list[str]
     size: int = 0
 
 
 class _Unwritten:
-    """The new output of one attempt.  If the disk is too slow, the oldest is dropped."""
+    """Buffers one attempt's new output.  If the disk is too slow, the oldest lines are dropped."""
 
     def __init__(self) -> None:
         self.blocks: deque[_Block] = deque()
@@ -159,18 +171,21 @@ class _Unwritten:
 
 
 class _Position(Struct):
-    """How far the output of an attempt is kept."""
+    """Tracks how much of an attempt's output has been stored."""
 
     earlier: tuple[int, int] = (0, 0)
-    """By an earlier process.  A takeover sends these lines again."""
+    """The last stdout and stderr line numbers that an earlier reconciler stored.
+
+    A takeover receives those lines again, and skips them.
+    """
     numbers: tuple[int, int] = (0, 0)
     part: int = 0
     filled: int = 0
     added: tuple[int, int] = (0, 0)
-    """To the provider's numbers, if those have begun anew."""
+    """The offsets to add to the provider's line numbers after its numbering has restarted."""
 
     def records(self, attempt: int, unwritten: _Unwritten) -> Iterator[_Record]:
-        """Those of the lines that are not kept already."""
+        """Yield records for the lines that are not stored yet, and advance the position."""
         if unwritten.is_renumbered:
             self.added = self.numbers
         for block in unwritten.blocks:
@@ -187,7 +202,10 @@ class _Position(Struct):
 
 
 class Journal:
-    """Safe for threads.  What cannot be written is lost, and `fault` says why."""
+    """Writes a run's events and its nodes' output to the run's folder.
+
+    It is thread-safe.  Data that cannot be written is lost, and `fault` says why.
+    """
 
     def __init__(
         self,
@@ -195,22 +213,28 @@ class Journal:
         catch_up: Callable[[], None] = lambda: None,
         is_job: Callable[[str], bool] = lambda _node: False,
     ) -> None:
-        """`catch_up` adds the events that have happened and are still on their way."""
+        """Create a journal.
+
+        `flush` calls `catch_up`, which must add any events still in transit.
+        """
         self._is_job = is_job
         self.fault: str | None = None
         self._folder, self._catch_up = folder, catch_up
         self._lock = threading.Lock()
-        """For what waits in memory.  It is never held while the disk is used."""
+        """Guards the in-memory buffers.  It is never held during disk access."""
         self._events: list[RunEvent] = []
         self._output: dict[tuple[str, int], _Unwritten] = defaultdict(_Unwritten)
         self._flushing, self._writing = threading.Lock(), threading.Lock()
         self._lost_events = 0
         self._positions: dict[str, dict[int, _Position]] = {}
         self._lives: dict[str, tuple[int, int]] = {}
-        """For each node that has restarted on its machine: the attempt, and its latest life."""
+        """Maps each node that has restarted on its machine to its attempt and latest life."""
 
     def add(self, event: RunEvent) -> None:
-        """Anything but output.  It is written by `flush`, or when many wait."""
+        """Buffer an event other than output.
+
+        It is written by `flush`, or when the buffer is full.
+        """
         text, details = (_writable(_cut(one, TEXT_MAX)) for one in (event.text, event.details))
         with self._lock:
             self._events.append(replace(event, text=text, details=details))
@@ -218,10 +242,10 @@ class Journal:
             self._write({})
 
     def add_output(self, event: "ClusterEvent") -> None:
-        """A line of output.  It is written by `flush`, so this never waits for the disk."""
+        """Buffer a line of output until the next `flush`.  This never waits for the disk."""
         if event.node is None or event.attempt is None or (line := event.line) is None:
             return
-        if event.step is Step.GAP:  # Here the line numbers tell of it.
+        if event.step is Step.GAP:  # Readers detect the gap from the line numbers.
             return
         line = _cut(line, LINE_MAX)
         if event.step is Step.REDRAWN:
@@ -232,8 +256,11 @@ class Journal:
             )
 
     def flush(self) -> None:
-        """Write what was added.  No line is written before the restart that it follows, since a
-        reader would take it for a line of the earlier start."""
+        """Write the buffered events and output to disk.
+
+        A restart is written before the lines that follow it, or a reader would assign them to the
+        earlier start.
+        """
         with self._flushing:
             with self._lock:
                 output, self._output = self._output, defaultdict(_Unwritten)
@@ -335,10 +362,13 @@ class Journal:
         return found
 
     def prune(self, nodes: Collection[str]) -> None:
-        """Keep the output of these nodes, and of the latest others."""
+        """Delete stored output, except that of these nodes and of the most recently removed
+        ones.
+        """
         with self._writing, suppress(OSError):
             self._positions = {n: known for n, known in self._positions.items() if n in nodes}
-            root = self._folder / "output"  # Names are compared: a status waits for this.
+            # Compare names rather than paths for speed, because status requests wait for this.
+            root = self._folder / "output"
             others = [root / name for name in {*os.listdir(root)} - {*map(_folder_name, nodes)}]
             for folder in sorted(others, key=lambda path: path.stat().st_mtime)[:-REMOVED_MAX]:
                 shutil.rmtree(folder)
@@ -350,21 +380,23 @@ def _latest_attempts(folder: Path) -> Cursor[_Record]:
 
 
 class OutputReader:
-    """Reads the kept output of nodes, each line once.  A note stands where lines are missing."""
+    """Reads the stored output of nodes, each line once, and inserts a note where lines are
+    missing.
+    """
 
     def __init__(self, folder: Path, find: Callable[[], Path] | None = None) -> None:
-        """`find` says where the run's folder is, which moves when the run ends."""
+        """Read from the run's `folder`.  `find` locates that folder after it has been archived."""
         self.folder, self._find = folder, find
         self._cursors: dict[str, Cursor[_Record]] = {}
         self._read_to: dict[tuple[str, int], tuple[int, int]] = {}
         self._restarts: dict[str, tuple[Cursor[_Restart], dict[int, list[_Restart]]]] = {}
 
     def attempts(self, node: str) -> list[int]:
-        """Those that are kept, oldest first."""
+        """Return the node's attempts that have stored output, oldest first."""
         return sorted({attempt for attempt, _ in parts(output_folder(self.folder, node))})
 
     def starts(self, node: str) -> list[tuple[int, int]]:
-        """The attempt and life of each start of its command, oldest first."""
+        """Return the attempt and life of each start of the node's command, oldest first."""
         restarts = self._restarts_of(node)
         return [
             (attempt, life)
@@ -383,15 +415,15 @@ class OutputReader:
         return known
 
     def begin_at(self, node: str, attempt: int) -> None:
-        """Call it before the first read.  Otherwise that begins with the latest three attempts."""
+        """Start at this attempt instead of at the latest three.  Call it before the first read."""
         self._cursors[node] = Cursor(output_folder(self.folder, node), _Record, attempt)
 
     def read(self, node: str) -> list[LogLine]:
-        """The node's lines since the last call."""
+        """Return the node's lines since the last read."""
         return [*self.stream(node)]
 
     def stream(self, node: str) -> Iterator[LogLine]:
-        """The same, with only a few of them in memory."""
+        """Iterate over the node's lines since the last read, holding only a few in memory."""
         return _as_drawn_last(self._stored(node))
 
     def _stored(self, node: str) -> Iterator[LogLine]:
@@ -428,7 +460,10 @@ class OutputReader:
 
 
 def _as_drawn_last(lines: Iterable[LogLine]) -> Iterator[LogLine]:
-    """Of a progress bar, only the latest state stays.  It stands at the end of its start."""
+    """Yield the lines, keeping only the latest state of each progress bar.
+
+    An unfinished bar comes after the other lines from the same start of the command.
+    """
     bars: dict[str, LogLine] = {}
     start = None
     for line in lines:
@@ -444,16 +479,16 @@ def _as_drawn_last(lines: Iterable[LogLine]) -> Iterator[LogLine]:
 
 
 class EventReader:
-    """Reads the kept events, each once.  A `dropped` event stands where rotation removed some."""
+    """Reads the stored events, each once, and inserts a `dropped` event where some are missing."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._cursor = Cursor(folder / "events", RunEvent)
         self._read_to = 0
-        """In bytes since the run's first event."""
+        """The read position, in bytes since the run's first event."""
 
     def read(self) -> list[RunEvent]:
-        """The events since the last call."""
+        """Return the events since the last call."""
         self._cursor.folder, found = self.folder / "events", []
         for part, size, events in self._cursor.pieces():
             if (missing := part * EVENTS_PART - self._read_to) > 0:
@@ -466,5 +501,5 @@ class EventReader:
 
 
 def by_time(streams: Iterable[Iterable[LogLine]]) -> Iterator[LogLine]:
-    """Merge the lines of several nodes."""
+    """Merge the lines of several nodes in time order."""
     return iter(heapq.merge(*streams, key=lambda line: line.at))

@@ -11,7 +11,9 @@ from cluster_reconciler.messages.lifecycle import folder_name
 
 
 def home_of(view: NodeView) -> str:
-    """The folder that its outputs were fetched to.  Empty if it has none."""
+    """Return the folder that the node's outputs were originally fetched to, or "" if it has
+    none.
+    """
     above, name = os.path.split(view.outputs or "")
     if view.origin and name and name != folder_name(view.node):
         return os.path.join(os.path.dirname(above), folder_name(view.node))
@@ -19,14 +21,14 @@ def home_of(view: NodeView) -> str:
 
 
 def place_of(view: NodeView, listed: origins.Listing = origins.names_in) -> str | None:
-    """Where its outputs are now.  None: it has none, or they are gone."""
+    """Return the folder that holds the node's outputs now, or None if there is none."""
     if (folder := home_of(view)) and view.origin:
         return origins.find(folder, view.origin, listed)
     return folder if os.path.isdir(folder) else None
 
 
 def with_moves(status: RunStatus) -> RunStatus:
-    """Outputs that are gone keep their path."""
+    """Return the status with the current paths of moved outputs.  Deleted ones keep their path."""
     listed = cache(origins.names_in)
 
     def moved(view: NodeView) -> NodeView:

@@ -10,13 +10,16 @@ PROJECT_FILES = (PROJECT_FILE, "cluster.yaml", "cluster.yml", "cluster.json")
 
 
 def full_name(file: str) -> str:
-    """The same from every folder.  The file itself may be a link that is changed."""
+    """Return the file's absolute path, with the links in its folder resolved.
+
+    The file itself is not resolved, because it may be a link whose target changes.
+    """
     folder, name = os.path.split(os.path.abspath(file))
     return os.path.join(os.path.realpath(folder), name)
 
 
 def typed_name(file: str) -> str:
-    """Absolute, but with its links, also those through which the shell has entered this folder."""
+    """Return the file's absolute path without resolving links, not even those in `$PWD`."""
     with suppress(OSError):
         typed = os.path.abspath(os.path.join(os.environ.get("PWD", ""), file))
         if full_name(typed) == full_name(file):
@@ -25,20 +28,22 @@ def typed_name(file: str) -> str:
 
 
 def project_file(directory: Path | None) -> Path | None:
-    """The file that makes this directory, or the nearest one above it, a project."""
+    """Return the nearest project file, such as `cluster.toml`, in or above this directory."""
     upwards = (directory, *directory.parents) if directory else ()
     files = (each / name for each in upwards for name in PROJECT_FILES)
     return next(filter(os.path.lexists, files), None)
 
 
 def project_of(directory: Path | None) -> Path | None:
-    """The directory of `project_file`."""
+    """Return the root of the project that contains this directory, or None if there is none."""
     return file.parent if (file := project_file(directory)) else None
 
 
 def changes_hands(owner: Path, file: Path) -> bool:
-    """Whether a run leaves its owner when it uses this file.  A project keeps its run when it
-    applies a file that is part of no project."""
+    """Return whether applying `file` transfers the run away from the shape file `owner`.
+
+    A project keeps its run when it applies a file that is part of no project.
+    """
     old, new = project_of(owner.parent), project_of(file.parent)
     if new is not None:
         return new != old
@@ -46,7 +51,7 @@ def changes_hands(owner: Path, file: Path) -> bool:
 
 
 def inode_of(directory: Path) -> int:
-    """It tells a directory from a later one at the same path.  0: there is none."""
+    """Return the directory's inode, or 0 if it is missing.  It reveals a replaced directory."""
     try:
         return directory.stat().st_ino
     except OSError:
@@ -54,7 +59,9 @@ def inode_of(directory: Path) -> int:
 
 
 def declared_name(file: Path) -> str | None:
-    """The `name` in a shape file, which is not checked otherwise.  None: it cannot be read."""
+    """Return the `name` in a shape file without validating the file, or None if it is
+    unreadable.
+    """
     import json  # noqa: PLC0415  # slow, like the next imports, and rarely needed
     import tomllib  # noqa: PLC0415
 

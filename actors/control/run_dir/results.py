@@ -1,4 +1,4 @@
-"""Puts the results of jobs into a status that is older than their lives."""
+"""Updates a stored status with job results that came after it was written."""
 
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -17,7 +17,7 @@ from cluster_reconciler.messages import Fetched, LogicalNodeId
 
 
 def with_result(view: NodeView, node: ManagedNode, result: Result, versions: Versions) -> NodeView:
-    """The job with this result, and with what its last life tells.  Its state is left as it is."""
+    """Return the job's view with this result and the details of its last life; keep its `state`."""
     life = node.life
     assert life is not None, f"{view.node} has a result"
     missing = life.fetch.missing if type(life.fetch) is Fetched else ()
@@ -40,8 +40,11 @@ def with_result(view: NodeView, node: ManagedNode, result: Result, versions: Ver
 
 
 def with_stored_results(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
-    """For a run without a reconciler, whose last status may be many seconds older than its store.
-    A job counts once its machine is gone, because until then its outputs may be owed."""
+    """Update the node views with the job results in the store, for a run without a reconciler.
+
+    The last status may be many seconds older than the store.  A new result counts only once the
+    job's machine is gone, because until then its outputs may be unfetched.
+    """
     stored = None
     with suppress(StoreRefused):
         stored = RunStore(store).read()

@@ -17,11 +17,11 @@ from cluster_reconciler.actors.control.run_dir.folder import private
 
 T = TypeVar("T")
 PIECE_BYTES = 32 * 1024
-"""So much is read at once, and the rest of its last line."""
+"""The number of bytes to read at once.  Each read is extended to the end of its last line."""
 
 
 def parts(folder: Path) -> list[tuple[int, int]]:
-    """Series and part of each file, oldest first."""
+    """Return the series and part number of each file in the folder, oldest first."""
     try:
         names = [name.partition(".") for name in os.listdir(folder)]
     except OSError:
@@ -30,7 +30,10 @@ def parts(folder: Path) -> list[tuple[int, int]]:
 
 
 def append(folder: Path, series: int, lines: list[bytes], size: int) -> None:
-    """Add the lines to parts of this size.  Raises OSError."""
+    """Append lines to a series, starting a new file whenever one reaches `size`.
+
+    Raises OSError.
+    """
     part = max((part for one, part in parts(folder) if one == series), default=0)
     free, left = size, lines[::-1]
     with suppress(FileNotFoundError):
@@ -52,7 +55,10 @@ def append_to_part(
     series_max: int = 1,
     first_parts: int = 0,
 ) -> None:
-    """Add the lines.  The part exists afterwards, also without any.  Raises OSError."""
+    """Append lines to one file of a series, and delete the files that are no longer kept.
+
+    The file is created even if there are no lines.  Raises OSError.
+    """
     try:
         os.mkdir(folder, 0o700)
         is_first = True
@@ -89,15 +95,16 @@ class Cursor(Generic[T]):
         self._read: dict[tuple[int, int], int] = {}
 
     def read(self) -> list[T]:
-        """The lines since the last call."""
+        """Return the decoded lines that were added since the last call."""
         return [line for _, _, lines in self.pieces() for line in lines]
 
     def pieces(self, find: Callable[[], Path] | None = None) -> Iterator[tuple[int, int, list[T]]]:
-        """The same in pieces, each with the number of its part and how many bytes of that are read
-        now.  No file is open between two pieces.  `find` says where a renamed folder is.
+        """Yield the new lines in batches, as (part number, bytes read of that part, lines).
 
-        It ends with the part that was the last at its beginning, or the next one if that has gone.
-        So a writer that is faster does not keep it going.
+        No file stays open between batches.  `find` locates the folder if it was renamed.
+
+        Reading stops after the part that was last when it began, or the next one if that was
+        deleted, so a faster writer cannot keep it going forever.
         """
         found = self._parts(find)
         self._read = {key: self._read.get(key, 0) for key in found or self._read}
@@ -124,7 +131,7 @@ class Cursor(Generic[T]):
         return [key for key in found if key[0] >= self._first_series]
 
     def _piece(self, key: tuple[int, int]) -> tuple[list[T], bool]:
-        """The next lines of this part, and whether it may have more."""
+        """Return the next lines of this part, and whether it may have more."""
         with open(self.folder / f"{key[0]}.{key[1]}", "rb") as file:
             file.seek(self._read.get(key, 0))
             if is_full := len(data := file.read(PIECE_BYTES)) == PIECE_BYTES:

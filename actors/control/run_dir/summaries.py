@@ -19,7 +19,10 @@ from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.text import shortened
 
 BYTES_MAX, DEPTH_MAX, NUMBERS_MAX, TEXT_MAX = 1_000_000, 10, 200, 200
-"""`NUMBERS_MAX` holds for the whole table too, since each job may have names of its own."""
+"""The limits on a summary file: its size, nesting depth, number of values, and text length.
+
+`NUMBERS_MAX` also applies to the whole table, since each job may use different names.
+"""
 CLOCK_ERROR_S = 2.0
 _FIXED = ("node", "state", "duration", "cost", "note")
 
@@ -29,24 +32,27 @@ class _Summary(Struct, frozen=True):
     fault: str = ""
     path: str = ""
     version: object = None
-    """Of the file when it was read.  None: it was not read."""
+    """The file's inode, times and size when it was read, or None if it was not read."""
 
 
 _NONE = _Summary()
 
 
 class _Unusable(Exception):
-    """Its text follows the name of the file."""
+    """A summary file cannot be used.  The message is shown after the file's name."""
 
 
 class Summaries:
-    """Reads a file again only when it has changed."""
+    """Builds result tables from the jobs' summary files, and rereads a file only if it changed."""
 
     def __init__(self) -> None:
         self._known: dict[tuple[str | None, str | None, str | None], _Summary] = {}
 
     def table(self, status: RunStatus, names: Sequence[str] = ()) -> ResultTable:
-        """See `Run.results`.  No content of a file makes it raise."""
+        """Build the result table for these jobs or groups, as `Run.results` describes.
+
+        An invalid summary file gives a note in its row, never an exception.
+        """
         groups, jobs = {one.group: one for one in status.groups if one.summary}, jobs_of(status)
         if names:
             jobs = [job for job in jobs if job.node in names or job.group in names]
@@ -91,7 +97,10 @@ class Summaries:
         return ResultTable(status.run.name, columns, own, fetched, tuple(map(row, jobs)))
 
     def _of(self, jobs: Iterable[NodeView], groups: dict[str, GroupView]) -> dict[str, _Summary]:
-        """By node.  A job that runs again has the outputs of its last try, which do not count."""
+        """Return the summary of each ended job, by node name.
+
+        A job that is running again is skipped, because its outputs are from its previous try.
+        """
         before, known, found, listed = self._known, {}, {}, cache(origins.names_in)
         for job in jobs:
             if job.group in groups and job.state in {"succeeded", "failed", "stopped"}:
@@ -104,7 +113,7 @@ class Summaries:
 
 
 def _columns(names: Iterable[str], source: str, taken: Container[str]) -> dict[str, str]:
-    """The column of each name.  One that is taken gets its source in front."""
+    """Map each name to a column name, prefixing it with `source` if it is already taken."""
     columns = {name: name for name in names}
     for name in [name for name in columns if name in taken]:
         while columns[name] in taken or columns[name] in columns:
@@ -184,6 +193,6 @@ def _flattened(tree: dict[str, Any], above: str, depth: int) -> Iterator[tuple[s
 
 
 def _text(text: str) -> str:
-    """JSON may have half of a surrogate pair, which no encoding has."""
+    """Shorten the text, and escape lone surrogates, which JSON allows but UTF-8 cannot encode."""
     text = shortened(text, TEXT_MAX)
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
