@@ -1,1 +1,1 @@
-"""Keeps one run: its folder, its control socket and its shape file.  Knows no terminal."""
+"""Manages one run: its folder, control socket and shape file.  It never uses the terminal."""

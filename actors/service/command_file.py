@@ -1,4 +1,4 @@
-"""The shape file of `run`, which lies in the state directory for as long as its run is stored."""
+"""Keeps the shape file that `run` generates in the state directory while its run exists."""
 
 import fcntl
 import os
@@ -16,13 +16,16 @@ from cluster_reconciler.actors.control.run_dir.projects import declared_name, fu
 from cluster_reconciler.executors.provider import ProviderError
 
 START_S = 3600.0
-"""For so long, a file without a stored run may be that of a `run` which is still starting."""
+"""The seconds for which a generated file without a run is kept, in case that is still starting."""
 
 
 @contextmanager
 def command_file(name: str, here: Path, content: str) -> Iterator[Path]:
-    """Holds the file for one run.  The same name in the same directory gives the same file, so it
-    continues a killed run.  Raises RequestRefused."""
+    """Write and lock the generated shape file for `run`, and yield its path.
+
+    The same name in the same directory gives the same path, so a killed run is continued.  Raises
+    RequestRefused.
+    """
     try:
         folder = commands_dir() / sha256(ascii((name, str(here))).encode()).hexdigest()[:16]
         for each in (folder.parent.parent, folder.parent, folder):
@@ -48,7 +51,7 @@ def command_file(name: str, here: Path, content: str) -> Iterator[Path]:
 
 
 def _remove_unused(own: Path) -> None:
-    """The files of runs that have ended, also by `down` after a kill."""
+    """Delete the generated shape files that no stored run uses any more."""
     used = {file.parent for stored in run_folders() for file in stored.origin().files}
     with suppress(OSError):
         for folder in {*own.parent.iterdir()} - used:
@@ -68,7 +71,10 @@ def _write(file: Path, content: str) -> None:
 
 
 def _refuse_taken(name: str, file: Path, content: str) -> None:
-    """A run in the background holds no lock on its file, which must stay as it is."""
+    """Raise RequestRefused if another run or the current project already has this name.
+
+    The lock is not enough, because a background run holds none on its file.
+    """
     is_same = file.exists() and file.read_bytes() == content.encode(errors="replace")
     for folder in run_folders():
         origin, is_free = folder.origin(), is_same or folder.pid() is None

@@ -27,34 +27,37 @@ from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec
 from cluster_reconciler.messages.money import MAX_PRICE, as_price, dollars
 
 TIME_LIMIT = timedelta(minutes=25)
-"""A large image may load for 20 minutes."""
+"""The default time limit in the conformance checks.  A large image may take 20 minutes to load."""
 UNATTENDED_MIN, UNATTENDED_MAX = timedelta(minutes=5), timedelta(minutes=30)
-"""The laws about takeovers need some, and a machine that is left must not wait for hours."""
+"""The bounds on `unattended` during the conformance checks.
+
+The takeover laws need a few minutes, but a leftover machine must not bill for hours.
+"""
 HEADROOM = 1.25
-"""Offers come and go while the laws run."""
+"""The factor by which the price limit exceeds current prices, because offers come and go."""
 _NOT_OF_THE_MACHINE = {"copy", "join_after"}
 
 
 class ConformanceReport(Struct, frozen=True, tag_field="type", tag="conformance"):
-    """What `doctor --conformance --json` prints.  Programs rely on the existing fields."""
+    """The report of `doctor --conformance --json`.  Programs rely on the existing fields."""
 
     file: str
     laws: tuple[Verdict, ...] = ()
     machines: int = 0
     spent: float = 0.0
     stopped: str | None = None
-    """Why not all laws were run."""
+    """The reason why the checks stopped early, if they did."""
     left: tuple[str, ...] = ()
     """The machines that may still exist."""
     error: str | None = None
     faults: tuple[Fault, ...] = ()
     exit_code: int = 0
     report_file: str | None = None
-    """The same as text, without secrets and addresses."""
+    """The path of a text version of this report, without secrets and addresses."""
 
 
 class Prepared(Struct, frozen=True):
-    """Nothing is rented yet."""
+    """A conformance run that is ready to start, with its price quote.  Nothing is rented yet."""
 
     run: PaidRun
     meter: Meter
@@ -64,7 +67,7 @@ class Prepared(Struct, frozen=True):
     def report(
         self, file: str, laws: Sequence[str], verdicts: Sequence[Verdict]
     ) -> ConformanceReport:
-        """When the run has given these verdicts, for the first of the laws."""
+        """Build the report from the verdicts so far, marking the remaining laws as not run."""
         spent, stopped = self.meter.spent(), self.run.stopped
         rest = [Verdict(law, "not run", stopped or "", 0, spent) for law in laws[len(verdicts) :]]
         machines = self.meter.machines().items()
@@ -82,7 +85,10 @@ class Prepared(Struct, frozen=True):
 def prepare(
     loaded: LoadedShape, name: str | None, amount: float, laws: Sequence[str], time_limit: timedelta
 ) -> Prepared:
-    """Raises RequestRefused, ShapeError or ProviderError."""
+    """Set up a conformance run on the machines of group `name`, limited to `amount` dollars.
+
+    Raises RequestRefused, ShapeError or ProviderError.
+    """
     row = _row(loaded, name)
     [group] = [one for one in loaded.shape.groups if one.group_id == row.group]
     offers = sorted(row.offers, key=lambda one: one.rank)[:AT_ONCE]

@@ -1,4 +1,4 @@
-"""What a run does for other processes: it answers on the socket, and keeps status and journal."""
+"""Serves a run to other processes: answers on its socket, and writes its status and journal."""
 
 import os
 import socket
@@ -39,16 +39,22 @@ from cluster_reconciler.messages.addresses import group_of
 
 TICK_S = 0.2
 START_S = 40.0
-"""How long a change waits for the start of the cluster."""
+"""The seconds for which a request waits for the cluster to start."""
 QUEUED_NODES_MAX = 1000
-"""Of one event.  One for each job of a large sweep would push all others out of the journal."""
+"""The most queued jobs that one event lists.
+
+Jobs share events because a large sweep would otherwise push everything else out of the journal.
+"""
 
 _Order = protocol.Scale | protocol.Restart | protocol.Rerun | protocol.Stop | protocol.Start
 _OfExec = protocol.Resolve | protocol.Open
 
 
 class ControlHandler:
-    """Safe for threads.  The disk is used only by threads that the cluster does not wait for."""
+    """Answers control requests, and keeps the run's stored status and journal up to date.
+
+    It is thread-safe.  Only threads that the cluster does not wait for access the disk.
+    """
 
     def __init__(
         self,
@@ -60,10 +66,13 @@ class ControlHandler:
         watched: str | None,
         is_detached: bool,
     ) -> None:
-        """`down` begins the end.  `watched` is the file of `--watch`.  See `RunSettings`."""
+        """Create the handler, which calls `down` to begin ending the run.
+
+        `watched` is the file that `--watch` follows.  `RunSettings` describes `is_detached`.
+        """
         self._is_detached = is_detached
         self.unread: set[AttemptIdentity] = set()
-        """The attempts whose last output their provider may still read.  See `take_unread`."""
+        """The attempts whose final output their provider may still deliver to `take_unread`."""
         self._has_read: set[AttemptIdentity] = set()
         self._latest: dict[str | None, ClusterEvent] = {}
         """The last event of each node that is not gone."""
@@ -72,7 +81,7 @@ class ControlHandler:
         self._run, self._down, self._watched = run, down, watched and full_name(watched)
         self._journal = Journal(run.folder.path, self._catch_up, self._is_job)
         self._has_jobs: dict[str, bool] = {}
-        """For each group that the run has had, up to `_generation`."""
+        """Maps each group that the run has had, up to `_generation`, to whether it is a job."""
         self._generation: int | None = None
         self._server: Server | None = None
         self._desired: DesiredShape | None = None
@@ -86,23 +95,23 @@ class ControlHandler:
         self._progress, self._attempts = FetchProgress(), dict[str | None, int | None]()
 
     def listen(self, say: Callable[[str], None]) -> None:
-        """Open the run's socket.  The run goes on without one."""
+        """Open the run's control socket.  If that fails, report it and continue without one."""
         try:
             self._server = Server(self._run.folder.path, self._handle)
         except OSError as error:
             say(f"no socket can be made in {self._run.folder.path}: {error}; only `down` works")
 
     def note(self, text: str, kind: EventKind = EventKind.PROGRESS) -> None:
-        """Add an event of the reconciler's own."""
+        """Add a message from the reconciler itself to the run's events."""
         self._journal.add(RunEvent(datetime.now(UTC), kind, None, None, text))
 
     def note_unread(self, identity: AttemptIdentity) -> None:
-        """Say in `logs` that nobody has read this attempt's last lines."""
+        """Add a note to the attempt's log that its last lines could not be collected."""
         text = "[any output after the reconciler's end is only in the node's own log files]"
         self._add_output(identity, "stderr", None, text)
 
     def take_unread(self, identity: AttemptIdentity, stream: str, number: int, line: str) -> None:
-        """A line that was read from a machine just before its removal."""
+        """Store a line of output that was read from a machine just before its removal."""
         self._has_read.add(identity)
         self._add_output(identity, stream, number, line)
 
@@ -111,7 +120,10 @@ class ControlHandler:
         self._journal.add_output(replace(event, stream=stream, line_number=number, line=line))
 
     def _is_job(self, node: str) -> bool:
-        """In doubt it is one, because less of a service's output is kept."""
+        """Return whether the node is a job.
+
+        Unknown nodes count as jobs, which keep more output.
+        """
         desired = self._desired
         if desired and (generation := desired.cluster.internals.generation) != self._generation:
             self._generation = generation
@@ -121,7 +133,10 @@ class ControlHandler:
         return self._has_jobs.get(group_of(node), True)
 
     def begin(self, desired: DesiredShape) -> None:
-        """The cluster runs.  Raises RuntimeError if no thread can be started."""
+        """Start recording the events, output and status of the now running cluster.
+
+        Raises RuntimeError if no thread can be started.
+        """
         subscriptions = desired.cluster.internals.subscriptions
         events = subscriptions.reader(past=True)
         subscriptions.tap_output(self._journal.add_output)
@@ -135,14 +150,16 @@ class ControlHandler:
             self._threads.append(thread)
 
     def leave(self) -> None:
-        """The reconciler ends, so nobody may take the run as attended any more."""
+        """Store a last status and stop serving the cluster, as the reconciler exits without a
+        drain.
+        """
         self._store_status()
         with self._storing:
             self._closed.set()
             self._desired = None
 
     def close(self) -> None:
-        """Call it after the cluster is closed."""
+        """Flush the journal and close the socket.  Call it after the cluster is closed."""
         self._closed.set()
         self._started.set()
         for thread in self._threads:
@@ -203,7 +220,7 @@ class ControlHandler:
             if desired and desired.is_spent and self._phase.advance(Phase.ENDING):
                 self._down()
             if self._abandons and desired and desired.cluster.is_draining:
-                with suppress(ClusterError):  # Again and again, as more commands come to an end.
+                with suppress(ClusterError):  # Repeat on each tick, as more commands end.
                     desired.cluster.abandon_outputs()
             if (began := monotonic()) < due:
                 continue
@@ -215,7 +232,10 @@ class ControlHandler:
             due = began + max(1.0, min(30.0, 50 * (monotonic() - began)))
 
     def _store_status(self) -> None:
-        """For `logs`, for the shell's completion, and for the time without a reconciler."""
+        """Write the status to the run's folder if it has changed.
+
+        It is read by `logs`, by shell completion, and by `status` while no reconciler runs.
+        """
         with self._storing:
             if not self._has_news or self._closed.is_set():
                 return
@@ -241,8 +261,11 @@ class ControlHandler:
             self._down()
 
     def _is_stuck(self) -> bool:
-        """Whether the drain fails at rented machines, and no fetch would be lost with it.  At other
-        machines a new reconciler would only begin the wait for a silent host again."""
+        """Return whether the drain keeps failing on rented machines while no fetch is in progress.
+
+        Other machines do not count: a new reconciler would only restart the wait for an unreachable
+        host.
+        """
         latest, record = self._latest.copy().values(), self._run.record
         if not self._phase.is_ending or any(event.step is Step.FETCHING for event in latest):
             return False
@@ -253,7 +276,7 @@ class ControlHandler:
         return is_rented and any(event.kind is EventKind.RETRY for event in latest)
 
     def _give_way(self) -> NoReturn:
-        """End as if killed, which a drain outlasts.  The caller starts the next reconciler."""
+        """Exit at once, so that the client can start a new reconciler to continue the drain."""
         self.note("the reconciler cannot remove the machines, and makes way for a new one")
         self._run.update(error=None, left=(), keeps_trying=False)
         self._run.folder.mark_handed_over()
@@ -323,7 +346,11 @@ class ControlHandler:
         return protocol.Done()
 
     def _if_warm(self, request: protocol.Again | protocol.Down) -> protocol.Done:
-        """Two starts may come at once, and the second must not disturb the jobs of the first."""
+        """Rerun the jobs or end the run, but only if the run is still idle.
+
+        Two `up` commands may arrive together, and the second must not disturb the jobs of the
+        first.
+        """
         if (desired := self._desired) is None:
             raise RequestRefused("the reconciler is starting or ending; try again")
         with desired.lock:
@@ -344,7 +371,8 @@ class ControlHandler:
         with suppress(ClusterClosed):
             status = self._status(details=details)
             self._journal.flush()
-            if status.converged or status.started:  # The next verb may need new nodes' names.
+            # The next subcommand may need the names of new nodes.
+            if status.converged or status.started:
                 self._store_status()
             return status
         return self._run.folder.last_status()
@@ -404,14 +432,16 @@ class ControlHandler:
 
 
 class _QueueEvents:
-    """Events for the jobs that wait for their turn.  The driver has none, as they have no attempt.
-    It compares each status with the one before."""
+    """Derives events for queued jobs by comparing each status with the previous one.
+
+    The driver emits no such events, because queued jobs have no attempt.
+    """
 
     def __init__(self) -> None:
         self._queued: set[str] = set()
 
     def news(self, status: RunStatus) -> list[RunEvent]:
-        """Of the jobs that have begun to wait, and those that have ceased to without a start."""
+        """Return events for the jobs that have entered the queue, or left it without starting."""
         before, self._queued = self._queued, {n.node for n in status.nodes if n.state == "queued"}
         found: dict[tuple[Step, str], list[str]] = defaultdict(list)
         for node in status.nodes:
@@ -432,7 +462,7 @@ class _QueueEvents:
 
 
 def _during_drain(results: RunStatus, status: RunStatus) -> RunStatus:
-    """The cluster has forgotten the results, and still knows the nodes that it ends."""
+    """Merge the job results saved before the drain with the live state of the stopping nodes."""
     going = {node.node: node for node in status.nodes if node.state != "stopped"}
     nodes = tuple(n if n.state == n.result else going.get(n.node, n) for n in results.nodes)
     run = with_counts(status.run, nodes)

@@ -23,23 +23,23 @@ from cluster_reconciler.executors.provider import ProviderError
 
 
 class DetachedCaller(Protocol):
-    """The one who asks for the start."""
+    """The callbacks through which a background start talks to the user."""
 
     say: Callable[[str], None]
     progress: Callable[[RunEvent], None]
 
     def agree(self, quote: Quote) -> None:
-        """Raises RequestRefused unless this is to be paid."""
+        """Ask for consent to the quoted price.  Raise RequestRefused to decline."""
 
     def launched(self, folder: RunFolder) -> None:
-        """A new reconciler keeps the run."""
+        """Report that a new reconciler has started for the run."""
 
     def found(self, folder: RunFolder, run: RunInfo) -> None:
-        """The run has a reconciler already."""
+        """Report that the run already had a reconciler."""
 
 
 class DetachedStart:
-    """Its methods raise ControlError."""
+    """Starts a run in the background, as `up -d` does.  Its methods raise ControlError."""
 
     def __init__(
         self,
@@ -50,7 +50,10 @@ class DetachedStart:
         only_failed: bool,
         timeout: timedelta | None,
     ) -> None:
-        """Finds the folder, once an earlier `down` has ended.  See `RunSettings`."""
+        """Find the run's folder, first completing any unfinished `down`.
+
+        `RunSettings` describes the keyword arguments.
+        """
         self._loaded, self._caller, self._takes_over = loaded, caller, takes_over
         try:
             run_identity.refuse_other_run(loaded, run_identity.folder_of(loaded), takes_over)
@@ -64,7 +67,9 @@ class DetachedStart:
             last_results(loaded, self.folder)  # The reconciler's refusal would lose its exit code.
 
     def run(self, arguments: Sequence[str], timeout: timedelta | None) -> RunStatus:
-        """`arguments` are those of `up` for a new reconciler."""
+        """Launch a reconciler with these `up` arguments if none runs, and wait for the run to
+        start.
+        """
         was_up = self.folder.pid() is not None
         try:
             return self._start(arguments, timeout)
@@ -93,7 +98,7 @@ class DetachedStart:
 
 
 def launch_in(folder: RunFolder, arguments: Sequence[str], ask: Callable[[Quote], None]) -> bool:
-    """Start a reconciler for this folder.  False: another start was faster."""
+    """Start a reconciler for this folder.  Return False if another process started one first."""
     try:
         launch = Launch(arguments)
     except OSError as failure:

@@ -47,7 +47,7 @@ _ADVICE = "check the provider's table and its account"
 
 
 class ProviderCheck(Struct, frozen=True):
-    """What was found for one provider and its groups."""
+    """The findings of `doctor` for one provider and its groups."""
 
     provider: str
     kind: str
@@ -55,14 +55,14 @@ class ProviderCheck(Struct, frozen=True):
 
 
 class DoctorReport(Struct, frozen=True, tag_field="type", tag="doctor"):
-    """What `doctor --json` prints.  Programs rely on the existing fields."""
+    """The report that `doctor --json` prints.  Programs rely on the existing fields."""
 
     file: str
     ok: bool
-    """No finding is an error."""
+    """Whether the checks found no error."""
     providers: tuple[ProviderCheck, ...] = ()
     findings: tuple[Finding, ...] = ()
-    """Of the whole file, such as its budget."""
+    """The findings about the file as a whole, such as its budget."""
     faults: tuple[Fault, ...] = ()
     exit_code: int = 0
 
@@ -70,8 +70,10 @@ class DoctorReport(Struct, frozen=True, tag_field="type", tag="doctor"):
 def diagnose(
     loaded: LoadedShape, *, timeout: timedelta = ANSWER_TIMEOUT, notify: bool = False
 ) -> DoctorReport:
-    """Check all providers at the same time.  Each answer may take `timeout`.  `notify`: send a test
-    notification to the file's targets."""
+    """Check all providers of the file concurrently, allowing `timeout` for each call.
+
+    With `notify`, also send a test notification to the file's targets.
+    """
     secrets: list[str] = []
     groups: dict[str, list[RunNodeGroupSpec]] = {name: [] for name in loaded.providers}
     for group in loaded.shape.groups:
@@ -103,11 +105,12 @@ def diagnose(
 
 
 def _sound(found: Mapping[str, Sequence[Finding]]) -> list[str]:
+    """Return the names of the providers that have no error among their findings."""
     return [name for name in found if all(one.level != "error" for one in found[name])]
 
 
 def _finding(topic: str, level: Literal["warning", "error"], said: str, advice: str) -> Finding:
-    """Our messages give the cause, and after a semicolon what to do.  `advice` is for others."""
+    """Build a finding from a "cause; remedy" message, using `advice` if it has no remedy."""
     cause, remedy = split_cause(said)
     return Finding(topic, level, cause, remedy or advice)
 
@@ -151,7 +154,7 @@ def _texts(value: object, path: Path) -> Iterator[tuple[Path, str]]:
 
 
 def _secrets(topic: str, file: str, texts: Mapping[Path, str], secrets: list[str]) -> list[Finding]:
-    """Read each reference.  Adds what must not be shown to `secrets`."""
+    """Check that each secret reference can be read, and add the values to mask to `secrets`."""
     found, readable = [], 0
     for path, text in texts.items():
         try:
@@ -200,7 +203,9 @@ def _ask(provider: Provider, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Fin
 
 
 def _offers(prices: OffersReport | None, provider: str, own: Sequence[Finding]) -> list[Finding]:
-    """A provider that tells of its offers by itself is not repeated, unless they have gone."""
+    """Return findings about the provider's offers, or only errors if it has reported them
+    itself.
+    """
     found, has_told = [], any(is_about_offers(one.topic) for one in own)
     for row in prices.groups if prices else ():
         if row.provider == provider and row.error:
@@ -224,12 +229,12 @@ def _money(prices: OffersReport, *, is_whole: bool) -> Iterator[Finding]:
 
 
 def rounded(seconds: float) -> str:
-    """As a duration in whole minutes, unless it is very short."""
+    """Format seconds as a duration, rounded down to whole minutes from ten minutes on."""
     return format_duration(timedelta(seconds=seconds if seconds < 600 else seconds // 60 * 60))
 
 
 def _warnings(loaded: LoadedShape, found: Mapping[str, Sequence[Finding]]) -> Iterator[Finding]:
-    """Those of the file that no check has repeated."""
+    """Yield the shape file's warnings, except those that a provider check has already reported."""
     told = {f"{one.text}; {one.advice}" for findings in found.values() for one in findings}
     for caution in loaded.warnings:
         if caution.text not in told and not isinstance(caution, Unresolved):
@@ -238,7 +243,7 @@ def _warnings(loaded: LoadedShape, found: Mapping[str, Sequence[Finding]]) -> It
 
 
 def _try_targets(file: LoadedShape, *, sends: bool) -> list[Finding]:
-    """`sends`: give each a notification `test`.  Otherwise nothing is run or contacted."""
+    """Check the file's notification targets.  Contact them, with a test, only if `sends` is set."""
     if sends and not file.notify:
         advice = f"write at its top: {EXAMPLE}"
         return [Finding("notify", "error", "the file has no target", advice)]

@@ -48,7 +48,7 @@ OWN_ID = "give this cluster a `run_id` or a name of its own"
 def from_file(
     start: Callable[..., C], path: str | PathLike[str], options: FileOptions, *, serve: object
 ) -> C:
-    """See `Cluster.from_file`.  `start` is `Cluster.start`."""
+    """Start a cluster from a shape file, for `Cluster.from_file`.  `start` is `Cluster.start`."""
     if unknown := sorted(options.keys() - FileOptions.__optional_keys__):
         known = ", ".join(("serve", *sorted(FileOptions.__optional_keys__)))
         raise TypeError(f"from_file has no argument {unknown[0]}; beside the file it takes {known}")
@@ -82,13 +82,13 @@ def from_file(
 
 
 def _with_own_id(cluster: C) -> C:
-    """The program has not chosen the run id, so its later shapes need not repeat it."""
+    """Make the cluster keep its run id for later shapes, since the program did not choose it."""
     cluster.internals.keeps_run_id = True
     return cluster
 
 
 def _refuse_stored_run(loaded: LoadedShape) -> None:
-    """A start without that run's store would make its nodes a second time."""
+    """Raise RunLocked if the file has a stored run, whose nodes a new start would duplicate."""
     with suppress(ProviderError):  # Without a state directory no run is stored.
         if (folder := folder_of(loaded)).store.exists():
             if is_of_another_project(loaded.file, folder):
@@ -106,7 +106,10 @@ def started(
     store: RunStore | Path | None,
     name: object,
 ) -> C:
-    """The rest of `Cluster.start`.  `name` is its `serve`."""
+    """Start a cluster for `Cluster.start`, and serve it to the command line if requested.
+
+    `name` is the `serve` argument: False, True, or a name for the run.
+    """
     path = store.path if isinstance(store, RunStore) else store
     path = path if isinstance(path, Path) else None  # `start` refuses what is no store.
     if name is False:
@@ -135,7 +138,10 @@ def started(
 
 
 def _locked(run_id: RunId, name: str, program: str, *, resumes: bool) -> StoredRun:
-    """Where a program's machines are is not known, so no other stored run may have its id."""
+    """Lock the folder for a Python program's run.  Raises RunLocked if another run has its id.
+
+    The location of a program's machines is unknown, so any run with the same id might share them.
+    """
     folder = RunFolder(runs_dir() / f"{run_id}-{sha256(name.encode()).hexdigest()[:8]}")
     for other in folders_with_id(run_id):
         record = other.record()
@@ -167,8 +173,10 @@ def _guarded(
     store: Path | None,
     own: RunFolder | None = None,
 ) -> C:
-    """Start, unless the providers have machines of a stored run.  An equal id is not enough,
-    because other providers see other machines.  Raises RunLocked, or as `start`."""
+    """Call `start`, or raise RunLocked if the providers have machines of another stored run.
+
+    An equal run id alone is no conflict, because different providers see different machines.
+    """
     stored = folders_with_id(run_id)
     # A start with the store of a run is that run, and its service has checked the others.
     path = os.path.realpath(store) if store else None
@@ -194,7 +202,10 @@ def _guarded(
 
 
 def _has_machines_of(folder: RunFolder, run_id: RunId, providers: Sequence[Provider]) -> bool:
-    """The stored status may be older than a node's machine, so the node's name is compared."""
+    """Return whether any of the providers has a live machine of the run in this folder.
+
+    Node names are compared, because the stored status may be older than a node's machine.
+    """
     nodes = {(node.provider, node.node) for node in folder.last_status().nodes}
     for provider in providers:
         listing = partial(checked_listing, provider, run_id)

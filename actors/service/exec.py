@@ -1,4 +1,4 @@
-"""The way from the name of a node to its provider and attempt, for `exec`, `cp` and `port-forward`.
+"""Finds a node's provider and attempt by its name, for `exec`, `cp` and `port-forward`.
 
 A node with a machine is found in the state without a message to the driver, so a thousand sessions
 cost it nothing.
@@ -25,13 +25,13 @@ from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeStag
 
 
 class ExecRouter:
-    """The nodes of one cluster.  Methods raise ControlError, and what the cluster raises."""
+    """Opens exec sessions on a cluster's nodes.  Methods raise ControlError and cluster errors."""
 
     def __init__(self, cluster: Cluster, folder: RunFolder) -> None:
         self._cluster, self._folder = cluster, folder
 
     def answer(self, request: protocol.Resolve | protocol.Open) -> protocol.Members | socket.socket:
-        """For any thread."""
+        """Resolve a name to nodes, or open a session on a node.  Any thread may call it."""
         if isinstance(request, protocol.Open):
             return self._open(request.node, request.request)
         if self._find(request.name):
@@ -39,7 +39,9 @@ class ExecRouter:
         return self._group(request.name)
 
     def _find(self, name: str) -> tuple[OpensNodes, AttemptIdentity] | None:
-        """None: it is no node with a machine."""
+        """Return the node's provider and attempt, or None unless `name` is a node with a
+        machine.
+        """
         node = self._cluster.internals.node(name)
         if node is None or (record := node.record).stage is NodeStage.DESTROYED:
             return None

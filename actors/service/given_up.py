@@ -1,4 +1,4 @@
-"""Goes on looking for nodes that were given up on a silent host, whatever the file says by now.
+"""Keeps trying to clean up nodes that were abandoned on an unreachable host.
 
 A provider tries only the hosts of its list.  This covers a host that has left the list, and a
 provider that was removed or has other settings.
@@ -17,14 +17,14 @@ from cluster_reconciler.executors.providers.common.abandoned import given_up, ma
 from cluster_reconciler.messages import RunId
 
 TIMEOUT_S, BACKGROUND_TIMEOUT_S = 2.0, 17.0
-"""How long a silent host is tried while a person waits, and in the background."""
+"""The seconds to wait for an unreachable host: while a user waits, and in the background."""
 PAUSE_S = 10.0
 
 
 def try_hosts(
     nodes: Collection[GivenUp], seconds: float = TIMEOUT_S, stop: threading.Event | None = None
 ) -> list[str]:
-    """See `sweep`, which is slow to import."""
+    """Try to remove these abandoned nodes from their hosts; return the folders of kept outputs."""
     if not nodes:
         return []
     from cluster_reconciler.executors.providers.ssh.sweep import sweep  # noqa: PLC0415
@@ -33,8 +33,11 @@ def try_hosts(
 
 
 def check_given_up(folder: RunFolder, listed: Iterable[HostView] = ()) -> list[str]:
-    """Lines about the hosts on which this run has given nodes up.  They are tried first, unless a
-    reconciler does that, or they were just `listed` in vain."""
+    """Retry the hosts on which this run has abandoned nodes, and describe what remains there.
+
+    Hosts are not contacted if a reconciler runs, or if `listed` shows that they have just failed to
+    answer.
+    """
     if (record := folder.record()) is None or not (nodes := given_up(record.run_id)):
         return []
     silent = {host.name for host in listed if host.cause and host.state != "gone"}
@@ -45,20 +48,20 @@ def check_given_up(folder: RunFolder, listed: Iterable[HostView] = ()) -> list[s
 
 
 class Search:
-    """Tries the hosts of one run in the background, from its start until `end`."""
+    """Retries the hosts with a run's abandoned nodes on a background thread, until `end`."""
 
     def __init__(self, run_id: RunId, providers: Sequence[Provider], *, is_named: bool) -> None:
         self._run_id, self._is_named = run_id, is_named
         self._providers = [*by_kind(providers, lambda can: can.outages).values()]
         self.kept: set[str] = set()
-        """What `sweep` has returned."""
+        """The folders with unfetched outputs that the search has found on the hosts."""
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="given-up", daemon=True)
         if self._providers or given_up(run_id):
             self._thread.start()
 
     def end(self, *, tries: bool) -> None:
-        """`tries`: once more.  Only the first call does anything."""
+        """Stop the search, after one last try if `tries` is set.  Later calls do nothing."""
         if not self._stop.is_set():
             self._stop.set()
             if self._thread.is_alive():
@@ -67,8 +70,10 @@ class Search:
                 self.kept.update(try_hosts(self._untried()))
 
     def unchecked(self) -> list[Unchecked]:
-        """Those that no provider names.  Runs without a name share their id, so there they may be
-        another project's."""
+        """Describe the abandoned nodes that may still run and that no current provider reports.
+
+        Unnamed runs share their id, so in such a run these nodes may belong to another project.
+        """
         nodes = given_up(self._run_id)
         others = (one for one in nodes if not any(p.owns(one) for p in self._providers))
         return [Unchecked(text, self._is_named) for text in may_still_run(others)]

@@ -26,7 +26,10 @@ HostRequest = protocol.Hosts | protocol.MarkHosts
 
 
 def answer(request: HostRequest, cluster: Cluster) -> HostList:
-    """Also while the run ends, which may wait for a host.  Raises ControlError."""
+    """List or mark the hosts of a running cluster.  Raises ControlError.
+
+    This also works while the run ends, because the drain may be waiting for a host.
+    """
     drain = cluster.internals.hosts
     if isinstance(request, protocol.MarkHosts) and request.mark is None:
         return _resume(request, cluster)
@@ -41,7 +44,10 @@ def answer(request: HostRequest, cluster: Cluster) -> HostList:
 
 
 def _resume(request: protocol.MarkHosts, cluster: Cluster) -> HostList:
-    """A host may be avoided at any kind of provider, and have a mark at one that lists it."""
+    """Put hosts back into use: clear their marks, and stop avoiding them.
+
+    Any kind of provider may avoid a host, but only providers with a host list have marks.
+    """
     inner, run_id = cluster.internals, cluster.shape.run_id
     fleets = by_kind(inner.providers, lambda can: can.hosts)
     unlisted = [
@@ -65,8 +71,10 @@ def _resume(request: protocol.MarkHosts, cluster: Cluster) -> HostList:
 
 
 def answer_alone(request: HostRequest, folder: RunFolder | None) -> HostList:
-    """For a run without a reconciler, or one that is not up.  None: the current project, which has
-    never had a run.  Raises ControlError."""
+    """List or mark hosts without a reconciler, by creating the providers temporarily.
+
+    `folder` is None for the current project if it has never had a run.  Raises ControlError.
+    """
     if not (file := folder.origin().file if folder else str(current_project())):
         raise RequestRefused("only the run's Python program knows its hosts; start that again")
     if folder is not None and not is_archived(folder):
@@ -79,7 +87,7 @@ def answer_alone(request: HostRequest, folder: RunFolder | None) -> HostList:
 
 
 def _with_stored_nodes(found: HostList, folder: RunFolder) -> HostList:
-    """A silent host cannot tell a new provider which nodes it has."""
+    """Fill in the nodes of unreachable hosts from the run's last stored status."""
     nodes = folder.last_status().nodes
 
     def completed(host: HostView) -> HostView:
@@ -138,7 +146,7 @@ def _listed(
         placed = {one.node for host in listed if host.state == "up" for one in host.nodes}
         for host in listed:
             nodes = tuple(sorted({one.node for one in host.nodes}))
-            # A node that is placed has just gone elsewhere, if this host still keeps a slot for it.
+            # Hide the reserved slots of nodes that have already moved to another host.
             kept_for = tuple(node for node in host.kept_for if node in nodes or node not in placed)
             view = HostView(
                 host.name,

@@ -31,7 +31,10 @@ from cluster_reconciler.messages.shape import first_node
 _Answer = Callable[[], list[Offer]]
 _PAUSE = timedelta(seconds=2)
 _WAIT_SHARE = 0.8
-"""The rest of the time is for the last try.  If that ran out, the network would be blamed."""
+"""The share of the timeout that may be spent waiting out a rate limit.
+
+The rest is for the last try, because a timeout would be reported as a network problem.
+"""
 
 ANSWER_TIMEOUT = timedelta(seconds=60)
 _CLOSE_TIMEOUT = timedelta(seconds=5)
@@ -41,41 +44,41 @@ class ListedOffer(Offer, frozen=True):
     """An offer for one group."""
 
     machines: int = 0
-    """How many of the group's machines would come from it."""
+    """The number of the group's machines that would be rented from this offer."""
     rank: int = 0
-    """Its place in the order of renting, from 0 on."""
+    """The offer's position in the rental order, starting at 0."""
 
 
 class GroupOffers(Struct, frozen=True):
-    """What fits one group."""
+    """The offers that match one group's requirements."""
 
     group: str
     provider: str
     machines: int
-    """How many it has at the same time."""
+    """The number of machines that the group uses at the same time."""
     prices: Prices
     offers: tuple[ListedOffer, ...] = ()
-    """The cheapest first."""
+    """The matching offers, cheapest first."""
     found: int = 0
-    """How many offers fit, also beyond the limit.  Vast.ai may have more than it was asked for."""
+    """The number of matching offers received, including unlisted ones.  Vast.ai may have more."""
     per_hour: float | None = None
-    """Of all its machines.  None: not known."""
+    """The hourly price of all the group's machines, or None if unknown."""
     error: str | None = None
-    """Why nothing fits, or why the provider could not be asked."""
+    """The reason why no offer matches, or why the provider could not be asked."""
 
 
 class OffersReport(Struct, frozen=True, tag_field="type", tag="offers"):
-    """What `offers --json` prints.  Programs rely on the existing fields."""
+    """The report that `offers --json` prints.  Programs rely on the existing fields."""
 
     file: str
     groups: tuple[GroupOffers, ...] = ()
     per_hour: float | None = None
-    """Of these groups, while most of them run.  None: not known."""
+    """The peak hourly price of the listed groups, or None if unknown."""
     budget: Budget | None = None
     lasts: float | None = None
     """The seconds that the budget's total pays for."""
     findings: tuple[Finding, ...] = ()
-    """What would keep the groups from running, or delay them."""
+    """The problems that would keep the groups from running, or delay them."""
     faults: tuple[Fault, ...] = ()
     exit_code: int = 0
 
@@ -90,16 +93,15 @@ def offers_for(
     providers: Mapping[str, Provider] | None = None,
     spent: float = 0.0,
 ) -> OffersReport:
-    """What fits these groups, or all, with at most `limit` offers for each.
+    """Return the offers for these groups, or for all, listing at most `limit` for each.
 
-    Providers are asked at the same time.  Without `providers` they are made and closed here.  Their
-    errors are in the report.  Unless `is_whole`, one whose service counts the offers that it tells
-    is asked only for a few more than are needed.
+    The providers are queried concurrently, and their errors go into the report.  If `providers` is
+    not given, they are created and closed here.  Unless `is_whole` is set, a provider with a quota
+    on returned offers is asked for only a few more than are needed.
 
-    A price that drifts is the limit that its order would get when the run has `spent` so much.
+    A variable price is shown as the limit that its order would get, given what the run has `spent`.
 
-    Raises:
-        ShapeError: the file has no such group.
+    Raises ShapeError if the file has no such group.
     """
     asked = _selected(loaded, groups)
     to_make = (group.provider for group in asked if providers is None)
@@ -143,7 +145,10 @@ def _selected(loaded: LoadedShape, names: Sequence[str]) -> list[RunNodeGroupSpe
 
 
 def _may_rent(kind: str) -> bool:
-    """The others need not even be made, so that a missing Docker does not hide the prices."""
+    """Return whether this kind of provider may charge for machines.
+
+    Other providers are not created, so that a missing Docker does not hide the prices.
+    """
     return kind not in BUILT_IN or kind_of(kind).rents
 
 
@@ -153,7 +158,10 @@ def _ask(
     timeout: timedelta,
     shown: int | None,
 ) -> tuple[dict[str, Sequence[Offer]], dict[str, str]]:
-    """The offers and the errors, by group.  Groups that want the same machine share a question."""
+    """Query the providers, and return the offers and the errors, each by group.
+
+    Groups that want the same machine share one query.
+    """
     calls: dict[tuple[str, bytes], _Answer] = {}
     answers: dict[str, _Answer] = {}
     for group in groups:
@@ -179,7 +187,10 @@ def _ask(
 
 
 def _checked_offers(search: Callable[[], Sequence[Offer]], timeout: timedelta) -> list[Offer]:
-    """Waits out a rate limit: a reconciler of the same account may be searching too."""
+    """Run the search and validate its offers, retrying while the provider rate-limits it.
+
+    A reconciler that uses the same account may be searching too.
+    """
     deadline = monotonic() + timeout.total_seconds() * _WAIT_SHARE
     while True:
         try:
@@ -243,7 +254,10 @@ def _shortfalls(
 def providers_of(
     loaded: LoadedShape, names: Iterable[str], timeout: timedelta
 ) -> Iterator[tuple[dict[str, Provider], dict[str, str]]]:
-    """The providers by name, and for the other names why they cannot be made."""
+    """Create the named providers for the block.
+
+    Yield them and the creation errors, each by name.
+    """
     made: dict[str, Provider] = {}
     errors: dict[str, str] = {}
     try:
@@ -261,7 +275,7 @@ def providers_of(
 
 
 def cause_of(error: StartFailed) -> str:
-    """What a call of `begin_call` has raised, or that its time is up."""
+    """Describe why a provider call failed: the exception that it raised, or its timeout."""
     if error.__cause__ is None:
         return f"{error}; check the network, or allow more time with --timeout"
     return str(error.__cause__) or type(error.__cause__).__name__

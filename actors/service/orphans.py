@@ -1,4 +1,4 @@
-"""Finds and removes machines with this user's mark that no run knows."""
+"""Finds and removes machines that are tagged as this user's but belong to no known run."""
 
 import threading
 import time
@@ -41,8 +41,11 @@ AT_ONCE = 32
 
 
 def find_orphans(files: list[str], *, removes: bool, named: Collection[str] = ()) -> GcReport:
-    """Ask the providers of these files and of all stored runs.  `named`: machines of other owners
-    that are removed.  Raises RequestRefused."""
+    """Find orphaned machines at the providers of these files and of all stored runs.
+
+    With `removes`, destroy them.  `named` lists machines of other owners to destroy as well.
+    Raises RequestRefused.
+    """
     sources = [*_sources(files)]
     try_hosts(abandoned.given_up())
     return _Search(removes=removes, named=named).run(sources, len(files))
@@ -64,7 +67,7 @@ def forget_hosts(hosts: Collection[str]) -> list[str]:
 
 
 def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
-    """What names providers, each with the variables of its engine."""
+    """Yield each shape whose providers to search, with the environment variables that they need."""
     own = run_identity.engine_variables()
     for loading in map(load, files):
         if loading.loaded is None:
@@ -83,7 +86,10 @@ def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
 
 
 def _is_known(run_id: RunId, place: str) -> bool:
-    """A run whose record cannot be read may have machines anywhere, and so may a program's."""
+    """Return whether a known run with this id may own machines at this provider location.
+
+    A run with an unreadable record may have machines anywhere, and so may a Python program's run.
+    """
     if is_kept_elsewhere(run_id):
         return True
     records = (folder.record() for folder in folders_with_id(run_id))
@@ -99,16 +105,19 @@ class _Search(NoNotices):
         self._found: dict[tuple[str, str], Orphan] = {}
         self._errors: list[str] = []
         self._named_places: list[GivenUp] = []
-        """Those that a provider has among its unchecked ones."""
+        """The abandoned nodes that a provider has already reported as unchecked."""
         self._locks: dict[str, threading.Lock] = {}
-        """By place.  Two providers of one place take the same locks of runs."""
+        """A lock for each provider location, because providers there take the same run locks."""
 
     def warn(self, topic: str, text: str | None) -> None:  # noqa: ARG002
-        """A host that does not answer may have machines."""
+        """Record a provider's warning as an error, since an unreachable host may have machines."""
         self._errors += filter(None, [text])
 
     def run(self, sources: list[tuple[LoadedShape, dict[str, str]]], files: int) -> GcReport:
-        """The first sources are so many files that the user has named."""
+        """Search all providers of the sources.
+
+        The first `files` sources were named by the user.
+        """
         threads, seen = [], []
         run_ids = {loaded.shape.run_id for loaded, _ in sources}
         for number, (loaded, variables) in enumerate(sources):
@@ -161,7 +170,10 @@ class _Search(NoNotices):
             begin_call(timedelta(seconds=5), who, "close", provider.close)()
 
     def _collect(self, provider: Provider, place: str, run_id: RunId) -> None:
-        """Raises RunHeld for the cluster of a Python program that does not serve it."""
+        """Record the machines of an unknown run at this provider, and remove them if requested.
+
+        Raises RunHeld if a Python program manages the run without serving it.
+        """
         who, listing = f"provider {provider.kind}", partial(checked_listing, provider, run_id)
         with ExitStack() as held:
             if (locks := Capabilities.of(provider).locks) is not None:

@@ -1,4 +1,4 @@
-"""How far a run is on the way to its end."""
+"""Tracks whether a run is running, ending, or being left to the next reconciler."""
 
 import threading
 from enum import Enum, auto
@@ -8,13 +8,13 @@ class Phase(Enum):
     """A run goes from RUNNING through ENDING to SEALED, or from RUNNING to LEAVING."""
 
     RUNNING = auto()
-    """From the start on.  It takes changes."""
+    """The initial phase, in which the run accepts changes."""
     ENDING = auto()
-    """Its nodes are to be removed, so it refuses changes."""
+    """The run's nodes are to be removed, so the run refuses changes."""
     SEALED = auto()
-    """Its results are taken too, which the drain would forget."""
+    """The run is ending, and its results have been captured before the drain discards them."""
     LEAVING = auto()
-    """The process ends, and leaves the nodes for the next one."""
+    """The reconciler exits, and leaves the nodes running for the next reconciler."""
 
 
 _NEXT = {Phase.RUNNING: {Phase.ENDING, Phase.SEALED, Phase.LEAVING}, Phase.ENDING: {Phase.SEALED}}
@@ -29,11 +29,14 @@ class RunPhase:
 
     @property
     def is_ending(self) -> bool:
-        """Whether the nodes are to be removed."""
+        """Return whether the run's nodes are to be removed."""
         return self.now in {Phase.ENDING, Phase.SEALED}
 
     def advance(self, phase: Phase) -> bool:
-        """False: the run is there already, or cannot get there any more."""
+        """Move to this phase.
+
+        Return False if the run is already in it or can no longer reach it.
+        """
         with self._lock:
             if is_next := phase in _NEXT.get(self.now, ()):
                 self.now = phase

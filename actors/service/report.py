@@ -1,4 +1,4 @@
-"""What a supervisor tells: its news to a listener, and a report at the end.
+"""The output of a supervisor: progress for a listener, and a final report.
 
 Programs rely on the report: fields may be added, but not renamed or removed.  Times are RFC 3339.
 """
@@ -19,7 +19,7 @@ from cluster_reconciler.executors.log import logger
 
 
 class UpReport(Struct, frozen=True, tag_field="type", tag="report"):
-    """What `up --once --json` prints, and the last line of `up --json`."""
+    """The final report of `up --json`, which is its only output with `--once`."""
 
     file: str
     run_id: int | None = None
@@ -38,87 +38,93 @@ class UpReport(Struct, frozen=True, tag_field="type", tag="report"):
     faults: tuple[Fault, ...] = ()
     warnings: tuple[str, ...] = ()
     finished: bool = False
-    """There were jobs, and each had its result before the drain."""
+    """Whether the run had jobs, and all of them had a result before the drain."""
     failure: str | None = None
-    """The first cause for which a job has failed."""
+    """The cause of the first job failure."""
     results: tuple[NodeView, ...] = ()
     """The jobs after the drain, as `status` shows them."""
     unfetched: tuple[str, ...] = ()
     """The outputs that were given up during the drain, each with its node and the cause."""
     quote: Quote | None = None
-    """What was shown before the start."""
+    """The price quote that was shown before the start."""
     spend: SpendView | None = None
-    """After the drain."""
+    """The estimated costs at the end of the drain."""
     unchecked: tuple[str, ...] = ()
     """The hosts and services that could not be asked at the end, each with what to do."""
     kept_outputs: tuple[str, ...] = ()
-    """See `DownReport`."""
+    """The working folders whose outputs were never fetched, each as HOST:PATH."""
 
 
 class RunListener:
-    """Hears the news of a run, on any thread, and must not block.  This one logs the warnings."""
+    """Receives a run's progress.  This base class only logs the warnings.
+
+    Methods are called on any thread, and must not block.
+    """
 
     def warn(self, text: str) -> None:
-        """What needs the user's attention."""
+        """Report something that needs the user's attention."""
         logger.warning("{}", text)
 
     def say(self, text: str) -> None:
-        """What the supervisor does."""
+        """Report what the supervisor is doing."""
 
     def loaded(self, loading: Loading) -> None:
-        """The file was read for the start."""
+        """Handle the result of loading the shape file at startup."""
 
     def faults(self, faults: tuple[Fault, ...], cautions: tuple[Caution, ...]) -> None:
-        """What is wrong with an edit of the file."""
+        """Report the errors and warnings in an edited shape file."""
 
     def line(self, said: Struct) -> None:
-        """The result of an edit, as data."""
+        """Report the outcome of a file edit as structured data."""
 
     def event(self, event: ClusterEvent) -> None:
-        """An event of the cluster."""
+        """Handle an event of the cluster."""
 
     def converged(self, event: ClusterEvent) -> None:
-        """This event says that the nodes of a shape without jobs are ready."""
+        """Handle the event that all nodes of a shape without jobs are ready."""
 
     def running(self, status: ClusterStatus) -> None:
-        """All nodes run, and the run goes on."""
+        """Report that all nodes are running and that the run stays up."""
 
     def kept(self, status: RunStatus) -> None:
-        """All jobs have ended, and the run goes on."""
+        """Report that all jobs have ended and that the run stays up."""
 
     def nodes(self, status: ClusterStatus) -> None:
-        """A run without jobs ends in this state."""
+        """Report the final state of the nodes of a run without jobs."""
 
     def draining(self, status: ClusterStatus, left: timedelta) -> None:
-        """A slow drain waits for these nodes, and has this time left."""
+        """Report which nodes a slow drain is waiting for, and how much time it has left."""
 
 
 class Reporter:
-    """Collects the report, and tells each part as it becomes known.  For one thread."""
+    """Builds the final report, and passes each part to the listener at once.  Not thread-safe."""
 
     def __init__(self, file: str, listener: RunListener) -> None:
         self.report, self._listener = UpReport(file), listener
         self.signal: str | None = None
-        """Apart from `report`, because a signal handler sets it in the middle of a `note`."""
+        """The name of the signal that interrupted the run, if any.
+
+        It is kept outside `report`, because a signal handler may set it while `note` replaces that.
+        """
 
     def note(self, **fields: object) -> None:
-        """Set fields of the report without telling them."""
+        """Set fields of the report without notifying the listener."""
         self.report = replace(self.report, **fields)
 
     def observe(self, status: ClusterStatus) -> None:
-        """This is the state of the nodes that the report shows."""
+        """Record this status as the final state of the nodes in the report."""
         same = ("generation", "converged", "counts", "nodes", "warnings")
         self.note(**{name: getattr(status, name) for name in same})
         if not any(node.is_job for node in status.nodes):  # Jobs have their results.
             self._listener.nodes(status)
 
     def failed(self, text: str) -> None:
-        """Tell a cause of the run's failure."""
+        """Add a cause of failure to the report, and warn the listener."""
         self._listener.warn(text)
         self.note(error=f"{self.report.error}\n{text}" if self.report.error else text)
 
     def crashed(self, error: BaseException, option: str = "--trace") -> None:
-        """Python's own errors are unclear without their type, or the option whose file it is."""
+        """Report an exception as a failure, adding its type or the option that named its file."""
         if isinstance(error, OSError) and error.filename:
             self.failed(f"{option}: '{error.filename}' cannot be written: {error.strerror}")
         else:

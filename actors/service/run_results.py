@@ -1,4 +1,4 @@
-"""The results of a run's jobs.  A drain forgets them, so they are taken and stored before it."""
+"""Captures the results of a run's jobs before the drain, which makes the cluster forget them."""
 
 import os
 from collections.abc import Collection, Iterator, Mapping
@@ -29,26 +29,29 @@ Nodes = Mapping[LogicalNodeId, ManagedNode]
 
 
 def has_jobs(shape: ClusterShape) -> bool:
-    """Whether a node of it is meant to end."""
+    """Return whether the shape has at least one node that is a job."""
     return any(g.count and g.boot.lifecycle and g.boot.lifecycle.is_job for g in shape.groups)
 
 
 def has_nothing_to_run(shape: ClusterShape) -> bool:
-    """Whether it has job groups, and no group has a node.  A stopped node counts as one."""
+    """Return whether the shape has job groups, but every group's count is 0."""
     lifecycles = (group.boot.lifecycle for group in shape.groups)
     is_empty = not any(group.count for group in shape.groups)
     return is_empty and any(one.is_job for one in lifecycles if one)
 
 
 def has_results(shape: ClusterShape) -> bool:
-    """Whether its end has more to report than that the machines are gone."""
+    """Return whether the shape has jobs or outputs to report when the run ends."""
     lifecycles = (group.boot.lifecycle for group in shape.groups)
     return any(one.is_job or one.outputs for one in lifecycles if one)
 
 
 def at_the_end(status: RunStatus, before: BeforeDrain | None) -> RunStatus:
-    """The status as a drain begins.  A job whose outputs may still be on its machine has a `result`
-    and the state `finishing`.  What else has no result is `stopped`."""
+    """Return the status to store as the results when a drain begins.
+
+    A job whose outputs may still be on its machine has a `result` and the state `finishing`.  Nodes
+    without a result are `stopped`.
+    """
     views = tuple(view if view.result else view.at_rest("stopped") for view in status.nodes)
     status = replace(status, nodes=views, converged=False)
     if before is None:
@@ -64,7 +67,7 @@ def at_the_end(status: RunStatus, before: BeforeDrain | None) -> RunStatus:
 
 
 def _removed(desired: ExpandedShape, nodes: Nodes) -> Iterator[NodeView]:
-    """See `RunStatus.removed`."""
+    """Yield views of the tasks that were removed from a `matrix` after they had begun."""
     versions = Versions(desired)
     for name in sorted(desired.removed & nodes.keys()):
         node = nodes[name]
@@ -80,7 +83,7 @@ def _removed(desired: ExpandedShape, nodes: Nodes) -> Iterator[NodeView]:
 
 
 def _with_lives(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStatus:
-    """Add what the nodes tell about the jobs that are `stopped` or `finishing`."""
+    """Update the `stopped` and `finishing` jobs with results and outputs from the node states."""
     results = results_of(nodes.values(), before.desired, before.at)
     versions = Versions(before.desired)
     # The store of a killed drain has lost the shape that would tell this.
@@ -107,8 +110,10 @@ def _with_lives(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStat
 
 
 def _with_fetched_folders(status: RunStatus) -> RunStatus:
-    """A drain that was killed may have fetched outputs and destroyed their machine.  Then only the
-    folder tells: by its record, or else by being younger than the attempt."""
+    """Add the outputs that a killed drain had already fetched, by looking at the folders.
+
+    A folder counts if its origin record matches, or if it has none and is newer than the attempt.
+    """
     places = {group.group: group.outputs_to for group in status.groups}
     outdated = set(status.outdated)
 
@@ -131,7 +136,7 @@ def _with_fetched_folders(status: RunStatus) -> RunStatus:
 
 
 def _losses(before: Nodes, last: Nodes) -> Iterator[tuple[LogicalNodeId, str]]:
-    """The nodes whose outputs were given up during the drain, each with the reason."""
+    """Yield each node whose outputs were given up during the drain, with the reason."""
     for name, node in last.items():
         if node.life is not None and type(fetch := node.life.fetch) is NotFetched:
             earlier = before.get(name)
@@ -140,8 +145,11 @@ def _losses(before: Nodes, last: Nodes) -> Iterator[tuple[LogicalNodeId, str]]:
 
 
 def _with_losses(status: RunStatus, reasons: Mapping[LogicalNodeId, str]) -> RunStatus:
-    """A success without its outputs is a failure.  `_with_lives` cannot tell that after a killed
-    drain, whose store may lack the job, or have too few members to tell its gang's result."""
+    """Record these lost outputs in the status, and turn the affected successes into failures.
+
+    `_with_lives` cannot do this after a killed drain, whose store may lack the job or some members
+    of its gang.
+    """
     texts: dict[str, str] = {name: lost_outputs(reason) for name, reason in reasons.items()}
     views = (
         replace(view, result="failed", error=texts[view.node])
@@ -158,13 +166,13 @@ class RunResults:
 
     def __init__(self) -> None:
         self.status: RunStatus | None = None
-        """None: no drain has begun, or the run has neither jobs nor outputs."""
+        """The results so far, or None before the drain and for a run without jobs or outputs."""
         self._stored: BeforeDrain | None = None
-        """What the store had, if this process only ends the run."""
+        """The state read from the store, if this reconciler was started only to end the run."""
         self._resting: set[str] = set()
 
     def recover(self, folder: RunFolder) -> RunStatus | None:
-        """The results of a run whose reconciler was killed, for `begin`."""
+        """Rebuild the results of a run whose reconciler was killed, from the run's folder."""
         found, status = folder.results(), folder.last_status()
         stored, now = stored_in(folder), datetime.now(UTC)
         spend = view_of(stored.spend(now)) if stored else None
@@ -186,17 +194,23 @@ class RunResults:
         return at_the_end(replace(status, nodes=tuple(views)), self._stored)
 
     def begin(self, status: RunStatus | None) -> None:
-        """These are the results as far as they are known."""
+        """Set the results as far as they are known."""
         self.status = status
         self._resting = {n.node for n in status.nodes if n.state == n.result} if status else set()
 
     def is_noise(self, event: ClusterEvent) -> bool:
-        """The drain removes each job that has its result, which would read as if it was stopped."""
+        """Return whether to hide this event because it only reports the removal of a finished job.
+
+        The event would read as if the job had been stopped.
+        """
         return event.kind is EventKind.REAPED and event.node in self._resting
 
     def settle(self, left: Collection[str], last: Nodes, before: BeforeDrain | None) -> None:
-        """The drain is over, and has left the machines of these nodes.  `last`: all nodes, as they
-        were in the end.  `before`: the driver's, which is None if it died before the drain."""
+        """Finalize the results after the drain.
+
+        `left` names the nodes whose machines remain, and `last` has the final state of all nodes.
+        `before` is the driver's state before the drain, or None if the driver died earlier.
+        """
         if (status := self.status) is None:
             return
         if before := self._stored or before:

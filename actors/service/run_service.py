@@ -36,54 +36,57 @@ from cluster_reconciler.executors.provider import LeaseState, Provider, Provider
 
 
 class RunSettings(Struct, frozen=True, kw_only=True):
-    """How a run is kept."""
+    """The options that control how a supervisor manages its run."""
 
     file: str = ""
     background: bool = False
-    """The nodes outlive this process, so the run must be stored."""
+    """Whether the nodes outlive this process, which requires the run to be stored."""
     is_detached: bool = False
-    """No terminal or service manager waits for this process, so a later `down` may replace it."""
+    """Whether no terminal or service manager waits for this process, so `down` may replace it."""
     once: bool = False
-    """The run ends as soon as its nodes are running."""
+    """Whether the run ends as soon as its nodes are running."""
     unattended: Unattended | None = None
-    """Overrides the file's."""
+    """A value that overrides `unattended` in the shape file."""
     watch: bool = False
-    """The edits of the file are applied."""
+    """Whether edits of the shape file are applied automatically."""
     timeout: timedelta | None = None
-    """See `TimeLimit`."""
+    """The time within which all nodes must run, or all jobs must end."""
     drain_timeout: timedelta = DRAIN_TIMEOUT
     trace: Path | None = None
     finish: Path | None = None
-    """The folder of a run that is only to be ended."""
+    """The folder of a run to tear down, instead of starting a shape file."""
     takes_over: str | None = None
-    """The run that the user has named.  It may have been started from another file."""
+    """The name of the run to take over, even if it was started from another file."""
     only_takes_over: bool = False
-    """If the run has ended meanwhile, the start is refused: it would repeat the jobs."""
+    """Whether to refuse the start if the run has ended meanwhile, rather than repeat its jobs."""
     in_program: bool = False
-    """A Python program decides when the run ends, and wants other processes to see it."""
+    """Whether the run is served from a Python program, which decides when it ends."""
     keep: bool = False
-    """The run goes on when its jobs have ended."""
+    """Whether the run stays up after its jobs have ended."""
     only_failed: bool = False
-    """The jobs that have succeeded in the last run keep their results."""
+    """Whether the jobs that succeeded in the last run keep their results, as with `--failed`."""
 
 
 Start = Callable[[LoadedShape, RunFolder | None], Cluster]
-"""Starts the cluster of a file, with the store in this folder if there is one."""
+"""A function that starts a file's cluster, with its store in the given folder if there is one."""
 
 
 class RunService:
-    """Used by one thread at a time.  Without a start, the other methods do nothing."""
+    """Connects a cluster to its run folder, control socket and notifications.
+
+    It is not thread-safe.  Until a start method is called, the other methods do nothing.
+    """
 
     def __init__(
         self, settings: RunSettings, warn: Callable[[str], None], down: Callable[[], None]
     ) -> None:
-        """`down` is called, on any thread, when the run is to end."""
+        """Create the service.  `down` is called, on any thread, when the run should end."""
         self._settings, self._warn, self._down = settings, warn, down
         self._run: StoredRun | None = None
         self._handler: ControlHandler | None = None
         self.phase = RunPhase()
         self.desired: DesiredShape | None = None
-        """None until the cluster has started.  From then on the run may have machines."""
+        """The running cluster with its shape file, or None until the cluster has started."""
         self._has_worked = False
         """Whether the stored run has jobs that have ended."""
         self._search: Search | None = None
@@ -91,26 +94,32 @@ class RunService:
         self._readers: set[str] = set()
         """The providers that read a node's last output before they remove it."""
         self._late_readers: set[str] = set()
-        """Those of them that can do so after its machine's end."""
+        """The providers that can read a node's last output even after its machine has ended."""
         self._repeats: str | None = None
-        """Why the start needs the user's explicit yes."""
+        """A warning that the start would spend a used-up budget again, which needs explicit
+        consent.
+        """
         self.machines_last: float | None = None
-        """See `Record`."""
+        """The seconds after which the run's machines destroy themselves without a reconciler."""
         self.outcome = RunResults()
 
     @property
     def is_ending(self) -> bool:
-        """Whether `down` was asked for, or the budget has stopped the run."""
+        """Return whether `down` was requested, or the budget has stopped the run."""
         is_asked = self.phase.is_ending or (self.desired is not None and self.desired.is_spent)
         return is_asked or (self._run is not None and self._run.folder.is_ending())
 
     @property
     def _is_sealed(self) -> bool:
-        """A run that is started only to be ended is sealed from its start on."""
+        """Return whether the final results were captured, as a teardown-only start does at once."""
         return self.phase.now is Phase.SEALED
 
     def start(self, loaded: LoadedShape | None, start_cluster: Start) -> DesiredShape:
-        """None: only end the run of `finish`.  Raises RequestRefused, or as `start_cluster`."""
+        """Lock the run's folder, resume any stored state, and start the cluster.
+
+        If `loaded` is None, only tear down the run in `RunSettings.finish`.  Raises RequestRefused,
+        and whatever `start_cluster` raises.
+        """
         settings = self._settings
         if (run := self._locked(loaded)) is None:
             assert loaded is not None, "`finish` needs its folder"
@@ -158,7 +167,7 @@ class RunService:
         return self.desired
 
     def _warn_of_stopping_jobs(self) -> None:
-        """A plug-in that is a whole provider may not know "finish"."""
+        """Warn about each plug-in provider that does not support `unattended = "finish"`."""
         if (desired := self.desired) and desired.finishes_jobs and not self._is_sealed:
             for one in desired.cluster.internals.providers:
                 if Capabilities.of(one).finishing is None:
@@ -167,7 +176,7 @@ class RunService:
                     )
 
     def start_unstored(self, cluster: Cluster, loaded: LoadedShape) -> DesiredShape:
-        """`start`, for a running cluster that has no folder."""
+        """Adopt a running cluster that has no run folder, instead of calling `start`."""
         self.desired = DesiredShape(cluster, self.phase, loaded)
         return self.desired
 
@@ -184,7 +193,7 @@ class RunService:
         return self._handler
 
     def quote(self, loaded: LoadedShape, providers: Sequence[Provider]) -> Quote | None:
-        """What the start would cost.  None: nothing.  Raises RequestRefused."""
+        """Return the price quote for the start, or None if it is free.  Raises RequestRefused."""
         reruns, background = self._settings.only_failed, self._settings.background
         folder = self._run.folder if self._run else None
         stored = earlier_run.stored_in(folder) if folder else None
@@ -199,7 +208,10 @@ class RunService:
         return quote and replace(quote, repeats=self._repeats)
 
     def keep_unread(self, providers: Sequence[Provider]) -> None:
-        """Call it before the cluster starts, so that `logs` gets what nodes have printed alone."""
+        """Have the providers deliver what nodes printed while no reconciler ran, for `logs`.
+
+        Call it before the cluster starts.
+        """
         for provider in providers:
             can = Capabilities.of(provider)
             if self._handler and can.send_unread_to:
@@ -231,7 +243,7 @@ class RunService:
         return file, start
 
     def start_unfiled(self, run: StoredRun, start: Callable[[], Cluster]) -> DesiredShape:
-        """`start`, for a shape that comes from no file."""
+        """Start and serve a cluster whose shape comes from a Python program, not from a file."""
         self._hold(run).listen(self._say)
         cluster = start()
         no_file = LoadedShape((), file="", shape=cluster.shape, run_id_line=None, is_short=False)
@@ -239,7 +251,7 @@ class RunService:
         return self.desired
 
     def hint(self, verb: str, *words: str) -> str:
-        """The subcommand for this run, to be typed in any directory."""
+        """Format a subcommand for this run so that it works in any directory."""
         return hint(self._run.folder, verb, *words, anywhere=True) if self._run else f"`{verb}`"
 
     def _locked(self, loaded: LoadedShape | None) -> StoredRun | None:
@@ -268,12 +280,12 @@ class RunService:
             self._handler.note(text)
 
     def note_warning(self, text: str) -> None:
-        """Add it to the run's events.  For any thread."""
+        """Add a warning to the run's events.  Any thread may call it."""
         if self._handler is not None:
             self._handler.note(text, EventKind.WARNING)
 
     def begin(self, desired: DesiredShape) -> None:
-        """Begin to answer for the cluster."""
+        """Start serving control requests and sending notifications for the started cluster."""
         settings, record = self._settings, self._run and self._run.record
         is_kept = settings.keep or bool(record and record.keep)
         desired.ends_with_jobs = not (settings.in_program or is_kept)
@@ -296,7 +308,7 @@ class RunService:
             self._follow_targets(desired)
 
     def _follow_targets(self, desired: DesiredShape) -> None:
-        """A run without `notify` has no thread for it."""
+        """Apply the file's notification targets, starting the notifier when it first has any."""
         if self._notifier is not None:
             self._notifier.outbox.use(desired.file)
         elif desired.file.notify:
@@ -316,18 +328,20 @@ class RunService:
         self._follow_targets(desired)
 
     def warn(self, text: str) -> None:
-        """Print it, and add it to the run's events."""
+        """Print a warning, and add it to the run's events."""
         self._warn(printable(text))
         self.note_warning(text)
 
     def silent_hosts(self) -> tuple[str, ...]:
-        """A warning for each host that nodes wait for, with the command that ends the wait."""
+        """Return a warning for each unreachable host that nodes wait for, with how to end
+        the wait.
+        """
         if self._run is None or self.desired is None:
             return ()
         return tuple(self.desired.cluster.internals.hosts.warnings.values())
 
     def status(self, desired: DesiredShape) -> RunStatus:
-        """As `status` shows it.  Raises what the cluster raises."""
+        """Return the run's status, without provider details.  The cluster's errors propagate."""
         return run_status(self._info(desired), desired, details=False)
 
     def _info(self, desired: DesiredShape) -> RunInfo:
@@ -355,7 +369,7 @@ class RunService:
                 self._run.folder.mark_untold()
 
     def settle(self, cluster: Cluster, left: Collection[str]) -> RunStatus | None:
-        """The results after a drain that has left the machines of these nodes."""
+        """Finalize, store and return the results.  `left` names the nodes whose machines remain."""
         if self.desired is not None and self.desired.is_spent:
             self.seal(self.desired)  # A program may have closed the cluster at once.
         if self.outcome.status is None:
@@ -388,7 +402,7 @@ class RunService:
                 self._say(f"the results cannot be stored in {where}; a later `up` runs all jobs")
 
     def keep_trying(self, left: Sequence[object], error: str) -> None:
-        """Tell other processes that the drain is late, and goes on."""
+        """Record and notify that the drain has missed its deadline and is still trying."""
         if self._notifier is not None:
             self._notifier.keep_trying(left, self.outcome.status, self.machines_last)
         if self._run is not None:
@@ -396,13 +410,13 @@ class RunService:
             self._run.update(left=names, error=error, keeps_trying=True, is_detached=is_detached)
 
     def leave(self, why: str | None) -> None:
-        """Say that the nodes stay."""
+        """Report that the reconciler exits and leaves the nodes running."""
         if self._handler is not None:
             self._handler.leave()
         self._say(f"the reconciler ends and leaves the nodes for the next one: {why}")
 
     def remains(self, cluster: Cluster) -> tuple[tuple[Unchecked, ...], tuple[str, ...]]:
-        """After a drain: what could not be checked, and the folders with unfetched outputs."""
+        """Return what the drain could not check, and the folders with unfetched outputs."""
         unchecked, kept = [], {*cluster.internals.kept_outputs()}
         if (search := self._search) is not None:
             search.end(tries=True)
@@ -410,13 +424,16 @@ class RunService:
         return (*cluster.unchecked(), *unchecked), tuple(sorted(kept))
 
     def send_last_notices(self, left: Sequence[object] | None, error: str | None) -> None:
-        """The first part of `end`.  It waits for the targets, within their limit."""
+        """Send the run's final notifications, and wait a limited time for their delivery."""
         if self._notifier is not None:
             results, down = self.outcome.status, self.hint("down")
             self._notifier.end(left, results, error, self.machines_last, down)
 
     def end(self, left: Sequence[object] | None, error: str | None) -> None:
-        """`left`: what the drain has left.  None: there was no drain."""
+        """Send the final notifications, close the socket, and archive or release the run's folder.
+
+        `left` has the machines that the drain left, or is None if there was no drain.
+        """
         self.send_last_notices(left, error)
         if self._handler is not None:
             self._handler.close()

@@ -16,7 +16,7 @@ C = TypeVar("C", bound=Cluster)
 
 
 def store_of(loaded: LoadedShape, folder: RunFolder | None) -> RunStore | None:
-    """The `store` of a file's run that has this folder."""
+    """Return the store in the run's folder, or None if the run has no folder."""
     return RunStore(folder.store, run=loaded.name, file=loaded.file) if folder else None
 
 
@@ -25,8 +25,11 @@ def start_cluster(
     start: Callable[..., C],
     check: Callable[[Sequence[Provider]], None] = lambda _: None,
 ) -> C:
-    """`start` is `Cluster.start` with the arguments that a file does not have.  `check` gets the
-    providers before it.  Raises what these raise, ProviderError and SwarmListenError."""
+    """Create the file's providers and swarm listener, and start the cluster with them.
+
+    `start` is `Cluster.start` with its other arguments bound.  `check` receives the providers
+    first.  Raises ProviderError, SwarmListenError, and whatever these two raise.
+    """
     swarm = loaded.swarm
     with ExitStack() as opened:  # If the start fails, the providers are still open.
         providers = [

@@ -1,4 +1,4 @@
-"""How long the start of a run may take.  `awaited_at_start` says when it has started."""
+"""Limits how long a run may take to start.  `awaited_at_start` decides when it has started."""
 
 from datetime import timedelta
 from math import inf
@@ -17,7 +17,9 @@ QUEUE_POLL_S = 5.0
 
 
 def once_timeout(shape: ClusterShape) -> timedelta:
-    """The default limit of `--once` and `-d`: the slowest group gets its checks' time on top."""
+    """Return the default timeout of `--once` and `-d`: ten minutes, plus the slowest group's time
+    for setup and readiness checks.
+    """
     longest = timedelta(0)
     for boot in (group.boot for group in shape.groups if group.count):
         setup = (
@@ -43,27 +45,27 @@ class TimeLimit:
         self._were_ready: set[str | None] = set()
 
     def begin(self, *, for_jobs: bool) -> None:
-        """The run has a new shape.  That gives services their time again, but not jobs."""
+        """Start the clock for a new shape.  Services get the full time again, but jobs do not."""
         if not self.is_for_jobs:
             self._deadline, self.is_for_jobs = monotonic() + self._seconds, for_jobs
         elif not for_jobs:
             self.lift()
 
     def lift(self) -> None:
-        """The limit was met, so it holds for no later shape."""
+        """Remove the limit for good, once it has been met."""
         self._seconds = self._deadline = inf
 
     def hear(self, event: ClusterEvent) -> None:
-        """Any event of the cluster."""
+        """Record which nodes have been ready.  Call this for every cluster event."""
         if event.kind is EventKind.READY:
             self._were_ready.add(event.node)
 
     def seconds_left(self) -> float:
-        """At least 0."""
+        """Return the seconds until the deadline, or 0 if it has passed."""
         return max(0.0, self._deadline - monotonic())
 
     def has_just_passed(self, cluster: Cluster) -> bool:
-        """Call it often.  True only once."""
+        """Return True once, on the first call after the deadline.  Call this regularly."""
         now = monotonic()
         if self.is_default and self._deadline < inf and now >= min(self._next_poll, self._deadline):
             self._next_poll = now + QUEUE_POLL_S
@@ -76,7 +78,7 @@ class TimeLimit:
         return True
 
     def is_missed(self, status: ClusterStatus, shape: ClusterShape) -> bool:
-        """Whether a run with jobs is to be given up, now that the time has passed."""
+        """Return whether a run with jobs should be given up, now that the deadline has passed."""
         if not self.is_default:
             return True
         later = {group.group_id for group in shape.groups if group.after}

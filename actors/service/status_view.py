@@ -1,4 +1,4 @@
-"""Makes the status that a second terminal gets."""
+"""Builds the run status that clients receive from the cluster's own status."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -29,7 +29,7 @@ from cluster_reconciler.messages.addresses import LOCALHOST, group_of
 
 
 def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStatus:
-    """Raises what the cluster raises."""
+    """Query the cluster, and return the status for clients.  The cluster's errors propagate."""
     status = desired.cluster.status(details=details)
     view = view_of_run(run, desired, desired.cluster.shape, status)
     return with_moves(view) if details else view
@@ -38,7 +38,7 @@ def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStat
 def view_of_run(
     run: RunInfo, desired: DesiredShape, shape: ClusterShape, status: ClusterStatus
 ) -> RunStatus:
-    """For the moment at which the cluster had this shape and this status."""
+    """Build the status for clients from a snapshot of the cluster's shape and status."""
     cluster, file = desired.cluster, desired.file.shape
     run = replace(run, spend=view_of(status.spend))
     stalls = *map(str, status.stalled), desired.provisioning.why_stalled(status)
@@ -99,7 +99,10 @@ def view_of_run(
 
 
 def awaited_nodes(status: ClusterStatus, views: Sequence[NodeView] = ()) -> list[NodeStatus]:
-    """See `awaited_at_start`.  `views`: those of its nodes, if they are made already."""
+    """Return the nodes that must still start before the run counts as started.
+
+    Pass the nodes' `views` if they are already built.
+    """
     unwanted = {node.node for node in status.nodes if not node.desired}
     launched = {node.node for node in status.nodes if node.ready or node.session_id is not None}
     views = views or [*map(_view, status.nodes)]

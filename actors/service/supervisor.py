@@ -51,7 +51,7 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.ids import POOL
 
 POLL_S = 0.25
-"""Python may notice a signal only after a wait."""
+"""The longest single wait of the main loop, because Python may notice a signal only afterwards."""
 RETRY_POLL_S = 0.5
 
 
@@ -59,67 +59,76 @@ class RunEnd(Enum):
     """How a run has ended."""
 
     COMPLETED = auto()
-    """As planned, by `down` or by its budget.  Its results say whether it has succeeded."""
+    """The run ended as planned, by `down`, or by its budget.  The results say if it succeeded."""
     INTERRUPTED = auto()
     UNREAD = auto()
-    """Nobody reads its output any more."""
+    """The run ended because the reader of its standard output has gone."""
     REFUSED = auto()
     """Nothing could be started, and nothing is left."""
     BUDGET_USED_UP = auto()
-    """The last run has spent the total, so nothing was started."""
+    """Nothing was started, because the last run has used up the same budget."""
     NOT_CONVERGED = auto()
     FAILED = auto()
     """Machines are or may be left, or there was an unexpected error."""
 
 
 class Caller(Protocol):
-    """What the caller of `Supervisor.run` does at the steps of a run, on its own thread."""
+    """The callbacks that `Supervisor.run` makes at each stage of a run, on the calling thread."""
 
     def starting(self, folder: RunFolder | None) -> None:
-        """The run is locked, and nothing is rented yet.  An error refuses the start."""
+        """Prepare for the start, once the run is locked and before renting.  An error aborts it."""
 
     def agree(self, quote: Quote, is_over: Callable[[], bool]) -> None:
-        """Raises RequestRefused unless this is to be paid.  `is_over` ends a question."""
+        """Ask for consent to the quoted price, until `is_over()`.
+
+        Raise RequestRefused to decline.
+        """
 
     def started(self, desired: DesiredShape) -> None:
-        """The cluster runs, and other processes reach it."""
+        """Handle the moment when the cluster runs and other processes can reach it."""
 
     def stopped(self) -> None:
-        """No cluster runs any more, and the run is still locked."""
+        """Clean up after the cluster has stopped, while the run is still locked."""
 
 
 class _StartInterrupted(Exception):
-    """Leaves a start that waits for the answer to its quote."""
+    """A signal arrived while the start was waiting for consent to its price."""
 
 
 class Supervisor:
-    """Call either `run` or `serve`, once.  `stop`, `interrupt` and the methods that only read are
-    for any thread, and for signal handlers."""
+    """Starts a run, watches it, and ends it.
+
+    Call either `run` or `serve`, once.  Any thread or signal handler may call `stop`, `interrupt`
+    and the read-only methods.
+    """
 
     def __init__(self, settings: RunSettings, listener: RunListener) -> None:
         self._settings, self._listener = settings, listener
         self.reporter = Reporter(settings.file, listener)
         self.results: RunStatus | None = None
-        """After `run`.  None: the run has neither jobs, outputs nor costs."""
+        """The final status, set by `run`.  None if the run has no jobs, outputs or costs."""
         self.service = RunService(settings, listener.warn, self._down)
         self._phase = self.service.phase
         self._tasks: SimpleQueue[Callable[[], RunEnd | None]] = SimpleQueue()
         self._threads = ThreadPoolExecutor(max_workers=100)
-        """For calls that end with the cluster at the latest."""
+        """The threads for blocking calls, all of which return when the cluster closes."""
         self._served: Future[None] = Future()
-        """Done when `serve` hands the cluster to its program."""
+        """A future that completes when `serve` returns the cluster to the program."""
         self._events: Future[None] | None = None
         self._watcher: FileWatcher | None = None
         self._converging: Future[ClusterStatus] | None = None
-        """The wait for the present shape.  None: it has jobs, whose end is an event."""
+        """The pending wait for the current shape to converge, or None if the shape has jobs."""
         self._running_generation: int | None = None
-        """The latest one whose convergence was told."""
+        """The latest generation that was reported as running."""
         self._limit = TimeLimit(settings.timeout)
         self._leaves_jobs = False
         self._has_doubts = False
         """Whether a host or service that could not be asked at the end may still run nodes."""
         self.release: Callable[[], None] = lambda: None
-        """Call it when `results` are told.  Until then, a start after a kill tells them again."""
+        """Releases the run's folder.  Call it after showing `results` to the user.
+
+        If the process is killed before that, the next start shows them again.
+        """
 
     @property
     def _desired(self) -> DesiredShape:
@@ -133,7 +142,7 @@ class Supervisor:
     # -- in a program, which decides itself when the run ends -------------------------------------
 
     def serve(self, start: Callable[[RunService], DesiredShape]) -> Cluster:
-        """Start a cluster whose run ends when it is closed, or by `down`.  Raises as `start`."""
+        """Start and return a cluster whose run ends when it is closed, or by `down`."""
         try:
             desired = start(self.service)
         except BaseException:
@@ -174,7 +183,7 @@ class Supervisor:
     # -- in a process of its own ------------------------------------------------------------------
 
     def run(self, caller: Caller) -> RunEnd:
-        """Start the run, follow it until it is to end, and end it.  Then call `release`."""
+        """Start the run, watch it until it should end, and end it.  Call `release` afterwards."""
         try:
             ending = self._start(caller) or self._follow()
         except (Exception, SystemExit) as error:  # noqa: BLE001 - a drain must follow any error
@@ -195,7 +204,7 @@ class Supervisor:
         self._tasks.put(lambda: ending)
 
     def interrupt(self, signal_name: str) -> None:
-        """End the run, and every wait on the way there except the drain."""
+        """End the run because of a signal, cutting short every wait except the drain."""
         self.reporter.signal = signal_name
         self.stop(RunEnd.INTERRUPTED)
 
@@ -206,25 +215,33 @@ class Supervisor:
 
     @property
     def drains(self) -> bool:
-        """False: an end would leave the nodes for the next reconciler."""
+        """Return whether ending now removes the nodes, rather than leaving them running."""
         return not self._may_leave or self._phase.is_ending
 
     @property
     def _may_leave(self) -> bool:
-        """Jobs that are to finish also outlast a closed terminal and a shutdown, unlike Ctrl-C."""
+        """Return whether the reconciler may exit and leave the nodes running.
+
+        It may in a background run, or after `lose_terminal` if the jobs are set to finish.
+        """
         return self._settings.background or self._leaves_jobs
 
     def lose_terminal(self) -> None:
-        """Call it before `stop` or `interrupt` if the user has not asked for the end."""
+        """Let jobs with `unattended = "finish"` survive an end that the user did not request.
+
+        Call it before `stop` or `interrupt`, as for a closed terminal or a shutdown.
+        """
         if (desired := self.service.desired) is not None and self._phase.now is Phase.RUNNING:
             self._leaves_jobs = desired.finishes_jobs and has_jobs(desired.file.shape)
 
     def left(self) -> tuple[errors.LeftLease, ...] | None:
-        """What is or may be left.  None: there is no cluster yet, or its nodes are to stay."""
+        """Return the machines that may still exist; None without a cluster or if the nodes are to
+        stay.
+        """
         return self._cluster.possibly_left() if self.service.desired and self.drains else None
 
     def report(self) -> UpReport:
-        """As the run is now, without an exit code."""
+        """Return the report for the run's current state, without an exit code."""
         left = self.left()
         is_drained = left == () or (self.service.desired is None and self.results is not None)
         return replace(
@@ -264,7 +281,7 @@ class Supervisor:
         service.start(loaded, partial(self._start_cluster, caller))
         service.begin(self._desired)
         caller.started(self._desired)
-        # They are not told here, because the log has reported them.
+        # Do not print the leftover machines: the log has already reported them.
         self.reporter.note(leftovers=tuple(map(errors.named_leftover, self._cluster.leftovers)))
         self._events = self._submit(Future.result, self._hear_events)
         self._await_convergence()
@@ -283,7 +300,9 @@ class Supervisor:
         return loaded
 
     def _completes_earlier_run(self, loaded: LoadedShape) -> bool:
-        """Whether the jobs have ended already, under a reconciler that was then killed."""
+        """Finish the previous run's teardown; return whether to show its results instead of
+        starting.
+        """
         settings = self._settings
         if settings.only_failed and not has_jobs(loaded.shape):
             raise RequestRefused(f'--failed: {settings.file} has no job (restart = "on-failure")')
@@ -335,7 +354,7 @@ class Supervisor:
     def _submit(
         self, then: Callable[[Future[Any]], Any], work: Callable[..., object], *given: object
     ) -> Future[Any]:
-        """Do the work on another thread, and then call `then` as a task."""
+        """Run `work` on another thread, and then call `then` with its future on the main loop."""
         try:
             future: Future[Any] = self._threads.submit(work, *given)
         except RuntimeError as error:
@@ -345,7 +364,7 @@ class Supervisor:
         return future
 
     def _hear_events(self) -> None:
-        """On a thread of its own.  At their end, it raises the reason."""
+        """Dispatch the cluster's events on a worker thread.  When they stop, raise the reason."""
         cluster, failures = self._cluster, Failures()
         for event in cluster.internals.subscriptions.gathered():
             if not self.service.outcome.is_noise(event):
@@ -384,7 +403,7 @@ class Supervisor:
             self._converging = self._submit(self._converged, self._cluster.wait_converged)
 
     def _jobs_may_be_gone(self) -> None:
-        """After `apply` or `scale` has removed the last job, `--once` ends as for services."""
+        """Resume waiting for convergence, in case `apply` or `scale` has removed the last job."""
         if self._converging is None:
             self._await_convergence()
 
@@ -412,7 +431,8 @@ class Supervisor:
             if not self._desired.ends_with_jobs or not has_nothing_to_run(self._cluster.shape):
                 return None
             if (status := self._cluster.status(details=False)).nodes:
-                return None  # Of a shape in between.  The wait for the present shape follows.
+                # These nodes are from an intermediate shape.  Another wait will follow.
+                return None
             self._phase.advance(Phase.ENDING)
         self.reporter.observe(status)
         self._listener.say(f"{NOTHING_TO_RUN}, so the run ends")
@@ -470,7 +490,10 @@ class Supervisor:
     # -- the end ----------------------------------------------------------------------------------
 
     def _close(self, ending: RunEnd) -> RunEnd:
-        """End with or without the nodes."""
+        """Close the cluster, draining it unless its nodes are to stay.
+
+        Return how the run ended.
+        """
         service, reporter = self.service, self.reporter
         if self._watcher is not None:
             self._watcher.ended.set()
@@ -500,12 +523,13 @@ class Supervisor:
         unchecked, kept = service.remains(self._cluster)
         reporter.note(unchecked=tuple(one.text for one in unchecked), kept_outputs=kept)
         self._has_doubts = any(one.is_doubtful for one in unchecked)
-        # Results speak for themselves, and a service manager would start the run anew.
+        # Unchecked hosts fail only a foreground run without results.  Results decide their own exit
+        # code, and a service manager would restart a failed background run.
         is_doubtful = self._has_doubts and self.results is None and not self._settings.background
         return RunEnd.FAILED if is_doubtful and ending is RunEnd.COMPLETED else ending
 
     def _drain(self) -> bool:
-        """Remove all nodes, and leave the cluster open.  False: an error has ended that."""
+        """Remove all nodes, and leave the cluster open.  Return False after an unexpected error."""
         cluster, limit = self._cluster, self._cluster.drain_timeout()
         with suppress(errors.ClusterError):  # The drain meets the same error, and reports it.
             self.service.seal(self._desired)
@@ -520,7 +544,8 @@ class Supervisor:
         with suppress(RuntimeError):  # No thread can be started: the drain matters more.
             self._threads.submit(self._tell_drain_waits, drained, limit)
         try:
-            with suppress(errors.DrainIncomplete):  # The last may end during the close.
+            # The last machines may still end during the close.
+            with suppress(errors.DrainIncomplete):
                 cluster.drain()
             if self._settings.background:
                 self._keep_draining()
@@ -532,7 +557,10 @@ class Supervisor:
         return True
 
     def _keep_draining(self) -> None:
-        """Nobody waits for a background run, so it outlasts a service that is down."""
+        """Keep a background run draining until its rented machines are gone, or a signal arrives.
+
+        Nobody waits for such a run, so it can sit out an outage of the provider.
+        """
         told: list[errors.LeftLease] = []
         while (left := self._billing()) and self.reporter.signal is None:
             if not told:
@@ -547,13 +575,13 @@ class Supervisor:
                 self._cluster.drain()  # For its last listing.
 
     def _billing(self) -> list[errors.LeftLease]:
-        """The machines that may cost money, and that the cluster still tries to remove."""
+        """Return the machines that may cost money, and that the cluster still tries to remove."""
         providers, left = self._cluster.internals.providers, self._cluster.possibly_left()
         paid = {one.kind for one in providers if Capabilities.of(one).is_paid}
         return [one for one in left if one.provider in paid and type(one) is not errors.StrayLease]
 
     def fetches(self) -> bool:
-        """Whether a drain would fetch outputs."""
+        """Return whether a drain would fetch outputs."""
         if (desired := self.service.desired) is None:
             return False
         if (status := self.service.outcome.status) is not None:
@@ -562,7 +590,9 @@ class Supervisor:
         return any(one and one.outputs for one in lifecycles)
 
     def way_out(self) -> str | None:
-        """What to do about the machines that are left.  None: nothing special."""
+        """Return advice on leftover machines that bill or hold outputs, or None if there
+        are none.
+        """
         if not self.left():
             return None
         again, abandon = map(self.service.hint, ("down", "down --abandon-outputs"))
@@ -589,7 +619,7 @@ class Supervisor:
         self._listener.say(f"stopping all nodes and fetching their outputs, {most}")
 
     def _tell_drain_waits(self, drained: threading.Event, limit: timedelta) -> None:
-        """Say which nodes a slow drain waits for, ever more rarely."""
+        """Report at growing intervals which nodes a slow drain is waiting for."""
         began, pause = monotonic(), 2.0
         while not drained.wait(pause):
             status = self._cluster.status(details=False)

@@ -1,4 +1,4 @@
-"""The one place where `--watch`, `apply` and `scale` change what a run wants."""
+"""Applies all changes to a run's desired shape, from `--watch`, `apply` and `scale`."""
 
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -35,31 +35,33 @@ from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeStage, 
 
 
 def counts_of(shape: ClusterShape) -> dict[str, int]:
-    """By group."""
+    """Map each group's name to its number of nodes."""
     return {group.group_id: group.count for group in shape.groups}
 
 
 def with_counts(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
-    """The other groups keep theirs, as does one with a `matrix`."""
+    """Return the shape with these group counts.  A group with a `matrix` keeps its count."""
     counts = {**counts, **{each.group_id: each.count for each in shape.groups if each.matrix}}
     groups = (replace(each, count=counts.get(each.group_id, each.count)) for each in shape.groups)
     return replace(shape, groups=tuple(groups))
 
 
 def with_scales(new: ClusterShape, old: ClusterShape, running: ClusterShape) -> ClusterShape:
-    """The new file's shape, with what `scale` has set where the file's count has not changed."""
+    """Return the new shape, keeping the counts set by `scale` unless the file has changed them."""
     same = dict(counts_of(new).items() & counts_of(old).items())
     return with_counts(new, {g: count for g, count in counts_of(running).items() if g in same})
 
 
 def successor(running: ClusterShape, new: ClusterShape) -> ClusterShape:
-    """The new shape with the stopped nodes, and with a generation that the run accepts."""
+    """Prepare `new` to replace `running`: keep stopped nodes stopped, and set a valid
+    generation.
+    """
     same = replace(new.with_orders_of(running).with_rows({}), generation=running.generation)
     return replace(same, generation=max(new.generation, running.generation + (same != running)))
 
 
 def scales(file: ClusterShape, running: ClusterShape) -> list[str]:
-    """A text for each group whose count is not the file's."""
+    """Return a line for each group whose running count differs from the count in the file."""
     written = counts_of(file)
     return [
         f"{group} is scaled to {count}, the file says {written[group]}"
@@ -69,7 +71,10 @@ def scales(file: ClusterShape, running: ClusterShape) -> list[str]:
 
 
 def edits(file: ClusterShape, running: ClusterShape) -> list[str]:
-    """A text for each difference that is not a count.  Only a Python program makes these."""
+    """Return a line for each difference between file and running shape, other than counts.
+
+    Only a Python program can cause these differences.
+    """
     old, new = ({g.group_id: replace(g, count=0) for g in s.groups} for s in (file, running))
     words = {name: "changed" for name in old if old[name] != new.get(name)}
     words |= dict.fromkeys(old.keys() - new, "removed") | dict.fromkeys(new.keys() - old, "added")
@@ -79,51 +84,64 @@ def edits(file: ClusterShape, running: ClusterShape) -> list[str]:
 
 
 class DesiredShape:
-    """Safe for threads.  Hold `lock` from a comparison until its use."""
+    """Compares shape files with a running cluster, and applies them.
+
+    It is thread-safe.  Hold `lock` from comparing a file until applying it.
+    """
 
     def __init__(
         self, cluster: Cluster, phase: RunPhase, file: LoadedShape, start: LoadedShape | None = None
     ) -> None:
-        """`start`: the file with what its providers have looked up."""
+        """Track a cluster started from `file`.
+
+        `start` is that file as the cluster received it, with the settings that its providers looked
+        up.
+        """
         self.cluster, self._phase, self._start = cluster, phase, start
         self._providers = (start or file).providers
         self.file = self.started = file
-        """The file that was used last, and the one with the settings that the providers have."""
+        """`file` is the shape file applied last; `started` has the providers' current settings."""
         self.lock = threading.RLock()
         self.changed: Callable[[], None] = lambda: None
-        """Called after another file was used."""
+        """A callback that runs after a shape file has been applied."""
         self.before_repeat: Callable[[], None] = lambda: None
-        """Called without the lock, before an `up` runs the ended jobs again."""
+        """A callback that runs, without the lock, before an `up` reruns the ended jobs."""
         self.ends_with_jobs = False
-        """Whether the run ends when its jobs have."""
+        """Whether the run ends once its jobs have ended."""
         self.stays_warm = False
-        """Whether it then waits for the `idle_timeout` of its pools."""
+        """Whether the run waits for the `idle_timeout` of its pools after its jobs have ended."""
         self.provisioning = ProvisioningErrors()
 
     @property
     def finishes_jobs(self) -> bool:
-        """Whether the providers of a stored file let jobs run to their end without a reconciler."""
+        """Return whether the run is stored and its jobs run to their end without a reconciler."""
         return self._start is not None and self._start.finishes_jobs
 
     @property
     def is_spent(self) -> bool:
-        """Whether the budget has begun the cluster's drain."""
+        """Return whether the cluster is draining because its budget is used up."""
         return self.cluster.internals.is_spent
 
     def refuse_if_ending(self) -> None:
-        """Call it under `lock`, under which the results are taken too, so that no change is lost
-        unseen.  Raises RequestRefused."""
+        """Raise RequestRefused if the run is ending.
+
+        Hold `lock` when calling this.  The final results are captured under the same lock, so no
+        change is silently lost.
+        """
         if self._phase.is_ending:
             raise RequestRefused("the run is ending, so it cannot be changed")
 
     @property
     def retry(self) -> RetryPolicy:
-        """The file's policy, unless a Python program has set another."""
+        """Return the current retry policy: the file's, unless a Python program has set another."""
         updated, written = self.cluster.internals.updated_retry, self.file.retry
         return replace(updated, seed=written.seed) if updated else written
 
     def compare(self, loading: Loading, *, keeps_scales: bool) -> PlanReport:
-        """The plan from what runs to this file.  Raises RequestRefused."""
+        """Return the plan that leads from the running cluster to this file.
+
+        Raises RequestRefused.
+        """
         new, running = loading.loaded, self.cluster.shape
         if new is None or succession_faults(self.file, new):
             return plan_report(Loading(self.file.file, self.file, (), ()), loading)
@@ -141,7 +159,7 @@ class DesiredShape:
         return self._with_successes(live_settings.with_moves(report, displaced, shape))
 
     def _with_successes(self, report: PlanReport) -> PlanReport:
-        """The plan, in which a job that keeps its result is not replaced."""
+        """Correct the plan so that jobs which keep their success count as kept, not replaced."""
         groups = {group.group_id: group for group in report.groups if group.keeps_successes}
         nodes = self.cluster.status(details=False).nodes if groups else ()
         succeeded = self.cluster.internals.succeeded() if groups else set()
@@ -158,7 +176,10 @@ class DesiredShape:
         return replace(report, nodes=plans, counts=counts)
 
     def shape_for(self, new: LoadedShape, *, keeps_scales: bool) -> ClusterShape:
-        """What the cluster would get.  Raises RequestRefused."""
+        """Return the shape that applying this file would give the cluster.
+
+        Raises RequestRefused.
+        """
         running, providers = self.cluster.shape, self.cluster.internals.providers
         by_option = self.finishes_jobs and new.unattended == self.file.unattended
         finishes = new.finishes_jobs or (by_option and not self.file.finishes_jobs)
@@ -173,8 +194,11 @@ class DesiredShape:
         keeps_scales: bool,
         update: Callable[[ClusterShape], None] | None = None,
     ) -> bool:
-        """Returns whether the shape has changed.  `update` gives it to the cluster, also if not.
-        Raises what the cluster raises."""
+        """Apply a shape file to the cluster, and return whether the shape has changed.
+
+        If given, `update` is called instead of `Cluster.update_desired`, even for an unchanged
+        shape.  The cluster's errors propagate.
+        """
         with self.lock, self.cluster.internals.hosts.changing():
             self.refuse_if_ending()
             shape = self.shape_for(new, keeps_scales=keeps_scales)
@@ -202,12 +226,14 @@ class DesiredShape:
             return is_new
 
     def _corrected(self, shape: ClusterShape) -> list[str]:
-        """Nodes that would wait out the backoff of a description that they no longer have."""
+        """Return the nodes in backoff whose spec this shape changes, so they can restart at
+        once.
+        """
         status = self.cluster.status(details=False)
         if not status.counts.backing_off:
             return []
         old, new = self.cluster.shape.expand(), shape.expand()
-        soon = status.at + timedelta(seconds=2)  # One that has restarted by then needs no second.
+        soon = status.at + timedelta(seconds=2)  # Skip nodes that are about to restart anyway.
         waiting = (n for n in status.nodes if n.stage is NodeStage.DESTROYED and n.desired)
         late = (n.node for n in waiting if n.until is not None and n.until > soon)
         changed = (node for node in late if node in new and new[node] != old.get(node))
@@ -215,19 +241,24 @@ class DesiredShape:
         return [node for node in changed if new[node].boot.lifecycle is None]
 
     def scaled(self, counts: Mapping[str, int]) -> ClusterShape:
-        """What the cluster would get.  Raises RequestRefused."""
+        """Return the current shape with these counts, without applying it.
+
+        Raises RequestRefused.
+        """
         try:
             return scaled(self.cluster.shape, counts)
         except ShapeError as error:
             raise RequestRefused(error.reason) from None
 
     def quote(self, shape: ClusterShape) -> Quote | None:
-        """What this shape would cost.  It asks the providers, so do not hold `lock`.  Raises
-        RequestRefused."""
+        """Return what changing to this shape would cost.  Raises RequestRefused.
+
+        This queries the providers, so do not hold `lock`.
+        """
         return quote_change(self.cluster, self.started, shape.canonical())
 
     def plan(self, loading: Loading) -> RunPlan:
-        """What `apply` would do.  Raises RequestRefused."""
+        """Return the changes that `apply` would make with this file.  Raises RequestRefused."""
         with self.lock:
             report, running = self.compare(loading, keeps_scales=False), self.cluster.shape
             file = self.file
@@ -273,7 +304,7 @@ class DesiredShape:
         )
 
     def _edited_code(self, report: PlanReport) -> dict[str, Edit]:
-        """The groups that stay and whose code was edited, with the nodes that restart for it."""
+        """Map each kept group whose code was edited to the edit and the nodes that it restarts."""
         kept = {node.node for node in report.nodes if node.change == "kept"}
         groups = {node.group_id for node in report.nodes if node.node in kept}
         try:
@@ -287,28 +318,30 @@ class DesiredShape:
         }
 
     def _repeated(self, report: PlanReport) -> tuple[str, ...]:
-        """The jobs that have succeeded, and that this plan would run again."""
+        """Return the successful jobs that this plan would run again."""
         again = {n.node for n in report.nodes if n.restarted or n.change == "replaced"}
         repeated = again.intersection(self.cluster.internals.succeeded()) if again else ()
         nodes = self.cluster.status(details=False).nodes if repeated else ()
         return tuple(n.node for n in nodes if n.node in repeated)
 
     def _requeued(self, report: PlanReport) -> list[str]:
-        """The nodes that this plan would send to the end of a scheduler's queue."""
+        """Return the nodes that this plan would send to the back of a scheduler's queue."""
         replaced = {n.node for n in report.nodes if n.change == "replaced"}
         nodes = self.cluster.status(details=False).nodes if replaced else ()
         queued = (n for n in nodes if n.lease_id and n.wait_kind is WaitKind.QUEUE)
         return [n.node for n in queued if n.node in replaced]
 
     def _overtaken(self, shape: ClusterShape) -> list[LogicalNodeId]:
-        """The steps that have begun, and that this shape would run again."""
+        """Return the started jobs that would run again because a job before them changes."""
         if not any(group.after for group in shape.groups):
             return []
         old = expand_shape(self.cluster.shape)
         return overtaken(self.cluster.internals.state().nodes, old, expand_shape(shape, old))
 
     def cautions(self, shape: ClusterShape, report: PlanReport) -> list[str]:
-        """Lines of a plan for what a change does to jobs and queues, and to the end of the run."""
+        """Return warnings if the change reruns jobs, loses queue positions, or makes the
+        run end.
+        """
         lines = []
         if repeated := self._repeated(report):
             jobs = counted(len(repeated), "succeeded job")
@@ -330,7 +363,7 @@ def _first(nodes: Sequence[str]) -> str:
 
 
 def _plan_lines(report: PlanReport, edited: Mapping[str, Edit]) -> Iterator[str]:
-    """The lines of the nodes, and one for each group whose code was edited."""
+    """Yield the plan's lines about nodes, and a line for each group whose code was edited."""
     quiet = {g.group_id for g in report.groups if g.group_id in edited and not g.changes}
     shown = (
         n for n in report.nodes if n.group_id not in quiet or n.change != "kept" or n.restarted
@@ -344,7 +377,7 @@ def _plan_lines(report: PlanReport, edited: Mapping[str, Edit]) -> Iterator[str]
 
 
 def settings_of(report: PlanReport) -> tuple[tuple[str, ...], ...]:
-    """The changed settings as texts: those that are used at once, and after a new start."""
+    """Describe the changed settings in two tuples: effective at once, and after a new start."""
     return tuple(
         tuple(change_words(each) for each in report.settings if each.takes_effect == when)
         for when in ("at_once", "at_a_new_start")

@@ -1,4 +1,4 @@
-"""What a status and a restart say about edits of files, which only `apply` uses."""
+"""Reports edits of the shape file and the code that have not been applied yet."""
 
 import os
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ from cluster_reconciler.messages import ShapeError
 
 
 def warning_for_restart(desired: DesiredShape, folder: RunFolder) -> str:
-    """Empty if the file says what runs."""
+    """Return a warning that a restart ignores the file's edits, or "" if it was not edited."""
     if _edited(desired) is None:
         return ""
     name, how = os.path.basename(desired.file.file), hint(folder, "apply", anywhere=True)
@@ -27,7 +27,10 @@ def warning_for_restart(desired: DesiredShape, folder: RunFolder) -> str:
 
 
 def refuse_rerun_in_vain(desired: DesiredShape, folder: RunFolder, names: Sequence[str]) -> None:
-    """Raises RequestRefused if the failed jobs among these, or among all, cannot run as meant."""
+    """Raise RequestRefused if the failed jobs are stopped, or would rerun without a file edit.
+
+    `names` selects nodes or groups.  If it is empty, all failed jobs are checked.
+    """
     nodes = desired.cluster.status(details=False).nodes
     among = (n for n in nodes if not names or n.node in names or n.group in names)
     failed = [n for n in among if n.result == "failed"]
@@ -51,8 +54,11 @@ def refuse_rerun_in_vain(desired: DesiredShape, folder: RunFolder, names: Sequen
 
 
 def with_edited_code(status: RunStatus, desired: DesiredShape, folder: RunFolder) -> RunStatus:
-    """A node without a lifecycle gets `copy` as it is at its start, so a group may run two
-    versions."""
+    """Add unapplied code edits to the status, and flag the nodes that still have the old code.
+
+    A node without a lifecycle gets `copy` as it is when the node starts, so a group may run two
+    versions.
+    """
     try:
         edited = desired.cluster.internals.edits()
     except ShapeError:  # The folder is gone, which `differences` reports.
@@ -68,7 +74,7 @@ def with_edited_code(status: RunStatus, desired: DesiredShape, folder: RunFolder
 
 
 def differences(desired: DesiredShape, folder: RunFolder) -> tuple[str, ...]:
-    """How the run's file differs from what runs."""
+    """Describe how the shape file on disk differs from what is running."""
     file, started = settled(desired.file), desired.started
     if (now := load(file.file).loaded) is None:
         return ("it is gone, or has faults",)

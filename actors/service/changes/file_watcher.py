@@ -50,11 +50,11 @@ class ShapeLine(Struct, frozen=True, tag_field="type", tag="shape"):
     accepted: bool
     """Whether the new content is used, except for the settings in `needs_restart`."""
     reason: str | None = None
-    """Why the new content is not used.  None if there are `faults`."""
+    """The reason why the edit was not applied.  None if `faults` explains it."""
     faults: tuple[Fault, ...] = ()
     warnings: tuple[Caution, ...] = ()
     plan: PlanSummary | None = None
-    """The changes of the nodes.  None if the new content is not used."""
+    """The changes to the nodes, or None if the edit was not applied."""
     takes_effect: tuple[str, ...] = ()
     """Changed settings that are used at once."""
     needs_restart: tuple[str, ...] = ()
@@ -72,24 +72,29 @@ def content_of(file: str) -> bytes | str:
 
 
 Content = tuple[bytes | str, ...]
-"""Of the shape file, and then of the files that are read with it."""
+"""The contents (or read errors) of the shape file, and then of the files that it refers to."""
 
 
 class FileWatcher:
     """Finds edits of the file and applies them to the cluster, on a thread of its own."""
 
     def __init__(self, file: str, listener: RunListener, note: Callable[[str], None]) -> None:
-        """Create it before the file is loaded, so that no edit is missed.  `note` gets what
-        concerns money, for the events of a run whose output nobody reads."""
+        """Read the file's current content.  Do this before loading it, so that no edit is missed.
+
+        `note` adds messages about costs to the run's events, since nobody may be reading its
+        output.
+        """
         self._file, self._listener, self._note = file, listener, note
         self._others: tuple[str, ...] = ()
         self.used = self._content = self._read()
-        """What the cluster runs.  `_content` is what was used or refused last."""
+        """`used` is the content that the cluster runs; `_content` was applied or refused last."""
         self.ended = threading.Event()
-        """Set this to end `run`."""
+        """The event to set in order to stop watching."""
 
     def run(self, desired: DesiredShape, applied: Callable[[], None]) -> None:
-        """Follow the file that `up` has started with.  Calls `applied` after each new shape."""
+        """Watch the file and apply its edits until `ended` is set.  Call `applied` for each new
+        shape.
+        """
         self._desired = desired
         if others := load(self._file).files:
             # They were not known before the start, and may have been edited since.
@@ -150,7 +155,10 @@ class FileWatcher:
         return self._line(accepted=True, warnings=loading.cautions, **changed)
 
     def _quote(self, shape: ClusterShape) -> Quote | None:
-        """Nobody is asked, because saving the file is the order.  Raises RequestRefused."""
+        """Report and return what the edit will cost.  Raises RequestRefused.
+
+        There is no prompt, because saving the file counts as consent.
+        """
         try:
             quote = self._desired.quote(shape)
         except RequestRefused as refused:
@@ -164,8 +172,10 @@ class FileWatcher:
         return quote
 
     def _withdrawn(self, plan: PlanSummary, moved: int) -> str:
-        """If most nodes would be removed or lose their host, warn and wait.  Returns why this must
-        not happen."""
+        """Give the user time to undo an edit that would remove or move most nodes.
+
+        Returns the reason for not applying the edit, or "" to go ahead.
+        """
         total = plan.kept + plan.replaced + plan.removed
         if (ended := plan.removed + moved) * 2 <= total:
             return ""

@@ -1,5 +1,4 @@
-"""Settings that running providers take from an edited file, such as the hosts of the kind `ssh`,
-and those that no run can change."""
+"""Passes edited settings, such as SSH hosts, to running providers, or refuses the edit."""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping
@@ -20,11 +19,11 @@ from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeStage, 
 from cluster_reconciler.messages.shape import with_their_gangs
 
 Displaced = Mapping[str, list[LogicalNodeId]]
-"""Each host that leaves the list, with its nodes."""
+"""Maps each host that is removed from the shape file to the nodes that run on it."""
 
 
 def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
-    """`started`, with what its providers can take of the new file."""
+    """Return `started`, updated with the provider settings of `new` that can change at run time."""
     providers = started.providers.items()
     changed = {name: one.following(new.providers.get(name, one)) for name, one in providers}
     return replace(started, providers=changed)
@@ -33,8 +32,11 @@ def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
 def tell_finishing(
     cluster: Cluster, start: LoadedShape, old: LoadedShape, new: LoadedShape
 ) -> LoadedShape:
-    """Pass on a change to or from "finish", and return `start` as it holds then.  An option holds
-    while the key stays as it is.  A longer period waits for a new start, so "finish" stays."""
+    """Pass a change to or from `unattended = "finish"` to the providers; return `start` updated.
+
+    A command-line option stays in effect while the file's key is unchanged.  A longer period needs
+    a new start, so "finish" stays on until then.
+    """
     if (old.finishes_jobs, old.unattended) == (new.finishes_jobs, new.unattended):
         return start
     is_longer = (new.unattended or timedelta(0)) > (start.unattended or timedelta(0))
@@ -48,8 +50,10 @@ def tell_finishing(
 def refuse_to_move(
     providers: Mapping[ProviderKind, ProviderEntry], running: ClusterShape, new: LoadedShape
 ) -> None:
-    """A provider that stays where it is would get the groups that are meant for another place.
-    `providers`: those that run.  Raises RequestRefused."""
+    """Raise RequestRefused if the new file changes the kind or location of a provider in use.
+
+    The running `providers` cannot move, so new machines would be created in the old location.
+    """
     used = {group.provider for group in (*running.groups, *new.shape.groups)}
     for name in sorted(used & providers.keys() & new.providers.keys()):
         if key := _moving_key(providers[name], new.providers[name]):
@@ -64,7 +68,10 @@ def refuse_to_move(
 
 
 def _moving_key(old: ProviderEntry, new: ProviderEntry) -> str | None:
-    """The kinds of version 0.2.0 accept such settings, which then wait for a new start."""
+    """Return the changed key that would move the provider to another location, if there is one.
+
+    The kinds from version 0.2.0 accept changed settings, which take effect at the next start.
+    """
     if old.kind != new.kind:
         return "kind"
     if not (old.kind in BUILT_IN and kind_of(old.kind).machines_stay):
@@ -74,7 +81,7 @@ def _moving_key(old: ProviderEntry, new: ProviderEntry) -> str | None:
 
 
 def tell_providers(cluster: Cluster, old: LoadedShape, new: LoadedShape) -> None:
-    """Give them the settings that differ.  Both files have the same providers."""
+    """Pass changed settings to the running providers.  Both files must have the same providers."""
     providers = by_kind(cluster.internals.providers, lambda can: can.live_settings)
     for kind, provider in providers.items():
         before, after = (file.providers.get(ProviderKind(kind)) for file in (old, new))
@@ -83,7 +90,7 @@ def tell_providers(cluster: Cluster, old: LoadedShape, new: LoadedShape) -> None
 
 
 def displaced(cluster: Cluster, started: LoadedShape, new: LoadedShape) -> Displaced:
-    """The nodes that lose their host by the new file."""
+    """Map each host that the new file removes to the nodes that run on it."""
     before, after = _hosts(started), _hosts(following(started, new))
     found = defaultdict(list)
     if removed := before - after:
@@ -103,8 +110,10 @@ def _hosts(file: LoadedShape) -> set[tuple[str, str]]:
 
 
 def with_moves(report: PlanReport, nodes: Displaced, shape: ClusterShape) -> PlanReport:
-    """The plan, in which these nodes are replaced unless it ends them anyway.  The rest of their
-    gangs restart."""
+    """Add the nodes that lose their host to the plan as replaced, unless it ends them anyway.
+
+    The other members of their gangs restart.
+    """
     kept = {node.node for node in report.nodes if node.change == "kept"}
     moves = {host: [node for node in its if node in kept] for host, its in nodes.items()}
     moved = {node for its in moves.values() for node in its}

@@ -1,4 +1,4 @@
-"""Decides what follows when nodes get no machine until somebody acts."""
+"""Decides whether to end a run whose nodes cannot get machines until the user acts."""
 
 from collections.abc import Callable
 from time import monotonic
@@ -12,7 +12,7 @@ from cluster_reconciler.actors.system.text import listed, one_line
 from cluster_reconciler.messages import NodeGroupId, NodeIntent, NodeStage, Step, WaitKind
 
 GRACE_S = 2.0
-"""The other nodes get so long to show that they have a machine."""
+"""The seconds to wait after an error, to see whether other nodes get a machine."""
 LOOK_S = 0.5
 
 
@@ -25,19 +25,23 @@ class _ProvisioningError(Struct, frozen=True):
 
 
 class ProvisioningErrors:
-    """One thread calls `hear`, one `look`, and any `why_stalled`."""
+    """Tracks the nodes that cannot get a machine, and decides whether that ends the run.
+
+    One thread may call `hear`, one `look`, and any thread `why_stalled`.
+    """
 
     def __init__(self) -> None:
         self.goes_on = False
-        """Whether the run outlasts such an error, as it does once a node has worked."""
+        """Whether the run continues despite provisioning errors, as it does once any node has run.
+        """
         self.refusal: str | None = None
-        """Why the run must end."""
+        """The reason why the run must end, or None if it can continue."""
         self._errors: dict[str, _ProvisioningError] = {}
         self._told: set[str] = set()
         self._next_look = 0.0
 
     def hear(self, event: ClusterEvent, cluster: Cluster) -> None:
-        """Any event of the cluster."""
+        """Record a cluster event.  Call this for every event."""
         if event.kind in {EventKind.READY, EventKind.SUCCEEDED}:
             self.goes_on = True
         elif event.kind is EventKind.BLOCKED and event.node is not None:
@@ -48,11 +52,11 @@ class ProvisioningErrors:
             )
 
     def why_stalled(self, status: ClusterStatus) -> str | None:
-        """For those who wait for a run that goes on."""
+        """Explain which nodes get no machine, if there are any and the run continues regardless."""
         return _why(blocked) if self.goes_on and (blocked := self._blocked(status)) else None
 
     def look(self, cluster: Cluster, warn: Callable[[str], None]) -> None:
-        """Call it often.  It sets `refusal`, or warns."""
+        """Check the blocked nodes, and either set `refusal` or warn.  Call this regularly."""
         if not self._errors or monotonic() < self._next_look or cluster.is_draining:
             return
         self._next_look, before = monotonic() + LOOK_S, self._errors.copy()
@@ -86,7 +90,7 @@ class ProvisioningErrors:
             and node.desired
             and (node.last_error is not None or node.wait_kind is WaitKind.NEVER_STARTS)
             and not (node.result or _has_machine(node) or _is_over(error, node))
-            # A changed shape may ask for what can be had.
+            # A changed shape may ask for machines that are available.
             and (node.attempt == error.attempt or status.generation == error.generation)
         }
 
@@ -100,19 +104,19 @@ def _why(blocked: dict[str, _ProvisioningError]) -> str:
 
 
 def _is_over(error: _ProvisioningError, node: NodeStatus) -> bool:
-    """A machine that cannot start says nothing about the one that replaces it."""
+    """Return whether the error is obsolete because its machine that never started is replaced."""
     is_kept = node.attempt == error.attempt and node.intent is NodeIntent.ACTIVE
     return error.step is Step.NEVER_STARTS and not is_kept
 
 
 def _has_machine(node: NodeStatus) -> bool:
-    """A place in a provider's queue counts, so a node that is only queued never ends a run."""
+    """Return whether the node has a usable machine, or is in a provider's queue for one."""
     is_kept = node.intent is NodeIntent.ACTIVE and node.stage is not NodeStage.FAILED
     return is_kept and node.lease_id is not None and node.wait_kind is not WaitKind.NEVER_STARTS
 
 
 def _has_hope(status: ClusterStatus, groups: set[NodeGroupId]) -> bool:
-    """Whether a machine is on its way.  `groups`: those of the blocked nodes."""
+    """Return whether any node has a machine, or may get one outside the blocked `groups`."""
     billed = (node for node in status.nodes if node.price is not None)
     stuck = sum(node.wait_kind is WaitKind.NEVER_STARTS for node in billed)
     if status.spend is not None and status.spend.machines > stuck:

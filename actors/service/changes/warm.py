@@ -1,4 +1,4 @@
-"""An `up` while `idle_timeout` keeps machines: what it must repeat, and what they rule out."""
+"""Reruns jobs on the machines that `idle_timeout` has kept, repeating `setup` only if needed."""
 
 import os
 import re
@@ -26,16 +26,16 @@ from cluster_reconciler.messages.spec_changes import COPY
 _PLAIN = re.compile(
     r"(?!(setup|pyproject|environment|package|Cargo)\b).*\.(py|sh|ya?ml|json|toml|md)"
 )
-"""The names of scripts and configuration, without those that package managers read."""
+"""Matches the names of scripts and configuration files, except those of package managers."""
 _ONLY_FETCHES = re.compile(
     r"(\w+=\S* |sudo |uv |\S*python[\d.]* -m |\S*/)*(pip3? install|(conda|mamba) install|apt(-get)?"
     r"|venv|curl|wget|hf|huggingface-cli|mkdir|echo|sleep|true|(\.|source) \S*/activate)( |$)"
 )
-"""A command that reads no file of the project unless it names it."""
+"""Matches commands, such as `pip install`, that read only the project files that they name."""
 
 
 def why_set_up(setup: str, folder: str, edited: Sequence[str]) -> str | None:
-    """Why the setup may have another result after these files of `copy` were edited."""
+    """Return why `setup` must run again after these files were edited, or None if it need not."""
     if others := [path for path in edited if not _PLAIN.fullmatch(os.path.basename(path))]:
         return f"it may depend on {listed(others)}"
     for step in filter(None, map(str.strip, re.split(r"(?<!>)&|[;|\n]", setup))):
@@ -52,8 +52,10 @@ def why_set_up(setup: str, folder: str, edited: Sequence[str]) -> str | None:
 
 
 def variables_of(loaded: LoadedShape) -> str:
-    """A digest of the variables of this process that nodes may get: by a reference in the file or
-    an `env_file`, or by inheritance."""
+    """Return a digest of this process's environment variables that may reach the nodes.
+
+    They do so through references in the shape file or an `env_file`, or by inheritance.
+    """
     texts = re.findall(r"env:(\w+)", repr(loaded.shape.groups))
     for file in {file for group in loaded.shape.groups for file in group.boot.env_file}:
         with suppress(OSError):
@@ -68,8 +70,11 @@ def variables_of(loaded: LoadedShape) -> str:
 
 
 def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[str, ...]:
-    """Use the file and the code, and run the ended jobs again.  Returns what becomes of each setup.
-    Hold `desired.lock`.  Raises RequestRefused if only a new run would be right."""
+    """Apply the file and the current code, and rerun the ended jobs on the kept machines.
+
+    Returns lines that say whether each setup is repeated.  The caller must hold `desired.lock`.
+    Raises RequestRefused if the change needs a new run.
+    """
     cluster, lines = desired.cluster, dict[str, None]()
     pools = {
         n: one for n, one in cluster.internals.state().nodes.items() if is_pool(one.record.desired)
@@ -113,7 +118,7 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
 
 
 def _newer(paths: Iterable[str], since: datetime | None) -> Iterator[str]:
-    """Those among these files and folders, or in them, that have changed since then."""
+    """Yield the files and folders at or under these paths that have changed after `since`."""
     for top in paths:
         inner = (os.path.join(at, n) for at, dirs, files in os.walk(top) for n in (*dirs, *files))
         for path in chain([top], inner):

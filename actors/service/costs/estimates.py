@@ -1,4 +1,4 @@
-"""What groups would cost at the prices of their offers, and whether a budget allows that."""
+"""Estimates what groups would cost at the offered prices, and checks that against the budget."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
@@ -11,14 +11,14 @@ from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.money import dollars
 
 Offers = Mapping[str, Sequence[Offer]]
-"""By group, in the order in which they would be rented.  Other groups count as free."""
+"""Maps each group to its offers, in rental order.  Groups without an entry count as free."""
 
 ROUNDING = 1e-9
 _YEARS_MAX = timedelta(days=100 * 365)
 
 
 def chosen(offers: Sequence[Offer], machines: int) -> list[tuple[Offer, int]]:
-    """The offers that so many machines would take, each with its number.  There may be too few."""
+    """Choose offers for this many machines, as (offer, count) pairs.  They may not cover all."""
     taken: list[tuple[Offer, int]] = []
     for offer in offers[:machines]:
         taken.append((offer, 1 if offer.is_single else machines - len(taken)))
@@ -28,7 +28,7 @@ def chosen(offers: Sequence[Offer], machines: int) -> list[tuple[Offer, int]]:
 
 
 def per_hour_of(wanted: Sequence[tuple[RunNodeGroupSpec, int]], offers: Offers) -> float | None:
-    """The price of so many machines of these groups.  None: a price is unknown.
+    """Return the hourly price of these (group, machine count) pairs, or None if it is unknown.
 
     A machine for which no offer is left counts with the highest price of its group.
     """
@@ -50,14 +50,14 @@ def per_hour_of(wanted: Sequence[tuple[RunNodeGroupSpec, int]], offers: Offers) 
 
 
 def highest_per_hour(shape: ClusterShape, offers: Offers) -> float | None:
-    """The price of the dearest stage.  None: a price is unknown."""
+    """Return the hourly price of the run's most expensive stage, or None if it is unknown."""
     stages = ([(g, g.at_once) for g in groups] for groups in at_the_same_time(shape.groups))
     prices = [per_hour_of(wanted, offers) for wanted in stages]
     return None if None in prices else max(filter(None, prices), default=0.0)
 
 
 def time_paid_for(shape: ClusterShape, per_hour: float | None) -> timedelta | None:
-    """How long the budget's total lasts at this price, or at its own limit if that is lower."""
+    """Return how long `budget.total` lasts at this price, capped by `budget.per_hour`."""
     if shape.budget is None or shape.budget.total is None or not per_hour:
         return None
     hours = shape.budget.total / min(per_hour, shape.budget.per_hour or per_hour)
@@ -65,7 +65,9 @@ def time_paid_for(shape: ClusterShape, per_hour: float | None) -> timedelta | No
 
 
 def over_budget(shape: ClusterShape, offers: Offers) -> Iterator[Finding]:
-    """What `budget.per_hour` would keep from running, or would delay."""
+    """Yield errors for groups that `budget.per_hour` blocks, or a warning if it only delays
+    jobs.
+    """
     if shape.budget is None or (limit := shape.budget.per_hour) is None:
         return
     above = f"an hour, but budget.per_hour is {dollars(limit)}"

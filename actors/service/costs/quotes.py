@@ -1,4 +1,4 @@
-"""What a start or a change would cost, told before anything is rented."""
+"""Builds the price quote that is shown before a start or a change rents anything."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -45,10 +45,10 @@ from cluster_reconciler.messages.spec_changes import SpecChange, change_between,
 
 OFFERS_TIMEOUT = timedelta(seconds=45)
 TAKEOVER_TIMEOUT = timedelta(seconds=10)
-"""Machines wait for their reconciler meanwhile."""
+"""The timeout for listing offers during a takeover.  It is short because machines are waiting."""
 CREDIT_TIMEOUT = timedelta(seconds=5)
 CREDIT_HOURS_MIN = 2
-"""Without a total, credit that lasts for less gets a warning."""
+"""The hours that account credit must last to avoid a warning, if there is no `budget.total`."""
 
 
 class _Known(Struct, frozen=True, gc=False):
@@ -61,7 +61,7 @@ class _Known(Struct, frozen=True, gc=False):
 
 
 class Need(Struct, frozen=True):
-    """What one group has, and lacks."""
+    """The machines that one group already has, and its nodes that still need a machine."""
 
     group: RunNodeGroupSpec
     kept: tuple[float | None, ...]
@@ -71,13 +71,13 @@ class Need(Struct, frozen=True):
 
     @property
     def machines(self) -> int:
-        """How many more it has at the same time."""
+        """Return how many more machines the group needs at the same time."""
         capacity = (self.group.parallel or self.group.count) - len(self.kept)
         return max(0, min(len(self.waiting), capacity))
 
     @property
     def kept_price(self) -> float:
-        """Per hour."""
+        """Return the total hourly price of the machines that the group keeps."""
         return sum(filter(None, self.kept))
 
 
@@ -89,8 +89,11 @@ def quote_start(
     reruns: bool,
     background: bool,
 ) -> Quote | None:
-    """None: nothing has a price.  Raises RequestRefused for what cannot start, unless the run has
-    machines, which need a reconciler in any case."""
+    """Return the price quote for starting the run, or None if nothing has a price.
+
+    Raises RequestRefused if a group is unavailable or over budget, unless the run already has
+    machines, which need a reconciler in any case.
+    """
     shape = loaded.shape
     if not (groups := _rented(shape, providers)):
         return None
@@ -119,7 +122,7 @@ def quote_start(
 
 
 def refuse_unlimited(shape: ClusterShape, providers: Sequence[Provider], *, finishes: bool) -> None:
-    """Raises RequestRefused if a job would hold off the timer of its machine without end."""
+    """Raise RequestRefused if a job could keep an unattended rented machine running forever."""
     if finishes and (shape.budget is None or shape.budget.total is None):
         for group in _rented(shape, providers):
             if _left_alone(group, providers) and not lifecycle_of(group).time_limit:
@@ -132,8 +135,11 @@ def _left_alone(group: RunNodeGroupSpec, providers: Sequence[Provider]) -> Alone
 
 
 def quote_change(cluster: Cluster, loaded: LoadedShape, shape: ClusterShape) -> Quote | None:
-    """None: the change rents nothing that has a price, and leaves the budget as it is.  Raises
-    RequestRefused if it adds what can never start."""
+    """Return the price quote for changing the running cluster to this shape.
+
+    Returns None if the change rents nothing that has a price and keeps the budget.  Raises
+    RequestRefused if it adds nodes that the budget can never afford.
+    """
     running, providers = cluster.shape, cluster.internals.providers
     if not (groups := _rented(shape, providers)):
         return None
@@ -156,13 +162,13 @@ def quote_change(cluster: Cluster, loaded: LoadedShape, shape: ClusterShape) -> 
 
 
 def _covers(old: Need, new: Need) -> bool:
-    """Whether the run would rent all that without the change."""
+    """Return whether the old need already includes every machine that the new one would rent."""
     is_alike = (old.group.provider, old.group.shape) == (new.group.provider, new.group.shape)
     return is_alike and {*new.waiting} <= {*old.waiting} and new.machines <= old.machines
 
 
 def machines_last(shape: ClusterShape, providers: Sequence[Provider]) -> timedelta | None:
-    """How long the last rented machine lasts without a reconciler.  None: for ever."""
+    """Return the longest that any rented machine lasts without a reconciler; None means forever."""
     named = {provider.kind: provider for provider in providers}
     specs = (first_node(group) for group in _rented(shape, providers))
     spans = [ends_after(named[spec.provider], spec) for spec in specs]
@@ -179,8 +185,11 @@ def _per_hour(price: float | None) -> str:
 
 
 def _as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
-    """With each rented machine as `ending` that a listing does not show alive.  If a provider gives
-    no listing, the store is believed.  One that has stopped with a result is not replaced."""
+    """Return the store with rented machines marked `ending` unless their provider lists them alive.
+
+    If the listing fails, the store is trusted.  A machine that has stopped to keep a result counts
+    as alive.
+    """
     run_id = stored.shape.run_id
     rented = {stored.spec_of(one).provider for one in stored.attempts if one.bill}
     begin = partial(begin_call, SHORT_TIMEOUT, "a provider", "list its machines")
@@ -208,8 +217,11 @@ def _as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
 
 
 def _known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> Iterator[_Known]:
-    """`gone`: a machine that was last watched before this has destroyed itself.  `reruns`: the jobs
-    that have failed run again."""
+    """Yield the stored nodes that still have a machine, or have a final result.
+
+    A machine that was last seen before `gone` has destroyed itself.  With `reruns`, a failure is
+    not final.
+    """
     for one in (*stored.attempts, *stored.resting) if not stored.draining else ():
         result = one.life.result if one.life else None
         is_done = result is JobResult.SUCCEEDED or (result is not None and not reruns)
@@ -221,7 +233,7 @@ def _known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> I
 
 
 def _known_in_state(state: ClusterState) -> Iterator[_Known]:
-    """Of a cluster that runs."""
+    """Yield the nodes of a running cluster that have a machine or a result."""
     for node in state.nodes.values():
         is_done = node.life is not None and node.life.result is not None
         if is_done or (is_live(node) and (node.record.lease or node.bill)):
@@ -236,7 +248,7 @@ def _has_succeeded(life: Life | None) -> bool:
 def _needs_of(
     shape: ClusterShape, groups: Iterable[RunNodeGroupSpec], known: Sequence[_Known]
 ) -> Iterator[Need]:
-    """For these groups of the shape."""
+    """Yield, for each group, which machines it keeps and which nodes need a new one."""
     by_node, stopped = {one.spec.logical_node_id: one for one in known}, {*shape.stopped}
     for group in groups:
         kept, waiting = list[float | None](), list[str]()
@@ -266,7 +278,7 @@ def _needs_of(
 
 
 class _Bill:
-    """The groups that have prices, with the offers for what they lack."""
+    """Prices the machines that groups need at current offers, and writes the quote."""
 
     def __init__(
         self,
@@ -307,13 +319,18 @@ class _Bill:
         self._rate = self._wanted and max(kept, min(self._wanted, self._budget.per_hour or 1e18))
 
     def _price(self, wanted: Sequence[tuple[Need, int]]) -> float | None:
-        """Of these groups with so many more machines."""
+        """Return the hourly price of these groups' kept machines plus the given numbers of new
+        ones.
+        """
         groups = [(need.group, number) for need, number in wanted]
         more = estimates.per_hour_of(groups, self._offers)
         return None if more is None else more + sum(need.kept_price for need, _ in wanted)
 
     def refuse_unavailable(self) -> None:
-        """A later step may find offers when its turn has come."""
+        """Raise RequestRefused if a group has no offers, or has an unknown price despite a budget.
+
+        A group with `after` needs no offers yet, because some may appear before its turn.
+        """
         for name, row in self._rows.items():
             if row.error and not self.needs[name].group.after:
                 raise RequestRefused(one_line(f"{name} gets no machine: {row.error}"))
@@ -325,7 +342,9 @@ class _Bill:
                 )
 
     def refuse_too_dear(self, groups: Collection[str]) -> None:
-        """Raises RequestRefused if one of these groups can never start."""
+        """Raise RequestRefused if `budget.per_hour` is too low for one of these groups ever to
+        start.
+        """
         for name, why in self._too_dear():
             if name in groups:
                 raise RequestRefused(one_line(why))
@@ -348,7 +367,7 @@ class _Bill:
                     yield name, f"{what} costs {_per_hour(price)}, {above}; {advice}"
 
     def margin_too_long(self, spent: float) -> str | None:
-        """Why the budget stops the run as soon as it has its machines."""
+        """Return a message if `budget.margin` is so long that the run would stop at once."""
         total, margin = self._budget.total, self._budget.margin
         if total is None or margin is None or not self._rate or total <= spent:
             return None
@@ -360,7 +379,7 @@ class _Bill:
         )
 
     def quote(self, spent: float) -> Quote:
-        """`spent`: by the run so far."""
+        """Build the quote, given the dollars that the run has `spent` so far."""
         machines = sum(need.machines for need in self.needs.values())
         uploads = upload_lines([n.group for n in self.needs.values() if n.machines], self._shape)
         lines = []
@@ -437,7 +456,10 @@ class _Bill:
         yield from self._low_credit(0.0 if total is None else total - spent)
 
     def _low_credit(self, wanted: float) -> Iterator[str]:
-        """A credit that cannot be read is left to `doctor`."""
+        """Yield a warning for each provider account whose credit is too low for the run.
+
+        A credit that cannot be read is skipped; `doctor` reports that.
+        """
         for name, answer in self._credits.items():
             credit = None
             with suppress(StartFailed):
@@ -456,7 +478,7 @@ class _Bill:
             yield f"{text}; add credit, because its machines are stopped when none is left"
 
     def alone(self, providers: Sequence[Provider], spent: float) -> list[str]:
-        """What becomes of the machines of a run whose reconciler stays away."""
+        """Return lines that explain what happens to the machines if the reconciler goes offline."""
         lead = f"if {own_machine()}, which runs the reconciler, is off, asleep or offline"
         if (lasts := machines_last(self._shape, providers)) is None:
             return [f"{lead}, the machines never end by themselves, and bill until `down`"]

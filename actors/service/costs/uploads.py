@@ -1,4 +1,4 @@
-"""What a rented machine gets from this one, for the question whether to rent it."""
+"""Describes the files that will be uploaded to rented machines, for the price quote."""
 
 import os
 import stat
@@ -17,7 +17,7 @@ from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.spec_changes import COPY
 
 COUNT_S = 1.0
-"""How long the question waits for all folders together."""
+"""The total seconds that the quote waits for files to be counted."""
 
 
 class _Count:
@@ -38,7 +38,7 @@ class _Count:
             self._is_whole = True
 
     def words(self) -> str:
-        """Waits until it is done, or the time is up."""
+        """Wait for the count or its deadline, and return the number and size of files as text."""
         self._thread.join(max(0.0, self._until - time.monotonic()))
         if not (self._is_whole or self._files):
             return "not counted"
@@ -47,7 +47,7 @@ class _Count:
 
 
 def upload_lines(groups: Sequence[RunNodeGroupSpec], shape: ClusterShape) -> dict[str, list[str]]:
-    """For each of these groups of the shape."""
+    """Map each group to lines that describe the files and variables sent to its machines."""
     until = time.monotonic() + COUNT_S
     counts = {
         group.group_id: [(what, _Count(paths, until)) for what, paths in _sources(group, shape)]

@@ -1,1 +1,4 @@
-"""Tells webhooks and commands when a run needs its owner.  See docs/reference/notifications.md."""
+"""Sends notifications about a run to webhooks and commands.
+
+See docs/reference/notifications.md.
+"""

@@ -1,4 +1,4 @@
-"""Finds in a run's status and events what its owner should know, and puts it into words."""
+"""Derives alerts for the user from a run's status and events."""
 
 import os
 import re
@@ -22,41 +22,41 @@ from cluster_reconciler.messages.money import dollars
 from cluster_reconciler.messages.uncoded import command_and_output, node_in_failure
 
 LOOP_FAILURES, LOOP_TIME = 3, timedelta(hours=1)
-"""So many failures of one node within this time are a crash loop."""
+"""A node is in a crash loop if it fails `LOOP_FAILURES` times within `LOOP_TIME`."""
 REMOVAL_FAILURES = 5
-"""Fewer failed calls are common, and pass by themselves."""
+"""The number of failed calls to remove a machine that causes an alert.  A few are normal."""
 SILENCE_TIME = timedelta(minutes=10)
-"""A host that is silent for less may only be rebooting."""
+"""How long a host must be unreachable to cause an alert.  A shorter outage may be a reboot."""
 _HOUR_S = 3600.0
 _OUTPUT_MAX = 600
 _FOLDERS = re.compile(r'(?<=File ")/[^"]{20,}(?=/[^/"]+/[^/"]+")')
 _ONCE = {"": 1}
 _ENDS_OF_TRIES = EventKind.SUCCEEDED, EventKind.GIVEN_UP
-"""If the node runs again after one of these, its earlier failures are no crash loop."""
+"""The events that reset a node's failure count for crash loop detection."""
 
 
 class _Failures(Struct):
     latest: deque[datetime] = field(default_factory=lambda: deque(maxlen=LOOP_FAILURES))
     count: int = 0
     in_loop: int = 0
-    """Those of `count` that belong to the present crash loop, or lead up to it."""
+    """The number of failures that belong to the current crash loop, or lead up to it."""
     summary: str = ""
     details: str = ""
-    """Of the latest one, as is `summary`."""
+    """The command and last output of the latest failure."""
 
 
 class Alerts:
-    """For one thread at a time."""
+    """Tracks a run's failures, and builds the alerts that currently apply.  Not thread-safe."""
 
     def __init__(self) -> None:
         self._failures: dict[str, _Failures] = {}
         self._removals: Counter[str] = Counter()
-        """The failed calls of each node whose machine is being removed."""
+        """The number of failed provider calls for each node whose machine is being removed."""
         self._silent_since: dict[str, datetime] = {}
-        """For each of the status's `silent_hosts`."""
+        """Maps each warning about an unreachable host to the time when it first appeared."""
 
     def hear(self, event: ClusterEvent) -> None:
-        """Any event of the cluster."""
+        """Update the failure counts from a cluster event.  Call this for every event."""
         if (node := event.node) is None:
             return
         if event.kind is EventKind.FAILED:
@@ -79,7 +79,7 @@ class Alerts:
     def of_running(
         self, status: RunStatus, stalls: Sequence[Stall], blocked: str | None
     ) -> Iterator[Alert]:
-        """All that hold now.  `blocked`: why nodes get no machines."""
+        """Yield all alerts that apply to the run now.  `blocked` says why nodes get no machines."""
         names = {node.node for node in status.nodes if node.state != "stopped" or node.result}
         self._failures = {name: one for name, one in self._failures.items() if name in names}
         failed = [job for job in jobs_of(status) if job.result == "failed"]
@@ -132,12 +132,15 @@ class Alerts:
             yield Alert("crash_loop", lines, counts, (*looping,))
 
     def of_kept(self, status: RunStatus) -> Iterator[Alert]:
-        """The end of the jobs of a run that goes on.  Any other run tells it after its drain."""
+        """Yield an alert with the jobs' outcome if they have ended and the run stays up."""
         if (status.finished and not status.ends_with_jobs) or warm_machines(status):
             yield self._outcome(status, None)
 
     def of_end(self, results: RunStatus | None, error: str | None) -> Iterator[Alert]:
-        """After a drain.  `error`: why the run has ended, if it was not asked to."""
+        """Yield the alerts for a run that has drained.
+
+        `error` is the cause of an unrequested end.
+        """
         if results is not None and is_spent(results):
             yield from of_budget(results.run.spend)
         if results is not None and results.refusal is not None:
@@ -170,7 +173,7 @@ class Alerts:
             *status.unfetched[:3],
             *(self._cause(status, failed[0]) if failed else ()),
         )
-        # A kept run that has told of its jobs may still lose outputs at its end.
+        # A run that stayed up has already reported its jobs, but may still lose outputs at its end.
         counts = _ONCE | {"unfetched": len(status.unfetched)}
         return Alert(event, lines, counts, tuple(job.node for job in failed), tuple(folders))
 
@@ -183,7 +186,7 @@ class Alerts:
 
 
 def _details(details: str, cause: str) -> list[str]:
-    """The command and the last lines of its output, without the one that `cause` quotes."""
+    """Return lines with the failed command and its last output, except what `cause` quotes."""
     command, lines = command_and_output(details, cause)
     lines = [f"  {_FOLDERS.sub('…', line)}" for line in lines]
     while len(lines) > 1 and sum(map(len, lines)) > _OUTPUT_MAX:
@@ -193,7 +196,10 @@ def _details(details: str, cause: str) -> list[str]:
 
 
 def of_budget(spend: SpendView | None) -> Iterator[Alert]:
-    """Each total is told of once, so a raised one is told of again."""
+    """Yield an alert if the budget is spent or running low.
+
+    The alert is keyed by `budget.total`, so it is sent again after the total was raised.
+    """
     if spend is None or (total := spend.budget_total) is None:
         return
     if spend.is_spent:
@@ -211,7 +217,10 @@ def of_budget(spend: SpendView | None) -> Iterator[Alert]:
 def machines_left(
     left: Sequence[str], results: RunStatus | None, lasts: float | None, advice: str
 ) -> Alert:
-    """After a drain.  `lasts`: the seconds after which the machines destroy themselves."""
+    """Build the alert for machines that a drain failed to remove.
+
+    `lasts` is the seconds after which the machines destroy themselves.
+    """
     spend = results and results.run.spend
     bills = costs.billing_text(costs.unattended(spend, lasts)) if spend else ""
     head = f"{counted(len(left), 'machine')} could not be removed at the end of the run"
@@ -220,7 +229,7 @@ def machines_left(
 
 
 def stopped(what: str, error: str | None = None) -> Alert:
-    """The end of a run that has no results to tell."""
+    """Build the alert for a run that has ended without results to report."""
     return Alert("stopped", (f"{what}: {error}" if error else what,), {what: 1})
 
 

@@ -1,4 +1,4 @@
-"""Decides which alerts become notifications: each once, and those that recur ever more rarely."""
+"""Decides which alerts to send: each only once, and recurring ones at growing intervals."""
 
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
@@ -10,12 +10,12 @@ from cluster_reconciler.actors.shapes.schema.notify_targets import Event
 
 FIRST_PAUSE, LONGEST_PAUSE = timedelta(minutes=10), timedelta(hours=6)
 SETTLING = timedelta(minutes=30)
-"""After a takeover, so long may pass until an alert that still holds shows again."""
+"""How long sent alerts are remembered after a takeover, until they can be detected again."""
 
 LIMITED: frozenset[Event] = frozenset(
     {"job_failed", "crash_loop", "stalled", "no_machines", "idle", "machines_left"}
 )
-"""The events that can recur without anybody's doing."""
+"""The events that are rate-limited, because they can recur without any action by the user."""
 
 
 Passed = Iterator[tuple[Alert, Held]]
@@ -29,17 +29,17 @@ class _Gate(Struct):
 
 
 class Deduplicator(Struct):
-    """What was told of each event.  It is stored, so that a takeover goes on from there."""
+    """Remembers which alerts were sent.  It is stored, so that a takeover does not repeat them."""
 
     gates: dict[str, _Gate] = {}
     settles_at: datetime | None = None
 
     def take_over(self, now: datetime) -> None:
-        """Another reconciler has stored this."""
+        """Keep an earlier reconciler's sent alerts in memory until they can be detected again."""
         self.settles_at = now + SETTLING
 
     def passed(self, alerts: Iterable[Alert], now: datetime) -> Passed:
-        """Of all alerts that hold now, those to tell, each with what was held back."""
+        """Given all current alerts, yield those to send now, each with its suppressed count."""
         holding = {alert.event: alert for alert in alerts}
         if self.settles_at is None or now >= self.settles_at:
             for event in LIMITED.intersection(self.gates):
@@ -58,7 +58,10 @@ class Deduplicator(Struct):
                 yield alert, {event: held} if held else {}
 
     def passed_last(self, alerts: Iterable[Alert]) -> Passed:
-        """For an end no limit holds, and the first notification counts all that was held back."""
+        """Yield the new alerts without rate limiting, for the end of a run or its jobs.
+
+        The first one carries the counts of everything that was suppressed.
+        """
         for alert in alerts:
             if self._news(alert):
                 held = self.held
@@ -68,15 +71,15 @@ class Deduplicator(Struct):
 
     @property
     def held(self) -> Held:
-        """How many occurrences no notification has counted yet."""
+        """Return, by event, the number of suppressed occurrences that are not yet reported."""
         return {event: gate.held for event, gate in self.gates.items() if gate.held}
 
     def has_told(self, event: Event) -> bool:
-        """Whether it has, and the alert is not known to be over."""
+        """Return whether an alert for this event was sent and is not known to be resolved."""
         return event in self.gates and bool(self.gates[event].seen)
 
     def forget(self, *events: Event) -> None:
-        """These are news when they come again."""
+        """Forget these events, so that their next occurrence is sent again."""
         for event in events:
             self.gates.pop(event, None)
 

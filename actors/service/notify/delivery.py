@@ -28,21 +28,21 @@ from cluster_reconciler.executors.redaction.secret_words import secrets_of, with
 _POST = sys.executable, "-I", str(Path(__file__).with_name("post.py"))
 _LIMITED = sys.executable, "-IS", str(Path(__file__).with_name("limited.py"))
 _LATER_S = 1.0
-"""A command's own limit comes so much later than ours, which can tell the cause."""
+"""The seconds by which a command's backup timer lags our timeout, which gives a clearer error."""
 _LOOK_S = 0.02
 _KEPT_BYTES = 4096
 
 
 class Failure(Struct, frozen=True):
-    """Why a notification has not arrived."""
+    """The reason why a notification was not delivered."""
 
     cause: str
     may_pass: bool = False
-    """Another try may work, and does no harm."""
+    """Whether a retry is safe and may succeed."""
 
 
 def name_of(target: NotifyTarget, file: LoadedShape) -> str:
-    """For messages.  It shows neither a URL nor a command."""
+    """Return a label for the target that reveals neither its URL nor its command."""
     if secret_references.is_read(target.url):
         return f"the webhook {target.url}"
     keys = [one.key for one in file.notify]
@@ -51,7 +51,7 @@ def name_of(target: NotifyTarget, file: LoadedShape) -> str:
 
 
 def masking(file: LoadedShape) -> Callable[[str], str]:
-    """Hides the secrets of all groups, and the URLs of the webhooks."""
+    """Return a function that masks the file's secrets and webhook URLs in a text."""
     secrets: list[str] = []
     for group in file.shape.groups:
         with suppress(ReferenceUnresolved):  # Then no node has got them from this process.
@@ -69,7 +69,7 @@ def deliver(
     file: LoadedShape,
     is_given_up: Callable[[], bool] = lambda: False,
 ) -> Failure | None:
-    """One try.  None: it has arrived."""
+    """Try once to deliver the notification.  Return the failure, or None on success."""
     body, deadline = msgspec.json.encode(notification), monotonic() + target.timeout.total_seconds()
 
     def is_over() -> bool:
@@ -107,7 +107,10 @@ def deliver(
 
 
 def _as_written(target: NotifyTarget, file: str) -> NotifyTarget:
-    """Raises ReferenceUnresolved."""
+    """Return the target with its URL, rereading the shape file if the stored copy hides it.
+
+    Raises ReferenceUnresolved if the file no longer has this target.
+    """
     if not target.is_hidden:
         return target
     loaded = load(file).loaded
@@ -118,7 +121,10 @@ def _as_written(target: NotifyTarget, file: str) -> NotifyTarget:
 
 
 def _run_elsewhere(run_in: Callable[[str], tuple[int | None, str]], gone: str) -> Failure | None:
-    """Most commands need no folder.  In an empty one, the others cannot harm any files."""
+    """Run a notification command in an empty temporary folder, because its own folder is gone.
+
+    Most commands need no folder, and the others can harm no files there.
+    """
     with TemporaryDirectory(ignore_cleanup_errors=True) as empty:
         if run_in(empty)[0] == 0 and not os.listdir(empty):
             return None
@@ -132,7 +138,10 @@ def _run(
     folder: str,
     env: Mapping[str, str],
 ) -> tuple[int | None, str]:
-    """The exit code, or None if it was killed, and the end of its stderr.  Raises OSError."""
+    """Run a program with this input, killing it once `is_over()` is true.  Raises OSError.
+
+    Returns the exit code (None if it was killed) and the end of its stderr.
+    """
     said = b""
     with (
         selectors.DefaultSelector() as pipes,

@@ -13,7 +13,7 @@ if __name__ == "__main__":
     signal.signal(signal.SIGALRM, lambda *_: os.killpg(os.getpid(), signal.SIGKILL))
     signal.setitimer(signal.ITIMER_REAL, float(sys.argv[1]))
     code = subprocess.call(["/bin/sh", "-c", sys.argv[2]])
-    if code < 0:  # It ends as the command has.
+    if code < 0:  # Die from the same signal as the command.
         with suppress(OSError):  # KILL has no handler.
             signal.signal(-code, signal.SIG_DFL)
         os.kill(os.getpid(), -code)

@@ -1,4 +1,4 @@
-"""What a target gets.  Programs rely on it: fields may be added, but not renamed or removed."""
+"""The content of a notification.  Fields may be added, but not renamed or removed."""
 
 import os
 import socket
@@ -20,7 +20,7 @@ TEXT_MAX = 1900
 _HARMLESS = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;", "@": "@\u200b"})
 
 Held = Mapping[str, int]
-"""By event, how many occurrences got no notification of their own."""
+"""Maps each event to the number of occurrences that rate limiting has suppressed."""
 _OCCURRENCES = {
     "job_failed": "failed job",
     "crash_loop": "failed start",
@@ -32,39 +32,39 @@ _OCCURRENCES = {
 
 
 class Notification(Struct, frozen=True, kw_only=True, tag_field="type", tag="notification"):
-    """See docs/reference/notifications.md."""
+    """The JSON object that webhooks and commands receive.  See docs/reference/notifications.md."""
 
     id: str
-    """The same for each try and each target."""
+    """The notification's id, which is the same for every retry and every target."""
     event: Event
     at: datetime
     run: str
     host: str
-    """Where the reconciler runs."""
+    """The name of the host on which the reconciler runs."""
     message: str
     text: str
-    """`message`, escaped and shortened for a chat."""
+    """The `message`, escaped and shortened for chat services."""
     nodes: tuple[str, ...] = ()
-    """The first of those that it is about."""
+    """The nodes that the notification is about, up to `LISTED_MAX`."""
     jobs: int = 0
     succeeded: int = 0
     failed: int = 0
     outputs: tuple[str, ...] = ()
     """The folders that hold fetched outputs."""
     left: tuple[str, ...] = ()
-    """The first of the machines that are left."""
+    """The machines that could not be removed, up to `LISTED_MAX`."""
     spend: SpendView | None = None
     held_back: int = 0
-    """So many occurrences got no notification of their own."""
+    """The number of earlier occurrences that rate limiting has suppressed."""
 
 
 class Alert(Struct, frozen=True):
-    """Something about a run that its owner should know, for as long as it holds."""
+    """A current condition of a run that the user should be notified of."""
 
     event: Event
     lines: tuple[str, ...]
     counts: Mapping[str, int] = {}
-    """What it consists of, and how often each has happened.  A new or higher one is news."""
+    """The occurrences by subject, such as a node.  A new key or higher count is sent again."""
     nodes: tuple[str, ...] = ()
     outputs: tuple[str, ...] = ()
     left: tuple[str, ...] = ()
@@ -77,7 +77,7 @@ def notification_of(
     held: Held | None = None,
     mask: Callable[[str], str] = str,
 ) -> Notification:
-    """`mask` hides secrets."""
+    """Build the notification for an alert, using `mask` to hide secrets."""
     lines = [one_line(mask(line), 700) for line in alert.lines if line]
     held = held or {}
     if held:
@@ -104,7 +104,7 @@ def notification_of(
 
 
 def for_chat(message: str) -> str:
-    """A text that mentions nobody, whatever a node has printed."""
+    """Escape and shorten a message for chat, so that node output cannot @-mention anyone."""
     text = message.translate(_HARMLESS).replace("&lt;!", "&lt;\u200b!")
     units = text.encode("utf-16-le")  # A chat may count an emoji as two characters.
     if len(units) <= 2 * TEXT_MAX:

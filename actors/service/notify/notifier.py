@@ -1,7 +1,7 @@
-"""Follows one run on a thread of its own, and sends its notifications.
+"""Watches one run on a background thread, and sends its notifications.
 
-The end of a run is told after its drain and before its folder is archived.  So a reconciler that is
-killed in between leaves that to the next one.
+The end of a run is reported after its drain and before its folder is archived.  If the reconciler
+is killed in between, the next one sends that notification.
 """
 
 import threading
@@ -30,19 +30,22 @@ from cluster_reconciler.actors.service.status_view import view_of_run
 FILE = "notifications.json"
 LOOK_S, LOOK_MAX_S = 1.0, 30.0
 LEAVING_S = 1.0
-"""How long a reconciler that leaves its nodes waits for deliveries.  The next one goes on."""
+"""The seconds to wait for deliveries when exiting without a drain.  The next reconciler retries."""
 _EVENTS_MAX = 50_000
-"""More than a reader keeps.  A flood of output must not keep a look from ending."""
+"""The most event reads in one check, so that a flood of output cannot make the check endless."""
 
 
 class _Stored(Struct):
     deduplicator: Deduplicator = field(default_factory=Deduplicator, name="flood")
-    """It keeps the key under which earlier releases have stored it."""
+    """The record of sent alerts, stored under the key that earlier releases used."""
     waiting: Waiting = {}
 
 
 class Notifier:
-    """Safe for threads.  Only `end` waits for a target."""
+    """Sends the notifications for one run.
+
+    It is thread-safe, and only `end` waits for delivery.
+    """
 
     def __init__(
         self,
@@ -51,7 +54,10 @@ class Notifier:
         folder: RunFolder | None,
         warn: Callable[[str], None],
     ) -> None:
-        """`warn` is for the time after the cluster's end."""
+        """Load the stored notification state.
+
+        `warn` reports failures after the cluster has ended.
+        """
         self._desired, self._info, self._folder, self._warn_late = desired, info, folder, warn
         self._lock, self._ended = threading.RLock(), threading.Event()
         self._looking = threading.Lock()
@@ -61,11 +67,12 @@ class Notifier:
         self.outbox = Outbox(desired.file, waiting, self._lock, self._save, self._warn)
         self._told: set[str] = set()
         self._alerts, self._errors = alerts.Alerts(), ProvisioningErrors()
-        self._errors.goes_on = True  # It only watches: the run's own may end the run.
+        # This instance only observes.  The one in `desired` decides whether the run ends.
+        self._errors.goes_on = True
         self._events = desired.cluster.internals.subscriptions.reader(past=True)
 
     def begin(self, *, watches: bool) -> None:
-        """`watches`: False for a run that is only being ended."""
+        """Send pending notifications, and start watching the run if `watches` is set."""
         self.outbox.use(self._desired.file)
         self.outbox.send()
         if watches:
@@ -76,7 +83,7 @@ class Notifier:
     def keep_trying(
         self, left: Sequence[object], results: RunStatus | None, lasts: float | None
     ) -> None:
-        """The drain is late, and goes on.  See `machines_left`."""
+        """Notify that the drain has not removed these machines in time, and is still trying."""
         advice = "the reconciler keeps trying"
         self._send_last([alerts.machines_left([*map(str, left)], results, lasts, advice)], results)
 
@@ -88,8 +95,11 @@ class Notifier:
         lasts: float | None,
         down: str,
     ) -> None:
-        """Deliver the last notifications, once.  `left`: what a drain has left.  None: there was no
-        drain.  `down`: the command that ends the run."""
+        """Send the final notifications, and wait for their delivery.  Later calls do nothing.
+
+        `left` has the machines that the drain left, or is None if there was no drain.  `down` is
+        the command to suggest for ending the run.
+        """
         with self._lock:
             if self._ended.is_set():
                 return
@@ -111,8 +121,8 @@ class Notifier:
         self.outbox.close(LEAVING_S if left is None and not error else None)
 
     def look(self) -> None:
-        """Send what is new."""
-        with self._looking, suppress(ClusterError):  # The driver is late or gone: `end` tells that.
+        """Check the run now, and send notifications for any new alerts."""
+        with self._looking, suppress(ClusterError):  # `end` reports a slow or dead driver.
             if self._desired.file.notify:
                 self._look()
 
@@ -131,7 +141,7 @@ class Notifier:
         with self._lock:
             if self._ended.is_set():
                 return
-            self._hear()  # After the status, so that it knows no result that was not heard of.
+            self._hear()  # Read the events after the status, so that they cover every result in it.
             if desired.is_spent or cluster.is_draining:
                 spent = alerts.of_budget(status.run.spend if desired.is_spent else None)
                 self._send(self._deduplicator.passed_last(spent), status.run)

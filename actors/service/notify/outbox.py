@@ -12,16 +12,17 @@ from cluster_reconciler.actors.shapes.schema.notify_targets import NotifyTarget
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 
 PAUSES_S = (1.0, 10.0, 60.0)
-"""Between the tries of a webhook.  At the run's end, each is as short as the first."""
+"""The seconds between tries of a webhook.  Once the run ends, only the first value is used."""
 END_S = 10.0
-"""At the run's end, a target gets so much longer than its `timeout` for all that waits."""
+"""The seconds beyond its `timeout` that a target gets for pending notifications at the run's end.
+"""
 
 Waiting = dict[str, list[Notification]]
-"""By the target's key."""
+"""Maps each target's key to its undelivered notifications."""
 
 
 class Outbox:
-    """Safe for threads."""
+    """Queues notifications, and delivers them with retries.  It is thread-safe."""
 
     def __init__(
         self,
@@ -31,15 +32,17 @@ class Outbox:
         save: Callable[[], None],
         warn: Callable[[str, str | None], None],
     ) -> None:
-        """`waiting` is changed, and `save` called, under `lock`.  `warn` gets a target's key with
-        its fault, or with None when that is over."""
+        """Create an outbox that changes `waiting` and calls `save` while holding `lock`.
+
+        `warn` receives a target's key with its error, or with None when the error has cleared.
+        """
         self._file, self._waiting, self._lock = file, waiting, lock
         self._save, self._warn = save, warn
         self._threads: dict[str, threading.Thread] = {}
         self._ends, self._is_given_up = threading.Event(), threading.Event()
 
     def use(self, file: LoadedShape) -> None:
-        """From now on the targets are those of this file."""
+        """Switch to this file's targets, dropping the notifications for removed targets."""
         with self._lock:
             before, self._file = self._file, file
             kept = {target.key for target in file.notify}
@@ -48,14 +51,14 @@ class Outbox:
                 self._warn(key, None)
 
     def add(self, notification: Notification) -> None:
-        """For each target that wants it.  `send` follows."""
+        """Queue the notification for each target that subscribes to it.  Call `send` afterwards."""
         with self._lock:
             for target in self._file.notify:
                 if not target.on or notification.event in target.on:
                     self._waiting.setdefault(target.key, []).append(notification)
 
     def send(self) -> None:
-        """Begin to deliver what waits."""
+        """Start delivering the queued notifications in the background."""
         with self._lock:
             for key in self._waiting.keys() - self._threads.keys():
                 thread = threading.Thread(target=self._work, args=[key], name="notify", daemon=True)
@@ -64,7 +67,10 @@ class Outbox:
                     self._threads[key] = thread
 
     def close(self, seconds: float | None = None) -> None:
-        """Wait for the deliveries, and end those that take too long.  None: the targets' limit."""
+        """Wait up to `seconds` for the deliveries, and abort the rest.
+
+        By default, the wait follows the targets' own timeouts.
+        """
         self._ends.set()
         self.send()
         with self._lock:
@@ -120,7 +126,7 @@ class Outbox:
         return failure
 
     def _is_in_the_way(self, notification: Notification) -> bool:
-        """At the run's end, what recurs must not delay the others."""
+        """Return whether retrying this recurring notification would delay the run's final ones."""
         with self._lock:
             others = (one for waiting in self._waiting.values() for one in waiting)
             return self._ends.is_set() and _recurs(notification) and not all(map(_recurs, others))

@@ -15,16 +15,16 @@ from urllib.parse import unquote, urlsplit
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
 LIFE_S = 120
-"""Longer than any `timeout`.  It ends this process if its reconciler was killed."""
+"""The seconds after which this process exits if its reconciler was killed.  Above any `timeout`."""
 
 
 class _NoRedirects(HTTPRedirectHandler):
     def redirect_request(self, *_: object, **__: object) -> None:
-        """The answer then counts as an error."""
+        """Refuse the redirect, so that urllib raises it as an error."""
 
 
 def post(url: str, body: bytes) -> None:
-    """Raises what urllib raises."""
+    """POST the JSON body to the URL, without following redirects.  urllib's errors propagate."""
     # Some services refuse urllib's own name.
     headers = {"Content-Type": "application/json", "User-Agent": "cluster-reconciler"}
     parts = urlsplit(url)
@@ -36,7 +36,7 @@ def post(url: str, body: bytes) -> None:
 
 
 def failure(error: object) -> tuple[str, bool]:
-    """The cause, and whether another try may work."""
+    """Return a description of the error, and whether a retry may succeed."""
     if isinstance(error, HTTPError):
         cause = f"it answered {error.code} {responses.get(error.code, '')}".rstrip()
         if error.code < 400:

@@ -1,1 +1,1 @@
-"""What a start does with whatever an earlier run of its file has left."""
+"""Handles the state and results that an earlier run of the same shape file has left."""

@@ -1,7 +1,7 @@
-"""What a start does with an earlier run of its file: with its results, or an unfinished `down`.
+"""Handles an earlier run of the same file at startup: its results, or an unfinished `down`.
 
-A run that its budget has stopped leaves a mark, so that no restart spends the total again.  The
-mark outlasts the run's folder and its archive, because a service manager never gets tired.
+A run that its budget has stopped leaves a marker, so that no restart spends the total again.  The
+marker outlasts the run's folder and its archive, because a service manager may restart it forever.
 """
 
 import os
@@ -48,7 +48,7 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.matrix import identity_of
 
 RETRY_TIMEOUT_S = 10.0
-"""How long a start waits for a reconciler whose drain has failed already."""
+"""The seconds that a start waits for a reconciler that is retrying a failed drain."""
 
 
 def complete_ending(
@@ -59,12 +59,14 @@ def complete_ending(
     reruns: bool,
     timeout: timedelta | None = None,
 ) -> RunStatus | None:
-    """If the reconciler was killed after the run's jobs had ended or its budget was spent, end the
-    run and return its results, for which the caller then calls `mark_told`.  A start that leaves
-    unfinished work of the last run unused is told so.
+    """Finish the teardown of the file's previous run, and return its unreported results, if any.
 
-    `reruns`: the failed jobs are to run again, so any ending is completed, and nothing is returned.
-    `named`: see `refuse_other_run`.  Raises ControlError.
+    This applies if the reconciler was killed after the jobs had ended or the budget was spent.  The
+    caller shows the results and then calls `mark_told`.  Otherwise, warn if this start would repeat
+    work of the last run.
+
+    With `reruns` (`up --failed`), any teardown is finished and None is returned.  `named` is the
+    run that the user has asked to take over.  Raises ControlError.
     """
     try:
         folder = run_identity.folder_of(loaded)
@@ -97,7 +99,10 @@ def complete_ending(
 
 
 def last_results(loaded: LoadedShape, folder: RunFolder) -> tuple[list[RunFolder], RunStatus]:
-    """The ended runs of this file, the latest first, and its results.  Raises RequestRefused."""
+    """Return the file's ended runs, latest first, and the results of the latest one.
+
+    Raises RequestRefused if `up --failed` cannot continue from them.
+    """
     results = runs[0].results() if (runs := [*_ended_runs(loaded, folder)]) else None
     if results is None or not jobs_of(results):
         raise RequestRefused(
@@ -126,7 +131,7 @@ def _warn_of_repeated_work(last: RunFolder, say: Callable[[str], None]) -> None:
 def _warn_of_repeated_rows(
     last: RunFolder, shape: ClusterShape, say: Callable[[str], None]
 ) -> None:
-    """Who adds values to a grid hardly wants the old ones again."""
+    """Warn if a plain `up` of an extended matrix would repeat finished tasks."""
     if not shape.rows or (results := last.results()) is None:
         return
     wanted = {(name, identity_of(row)) for name, rows in shape.rows.items() for row in rows}
@@ -142,7 +147,7 @@ def _warn_of_repeated_rows(
 
 
 def left_to_run(loaded: LoadedShape) -> int | None:
-    """How many jobs `up --failed` would run.  None: it would continue no run."""
+    """Return how many jobs `up --failed` would run, or None if there is no run to continue."""
     with suppress(ProviderError, ControlError):
         if not (folder := run_identity.folder_of(loaded)).store.exists():
             runs, results = last_results(loaded, folder)
@@ -153,7 +158,7 @@ def left_to_run(loaded: LoadedShape) -> int | None:
 
 
 def jobs_in(shape: ClusterShape) -> set[str]:
-    """Their names."""
+    """Return the names of all jobs in the shape."""
     groups = (one for one in shape.groups if one.boot.lifecycle and one.boot.lifecycle.is_job)
     return {node for group in groups for node in shape.tasks_of(group)}
 
@@ -165,8 +170,10 @@ def carry_over(
     shape: ClusterShape,
     say: Callable[[str], None],
 ) -> ClusterShape:
-    """Let a new run begin with the results, spend and logs of `last_results`.  Returns the shape in
-    which their tasks keep their names.  Raises RequestRefused."""
+    """Copy the results, spend and logs of earlier runs into a new run's folder, for `--failed`.
+
+    Returns the shape, renumbered so that earlier tasks keep their names.  Raises RequestRefused.
+    """
     results, spared = with_spared(runs, last, shape)
     shape = with_rows_of(results, shape)
     done, earlier = _done(results, shape), (*results.nodes, *results.removed)
@@ -217,15 +224,20 @@ def carry_over(
 
 
 def _copy_of(job: NodeView) -> str:
-    """Without it, as after the user has removed it, the job gets its outputs, unless torn."""
+    """Return the checkpoint folder from which an unfinished job resumes, or "" if none exists.
+
+    Without one, the job gets its fetched outputs back, unless those may be incomplete.
+    """
     folder = job.checkpoint or ""
     return folder if job.state != "succeeded" and os.path.isdir(folder) else ""
 
 
 def _done(results: RunStatus, shape: ClusterShape) -> set[str]:
-    """The jobs that need not run again.  A gang counts only as a whole, and a step only if no job
-    before it runs, which happens when a sweep has grown, and if each `matrix` before it has the
-    same rows."""
+    """Return the successful jobs that `up --failed` need not run again.
+
+    A gang counts only if all its members do.  A job with `after` counts only if no job before it
+    has to run, and each `matrix` before it has the same rows.
+    """
     tasks = {group.group_id: shape.tasks_of(group) for group in shape.groups}
     values = {str(name): row for some in tasks.values() for name, row in some.items()}
     done = {
@@ -247,7 +259,7 @@ def _done(results: RunStatus, shape: ClusterShape) -> set[str]:
 
 
 def mark_told(results: RunStatus) -> None:
-    """The user has seen these results, wherever their folder is by now."""
+    """Mark the archived run with these results as reported to the user."""
     for past in ended_runs():
         if id_of(past) == results.run.id:
             past.mark_told()
@@ -266,7 +278,7 @@ def _ended_runs(loaded: LoadedShape, folder: RunFolder) -> Iterator[RunFolder]:
 def finish_down(
     folder: RunFolder, say: Callable[[str], None], timeout: timedelta | None = None
 ) -> None:
-    """Let that `down` end, so that none of its nodes is kept.  It waits for no silent host.
+    """Complete an unfinished `down` before a new start, without waiting for unreachable hosts.
 
     Raises NotReady after the timeout, and ControlError if the budget has stopped a run whose
     machines cannot be removed.
@@ -280,7 +292,7 @@ def finish_down(
     limit = min((one for one in (retry_timeout, timeout) if one is not None), default=None)
     run, began = Connection(folder, None), time.monotonic()
     with folder.hurried():
-        # One that only keeps trying is followed by this start itself, with the corrected file.
+        # This start replaces a retrying reconciler itself, because its file may have the fix.
         report = down(run, limit, abandon_outputs=False, replaces=retry_timeout is None)
     for text in report.unchecked:
         say(printable(f"not checked: {text}"))
@@ -301,7 +313,7 @@ def finish_down(
 
 
 def _retrying(folder: RunFolder) -> int | None:
-    """The pid of a reconciler that only keeps trying to remove machines."""
+    """Return the reconciler's pid if it is only retrying a failed drain, or else None."""
     return folder.pid() if (record := folder.record()) and record.keeps_trying else None
 
 
@@ -324,20 +336,20 @@ def _spent_mark(record: Record) -> Path:
 
 
 def remember_spent(record: Record, spend: SpendView) -> None:
-    """Raises OSError."""
+    """Write the marker that says that this run has used up its budget.  Raises OSError."""
     mark = _spent_mark(record)
     mark.parent.mkdir(0o700, exist_ok=True)
     RunFolder(mark.parent).write(mark.name, msgspec.json.encode(spend), durable=True)
 
 
 def forget_spent(record: Record) -> None:
-    """The user has asked for a new start."""
+    """Remove the marker for a used-up budget, once the user has started the run again."""
     with suppress(OSError):
         _spent_mark(record).unlink()
 
 
 def why_repeated(record: Record, shape: ClusterShape) -> str | None:
-    """A message if this start would spend the total again that has stopped the last run."""
+    """Return a message if the last run used up the same budget that this start would spend."""
     try:
         spend = msgspec.json.decode(_spent_mark(record).read_bytes(), type=SpendView)
     except (OSError, msgspec.DecodeError):
@@ -351,15 +363,19 @@ def why_repeated(record: Record, shape: ClusterShape) -> str | None:
 
 
 def stored_in(folder: RunFolder) -> Stored | None:
-    """None also if the file is refused, which the cluster reports."""
+    """Read the run's state file.  Return None if it is missing or damaged; the cluster reports the
+    damage when it starts.
+    """
     with suppress(StoreRefused):
         return RunStore(folder.store).read()
     return None
 
 
 def _end_if_spent(folder: RunFolder) -> bool:
-    """Whether the budget has begun to end this run.  If so, the end is completed like a `down`,
-    also where the reconciler was killed before it could say so."""
+    """Return whether the budget has begun to end this run, and if so, mark the run as ending.
+
+    The reconciler may have been killed before it could write that marker.
+    """
     if is_spent := bool((stored := stored_in(folder)) and stored.used_up and stored.draining):
         folder.mark_ending()
     return is_spent

@@ -1,4 +1,4 @@
-"""What a start does with a run whose jobs have ended, and that lasts for its `idle_timeout`."""
+"""Handles `up` for a run whose jobs have ended and whose machines wait for `idle_timeout`."""
 
 import os
 from collections.abc import Callable
@@ -18,7 +18,10 @@ from cluster_reconciler.executors.provider import ProviderError
 
 
 def idle_run(loaded: LoadedShape, named: str | None) -> Connection | None:
-    """That of this file, also while it ends.  `named`: see `refuse_other_run`."""
+    """Connect to the file's run if only `idle_timeout` has kept it up, or else return None.
+
+    The run may already be ending.  `named` is the run that the user has asked to take over.
+    """
     with suppress(ProviderError):
         folder = run_identity.folder_of(loaded)
         before = run_identity.stored_file(record) if (record := folder.record()) else None
@@ -39,7 +42,10 @@ def repeat(
     *,
     only_failed: bool,
 ) -> str | None:
-    """Run its jobs again.  Returns why that takes a new run, if so.  Raises ControlError."""
+    """Rerun the jobs on the run's idle machines.  Raises ControlError.
+
+    Returns None on success, or the reason why a new run is needed.
+    """
     if run.folder.pid() is None:
         return "it has no reconciler"
     try:
@@ -63,7 +69,10 @@ def repeat(
 
 
 def end(run: Connection, why: str, say: Callable[[str], None]) -> None:
-    """Make way for a new run.  Raises ControlError, also if its jobs run again meanwhile."""
+    """End the idle run so that a new one can start.
+
+    Raises ControlError, also if another command has restarted its jobs meanwhile.
+    """
     if run.folder.pid() is not None:
         try:
             run.ask(protocol.Down(only_idle=True), protocol.Done)

@@ -1,4 +1,4 @@
-"""Gives a store that has lost results those successes back that the run's events prove."""
+"""Restores job successes from the run's events when its store is damaged or outdated."""
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -26,12 +26,15 @@ class _Success(Struct):
     attempt: int
     is_fetched: bool = False
     is_destroyed: bool = False
-    """A machine is destroyed only after its result is stored."""
+    """Whether the job's machine was destroyed, which happens only after its result is stored."""
 
 
 def restore_results(folder: RunFolder, shape: ClusterShape, say: Callable[[str], None]) -> None:
-    """Call it with the folder's lock, before the cluster reads the store.  `shape`: the run's last
-    one, for the case that nothing of the store is left."""
+    """Write the successes that the events prove, but the store has lost, back into the store.
+
+    Call it with the folder locked, before the cluster reads the store.  `shape` is the run's last
+    shape, which is used if the whole store is lost.
+    """
     store, stored, is_refused = RunStore(folder.store), None, False
     try:
         stored = store.read()
@@ -42,7 +45,8 @@ def restore_results(folder: RunFolder, shape: ClusterShape, say: Callable[[str],
         return
     events = EventReader(folder.path).read()
     base = stored or Stored(shape)
-    if shape.rows and not base.shape.rows:  # Only lines of changes are left, which have none.
+    # Only the store's change log survived, which has no matrix rows.
+    if shape.rows and not base.shape.rows:
         base = replace(base, shape=shape)
     if shape.rows and loss:
         base = replace(base, shape=with_rows_of(folder.last_status(), base.shape))
@@ -50,7 +54,7 @@ def restore_results(folder: RunFolder, shape: ClusterShape, say: Callable[[str],
     if not loss and any(one.is_destroyed for one in lost.values()):
         loss = f"{store.path} is older than the run's events"
     if loss and lost:
-        with suppress(OSError):  # The cluster reports the loss, and the disk.
+        with suppress(OSError):  # The cluster reports both the loss and the disk error.
             if is_refused:
                 with suppress(FileNotFoundError):
                     store.move_to(store.place_aside())
@@ -62,7 +66,7 @@ def restore_results(folder: RunFolder, shape: ClusterShape, say: Callable[[str],
 
 
 def _successes(events: Iterable[RunEvent]) -> dict[str, _Success]:
-    """Those that nothing has undone since."""
+    """Return the job successes in the events that no later event has invalidated, by node."""
     found: dict[str, _Success] = {}
     for event in events:
         if event.kind in {EventKind.GENERATION, EventKind.DROPPED}:
@@ -82,7 +86,7 @@ def _successes(events: Iterable[RunEvent]) -> dict[str, _Success]:
 
 
 def _lacking(stored: Stored, successes: dict[str, _Success]) -> dict[str, _Success]:
-    """Without the jobs of which the store knows as much, or whose machines may have outputs."""
+    """Return the successes that the store lacks, except where outputs may be unfetched."""
     known: dict[str, int] = {one.node: one.attempt for one in stored.resting}
     known |= {
         one.node: one.attempt - (not (one.life and one.life.result)) for one in stored.attempts
@@ -98,6 +102,7 @@ def _lacking(stored: Stored, successes: dict[str, _Success]) -> dict[str, _Succe
 
 
 def _with(stored: Stored, lost: dict[str, _Success], folder: RunFolder) -> Stored:
+    """Return the stored state with the lost successes added."""
     status = folder.last_status()
     outputs_to = {group.group: group.outputs_to for group in status.groups}
     values = {node.node: node.values for node in status.nodes}

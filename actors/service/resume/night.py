@@ -1,4 +1,4 @@
-"""What the jobs of a background run would lose if its reconciler stayed away for a night."""
+"""Warns of what a background run would lose if its reconciler went offline overnight."""
 
 from datetime import timedelta
 
@@ -15,8 +15,10 @@ from cluster_reconciler.messages.codes import FOR_CAPACITY, WaitKind
 
 
 def cost_of_a_night(loaded: LoadedShape, record: Record) -> str:
-    """One line for the start; empty if nothing would be lost.  The quote speaks for rented
-    machines."""
+    """Return a line about the work that is lost if the reconciler goes offline, or "" if none is.
+
+    Rented machines are left out, because the price quote covers them.
+    """
     period, pods = timedelta(seconds=record.unattended), outputs_in_pods(loaded)
     jobs = [
         group.group_id
@@ -46,7 +48,9 @@ def cost_of_a_night(loaded: LoadedShape, record: Record) -> str:
 
 
 def queue_at_night(loaded: LoadedShape, record: Record, status: RunStatus) -> str:
-    """One line after the start, since "finish" may promise more than it does.  Or empty."""
+    """Return a warning if queued jobs need this computer to stay on despite "finish", or
+    else "".
+    """
     queued = [
         node.node
         for node in status.nodes

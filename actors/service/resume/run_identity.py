@@ -29,7 +29,7 @@ from cluster_reconciler.messages import ProviderKind
 
 
 def folder_of(loaded: LoadedShape) -> RunFolder:
-    """The folder that its run has, or would get.  Raises ProviderError."""
+    """Return the folder of this file's run, which may not exist yet.  Raises ProviderError."""
     run_id, places, file = loaded.shape.run_id, places_of(loaded), full_name(loaded.file)
     stored = [(f, r) for f in run_folders() if (r := f.record()) and r.run_id == run_id]
     found = [folder for folder, record in stored if {*places} & {*record.places}]
@@ -42,14 +42,16 @@ def folder_of(loaded: LoadedShape) -> RunFolder:
 
 
 def _stored_run_of(file: str) -> RunFolder | None:
-    """The stored run with the name or number that this file has."""
+    """Return the folder of the stored run with this file's name or number, if there is one."""
     loaded = load(file).loaded if run_folders() else None
     return folder if loaded and (folder := folder_of(loaded)).path.exists() else None
 
 
 def may_be_up_here() -> bool:
-    """Whether a run that has stored no directory, or whose file is gone or unknown, could be that
-    of the current project."""
+    """Return whether a run of unknown origin could belong to the current project.
+
+    Such a run has no stored directory, or its shape file is gone or unknown.
+    """
     if selection.may_have_started_here():
         return True
     folder = _stored_run_of(str(project)) if (project := selection.current_project()) else None
@@ -57,7 +59,7 @@ def may_be_up_here() -> bool:
 
 
 def run_to_apply(file: str) -> RunFolder:
-    """The run that `apply` changes if the user names only this file.  Raises RequestRefused."""
+    """Return the run that `apply FILE` changes when no run is named.  Raises RequestRefused."""
     own = _stored_run_of(file)
     folder = own or selection.find_run(None)
     if not is_of_another_project(file, folder, applies=True):
@@ -73,15 +75,17 @@ def run_to_apply(file: str) -> RunFolder:
 
 
 def is_foreign(loaded: LoadedShape, record: Record) -> bool:
-    """Whether the two have only their number in common."""
+    """Return whether the stored run shares neither its name nor its path with this shape file."""
     has_its_name = bool(loaded.name) and loaded.name == record.name
     return not has_its_name and full_name(loaded.file) not in record.files
 
 
 def is_of_another_project(file: str, folder: RunFolder, *, applies: bool = False) -> bool:
-    """Whether using this file would change a run that belongs elsewhere.  An equal name proves
-    nothing, because projects are copied.  `applies`: the user names the file as a change of a run,
-    so it need not be beside that run's file."""
+    """Return whether the run in this folder belongs to another project than the file.
+
+    An equal name proves nothing, because projects get copied.  With `applies`, the file was given
+    to `apply`, so it need not be in the same directory as the run's own file.
+    """
     origin, path = folder.origin(), Path(full_name(file))
     parents = {each.parent for each in origin.files}
     if not origin.own_file or path.parent in parents:
@@ -99,7 +103,7 @@ def is_of_another_project(file: str, folder: RunFolder, *, applies: bool = False
 
 
 def earlier_names(loaded: LoadedShape) -> list[str]:
-    """A warning for each run that this file has under an earlier `name` or `run_id`."""
+    """Return a warning for each run of this file that is up under another `name` or `run_id`."""
     path = Path(full_name(loaded.file))
     own = (folder for folder in run_folders() if path in folder.origin().files)
     return [
@@ -112,8 +116,10 @@ def earlier_names(loaded: LoadedShape) -> list[str]:
 
 
 def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) -> None:
-    """Raises RequestRefused if this file must not start in that folder.  `named`: the run that the
-    user has asked to take over."""
+    """Raise RequestRefused if starting this file in that folder would take over the wrong run.
+
+    `named` is the run that the user has explicitly asked to take over.
+    """
     if why := folder.why_too_new():
         raise RequestRefused(why)
     for other in folders_with_id(loaded.shape.run_id):
@@ -137,12 +143,14 @@ def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) 
 
 
 def settled(loaded: LoadedShape) -> LoadedShape:
-    """Without what depends on the way that it is written, or on the current folder."""
+    """Normalize a loaded file for storing: make its path absolute, and drop its source details."""
     return replace(loaded, file=full_name(loaded.file), groups=(), run_id_line=None, warnings=())
 
 
 def stored_file(record: Record, file: str | None = None) -> LoadedShape | None:
-    """This file, or the run's, as it was last used.  None if that cannot be read."""
+    """Return the record's copy of a shape file, by default the current one, or None if
+    unreadable.
+    """
     content = record.files.get(file or record.file)
     try:
         return msgspec.convert(content, LoadedShape, dec_hook=ProviderEntry.restored)
@@ -151,7 +159,7 @@ def stored_file(record: Record, file: str | None = None) -> LoadedShape | None:
 
 
 def as_started(record: Record) -> LoadedShape | None:
-    """The run's file with the providers that have its machines."""
+    """Return the run's stored shape file, with the provider settings that its machines have."""
     try:
         providers = msgspec.convert(
             record.providers, dict[ProviderKind, ProviderEntry], dec_hook=ProviderEntry.restored
@@ -163,25 +171,25 @@ def as_started(record: Record) -> LoadedShape | None:
 
 
 def plain(value: object) -> dict[str, Any]:
-    """For a `Record`, which holds no URL of a webhook."""
+    """Convert a value to JSON data for `run.json`, leaving out webhook URLs."""
     if isinstance(value, LoadedShape):
         value = replace(value, notify=tuple(target.stored() for target in value.notify))
     return dict(msgspec.to_builtins(value, enc_hook=ProviderEntry.stored))
 
 
 def is_same(stored: LoadedShape, given: LoadedShape) -> bool:
-    """Whether two files say the same.  The run counts the generations of the stored one."""
+    """Return whether two shape files have the same content, ignoring path and generation."""
     shape = replace(given.shape, generation=stored.shape.generation)
     return plain(stored) == plain(replace(settled(given), shape=shape, file=stored.file))
 
 
 def places_of(loaded: LoadedShape) -> tuple[str, ...]:
-    """See `Record.places`."""
+    """Return the sorted locations of the file's providers, which distinguish runs with one id."""
     return tuple(sorted(entry.place(name) for name, entry in loaded.providers.items()))
 
 
 def outputs_in_pods(loaded: LoadedShape) -> dict[str, timedelta]:
-    """The groups whose outputs end with their pods, each with how long after `unattended`."""
+    """Map each Kubernetes group with outputs to how long its pods keep them after `unattended`."""
     pods = {name for name, entry in loaded.providers.items() if entry.kind == "kubernetes"}
     return {
         group.group_id: lifecycle.fetch_timeout
@@ -191,15 +199,15 @@ def outputs_in_pods(loaded: LoadedShape) -> dict[str, timedelta]:
 
 
 def engine_variables() -> dict[str, str]:
-    """See `Record.environment`."""
+    """Return the environment variables that say where providers connect, such as `DOCKER_HOST`."""
     names = (name for kind in built_in().values() for name in kind.variables)
     return {name: os.environ[name] for name in names if name in os.environ}
 
 
 def use_engine(variables: dict[str, str], names: Iterable[str]) -> None:
-    """Another terminal may name another engine, where none of the run's machines is.
+    """Set each environment variable in `names` to its stored value, or unset it if it has none.
 
-    `names`: the variables to set or remove.
+    The current shell may point to another Docker engine than the one with the run's machines.
     """
     for name in names:
         if name in variables:
@@ -209,7 +217,10 @@ def use_engine(variables: dict[str, str], names: Iterable[str]) -> None:
 
 
 def use_engine_of(loaded: LoadedShape, stored: dict[str, str]) -> None:
-    """With all variables that its run has stored.  An older run's plug-in may read a cloud's."""
+    """Restore the environment variables that lead this run's providers to its machines.
+
+    All stored variables are set, because an older run's plug-in may read those of a cloud.
+    """
     used = {entry.kind for entry in loaded.providers.values()}
     kinds = (kind for name, kind in built_in().items() if name in used or not kind.rents)
     use_engine(stored, {*stored, *(name for kind in kinds for name in kind.variables)})

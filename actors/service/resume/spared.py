@@ -1,9 +1,10 @@
-"""The successes that `up --failed` takes from the runs before the last one.
+"""Finds the successes that `up --failed` can reuse from runs before the last one.
 
-A plain `up` begins all jobs anew, also if the run before has done a part of them.  If that was a
-mistake and is ended, those successes hold until a job has left something in their place.  A plain
-`up` after a run that had done all is taken as meant, because data may have changed unseen.  So is
-any `up` of a shape without a `matrix`, for which released versions continue only the last run.
+A plain `up` starts all jobs again, even if the previous run did some of them.  If the user ends
+that start as a mistake, each earlier success stays valid unless the job has produced something new.
+
+A plain `up` after a fully successful run counts as intended, because the data may have changed.  So
+does any `up` of a shape without a `matrix`, for which released versions continue only the last run.
 """
 
 from collections.abc import Iterable, Sequence
@@ -26,15 +27,18 @@ from cluster_reconciler.messages.matrix import Row, identity_of
 from cluster_reconciler.messages.spec_changes import COPY
 
 _Task = str | tuple[str, frozenset[tuple[str, str]]]
-"""A job's name, or for a `matrix` its group and values: a plain `up` numbers the rows anew."""
+"""Identifies a job across runs: by name, or by group and values, as matrix rows get renumbered."""
 
 
 def with_spared(
     runs: Sequence[RunFolder], results: RunStatus, shape: ClusterShape
 ) -> tuple[RunStatus, dict[str, RunFolder]]:
-    """The results of the first of these runs, with such successes of the ones before it; and the
-    run of each.  A success keeps its name, which is that of its folder, so a job that had this name
-    or these values is taken out."""
+    """Add the still valid successes of older runs to the latest run's results.
+
+    `runs` is latest first.  Returns the merged results, and the run that each added success came
+    from.  A success keeps its name, which is also its folder's, and replaces any job with that name
+    or those values.
+    """
     taken: set[_Task] = set()
     sources: dict[str, RunFolder] = {}
     later = results
@@ -62,8 +66,11 @@ def with_spared(
 
 
 def _same_work(earlier: RunStatus, shape: ClusterShape, taken: set[_Task]) -> list[NodeView]:
-    """Its successes that nothing has replaced, and that the shape would only repeat.  The work of a
-    job includes that of its gang and the steps before it, and without a `matrix` its `count`."""
+    """Return the earlier run's successes that are intact and that this shape would only repeat.
+
+    A job counts only if its gang and the steps before it do too, and without a `matrix`, only if
+    its group's `count` is unchanged.
+    """
     groups = {group.group_id: group for group in shape.groups}
     found: list[NodeView] = []
     whole: set[str] = set()
@@ -88,7 +95,10 @@ def _same_work(earlier: RunStatus, shape: ClusterShape, taken: set[_Task]) -> li
 
 
 def _version(group: RunNodeGroupSpec, shape: ClusterShape) -> tuple[str | None, str] | None:
-    """None: nobody can tell.  An edit in a `workdir` may be the very reason for the plain `up`."""
+    """Return the group's code fingerprint and command digest, or None if they are unknown.
+
+    They are unknown with a `workdir`, where an edit may be the very reason for the plain `up`.
+    """
     if group.shape.options.get("workdir"):
         return None
     fingerprint = None

@@ -1,6 +1,6 @@
-"""The reconciler's hold on the folder of its run: the lock, and the record for later processes.
+"""Locks a run's folder for the reconciler, and maintains `run.json` for later processes.
 
-The record says what holds when the run is started again, and which starts would harm its machines.
+That record decides which settings survive a new start, and which starts would harm the machines.
 """
 
 import re
@@ -55,7 +55,7 @@ class RunKept(RequestRefused):
 
 
 class StoredRun:
-    """Safe for threads."""
+    """Holds the lock on a run's folder, and keeps its `run.json` up to date.  It is thread-safe."""
 
     def __init__(self, folder: RunFolder, *, create: bool = True) -> None:
         """Lock the folder.  Raises RequestRefused or OSError."""
@@ -72,12 +72,15 @@ class StoredRun:
         ssh_agents.accept_offers(folder.path, partial(hint, folder, "status", anywhere=True))
         self.record = self._written = self._earlier = folder.record()
         self.fault: str | None = None
-        """Why the record is not up to date."""
+        """The error from the last write of `run.json`, or None if that succeeded."""
         self._is_new = not folder.store.exists() and not (folder.path / "run.json").exists()
         self._lock = threading.RLock()
 
     def to_finish(self) -> LoadedShape:
-        """What to start in order to end the run.  Raises RequestRefused."""
+        """Return the run's shape without groups, to start a cluster that only tears it down.
+
+        Raises RequestRefused if the record is damaged.
+        """
         if self.record is None or (loaded := run_identity.as_started(self.record)) is None:
             raise RequestRefused(damaged(self.folder))
         run_identity.use_engine_of(loaded, self.record.environment)
@@ -88,13 +91,16 @@ class StoredRun:
         return replace(loaded, unattended=unattended, finishes_jobs=self.record.finishes_jobs)
 
     def replace_lost_store(self) -> None:
-        """Before the end of the run.  Its machines are found without a store, but only their specs
-        say which outputs must be fetched before they go."""
+        """Rebuild a missing or damaged store from the last shape, before the teardown.
+
+        The machines can be found without a store, but only their specs say which outputs must be
+        fetched first.
+        """
         last = run_identity.stored_file(self.record) if self.record else None
         if last is None or stored_in(self.folder) is not None:
             return
         store = RunStore(self.folder.store)
-        with suppress(OSError):  # The cluster reports the disk.
+        with suppress(OSError):  # The cluster reports disk errors.
             with suppress(FileNotFoundError):
                 store.move_to(store.place_aside())
             store.write(Stored(_as_shown(last.shape, self.folder.last_status())))
@@ -107,7 +113,11 @@ class StoredRun:
         *,
         background: bool,
     ) -> tuple[LoadedShape, LoadedShape]:
-        """The file that holds, and what to start.  Raises RequestRefused."""
+        """Merge the given file with the stored run, and write the record for this start.
+
+        Returns the shape file that is in effect, and the version of it to start the cluster with.
+        Raises RequestRefused.
+        """
         typed = projects.typed_name(given.file)
         start = file = given = run_identity.settled(given)
         record, stored = self._earlier, stored_in(self.folder)
@@ -171,7 +181,10 @@ class StoredRun:
         return file, replace(start, unattended=limit, finishes_jobs=finishes)
 
     def _directory(self, file: str) -> str:
-        """A takeover that is typed in another project does not give the run to that project."""
+        """Return the start directory to record: the current one, or the original after a takeover.
+
+        A takeover from inside another project must not give the run to that project.
+        """
         if self._earlier is not None and file in self._earlier.files:
             return self._earlier.directory
         return str(current_directory() or "")
@@ -205,7 +218,7 @@ class StoredRun:
         self.update()
 
     def note_file(self, file: LoadedShape, drain: timedelta, machines_last: float | None) -> None:
-        """The cluster has accepted this file."""
+        """Update the record after the cluster has accepted this shape file."""
         if self.record and self.record.version < _version_for(Stored(file.shape)):
             self.update(version=2)
         if commands := tuple(filter(None, (_shown(group.boot) for group in file.shape.groups))):
@@ -232,11 +245,11 @@ class StoredRun:
         )
 
     def note_finishing(self, finishes: bool) -> None:
-        """The providers have this setting now."""
+        """Record whether the providers now let jobs finish without a reconciler."""
         self.update(finishes_jobs=finishes, **({"version": 3} if finishes else {}))
 
     def _new_owner(self, file: Path) -> dict[str, object]:
-        """The fields that change if this file moves the run to another project."""
+        """Return the record fields to change if this file moves the run to another project."""
         origin = msgspec.convert(self.record, Origin, from_attributes=True)
         if not origin.is_displaced and not projects.changes_hands(Path(origin.own_file), file):
             return {}
@@ -251,7 +264,9 @@ class StoredRun:
         }
 
     def update(self, **fields: object) -> None:
-        """Write the record if the disk has another.  After a fault the next call tries again."""
+        """Set these fields, and write the record if it changed.  The next call retries a failed
+        write.
+        """
         with self._lock:
             self.record = replace(self.record, **fields) if self.record else None
             if self.record is not None and self.record != self._written:
@@ -262,7 +277,10 @@ class StoredRun:
                     self.fault = f"{self.folder.path}/run.json cannot be written: {error.strerror}"
 
     def end(self, left: Sequence[object] | None, error: str | None) -> None:
-        """`left`: what a drain has left.  None: there was no drain."""
+        """Release the lock, first archiving the run if its drain removed all machines.
+
+        `left` has the machines that the drain left, or is None if there was no drain.
+        """
         if left is not None and not left:
             archive(self.folder)
         elif left:
@@ -270,7 +288,9 @@ class StoredRun:
         self.folder.release()
 
     def abandon(self) -> None:
-        """After a failed start, leave all as it was found."""
+        """Undo a failed start: restore the old record or remove the new folder, and release the
+        lock.
+        """
         if self._is_new:
             self.folder.remove()
         elif self._earlier is not None:
@@ -280,7 +300,7 @@ class StoredRun:
 
 
 def _shown(boot: BootSpec) -> str:
-    """Its command, without secrets.  The user's shell may have put one of `env` into a word."""
+    """Return the group's command line with secrets masked, including values from `env`."""
     secrets: tuple[str, ...] = ()
     with suppress(references.ReferenceUnresolved):
         secrets = secrets_of(boot, references.resolve_env(boot.env, boot.env_file))
@@ -291,13 +311,18 @@ def _shown(boot: BootSpec) -> str:
 
 
 def _version_for(*states: Stored | None) -> int:
-    """That of the record: 2 if version 0.2.0 cannot read the store in one of these states."""
+    """Return the version for `run.json`: 2 if release 0.2.0 cannot read any one of these,
+    else 1.
+    """
     return min(2, max(version_of(one) for one in states if one))
 
 
 def _background_unattended(loaded: LoadedShape) -> timedelta:
-    """A job must not be stopped for a missing reconciler before its own time is up.  One on a
-    cloud gets that time anyway, and its machine would then bill idly for as long again."""
+    """Return a background run's default `unattended`: an hour, or the longest job time limit.
+
+    Jobs on rented machines are ignored.  They get their time limit anyway, and the machine would
+    then bill idly for as long again.
+    """
     own = {name for name, entry in loaded.providers.items() if not kind_of(entry.kind).rents}
     lifecycles = (group.boot.lifecycle for group in loaded.shape.groups if group.provider in own)
     limits = (one.time_limit for one in lifecycles if one and one.is_job and one.time_limit)
@@ -307,8 +332,11 @@ def _background_unattended(loaded: LoadedShape) -> timedelta:
 def _resumed(
     given: LoadedShape, record: Record | None, was: Stored | RunStatus, say: Callable[[str], None]
 ) -> tuple[LoadedShape, LoadedShape]:
-    """The file that holds, and what to start.  What `apply`, `scale` and `stop` have changed holds,
-    unless the file was edited there.  `was`: the store, or else the status that was stored last."""
+    """Return the shape file in effect after a takeover, and the version of it to start with.
+
+    Changes by `apply`, `scale` and `stop` are kept, unless an edit of the file overrides them.
+    `was` is the store, or else the last stored status.
+    """
     last = (record and run_identity.stored_file(record)) or given
     file, before = given, run_identity.stored_file(record, given.file) if record else None
     if last.file != given.file and before is not None:
@@ -325,6 +353,7 @@ def _resumed(
 
 
 def _as_shown(shape: ClusterShape, status: RunStatus) -> ClusterShape:
+    """Return the shape with the counts, matrix rows and stopped nodes from this status."""
     shape = with_counts(shape, {each.group: each.count for each in status.groups})
     shape = with_rows_of(status, shape)
     stopped = tuple(node.node for node in status.nodes if node.state == "stopped")
@@ -332,7 +361,10 @@ def _as_shown(shape: ClusterShape, status: RunStatus) -> ClusterShape:
 
 
 def _refuse_without_secrets(start: LoadedShape, stored: Stored) -> None:
-    """A node is attached only with its secrets, and stops if it is not.  Raises RequestRefused."""
+    """Raise RequestRefused if the secrets of a running node cannot be read.
+
+    Without them the node cannot be reattached, and would stop.
+    """
     attempts = (each for each in stored.attempts if each.ready or (each.life and each.life.runs))
     running = {stored.specs[each.spec].group_id for each in attempts}
     for group in (group for group in start.shape.groups if group.group_id in running):
@@ -346,8 +378,10 @@ def _refuse_without_secrets(start: LoadedShape, stored: Stored) -> None:
 def _with_earlier_providers(
     start: LoadedShape, record: Record, stored: Stored | None
 ) -> LoadedShape:
-    """A provider that may have machines is needed to end them, whatever the file says.  Raises
-    RequestRefused if the file would hide them."""
+    """Add the earlier providers that may still have machines, even if the file has dropped them.
+
+    Raises RequestRefused if the file's changes would make those machines impossible to find.
+    """
     if (earlier := run_identity.as_started(record)) is None:
         return start
     used = holding = {*earlier.providers}

@@ -1,4 +1,4 @@
-"""The ends of jobs that have finished alone, read from a shared disk.  This changes nothing."""
+"""Reads from a shared disk how jobs have ended while no reconciler ran.  Nothing is changed."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -18,7 +18,10 @@ from cluster_reconciler.messages.pools import is_pooled
 
 
 def with_waiting_results(folder: RunFolder, status: RunStatus) -> RunStatus:
-    """For a run without a reconciler.  A job gets its `result` only once its outputs are here."""
+    """Update the status of an unattended run with the job outcomes on the shared disk.
+
+    Only the state is updated.  A job gets its `result` once its outputs have been fetched.
+    """
     try:
         ends = dict(_ends(folder))
     except ProviderError as error:
