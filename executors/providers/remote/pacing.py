@@ -1,4 +1,4 @@
-"""Keeps the calls of one method of a service apart."""
+"""Limits the rate of calls to a service."""
 
 import math
 import threading
@@ -14,35 +14,39 @@ from cluster_reconciler.executors.provider import ProviderError
 T = TypeVar("T")
 
 MARGIN = 1.02
-"""The service measures between arrivals, and requests travel at different speeds."""
+"""The safety factor for the interval between calls.  The service measures between arrivals, and
+network delays vary.
+"""
 THROTTLED_S = 2.0
-"""The least pause after a refusal that names none."""
+"""The least seconds to pause after a service throttles a call without saying for how long."""
 CLOSED = "the provider is closed: make another one"
 
 
 class NoTurn(Throttled):
-    """Our own pace has held the call back.  The service has not refused it."""
+    """Raised when our own rate limit, and not the service, has held a call back."""
 
 
 class Pacer:
-    """For any thread."""
+    """Keeps a minimum interval between the calls of one method of a service.  Thread-safe."""
 
     def __init__(self, seconds: float, closed: threading.Event) -> None:
-        """`closed` ends all waits."""
+        """Allow one call every `seconds`.  Setting `closed` ends all waits."""
         self.seconds = seconds * MARGIN
         self.free_at = -math.inf
-        """No call begins before this time."""
+        """The earliest monotonic time at which the next call may begin."""
         self._closed = closed
         self._lock, self._first = threading.Lock(), threading.Lock()
         self._waiting = 0
         self._fastest = math.inf
         self._refusal = -math.inf, ""
-        """Until when the service's latest one holds, and its words."""
+        """The expiry time and the message of the service's latest refusal."""
 
     @contextmanager
     def turn(self, timeout: float, *, is_shared: bool = True) -> Iterator[None]:
-        """Wait for the turn of one call.  Raises Throttled at once if that takes longer.
-        `is_shared`: a refusal of this call holds up the others too."""
+        """Wait until a call is allowed.  Raises Throttled at once if that would exceed `timeout`.
+
+        With `is_shared`, a refusal of this call by the service delays the other calls too.
+        """
         began = self._wait(timeout)
         try:
             yield
@@ -88,23 +92,23 @@ class Pacer:
 
 
 class Allowance:
-    """Allows some calls at once, and then one each `seconds`.  Its owner guards it."""
+    """Allows a burst of calls, and then one call every `seconds`.  The caller must hold a lock."""
 
     def __init__(self, seconds: float, at_once: int) -> None:
         self._seconds, self._ahead = seconds, seconds * (at_once - 1)
         self._used_until = -math.inf
 
     def wait(self) -> float:
-        """The seconds until the next call is allowed."""
+        """Return the seconds until the next call is allowed."""
         return max(0.0, self._used_until - self._ahead - monotonic())
 
     def use(self, calls: int = 1) -> None:
-        """Count calls.  A negative number gives them back."""
+        """Count calls against the allowance.  A negative number refunds calls."""
         self._used_until = max(self._used_until, monotonic()) + calls * self._seconds
 
 
 def in_background(name: str, call: Callable[[], T]) -> Future[T]:
-    """Make the call on a thread of its own.  One that hangs does not keep the process alive."""
+    """Run the call on a new daemon thread, and return a future for its result."""
     answer: Future[T] = Future()
 
     def work() -> None:

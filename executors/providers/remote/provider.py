@@ -1,4 +1,4 @@
-"""Makes a whole `Provider` of a `Runner` and a `Source` of machines."""
+"""Combines a `Runner` and a `Source` of machines into a complete `Provider`."""
 
 import socket
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
@@ -81,55 +81,60 @@ LISTING_S = 30.0
 
 
 class Source(Protocol):
-    """Gets a machine for each attempt, keeps its own record of it, and gives the runner a node
-    there.  The methods are those of `Provider` and its optional protocols."""
+    """Gets and tracks a machine for each attempt, and gives the runner a node on that machine.
+
+    The methods mirror those of `Provider` and its optional protocols.
+    """
 
     @property
     def records(self) -> Container[AttemptIdentity]:
-        """The attempts that have a machine, or may have one."""
+        """Return the attempts that have a machine, or may have one."""
 
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """An earlier process has made this attempt."""
+        """Start tracking an attempt that an earlier reconciler created."""
 
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float, /
     ) -> CreateDeferred | None:
-        """None: the create may follow now."""
+        """Return None if the lease may be created now, or else a deferral."""
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Get its machine, unless it has one."""
+        """Get a machine for the attempt unless it has one, and return its lease."""
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """None: it has no machine."""
+        """Return the attempt's lease, or None if it has no machine."""
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """Also those of earlier processes."""
+        """Return all leases of the run, including those that earlier reconcilers created."""
 
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:
-        """A machine has an endpoint when it answers.  That counts more than any listing."""
+        """Return the machine's endpoint if it answers, whatever a listing says about it."""
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """`Runner.start`, with the node of this session."""
+        """Start the session on its machine, through `Runner.start`."""
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
-        """`Runner.stop`, and what the source knows about that end."""
+        """Stop the command through `Runner.stop`, and return its end with any cause known here."""
 
     def fetch(
         self, identity: AttemptIdentity, machine: str, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
-        """`Runner.fetch`, or another way to the outputs."""
+        """Fetch the outputs, through `Runner.fetch` or from elsewhere, such as a shared disk."""
 
     def destroy(self, identity: AttemptIdentity, machine: str) -> bool:
-        """Remove the node, then give its machine back.  False: ask again."""
+        """Remove the node and release its machine.  Return False if the call must be repeated."""
 
     def take_back(self, identity: AttemptIdentity, machine: str) -> bool:
-        """`Runner.take_back`, if the machine can take another task.  False: ask again."""
+        """Clear a pool's machine for its next task.  Return False if the call must be repeated."""
 
 
 class MachinesProvider:
-    """See `executors.provider.Provider`.  Safe for threads: calls for one attempt never overlap."""
+    """A `Provider` that runs nodes on the machines of a `Machines` plug-in.
+
+    It is thread-safe, provided that calls for one attempt do not overlap.
+    """
 
     boot_options = ("ready.http", "stop_signal", "before_stop", "inputs")
     _account_keys: Callable[[], Sequence[str]] | None = None
@@ -153,12 +158,12 @@ class MachinesProvider:
         secrets: Sequence[str] = (),
         owner: str = "",
     ) -> None:
-        """Make a provider.  Durations are timedeltas or seconds.
+        """Create a provider.  Durations are timedeltas or seconds.
 
-        `kind` is its name in shapes; None: that of `machines`, or "machines".  `secrets` are
-        masked in what the program of a `CommandAddress` prints.  `owner` marks the machines in
-        place of the state directory.  For the others see docs/reference/machines/ssh.md.
-        Raises ValueError or ProviderError.
+        `kind` is the provider's name in shapes.  It defaults to `machines.kind`, or else
+        "machines".  `secrets` are masked in the output of a `CommandAddress` program.  `owner`
+        marks the machines as ours, instead of an id from the state directory.  For the other
+        arguments see docs/reference/machines/ssh.md.  Raises ValueError or ProviderError.
         """
         self._machines = checked = CheckedMachines(machines)
         traits = checked.traits
@@ -182,8 +187,11 @@ class MachinesProvider:
         self._join(runner, source, checked.settle_time)
 
     def _join(self, runner: Runner, source: Source, settle_time: timedelta) -> None:
-        """A provider with another source calls this in place of `__init__`.  It replaces the
-        methods of the last section, which need a `Machines`."""
+        """Initialize the provider from a runner and a source.
+
+        A subclass with another source calls this instead of `__init__`.  It must also override the
+        methods that need a `Machines`.
+        """
         self.kind, self.settle_time = runner.kind, settle_time
         self.unattended = timedelta(seconds=runner.links.settings.unattended)
         self._runner, self._source = runner, source
@@ -192,11 +200,12 @@ class MachinesProvider:
 
     @property
     def finishes_jobs(self) -> bool:
-        """See `FinishesJobs`."""
+        """Return whether started jobs run to their end without a reconciler."""
         return self._links.settings.finishes_jobs
 
     def finish_jobs(self, finishes: bool) -> None:
-        """See `FinishesJobs`."""
+        """Set whether jobs run to their end without a reconciler, including jobs already
+        running."""
 
         async def change() -> None:
             self._links.change_settings(replace(self._links.settings, finishes_jobs=finishes))
@@ -206,16 +215,17 @@ class MachinesProvider:
         self._links.run(change())
 
     def lock_run(self, run_id: RunId) -> RunLock:
-        """See `Ownership.lock_run`."""
+        """Take the lock that keeps a second reconciler from managing this run."""
         return self._ownership.lock_run(run_id)
 
     def send_notices_to(self, notices: Notices) -> None:
-        """See `GivesNotices`."""
+        """Send warnings, waits and progress to `notices` from now on."""
         self._links.run(self._links.send_notices_to(notices))
 
     def send_unread_to(self, sink: UnreadSink) -> None:
-        """It gets the last output of each node that is removed without ever having been followed
-        by this process, as when `down` finds no reconciler."""
+        """Set the callback for the last output of nodes that are removed without this process ever
+        having followed them, as when `down` finds no reconciler.
+        """
         self._links.unread = sink
 
     # -- leases -----------------------------------------------------------------------------------
@@ -223,36 +233,36 @@ class MachinesProvider:
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """See `KeepsNodes`."""
+        """Start tracking an attempt that an earlier reconciler created."""
         self._source.expect(identity, spec, lease_id)
 
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """See `Rents`."""
+        """Return None if a lease may be created now within `price_max`, or else a deferral."""
         return self._source.prepare_lease(identity, spec, price_max)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """See `Provider`.  It raises Throttled if the attempt has to wait."""
+        """Get a machine for the attempt.  Raises Throttled if the attempt has to wait."""
         self._runner.check(spec)
         return self._source.create_lease(identity, spec)
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
-        """See `LendsMachines`."""
+        """Give a task its turn on a pool's machine."""
         self._runner.lend(Turn(identity, digest_of(spec), place))
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """See `Provider`."""
+        """Return the attempt's lease, or None if it has no machine."""
         found = self._source.find_lease(self._places.machine(identity))
         is_task = found is not None and identity in self._places
         return LeaseCreated(self._places.lease_of(identity)) if is_task else found
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """See `Provider`."""
+        """Return the leases of the run's machines, and of the tasks that borrow them."""
         return [*self._places.with_tasks(self._source.list_leases(run_id))]
 
     def lookup_endpoint(self, identity: AttemptIdentity, lease: LeaseFacts) -> Lookup:
-        """See `Provider`."""
+        """Return the machine's endpoint once it answers.  For a task, also create its directory."""
         machine, lease_id = self._places.of(identity, lease.lease_id)
         answer = self._source.lookup_endpoint(machine, lease_id)
         if machine == identity or type(answer) is not EndpointLookup:
@@ -264,7 +274,7 @@ class MachinesProvider:
         return answer
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
-        """See `Provider`."""
+        """Destroy the machine, or end a task's turn on it.  Return whether that is complete."""
         machine, lease_id = self._places.of(identity, handle.lease_id)
         if machine == identity:
             return self._source.destroy(identity, lease_id)
@@ -285,7 +295,10 @@ class MachinesProvider:
         self._source.start(session, replace(context, identity=machine))
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """Only sessions of this object are found.  `start_bootstrap` attaches to the others."""
+        """Return the id of the attempt's session, if this provider instance has started one.
+
+        `start_bootstrap` attaches to the sessions of earlier reconcilers.
+        """
         if (session := self._runner.session(self._places.machine(identity))) is None:
             return None
         session.repeat()
@@ -294,10 +307,10 @@ class MachinesProvider:
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Does nothing, because the session tells when the node ends."""
+        """Do nothing: the session stays open after the hand-over, to report the node's end."""
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
-        """See `Provider`."""
+        """Stop the node's processes, if this session is still its current one."""
         session = self._runner.session(identity)
         if session is not None and session.context.session_id == session_id:
             self._links.run(self._runner.nodes[identity].cancel())
@@ -305,30 +318,30 @@ class MachinesProvider:
     def stop_command(
         self, identity: AttemptIdentity, lease: LeaseFacts, life: int
     ) -> LifeEnd | None:
-        """See `RunsLives`."""
+        """Stop this life of the command, and return how it ended, if that is known."""
         return self._source.stop(*self._places.of(identity, lease.lease_id), life)
 
     def amend_lifecycle(self, identity: AttemptIdentity, lifecycle: Lifecycle) -> None:
-        """See `HearsAmendments`."""
+        """Pass changed lifecycle settings on to the attempt's machine."""
         if (machine := self._places.machine(identity)) in self._source.records:
             self._runner.amend(machine, lifecycle)
 
     def fetch_outputs(
         self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
-        """See `FetchesOutputs`."""
+        """Start or continue downloading outputs to `folder`, and return the progress or result."""
         return self._source.fetch(*self._places.of(identity, lease.lease_id), paths, folder)
 
     def limit_rescues(self, seconds: float) -> None:
-        """See `RescuesFiles`."""
+        """Make all downloads of undeclared files end within this many seconds."""
         self._runner.limit_rescues(seconds)
 
     def open_node(self, identity: AttemptIdentity, request: Request) -> socket.socket:
-        """See `OpensNodes`."""
+        """Start a request such as an `exec` in the node, and return a socket connected to it."""
         return self._open_exec(identity, request)
 
     def sync_node(self, identity: AttemptIdentity, request: Sync) -> socket.socket:
-        """See `SyncsNodes`."""
+        """Start a file sync with the node, and return a socket connected to it."""
         return self._open_exec(identity, request)
 
     def _node(self, identity: AttemptIdentity) -> Node | None:
@@ -342,42 +355,44 @@ class MachinesProvider:
     def measure_nodes(
         self, identities: Collection[AttemptIdentity]
     ) -> Mapping[AttemptIdentity, Reading]:
-        """See `MeasuresNodes`."""
+        """Return the resource usage of those nodes whose machines answer."""
         nodes = filter(None, map(self._node, identities))
         return self._links.run(self._runner.usage.measure([*nodes]))
 
     # -- the service ------------------------------------------------------------------------------
 
     def has_new_checkpoints(self, identity: AttemptIdentity, order: CopyOrder) -> bool:
-        """See `CopiesCheckpoints`."""
+        """Return whether the node has checkpoints that differ from the last copy."""
         node = self._node(identity)
         return node is not None and checkpoints.has_news(self._links, node, order)
 
     def copy_checkpoints(self, identity: AttemptIdentity, order: CopyOrder) -> Saved:
-        """See `CopiesCheckpoints`."""
+        """Download the running node's checkpoints into a new folder."""
         if (node := self._node(identity)) is None:
             raise ProviderError(NO_MACHINE)
         return checkpoints.copy(node, order)
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
-        """See `KeepsOutputs`."""
+        """Return the folders with rescued or unfetched files of the run, here or on a
+        shared disk."""
         disk = self._leases.disk
         return [*rescued_of(run_id), *(self._links.run(disk.kept_of(run_id)) if disk else ())]
 
     def read_ends(
         self, leases: Mapping[AttemptIdentity, LeaseFacts]
     ) -> Mapping[AttemptIdentity, LifeEnd]:
-        """See `ReadsEnds`."""
+        """Read from the shared disk how these attempts' commands ended.  Empty without such
+        a disk."""
         if not self.reads_ended_machines or (disk := self._leases.disk) is None:
             return {}
         return self._links.run(disk.ends({one: leases[one].lease_id for one in leases}))
 
     def list_offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
-        """See `Rents`."""
+        """Return the offers that may be rented for this shape, best first."""
         return self.first_offers(shape, None)
 
     def first_offers(self, shape: DesiredNodeShape, count: int | None) -> Sequence[Offer]:
-        """As `list_offers`, but it may end after `count`."""
+        """Return the best offers for this shape.  The search may stop after `count` offers."""
         if not self._machines.traits.sells:
             return []
         market, offers = self._leases.orders.market, self._machines.offers(shape, count)
@@ -385,38 +400,44 @@ class MachinesProvider:
         return market.ranked(offers, shape, needs_price=False)
 
     def watch_avoided_hosts(self, avoided: Avoided) -> None:
-        """See `AvoidsHosts`."""
+        """Set the callback that returns the hosts that a node's next machine should avoid."""
         self._leases.orders.avoided = avoided
 
     def credit(self) -> float | None:
-        """See `Prepaid`."""
+        """Return the account's prepaid credit, or None if the plug-in does not report any."""
         return self._machines.credit()
 
     def account_keys(self) -> Sequence[str]:
-        """See `HasAccountKeys`."""
+        """Return the account's secret keys, which must not reach a machine."""
         return self._account_keys() if self._account_keys else ()
 
     def inspect(self, identity: AttemptIdentity, lease: LeaseFacts) -> Machine | None:
-        """The machine in a fresh listing, with the address of our login.  None: it is not there."""
+        """Return the machine from a fresh listing, with the address we log in to, or None if
+        absent.
+        """
         found = self._leases.listing.fresh(identity.run_id).find(identity, lease.lease_id)
         node = self._node(identity)
         return replace(found, address=node.link.address) if found and node else found
 
     def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
-        """See `Rents`."""
+        """Return the longest time that the machine runs without a reconciler, or None without a
+        timer.
+        """
         return self._leases.timers.ends_after(spec)
 
     def left_alone(self, spec: LogicalNodeSpec) -> Alone | None:
-        """See `HasTimers`."""
+        """Return what the machine's timer does to this job without a reconciler, if there is a
+        timer.
+        """
         return self._leases.timers.left_alone(spec)
 
     def watch_spending(self, spending: Spending) -> None:
-        """See `Rents`."""
+        """Report the machines' costs to `spending`, and keep their timers within its budget."""
         self._leases.timers.spending = completed(spending)
         self._leases.records.report_rates_to(spending)
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """See `Diagnoses`.  The plug-in's own findings, or else whether it lists its machines."""
+        """Run the plug-in's `doctor` checks, or else check that it can list its machines."""
         machines, tags = self._machines, {OWNER: self._ownership.owner}
         try:
             if machines.can.diagnose:
@@ -433,7 +454,9 @@ class MachinesProvider:
         return [Finding("listing", "ok", "it lists its machines")]
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
-        """See `Runner.describe`.  Also the time until its machine's wall time."""
+        """Return the node's host, address, directory, code and remaining wall time, as far as
+        known.
+        """
         details = self._runner.describe(identity := self._places.machine(identity))
         if details and (left := self._leases.expiry.wall_times.left(identity)) is not None:
             shown = round(left) if left < 600 else left // 60 * 60
@@ -441,14 +464,18 @@ class MachinesProvider:
         return details
 
     def list_runs(self) -> Sequence[RunId]:
-        """See `ListsRuns`.  A directory on the shared disk counts too."""
+        """Return the runs that still have a machine, or a directory on the shared disk."""
         tagged = [machine.tags for machine in self._leases.listing.of_owner()]
         if (disk := self._leases.disk) is not None:
             tagged += [directory["tags"] for directory in disk.directories().values()]
         return self._ownership.runs(tagged)
 
     def list_namesakes(self, shape: ClusterShape) -> Sequence[Namesake]:
-        """See `FindsNamesakes`.  Without the name's tag, the names of the groups must do."""
+        """Return the machines of other owners that look like this run's, as after a lost state
+        directory.
+
+        If the machines have no tag with the run's name, their group names are compared instead.
+        """
         groups = {group.group_id for group in shape.groups if group.provider == self.kind}
         # A slow listing is left to the nodes, which need it more.
         if self.machine_prices == "free" or not groups or self._leases.listing.is_slow:
@@ -464,11 +491,12 @@ class MachinesProvider:
         return found
 
     def destroy_namesake(self, machine: str) -> bool:
-        """See `FindsNamesakes`."""
+        """Destroy a machine from `list_namesakes`, and return whether it is gone."""
         return self._machines.destroy(machine)
 
     def close(self) -> None:
-        """The machines stay.  Their nodes go on for `unattended`."""
+        """Close all connections.  The machines stay, and nodes run on for the `unattended`
+        period."""
         self._machines.closed.set()
         self._runner.close()
         self._machines.close()
@@ -477,7 +505,10 @@ class MachinesProvider:
 def _without_keys(
     session: BootstrapSessionSpec, context: BootstrapContext, keys: Sequence[str]
 ) -> BootstrapContext:
-    """A `.env` often has the account's own key, which the owner of a rented host could read."""
+    """Return the context without the `env_file` variables that contain an account key.
+
+    A `.env` often has the account's own key, which the owner of a rented host could read.
+    """
     keys, env = [key for key in keys if len(key) >= KEY_BYTES_MIN], context.env
     names = {name for name in env.keys() - session.boot.env if any(k in env[name] for k in keys)}
     if names:

@@ -26,7 +26,9 @@ HOSTS_MAX = 10_000
 FILE_BYTES_MAX = 4 * 1024 * 1024
 TEXT_MAX = 4096
 COUNT_LIKE = 256
-"""In a host file of MPICH, `host:8` gives the slots.  No port but 22 is so low in practice."""
+"""The highest port in a host file that is refused as ambiguous, except 22.  In MPICH's host files,
+`host:8` means 8 slots.
+"""
 
 HostEntry = str | SshHost | Mapping[str, object]
 
@@ -39,7 +41,7 @@ _A_LINE = "HOST, and then any of slots=N, address=HOST and labels=A,B"
 
 
 class HostsError(PicklableError, ValueError):
-    """See `Findings.fault`."""
+    """Raised for an invalid host list, with what was expected, what was found, and a hint."""
 
     def __init__(self, expected: str, found: str = "", hint: str | None = None) -> None:
         text = f"expected {expected}, found {found}"
@@ -48,7 +50,7 @@ class HostsError(PicklableError, ValueError):
 
 
 def names_in(text: str) -> list[str]:
-    """The names that a list in Slurm's notation stands for: `gpu[01-04,07],login`."""
+    """Expand a host list in Slurm's notation, such as `gpu[01-04,07],login`, into names."""
     with suppress(ValueError):
         parse_host(text)  # An IPv6 address has brackets too.
         return [text]
@@ -68,7 +70,7 @@ def names_in(text: str) -> list[str]:
 
 
 def _spans(inside: str, text: str) -> list[tuple[range, int]]:
-    """Each with the width to which its numbers are filled with zeros."""
+    """Parse bracket contents such as `01-04,07` into ranges, each with its zero-padded width."""
     spans = []
     for found in map(_SPAN.fullmatch, inside.split(",")):
         if found is None:
@@ -80,13 +82,13 @@ def _spans(inside: str, text: str) -> list[tuple[range, int]]:
 
 
 def check_count(count: int) -> None:
-    """Raises HostsError for too many hosts."""
+    """Raise HostsError if `count` exceeds the limit on hosts."""
     if count > HOSTS_MAX:
         raise HostsError(f"at most {HOSTS_MAX} hosts", "more")
 
 
 def hosts_in(entry: str | SshHost) -> list[SshHost]:
-    """One for each name of the entry, with that name as it is written."""
+    """Validate an entry of `hosts`, and expand it into one `SshHost` for each name."""
     table = SshHost(entry) if isinstance(entry, str) else entry
     names = names_in(table.host)
     for name in names:
@@ -112,18 +114,21 @@ def hosts_in(entry: str | SshHost) -> list[SshHost]:
 
 
 def name_of(host: SshHost) -> str:
-    """What leases, the status and `hosts` call it."""
+    """Return the host's name as it appears in leases, in the status and in `hosts`."""
     return host_text(parse_host(host.host))
 
 
 def login_of(host: SshHost) -> tuple[str, int | None, str | None]:
-    """Equal for two spellings of one host."""
+    """Return the lower-case host name, port and user, for comparing two spellings of a host."""
     address = parse_host(host.host)
     return address.host.lower(), address.port, address.user
 
 
 def hosts_by_name(entries: object, file: str | os.PathLike[str] | None) -> dict[str, SshHost]:
-    """From the arguments of `SshProvider`.  Raises ValueError, which names the argument."""
+    """Expand the `hosts` and `hosts_file` arguments of `SshProvider` into hosts by name.
+
+    Raises ValueError, which names the invalid argument.
+    """
     if isinstance(entries, str | Mapping) or not isinstance(entries, Iterable):
         entries, file = [], None
     found: dict[str, SshHost] = {}
@@ -156,7 +161,7 @@ def _checked(entry: object) -> str | SshHost:
 
 
 def read_host_file(path: str) -> list[SshHost]:
-    """As for MPI, a host that is named again gets more slots: PBS writes a line for each."""
+    """Parse a host file.  As in MPI, repeating a host adds a slot: PBS writes a line for each."""
     hosts: dict[object, SshHost] = {}
     lines = [line.partition("#")[0].strip() for line in _text_of(path).splitlines()]
     is_alone = sum(map(bool, lines)) == 1
@@ -230,7 +235,7 @@ def _added(first: SshHost, again: SshHost) -> SshHost:
 
 
 def line_of(host: SshHost) -> str:
-    """As a host file would have it."""
+    """Format a host as a line of a host file."""
     keys = {"slots": host.slots, "address": host.address, "labels": ",".join(host.labels)}
     return " ".join([host.host, *(f"{key}={value}" for key, value in keys.items() if value)])
 
@@ -239,8 +244,11 @@ def line_of(host: SshHost) -> str:
 
 
 def chosen_by(words: Iterable[str], hosts: Mapping[str, SshHost]) -> set[str]:
-    """The names of the hosts that match any word: a name, a range, a label, or a pattern with `*`
-    and `?`.  A name may leave out the user and the port."""
+    """Return the names of the hosts that match any of the words.
+
+    A word is a name, a range, a label, or a pattern with `*` and `?`.  A name may leave out the
+    user and the port.
+    """
     wanted = {name.lower() for word in words for name in names_in(word)}
     patterns = [word.replace("[", "[[]") for word in wanted if {"*", "?"} & {*word}]
     return {
@@ -258,5 +266,5 @@ def _called(name: str, host: SshHost) -> Iterator[str]:
 
 
 def choices(hosts: Mapping[str, SshHost]) -> Sequence[str]:
-    """All labels and names, for the hint about a word that matches none."""
+    """Return all labels and host names, as suggestions for a word that matches no host."""
     return [*dict.fromkeys(label for host in hosts.values() for label in host.labels), *hosts]

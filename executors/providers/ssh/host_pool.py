@@ -1,4 +1,4 @@
-"""The hosts of one provider, and their node directories as last seen.  Each holds one slot.
+"""Tracks a provider's SSH hosts and their node directories.  Each directory occupies one slot.
 
 A host that does not answer is neither free nor empty: it gets no new node, and its slots stay
 listed as they were.
@@ -24,9 +24,10 @@ from cluster_reconciler.executors.providers.remote.transport.host_names import p
 from cluster_reconciler.executors.text import some
 
 FIRST_HOST_S, NEXT_HOST_S = 17.0, 2.0
-"""The start waits so long for the first host, and then so long for each further one."""
+"""The seconds that startup waits for the first host to answer, and then for each further host."""
 SILENT_S = 3.0
-"""While no sshd has answered, a call waits only so long: other providers wait for it."""
+"""The seconds that a call waits while no sshd has answered.  A longer wait delays other providers.
+"""
 LISTING_S = 3.0
 NAMED_MAX = 3
 
@@ -36,73 +37,81 @@ class Load(NamedTuple):
 
     nodes: int
     counted: int
-    """Without those of nodes that only GPUs limit."""
+    """The taken slots that count against `slots`.  Nodes limited only by GPUs do not count."""
 
 
 class Host:
-    """Belongs to the links' thread."""
+    """One SSH host and its node directories as last listed.  Use it only on the links' thread."""
 
     def __init__(self, link: Link) -> None:
         self.link, self.name = link, link.name
         self.directories: dict[str, Place] = {}
-        """Of all runs."""
+        """The host's node directories from all runs, by name."""
         self.own: set[str] = set()
         """The directories that this process has claimed or inherited."""
         self.exited: set[str] = set()
         """The directories whose command has exited by itself."""
         self.seen_at = -math.inf
         self.full_at = -math.inf
-        """When it has last refused a claim."""
+        """When the host last refused a claim because it was full."""
         self.is_late = False
-        """It counts as connected, but has probably stopped answering."""
+        """Whether a listing is overdue, so that the host is probably down although its link is up.
+        """
         self._load: Load | None = None
         self._looking: asyncio.Task[bool] | None = None
         self._next_look: asyncio.Task[bool] | None = None
 
     @property
     def is_up(self) -> bool:
-        """Whether its agent is connected."""
+        """Return whether the host's agent is connected."""
         return self.link.up.is_set()
 
     @property
     def was_seen(self) -> bool:
-        """Whether its directories have ever been listed."""
+        """Return whether the host's directories have ever been listed."""
         return self.seen_at > -math.inf
 
     def taken(self) -> Iterator[tuple[str, Place]]:
-        """The directories that keep others from their slots."""
+        """Yield the name and details of each directory that occupies a slot."""
         for name, directory in self.directories.items():
             if directory["taken"] and name not in self.link.abandoned:
                 yield name, directory
 
     def kept_slots(self, of_the_run: Mapping[str, str]) -> list[str]:
-        """The directories that keep a slot for a node of the run with these tags."""
+        """Return the directories that reserve a slot for a restarting node of the run with these
+        tags.
+        """
         kept = (one for one in self.directories.items() if one[0].startswith(NEXT))
         return [name for name, one in kept if of_the_run.items() <= one["tags"].items()]
 
     @property
     def load(self) -> Load:
-        """Every choice of a host asks all of them, so it is computed once for each change."""
+        """Return how many slots are taken.  The result is cached, as every placement asks every
+        host.
+        """
         if self._load is None:
             counts = {directory["slot"]: directory["counts"] for _, directory in self.taken()}
             self._load = Load(len(counts), sum(counts.values()))
         return self._load
 
     def add(self, name: str, tags: dict[str, str], slot: int, *, counts: bool) -> None:
-        """A directory that no listing has shown yet."""
+        """Record a node directory that no listing has shown yet."""
         self.directories[name] = Place(tags=tags, slot=slot, alive=True, taken=True, counts=counts)
         self._load = None
 
     def forget(self, name: str) -> None:
-        """The directory is gone."""
+        """Drop a removed directory, which frees its slot."""
         self.directories.pop(name, None)
         self._load = None
         self.own.discard(name)
         self.full_at = -math.inf
 
     async def look(self, age: float = 0.0) -> bool:
-        """Read its directories unless they are younger, and return whether that has worked.  Calls
-        meanwhile share one listing, and only the first wait for a host that has fallen silent."""
+        """List the host's directories unless the last listing is newer than `age`.  Return success.
+
+        Concurrent calls share one listing.  Once a listing is overdue, later calls fail without
+        waiting.
+        """
         if not self.is_up or self.is_late:
             return False
         if monotonic() < self.seen_at + age:
@@ -129,31 +138,37 @@ class Host:
 
 
 class HostPool:
-    """The id of a machine is `HOST/DIRECTORY`.  The coroutines are for the links' thread."""
+    """Connects to a provider's SSH hosts, and lists their node directories as machines.
+
+    A machine's id is `HOST/DIRECTORY`.  The coroutines run on the links' thread.
+    """
 
     def __init__(self, listed: dict[str, SshHost], slots: int | None, links: Links) -> None:
-        """`slots`: None if it is not written."""
+        """Create the pool.  `slots` is the provider's setting, or None if the user has set none."""
         self.listed, self._slots, self._links = listed, slots, links
         self.hosts: dict[str, Host] = {}
-        """Also those that have left the list, while they have nodes."""
+        """All hosts by name, including those removed from the list that still have nodes."""
         self.mark_of: Callable[[str], Cordon | None] = lambda _: None
         self._connecting: asyncio.Task[None] | None = None
-        """Waits for the first tries to log in to the latest hosts."""
+        """The task that waits for the first login tries on the most recently added hosts."""
 
     def slots_of(self, name: str) -> int:
-        """How many nodes the host may run."""
+        """Return how many nodes the host may run."""
         return self.written_slots(name) or 1
 
     def written_slots(self, name: str) -> int | None:
-        """Its own, or else the provider's."""
+        """Return the `slots` that the user has set for the host or else the provider, if any."""
         return (entry.slots if (entry := self.listed.get(name)) else None) or self._slots
 
     def is_in_use(self, host: Host) -> bool:
-        """Whether it may get nodes, once it answers."""
+        """Return whether the host may get new nodes: it is in the list, and not drained or gone."""
         return host.name in self.listed and self.mark_of(host.name) is None
 
     def expect(self, name: str, directory: str, tags: dict[str, str]) -> None:
-        """Its host may have left the list.  Raises ValueError for what is no host."""
+        """Register a node directory of an earlier reconciler, even if its host is no longer listed.
+
+        Raises ValueError if `name` is not a valid host.
+        """
         if not (host := self._host(name)).was_seen:
             unknown_slot = -len(host.directories) - 1
             host.add(directory, tags, unknown_slot, counts=True)
@@ -161,7 +176,8 @@ class HostPool:
         host.link.known.add(directory)
 
     async def change(self, listed: dict[str, SshHost], slots: int | None) -> None:
-        """Nodes on a host that leaves the list go on until they are removed."""
+        """Replace the host list and `slots`.  Nodes on a removed host keep running until
+        removed."""
         self.listed, self._slots = listed, slots
         if self._connecting is not None:
             new = [self._host(name) for name in listed if name not in self.hosts]
@@ -178,7 +194,7 @@ class HostPool:
         return self.hosts[name]
 
     async def let_go_of_unused(self) -> None:
-        """Hang up on the hosts that have left the list, and have no slot of this process."""
+        """Disconnect from hosts that are no longer in the list and hold no slot of this process."""
         for name in self.hosts.keys() - self.listed.keys():
             host = self.hosts.get(name)
             if host and name not in self.listed and not host.own:
@@ -188,12 +204,12 @@ class HostPool:
     # -- the start --------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Begin to log in."""
+        """Start logging in to all hosts in the list, without waiting."""
         for name in self.listed:
             self._host(name)
 
     async def connect(self) -> None:
-        """Wait for the first tries to log in.  Only the first calls wait at all."""
+        """Wait for the first login tries on the hosts.  After those, this returns at once."""
         await asyncio.shield(self._first_wait)
 
     @cached_property
@@ -208,7 +224,7 @@ class HostPool:
             await connecting
 
     async def _await_hosts(self, hosts: Sequence[Host]) -> None:
-        """Without this, all nodes would go to the host that answers first."""
+        """Wait for a first login try on each host, so that not all nodes go to the fastest host."""
         links = (host.link for host in hosts if self.mark_of(host.name) != "gone")
         untried = {asyncio.create_task(link.tried.wait()) for link in links}
         with suppress(TimeoutError):
@@ -223,8 +239,11 @@ class HostPool:
         await look_at(hosts)
 
     async def await_others(self) -> None:
-        """Before a choice among them: also for hosts that were added, and for all others if the
-        first has answered late."""
+        """Wait for pending first logins before a host is chosen.
+
+        Unlike `connect`, this covers newly added hosts, and the case that the first host answered
+        late.
+        """
         await self.connect()
         if self._connecting and any(host.link.heard.is_set() for host in self.hosts.values()):
             await asyncio.shield(self._connecting)
@@ -232,7 +251,10 @@ class HostPool:
     # -- the directories --------------------------------------------------------------------------
 
     async def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
-        """Raises ProviderError if no host will ever answer without somebody's help."""
+        """Return the node directories with these tags on all hosts, as machines.
+
+        Raises ProviderError if the login to every host fails in a way that the user must fix.
+        """
         await self.connect()
         await look_at(self.hosts.values())
         links = [host.link for host in self.hosts.values()]
@@ -249,12 +271,17 @@ class HostPool:
         return [*found.values()]
 
     def _is_alive(self, host: Host, name: str) -> bool:
-        """With `unattended`, also while the exit of its command is still to be reported."""
+        """Return whether a directory's node counts as alive.  That includes a node on a silent host
+        and, with `unattended`, one whose exit is still to be reported.
+        """
         has_news = bool(self._links.settings.unattended) and name in host.exited
         return host.directories[name]["alive"] or has_news or not host.is_up
 
     async def is_alive(self, machine: str, *, is_fresh: bool = False) -> bool | None:
-        """None: its host says that there is no such directory.  No other host is asked."""
+        """Return whether the machine is alive, or None if its host has no such directory.
+
+        Only that host is asked.
+        """
         await self.connect()
         name, _, directory = machine.rpartition("/")
         if (host := self.hosts.get(name)) is None:
@@ -265,7 +292,8 @@ class HostPool:
         return None if is_known else True
 
     async def forget(self, machine: str) -> None:
-        """Its directory has gone with its node."""
+        """Drop the directory of a removed node, and disconnect from its host if no longer
+        needed."""
         name, _, directory = machine.rpartition("/")
         if (host := self.hosts.get(name)) is not None:
             host.forget(directory)
@@ -274,11 +302,11 @@ class HostPool:
 
 
 async def look_at(hosts: Iterable[Host], age: float = 0.0) -> None:
-    """`Host.look`, at all of them at once."""
+    """List the directories of these hosts concurrently, skipping listings newer than `age`."""
     oldest = monotonic() - age
     await asyncio.gather(*(one.look(age) for one in hosts if one.is_up and one.seen_at <= oldest))
 
 
 def some_faults(texts: Sequence[str]) -> str:
-    """Those of the first few hosts, as sentences."""
+    """Join the error messages of the first few hosts into one text."""
     return some(texts, NAMED_MAX, ". ")

@@ -36,15 +36,17 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.boot import port_of, ready_of
 
 STARTS_MAX = 3
-"""A node that never became ready in so many starts on one host prefers another."""
+"""After this many starts on one host without becoming ready, a node prefers another host."""
 FRESH_S = 1.0
-"""For so long a listing shows that its host answers."""
+"""The seconds for which a listing counts as proof that its host answers."""
 PAUSE_S, PAUSE_MAX_S, ASKS_A_SECOND = 0.5, 60.0, 20
-"""Between two tries of a node that waits.  Many nodes ask less often, but one always asks soon."""
+"""The bounds of the pause between a waiting node's tries to get a slot, and the total rate of tries
+that all waiting nodes aim for.
+"""
 
 
 class SshOptions(Options, frozen=True):
-    """What the choice of a host reads of `shape.options`."""
+    """The keys of `shape.options` that affect the choice of a host."""
 
     opt_in = OF_SSH
 
@@ -60,17 +62,17 @@ class PlacementRequest(Struct, frozen=True):
     tags: dict[str, str]
     options: SshOptions
     fitting: Callable[[], Collection[str]]
-    """The hosts that could run it if they were empty."""
+    """A function that returns the hosts that could run the node if they were empty."""
 
 
 class NoSlot(Throttled):
-    """The node has to wait.  The text follows "waits for"."""
+    """Raised when a node must wait for a slot.  The message completes the words "waits for"."""
 
     kind = WaitKind.SLOT
 
 
 class Placement:
-    """Belongs to the links' thread."""
+    """Chooses a host for each node and claims a slot there.  Use it only on the links' thread."""
 
     def __init__(self, pool: HostPool, kind: str) -> None:
         self.demand: Demand | None = None
@@ -79,20 +81,22 @@ class Placement:
         self._placed: dict[LogicalNodeId, tuple[AttemptIdentity, str]] = {}
         """The latest attempt of each node that has a slot, with its host."""
         self._last_hosts: dict[LogicalNodeId, str] = {}
-        """Also between two attempts.  No other host keeps a slot for the node."""
+        """The latest host of each node, even between attempts.  Only that host reserves it a slot.
+        """
         self._claiming: dict[LogicalNodeId, Host] = {}
         self._holders: dict[tuple[str, str], Message] = {}
         """For each kept slot, the `Link.machine` of the agent that holds it."""
         self._failed: dict[LogicalNodeId, dict[str, set[int]]] = {}
-        """By node and host: the attempts that never became ready, since one has."""
+        """The attempts that have failed to become ready since the node last was, by node and host.
+        """
         self._unfit: dict[LogicalNodeId, set[str]] = {}
         """The hosts that could not take the node, since it was last ready."""
         self._waiting: dict[LogicalNodeId, float] = {}
-        """Until when each is expected to ask again."""
+        """The time by which each waiting node is expected to ask for a slot again."""
         self._choices: tuple[Mapping[str, SshHost], dict[str, set[str]]] = {}, {}
 
     async def expect(self, identity: AttemptIdentity, machine: str, tags: dict[str, str]) -> None:
-        """See `HostPool.expect`."""
+        """Register the slot of an attempt that an earlier reconciler created."""
         host, _, directory = machine.rpartition("/")
         self._pool.expect(host, directory, tags)
         known = self._placed.get(identity.node)
@@ -102,11 +106,16 @@ class Placement:
     # -- choosing ---------------------------------------------------------------------------------
 
     def limit(self, host: str, options: SshOptions) -> int | None:
-        """The `slots` for a node with these options.  None: only its GPUs limit it."""
+        """Return the host's slot limit for a node with these options, or None if only GPUs limit
+        it.
+        """
         return self._pool.written_slots(host) if options.gpu else self._pool.slots_of(host)
 
     async def capacity(self, who: PlacementRequest) -> list[tuple[Host, int | None]]:
-        """The hosts that it may choose, the best first, with the slots that it could have."""
+        """Return the hosts that the node may use, best first, each with its free slots.
+
+        The count is None if only GPUs limit the node.
+        """
         await self._pool.await_others()
         await look_at(self._pool.hosts.values(), FRESH_S)
         hosts, free, kept = await self._ranked(who), self._free(), next_of(who.name)
@@ -120,8 +129,10 @@ class Placement:
         return [(host, free_slots(host)) for host in hosts]
 
     async def place(self, who: PlacementRequest, only: str | None = None) -> str:
-        """Claim a slot, and return its id.  Raises NoSlot if the node has to wait, or else
-        ProviderError."""
+        """Claim a slot on the best host, or on the host `only`, and return the machine id.
+
+        Raises NoSlot if the node has to wait, and ProviderError for other failures.
+        """
         await self._pool.await_others()
         full, silent, faults, marked = [], [], [], []
         for host in await self._ranked(who):
@@ -148,20 +159,23 @@ class Placement:
         raise lack
 
     def why_barred(self, host: str) -> str:
-        """Its mark, and the way out.  Empty: it has none.  For any thread."""
+        """Return a message that the host is drained or gone, or an empty string.  Thread-safe."""
         mark = self._pool.mark_of(host)
         return f"{host} is {mark}; `hosts resume {host}` ends that" if mark else ""
 
     def has_slot(self, node: LogicalNodeId, name: str) -> bool:
-        """Whether a host in use has the node, or keeps a slot for it.  For any thread."""
+        """Return whether the node has a slot, or a reserved one, on a host in use.  Thread-safe."""
         host = self._pool.hosts.get(self._last_hosts.get(node, ""))
         if host is None or not self._pool.is_in_use(host):
             return False
         return node in self._placed or next_of(name) in host.directories
 
     def note_unfit(self, node: LogicalNodeId, host: str, fitting: Collection[str]) -> bool:
-        """The host cannot take the node, as when its disk is full.  Returns whether another of the
-        `fitting` ones may.  After the last of them, each gets a new chance."""
+        """Record that the host cannot run the node, and return whether another `fitting` host
+        might.
+
+        A full disk is a typical cause.  Once all hosts have failed, each gets a new chance.
+        """
         unfit = self._unfit.setdefault(node, set())
         unfit.add(host)
         others = (self._pool.hosts[name] for name in fitting if name not in unfit)
@@ -178,7 +192,7 @@ class Placement:
         return pause
 
     def chosen(self, choice: str) -> Collection[str]:
-        """The names of the hosts for a group with this `hosts`."""
+        """Return the names of the hosts that match a group's `hosts` key."""
         listed = self._pool.listed
         if not choice:
             return listed.keys()
@@ -192,7 +206,11 @@ class Placement:
         return self._choices[1][choice]
 
     async def _ranked(self, who: PlacementRequest) -> list[Host]:
-        """A node returns to its slot.  New ones are spread, away from hosts that others need."""
+        """Return the candidate hosts for a node, best first.
+
+        A restarting node returns to its slot.  New nodes are spread out, away from hosts that other
+        groups need.
+        """
         node, pool, kept = who.identity.node, self._pool, next_of(who.name)
         for host in [one for one in pool.hosts.values() if kept in one.directories]:
             await happens(host.link.up, host.link.down_since + RECONNECT_S - monotonic())
@@ -226,7 +244,7 @@ class Placement:
         return sorted(hosts, key=rank)
 
     def _avoided(self, who: PlacementRequest) -> Collection[str]:
-        """None is, unless the node can wait for another host."""
+        """Return the hosts that the node should avoid, or nothing if no other usable host fits."""
         avoided = self.avoided(who.identity.node)
         others = (
             self._pool.hosts[n] for n in (who.fitting() if avoided else ()) if n not in avoided
@@ -234,7 +252,7 @@ class Placement:
         return avoided if any(map(self._is_usable, others)) else ()
 
     def _hosts_with_port_of(self, node: LogicalNodeId) -> Iterator[str]:
-        """Those on which another node of the run has the port of this one's `ready`."""
+        """Yield the hosts on which another node of the run uses this node's `ready` port."""
         groups = self.demand.groups() if self.demand else ()
         checks = {group.group_id: group.boot.ready for group in groups}
 
@@ -250,7 +268,7 @@ class Placement:
         return host.is_up and self._pool.is_in_use(host)
 
     def _free(self) -> Counter[str]:
-        """The slots that each host has left for new nodes, as far as is known."""
+        """Return the number of slots that each usable host has left, as far as is known."""
         pool, claims = self._pool, Counter(self._claiming.values())
         usable = (host for host in pool.hosts.values() if self._is_usable(host))
         free = {
@@ -259,7 +277,8 @@ class Placement:
         return +Counter(free)
 
     def _needed_by_others(self, own: str, free: Counter[str]) -> set[str]:
-        """The hosts that other groups have chosen, if those need all that is left of them."""
+        """Return the hosts whose free slots are all needed by other groups that select
+        those hosts."""
         groups = self.demand.groups() if self.demand else ()
         choosy = [
             (group, {*self.chosen(choice)})
@@ -302,7 +321,7 @@ class Placement:
             return False
         host.forget(kept)
         self._holders.pop((host.name, kept), None)
-        if not self._pool.is_in_use(host):  # Whoever has emptied it meanwhile did not see this.
+        if not self._pool.is_in_use(host):  # The host was drained or removed during the claim.
             link.abandon(who.name)
             host.forget(who.name)
             return False
@@ -313,7 +332,7 @@ class Placement:
     async def _ask(
         self, host: Host, name: str, tags: dict[str, str], slots: int | None, takes: str
     ) -> bool:
-        """Claim the slot."""
+        """Ask the host's agent for a slot, and return whether it was granted."""
         host.own.add(name)
         slot = None
         try:
@@ -334,8 +353,11 @@ class Placement:
     async def leave(
         self, identity: AttemptIdentity, machine: str, *, was_ready: bool | None
     ) -> bool:
-        """Before its directory is removed.  `was_ready`: None if it has not ended by itself.
-        Returns whether its next attempt will come to the same slot."""
+        """Reserve an attempt's slot for the node's next attempt, if the node still needs one.
+
+        Call this before the directory is removed.  `was_ready` is None if the attempt was stopped
+        before it became ready or ended.  Return whether the next attempt will use the same slot.
+        """
         node, (name, _, directory) = identity.node, machine.rpartition("/")
         if self._placed.get(node, (identity,))[0] != identity:
             return False  # An older attempt, beside the node's present one.
@@ -376,8 +398,11 @@ class Placement:
                 await host.link.ask("drop", name=name)
 
     async def tidy(self, of_the_run: Mapping[str, str]) -> None:
-        """Hold the kept slots that an earlier agent has held, and give up those of nodes that need
-        none: a provider is not told when a node without a lease leaves the shape."""
+        """Claim reserved slots again after a reconnect, and free those that no node needs any more.
+
+        This is polled, because a provider is not notified when a node without a lease leaves the
+        shape.
+        """
         hosts = self._pool.hosts.values()
         kept = [(host, name) for host in hosts for name in host.kept_slots(of_the_run)]
         await asyncio.gather(*(self._tidy(host, name) for host, name in kept))

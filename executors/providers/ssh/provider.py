@@ -1,4 +1,4 @@
-"""Runs nodes on a list of SSH hosts, and answers the verbs that concern those hosts."""
+"""Runs nodes on a list of SSH hosts, and serves the subcommands that manage those hosts."""
 
 import asyncio
 import shlex
@@ -63,11 +63,12 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.uncoded import split_advice
 
 LOGIN_S = 20.0
-"""How long `doctor` waits for a host."""
+"""The seconds that `doctor` waits for the login to a host."""
 
 
 class _Default(int):
-    """`slots` that nobody has written, which is no limit for nodes with GPUs."""
+    """Marks the default value of `slots`, which unlike an explicit value does not limit GPU
+    nodes."""
 
 
 _ONE = _Default(1)
@@ -99,7 +100,7 @@ class SshProvider(MachinesProvider):
         run_name: str = "",
         owner: str = "",
     ) -> None:
-        """It connects at its first use.  Raises ValueError or ProviderError."""
+        """Create the provider, which connects on first use.  Raises ValueError or ProviderError."""
         require("ssh")
         listed, written = hosts_by_name(hosts, hosts_file), _written(slots)
         settings = checked_settings(
@@ -114,32 +115,35 @@ class SshProvider(MachinesProvider):
     # -- the run ----------------------------------------------------------------------------------
 
     def lock_run(self, run_id: RunId) -> RunLock:
-        """See `Ownership.lock_run`."""
+        """Take the run's lock, and load the timeouts that earlier reconcilers gave its nodes."""
         lock = super().lock_run(run_id)
         self._hosts.take_over(run_id)
         return lock
 
     def list_runs(self) -> Sequence[RunId]:
-        """See `ListsRuns`."""
+        """Return the runs of this owner that have a node directory on any host."""
         found = self._links.run(self._pool.list({OWNER: self._ownership.owner}))
         return self._ownership.runs(one.tags for one in found)
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:
-        """See `KeepsSlots`."""
+        """Start using `demand` to decide which nodes keep their slots between attempts."""
         self._links.run(self._hosts.watch_demand(run_id, demand))
 
     def watch_avoided_hosts(self, avoided: Avoided) -> None:
-        """See `AvoidsHosts`."""
+        """Set the callback that returns the hosts that a node should avoid."""
         self._placement.avoided = avoided
 
     def change_settings(self, settings: Mapping[str, object]) -> None:
-        """See `ChangesSettings`.  `hosts` is the whole list.  Raises ValueError."""
+        """Apply new `hosts` and `slots`.  `hosts` is the complete list.  Raises ValueError."""
         slots = _written(_ONE if settings.get("slots") is None else settings["slots"])
         self._links.run(self._pool.change(hosts_by_name(settings.get("hosts"), None), slots))
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """The login and the Python of each host, and whether the GPUs suffice.  The check of the
-        shape file counts the slots, because only it sees which groups run at the same time."""
+        """Check the login and Python on each host, and whether there are enough GPUs.
+
+        Slots are counted by the check of the shape file, which alone knows which groups run
+        together.
+        """
         hosts_for = self._placement.chosen
         chosen = [(one, hosts_for(SshOptions.of(one.shape.options).hosts)) for one in groups]
         findings = self._links.run(_findings_of_hosts(self._pool, chosen))
@@ -149,19 +153,19 @@ class SshProvider(MachinesProvider):
         return findings
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
-        """See `Runner.describe`.  Also its GPUs."""
+        """Return the node's host, address, directory, code and GPUs, as far as they are known."""
         machine = self._places.machine(identity)
         return self._runner.describe(machine) | self._gpus.describe(machine)
 
     def close(self) -> None:
-        """The nodes go on for `unattended`."""
+        """Close all connections.  The nodes keep running for the `unattended` period."""
         self._gpus.close()
         self._runner.close()
 
     # -- the hosts --------------------------------------------------------------------------------
 
     def list_hosts(self, run_id: RunId) -> Sequence[HostReport]:
-        """See `HasHosts`."""
+        """Return the state, slots and nodes of each host, in the order of the host list."""
         self._hosts.serve(run_id)
         return self._links.run(self._reports(run_id))
 
@@ -173,22 +177,23 @@ class SshProvider(MachinesProvider):
         return await asyncio.gather(*(_report(pool, host, ownership, run_id) for host in hosts))
 
     def marks(self, run_id: RunId) -> Mapping[str, Cordon]:
-        """See `HasHosts`."""
+        """Return the hosts that are marked as drained or gone for this run, with their marks."""
         return self._hosts.serve(run_id).all()
 
     def removed_hosts(self) -> Collection[str]:
-        """See `HasHosts`."""
+        """Return the hosts that are no longer in the list but still have nodes."""
         return self._pool.hosts.copy().keys() - self._pool.listed.keys()
 
     def with_capacity(self, nodes: Mapping[AttemptIdentity, LogicalNodeSpec]) -> Collection[str]:
-        """See `HasHosts`."""
+        """Return the names of those nodes that have a slot or could get one now.  Claims
+        nothing."""
         has_slot, name = self._placement.has_slot, self._ownership.name
         placed = {one.node for one in nodes if has_slot(one.node, name(one))}
         others = {one: spec for one, spec in nodes.items() if one.node not in placed}
         return {*placed, *those_that_fit(others, self._hosts.capacity, self._gpus.surveys)}
 
     def mark_host(self, run_id: RunId, host: str, mark: Cordon | None) -> Sequence[str]:
-        """See `HasHosts`."""
+        """Mark the matching hosts as drained or gone, or clear their mark.  Return their names."""
         cordons = self._hosts.serve(run_id)
         names = self._links.run(_hosts_to_mark(self._pool, host, mark, cordons.all()))
         cordons.set(names, mark)
@@ -198,7 +203,8 @@ class SshProvider(MachinesProvider):
         return names
 
     def finish_jobs(self, finishes: bool) -> None:
-        """See `FinishesJobs`."""
+        """Set whether jobs run to their end without a reconciler, including jobs already
+        running."""
         if finishes:
             self._hosts.note_finishing(finishes)
         super().finish_jobs(finishes)
@@ -206,22 +212,23 @@ class SshProvider(MachinesProvider):
     # -- outages ----------------------------------------------------------------------------------
 
     def silent_nodes(self) -> Mapping[AttemptIdentity, Silence]:
-        """See `HasOutages`."""
+        """Return the nodes that are waiting for a host that does not answer."""
         nodes = self._runner.nodes.copy().values()
         return {node.user: silence for node in nodes if (silence := node.silence())}
 
     def give_up(self, identity: AttemptIdentity) -> None:
-        """See `HasOutages`."""
+        """Stop waiting for this node's silent host, although the node may still be running
+        there."""
         if (node := self._node(identity)) is not None:
             self._links.run(node.host_is_gone())
 
     def kept_outputs(self) -> Mapping[str, Sequence[str]]:
-        """See `HasOutages`."""
+        """Return the folders with outputs that were never fetched, by host."""
         kept = self._links.run(self._kept(waits=True))
         return {host: [*folders] for host, folders in kept.items()}
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
-        """See `KeepsOutputs`."""
+        """Return `HOST:PATH` for each folder that holds unfetched outputs of the run."""
         own, kept = self._ownership.tags_of_run(run_id), self._links.run(self._kept(waits=False))
         folders = ((host, *one) for host in kept for one in kept[host].items())
         return [f"{host}:{path}" for host, path, tags in folders if own.items() <= tags.items()]
@@ -233,15 +240,16 @@ class SshProvider(MachinesProvider):
         return {link.name: kept for link, kept in zip(links, folders, strict=True)}
 
     def owns(self, place: GivenUp) -> bool:
-        """See `HasOutages`."""
+        """Return whether a node that was given up belongs to this provider's owner."""
         return place.tags.get(OWNER) == self._ownership.owner
 
     def tries(self, login: Login) -> bool:
-        """See `HasOutages`."""
+        """Return whether this provider keeps a link with this login, and so cleans up on
+        that host."""
         return self._links.tries(login)
 
     def unchecked(self, run_id: RunId) -> Sequence[Unchecked]:
-        """See `HasOutages`."""
+        """Describe the hosts that could not be checked for leftover nodes of the run."""
         had, marks = nodes_by_host(filter(self.owns, given_up(run_id))), self.marks(run_id)
         run, found = self._runner.run_name or str(run_id), []
         for host, nodes in had.items():
@@ -263,23 +271,23 @@ class SshProvider(MachinesProvider):
     # -- `Rents`, `Prepaid` and `FindsNamesakes`: hosts cost nothing ------------------------------
 
     def list_offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:  # noqa: ARG002
-        """There are none."""
+        """Return no offers, because SSH hosts are not rented."""
         return []
 
     def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
-        """A host has no timer."""
+        """Return None, because SSH hosts have no self-destruct timer."""
 
     def left_alone(self, spec: LogicalNodeSpec) -> None:
-        """Hosts have no timers."""
+        """Return None, because SSH hosts have no self-destruct timer."""
 
     def watch_spending(self, spending: Spending) -> None:
-        """Nothing is spent."""
+        """Do nothing, because SSH hosts cost nothing."""
 
     def credit(self) -> float | None:
-        """None is needed."""
+        """Return None, because SSH hosts need no credit."""
 
     def destroy_namesake(self, machine: str) -> bool:  # noqa: ARG002
-        """There is none."""
+        """Return True, because this provider has no rented machines to destroy."""
         return True
 
 
@@ -320,7 +328,10 @@ async def _report(pool: HostPool, host: Host, ownership: Ownership, run_id: RunI
 async def _hosts_to_mark(
     pool: HostPool, word: str, mark: Cordon | None, marked: Collection[str]
 ) -> list[str]:
-    """See `HasHosts.mark_host`.  A host that has left the list can still lose its mark."""
+    """Return the hosts that match `word`, including marked hosts that are no longer in the list.
+
+    Raises ProviderError if none matches, or if a host that is to be marked as gone still answers.
+    """
     known = {name: SshHost(name) for name in (*pool.listed, *pool.hosts, *marked)} | pool.listed
     try:
         chosen = chosen_by([word], known)
@@ -341,8 +352,11 @@ async def _hosts_to_mark(
 
 
 async def _answers(host: Host) -> bool:
-    """A host that has just gone off counts as connected for some seconds.  Its nodes can be given
-    up only after that."""
+    """Ping the host, and return whether it is really up.
+
+    A host that has just gone down counts as connected for some seconds.  This waits that time out,
+    because its nodes cannot be given up before.
+    """
     with suppress(ProviderError):
         await host.link.ask("ping")
     return host.is_up
@@ -351,7 +365,7 @@ async def _answers(host: Host) -> bool:
 async def _findings_of_hosts(
     pool: HostPool, groups: Sequence[tuple[RunNodeGroupSpec, Collection[str]]]
 ) -> list[Finding]:
-    """All hosts are tried at once.  Each group comes with the hosts that it may use."""
+    """Check the logins to all hosts concurrently, and that each group matches at least one host."""
     pool.begin()
     findings = await asyncio.gather(*(_about_host(pool.hosts[name].link) for name in pool.listed))
     for group, names in groups:
@@ -375,7 +389,7 @@ def those_that_fit(
     capacity_of: Callable[[AttemptIdentity, LogicalNodeSpec], Capacities],
     surveys: Surveys,
 ) -> Iterator[LogicalNodeId]:
-    """The nodes that would find a slot.  None is claimed."""
+    """Yield the nodes that would get a slot if placed in this order, without claiming any."""
     capacity: dict[str, Capacities] = {}
     placed, given = Counter[str](), set[str]()
     for identity, spec in nodes.items():

@@ -50,12 +50,14 @@ from cluster_reconciler.messages import (
 
 TIDY_S = 0.5
 _Stored = dict[str, frozenset[Cordon]]
-"""A host that was drained and then gone is still drained when it returns."""
+"""The marks of each host.  A host can have both, so it stays drained after it returns from gone."""
 
 
 class Cordons:
-    """The hosts that a person has drained or declared gone.  They are in a file beside the run's
-    lock, which `down` leaves.  Safe for threads."""
+    """Stores which hosts the user has drained or declared gone.  Thread-safe.
+
+    The marks are in a file beside the run's lock, and survive `down`.
+    """
 
     def __init__(self, ownership: Ownership, run_id: RunId) -> None:
         self._path = ownership.file_of_run(run_id, "hosts")
@@ -65,16 +67,19 @@ class Cordons:
             self._marks = msgspec.json.decode(self._path.read_bytes(), type=_Stored)
 
     def of(self, host: str) -> Cordon | None:
-        """The one that counts."""
+        """Return the host's mark, if any.  "gone" takes precedence over "drained"."""
         marks = self._marks.get(host, ())
         return "gone" if "gone" in marks else "drained" if marks else None
 
     def all(self) -> Mapping[str, Cordon]:
-        """By host."""
+        """Return the mark of each marked host."""
         return {host: mark for host in self._marks if (mark := self.of(host))}
 
     def set(self, hosts: Iterable[str], mark: Cordon | None) -> None:
-        """None removes all their marks.  Raises ProviderError, and then has changed nothing."""
+        """Add a mark to these hosts, or with None clear all their marks.
+
+        Raises ProviderError, and changes nothing, if the file cannot be written.
+        """
         with self._lock:
             now = self._marks
             changed = {h: frozenset({*now.get(h, ()), mark} if mark else ()) for h in hosts}
@@ -83,7 +88,7 @@ class Cordons:
             self._marks = marks
 
     def has_returned(self, host: str) -> None:
-        """It answers, so it is not gone."""
+        """Remove the "gone" mark from a host that answers again."""
         with self._lock:
             self._marks = self._marks | {host: self._marks[host] - {"gone"}}
             self._write(self._marks)
@@ -96,21 +101,26 @@ class Cordons:
 
 
 class SlotRecord(Struct):
-    """It lives from the claim of an attempt's slot, or its takeover, to its removal."""
+    """The state of one attempt's slot, kept from its claim or takeover until its removal."""
 
     spec: LogicalNodeSpec | None = None
     machine: str | None = None
-    """`HOST/DIRECTORY`.  None: an earlier process may have claimed one."""
+    """The slot's id, `HOST/DIRECTORY`, or None if an earlier reconciler's claim is not found yet.
+    """
     is_new: bool = False
-    """This object has claimed it, so nothing runs there that this object has not started."""
+    """Whether this provider instance claimed the slot, and so knows all that runs in it."""
     was_looked_up: bool = False
 
 
 class Hosts:
-    """See `Source`.  For any thread, but one at a time for each attempt."""
+    """Implements `Source` with slots on SSH hosts.
+
+    Any thread may call it, but calls for one attempt must not overlap.
+    """
 
     def __init__(self, listed: dict[str, SshHost], slots: int | None, runner: Runner) -> None:
-        """`slots`: None if it is not written."""
+        """Create the source.  `slots` is the provider's setting, or None if the user has
+        set none."""
         self._runner, self._links, self._ownership = runner, runner.links, runner.ownership
         self.records: dict[AttemptIdentity, SlotRecord] = {}
         self.pool = HostPool(listed, slots, runner.links)
@@ -133,7 +143,9 @@ class Hosts:
     # -- the run ----------------------------------------------------------------------------------
 
     def take_over(self, run_id: RunId) -> None:
-        """Read for how long nodes of earlier processes go on: a silent host cannot tell."""
+        """Load how long the nodes of earlier reconcilers run unattended.  That is stored locally,
+        because a silent host cannot be asked.
+        """
         file = self._ownership.file_of_run(run_id, "unattended")
         with suppress(OSError, ValueError):
             self._earlier_orphan_after = float(file.read_text())
@@ -147,21 +159,24 @@ class Hosts:
         self.note_finishing(self._earlier_finished or self._links.settings.finishes_jobs)
 
     def note_finishing(self, finishes: bool) -> None:
-        """Store for later processes whether a keeper may have been told to let its job finish."""
+        """Store for later reconcilers whether keepers may be letting their jobs finish
+        unattended."""
         if self._run_id is not None:
             file = self._ownership.file_of_run(self._run_id, "finish")
             with suppress(OSError):
                 file.touch(0o600) if finishes else file.unlink()
 
     def serve(self, run_id: RunId) -> Cordons:
-        """From now on the cordons of this run count."""
+        """Apply this run's marks of drained and gone hosts from now on, and return them."""
         if run_id not in self._cordons:
             self._cordons.setdefault(run_id, Cordons(self._ownership, run_id))
         self.pool.mark_of = self._cordons[run_id].of
         return self._cordons[run_id]
 
     async def watch_demand(self, run_id: RunId, demand: Demand) -> None:
-        """See `KeepsSlots`."""
+        """Start using `demand` to keep slots for restarting nodes, and free unneeded slots
+        regularly.
+        """
 
         async def tidy_often() -> None:
             while True:
@@ -187,7 +202,9 @@ class Hosts:
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Its slot is listed until its host says that there is none."""
+        """Track an earlier reconciler's attempt.  Its slot is assumed to exist until its host
+        answers.
+        """
         self.serve(identity.run_id)
         self.records[identity] = SlotRecord(spec, lease_id)
         self.gpus.expect(identity, spec, lease_id)
@@ -203,13 +220,13 @@ class Hosts:
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, _price_max: float
     ) -> CreateDeferred | None:
-        """A node with GPUs gets them first, and with them its host."""
+        """Reserve the node's GPUs, if it needs any, which also decides its host."""
         self._runner.check(spec)
         self.serve(identity.run_id)
         return None if self._record(identity).machine else self.gpus.prepare(identity, spec)
 
     def capacity(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Capacities:
-        """See `Placement.capacity`."""
+        """Return the hosts that the node may use, best first, each with its free slots."""
         hosts = self._links.run(self.placement.capacity(self._applicant(identity, spec)))
         return [(HostSite(self._links, host.link), free) for host, free in hosts]
 
@@ -244,12 +261,15 @@ class Hosts:
             self._links.notices.waits(identity, wait)
 
     def _lease(self, machine: str) -> LeaseFacts:
-        """With its host, so that the status names one that does not answer."""
+        """Build the slot's lease.  It names the host, so that the status can show even a silent
+        host.
+        """
         host = machine.rpartition("/")[0]
         return LeaseFacts(self._runner.kind, machine, provider_metadata={"host": host})
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """A slot that is known is looked for only on its host."""
+        """Return the attempt's lease, or None.  A known slot is looked for on its own host
+        first."""
         record = self._record(identity)
         if record.machine and self._is_alive(record.machine) is not None:
             return LeaseCreated(self._lease(record.machine))
@@ -263,7 +283,8 @@ class Hosts:
         return self._links.run(self.pool.is_alive(machine, is_fresh=True))
 
     def _find(self, identity: AttemptIdentity, machine: str | None = None) -> ListedLease | None:
-        """Of several: the one with this id, or else a live one."""
+        """Search all hosts for the attempt's lease, preferring the given id, and then a
+        live lease."""
         return max(
             (one for one in self._list(identity.run_id) if one.identity == identity),
             key=lambda one: (one.lease.lease_id == machine, one.state is LeaseState.LIVE),
@@ -281,7 +302,9 @@ class Hosts:
         return leases
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """Also end the nodes that are dead, and leave no kept slot after a drain."""
+        """Return the run's leases.  Also fail dead nodes, and free reserved slots that nobody
+        needs.
+        """
         listed = self._list(run_id)
         self._links.run(self.tidy(run_id))
         for one in listed:
@@ -290,7 +313,7 @@ class Hosts:
         return listed
 
     def destroy(self, identity: AttemptIdentity, machine: str) -> bool:
-        """If the node is to restart, its slot is kept for it first.  The host stays."""
+        """Remove the node from its host, first reserving its slot if the node will restart."""
         self.serve(identity.run_id)
         session = self._runner.session(identity)
         was_ready = session.has_joined if session and (session.has_joined or session.end) else None
@@ -308,14 +331,14 @@ class Hosts:
         return True
 
     def take_back(self, identity: AttemptIdentity, machine: str) -> bool:
-        """See `Source`."""
+        """Remove a finished task's directory, so that the slot can take the next task."""
         self._runner.take_back(identity, self._node(identity, machine))
         return True
 
     # -- nodes ------------------------------------------------------------------------------------
 
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:
-        """See `Source`."""
+        """Return the host's endpoint, or an answer that it is unreachable or the slot is gone."""
         record = self._record(identity)
         record.was_looked_up = True
         if (node := self._node(identity, machine)) is None:
@@ -333,7 +356,8 @@ class Hosts:
         return EndpointLookup()
 
     def _node(self, identity: AttemptIdentity, machine: str) -> Node | None:
-        """None only if its host says that there is no such slot."""
+        """Return the attempt's node, creating it if needed, or None if its host has no such
+        slot."""
         node = self._runner.nodes.get(identity)
         if node is not None and node.session is not None:
             return node
@@ -364,7 +388,9 @@ class Hosts:
             node.timeout.give_up()
 
     def _fitting(self, choice: str, requirement: Requirement | None) -> list[str]:
-        """The hosts that could run such a node if they were empty."""
+        """Return the hosts that match `choice`, and would have the required GPUs if they were
+        empty.
+        """
 
         def has_gpus(name: str, requirement: Requirement) -> bool:
             survey = self.gpus.surveys.last(HostSite(self._links, self.pool.hosts[name].link))
@@ -374,24 +400,26 @@ class Hosts:
         return [one for one in chosen if not requirement or has_gpus(one, requirement)]
 
     def _node_unless_gone(self, identity: AttemptIdentity, machine: str) -> Node | None:
-        """Raises ProviderError if the attempt runs on another host."""
+        """Return the attempt's node, or None if it is gone.  Raises ProviderError if it runs
+        elsewhere.
+        """
         node = self._node(identity, machine)
         if node is None and (found := self._find(identity)) and found.state is LeaseState.LIVE:
             raise ProviderError("its machine has no address now")
         return node
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """See `Source`."""
+        """Start the session in the attempt's slot."""
         node = self._node(context.identity, session.lease_id)
         self._runner.start(node, self._record(context.identity).spec, session, context)
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
-        """See `Source`."""
+        """Stop the command and return how it ended, or None if that is unknown."""
         return self._runner.stop(self._node_unless_gone(identity, machine), life)
 
     def fetch(
         self, identity: AttemptIdentity, machine: str, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
-        """See `Source`."""
+        """Start or continue downloading the outputs, and return the progress or the result."""
         find_node = partial(self._node_unless_gone, identity, machine)
         return self._runner.fetch(identity, find_node, paths, folder)

@@ -1,4 +1,4 @@
-"""Logs in once to hosts that no provider tries any more, and ends what was given up there."""
+"""Removes nodes that were given up, by logging in once to hosts that no provider connects to."""
 
 import asyncio
 import threading
@@ -13,13 +13,15 @@ from cluster_reconciler.executors.providers.remote.agent.link import Link, Setti
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
 
 WORK_S = 20.0
-"""For a login whose sshd has answered, and then again for the removals."""
+"""The seconds allowed for a login once sshd has answered, and again for removing the nodes."""
 ANSWER_S, LOOK_S = 1.0, 0.05
 
 
 def sweep(given_up: Collection[GivenUp], seconds: float, stop: threading.Event) -> list[str]:
-    """All hosts are tried at once, a silent one for so many seconds.  Returns HOST:PATH of each
-    working folder of these nodes that has stayed."""
+    """Remove these nodes from their hosts, and return `HOST:PATH` of each working folder kept.
+
+    All hosts are tried concurrently.  A host that does not answer gets `seconds`.
+    """
 
     async def sweep_host(login: Login) -> list[str]:
         with suppress(ProviderError, ValueError):  # Its nodes stay noted.
@@ -51,7 +53,7 @@ async def _await_login(link: Link, seconds: float, stop: threading.Event) -> Non
 
 
 async def await_removals(link: Link, stop: threading.Event | None = None) -> None:
-    """Wait while its host ends the nodes that were given up."""
+    """Wait, for a limited time, until the link's host has removed the nodes that were given up."""
     end = monotonic() + WORK_S
     while link.abandoned and link.up.is_set() and monotonic() < end:
         if stop is not None and stop.is_set():
@@ -60,7 +62,7 @@ async def await_removals(link: Link, stop: threading.Event | None = None) -> Non
 
 
 async def kept_on(link: Link) -> dict[str, dict[str, str]]:
-    """See `NodeDirectories.kept`.  Empty if the host does not answer."""
+    """Return the host's kept working folders with their tags, or nothing if it does not answer."""
     with suppress(ProviderError):
         return dict((await link.ask_within(ANSWER_S, "kept"))["folders"])
     return {}

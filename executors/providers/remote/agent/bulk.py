@@ -1,7 +1,8 @@
-"""A connection for one transfer of files.  `node/agent/bulk.py` is the other end.
+"""Opens a separate connection for one file transfer.  `node/agent/bulk.py` is the other end.
 
-It has an agent and an event loop of its own, and belongs to the thread that opens it.  So it delays
-no heartbeat of the machine's link, and a slow disk slows the sender down instead of filling memory.
+The connection has its own agent and event loop, and is used only by the thread that opens it.  It
+therefore delays no heartbeat on the machine's link, and a slow disk slows the sender down instead
+of filling memory.
 """
 
 import asyncio
@@ -27,8 +28,10 @@ LOOK_S = 0.2
 
 @contextmanager
 def open_bulk(link: Link, request: Message, cancelled: threading.Event) -> Iterator["Bulk"]:
-    """Start an agent with this as its only request, to which `root` and `silence` are added.  It
-    raises what the methods of `Bulk` do."""
+    """Open a new connection to the link's machine, and start an agent that serves only `request`.
+
+    The fields `root` and `silence` are added to the request.  Raises the same errors as `Bulk`.
+    """
     opened = AsyncExitStack()
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         try:
@@ -44,8 +47,11 @@ def open_bulk(link: Link, request: Message, cancelled: threading.Event) -> Itera
 
 
 class Bulk:
-    """Methods raise Fault for a break or a silence, AgentFailed with the words of an agent that has
-    given up, and ProviderError after a cancel."""
+    """A blocking connection to an agent that performs one file transfer.
+
+    Methods raise Fault if the connection breaks or stalls, AgentFailed if the agent reports an
+    error, and ProviderError after a cancel.
+    """
 
     def __init__(
         self,
@@ -62,7 +68,10 @@ class Bulk:
         self._reading = loop.create_task(self._read())
 
     def begin(self, request: Message) -> None:
-        """Nothing more is written before the mark, because the agent would read it as requests."""
+        """Send the agent's program and the request, and wait for the agent's BEGIN marker.
+
+        Nothing else may be written before the marker, because the agent would read it as requests.
+        """
         with suppress(OSError):  # The reader notices the end.
             self._channel.write(agent_program() + encoded(request))
         data = b""
@@ -72,12 +81,16 @@ class Bulk:
         self._unread_bytes += len(rest)
 
     def pieces(self) -> Iterator[bytes]:
-        """What the agent writes.  It never ends: the reader knows the end of a section."""
+        """Yield the agent's output in chunks, without end.  The caller knows where its data
+        ends."""
         while True:
             yield self._take(self._link.silence)
 
     def write(self, data: bytes) -> None:
-        """Returns when most of it has left.  On a slow link, the agent's beats end a silence."""
+        """Send data, and return once most of it has been sent.
+
+        On a slow connection, the agent's heartbeats keep this from timing out.
+        """
         with suppress(OSError):
             self._channel.write(data)
         draining = self._loop.create_task(self._drain())
@@ -99,7 +112,12 @@ class Bulk:
         return data
 
     def _wait_until(self, holds: Callable[[], object], seconds: float) -> None:
-        """Looks are counted, and not time: this process may have been paused."""
+        """Run the event loop until the condition is true.  Raises Fault after `seconds` without
+        data.
+
+        The timeout counts polls instead of elapsed time, because this process may have been
+        suspended.
+        """
         idle = 0
         _raise_if_set(self._cancelled)
         while not holds():

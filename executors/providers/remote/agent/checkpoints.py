@@ -37,7 +37,7 @@ class _Found(Struct, frozen=True):
 
 
 def has_news(links: Links, node: Node, order: CopyOrder) -> bool:
-    """See `CopiesCheckpoints`."""
+    """Return whether the machine has checkpoints that differ from the last copy."""
     asking = node.link.ask("checkpoints", name=node.name, paths=order.paths, life=order.life)
     try:
         return links.run(asking)["mark"] not in {"", order.last.rpartition("-")[2]}
@@ -46,7 +46,10 @@ def has_news(links: Links, node: Node, order: CopyOrder) -> bool:
 
 
 def copy(node: Node, order: CopyOrder, quiet: float = QUIET_S) -> Saved:
-    """See `CopiesCheckpoints`.  After a break, the next one goes on with what has arrived."""
+    """Download the node's current checkpoints into a new folder.
+
+    If the connection breaks, the next copy reuses what has already arrived.
+    """
     base = node.copied if node.copied and node.copied.folder == order.last else None
     base = base or (Base(order.last, links=True) if order.last else None)
     transfer, written = Transfer(os.path.join(order.home, "next"), base), 0.0

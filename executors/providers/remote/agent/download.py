@@ -33,15 +33,17 @@ from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, Fetching, RunId
 
 TRIES_MAX = 3
-"""So many connections in a row may bring nothing, although the machine's link is up."""
+"""A download fails after this many connections in a row without progress, if the link is up."""
 SMALL_S = 3.0
-"""A fetch waits so long for its turn on the link, and again for the answer.  Then it logs in."""
+"""The seconds that a small fetch waits for its turn on the link, and again for the answer, before
+it opens a separate connection.
+"""
 RESCUED = "rescued"
 RESCUE_BYTES_MAX = 2 * 10**9
-"""Nobody has asked for these files, and traffic costs money."""
+"""The size limit for rescued files.  The user has not asked for them, and traffic costs money."""
 STRAYS_S, RESCUE_TRIES_MAX = 10.0, 3
 UNDECLARED_S = 90.0
-"""A rescue delays a destroy by so much at most, which is within the time of a drain."""
+"""The most seconds by which a rescue may delay a destroy.  This fits within the time of a drain."""
 _AFTER_A_TYPO = (
     "{}: a name in `outputs` matches nothing, so the other files that its command made are in "
     "{}{}; correct the name, or write an optional output as a glob"
@@ -57,19 +59,19 @@ _WITHOUT_OUTPUTS = (
 
 
 class About(Struct, frozen=True):
-    """See `files.Outputs`."""
+    """The summary that the agent sends ahead of the output files.  See `files.Outputs`."""
 
     missing: frozenset[int] = frozenset()
-    """Indexes of the paths that were asked for."""
+    """The indexes of the requested paths that match nothing."""
     unreadable: dict[str, str] = {}
     large_links: dict[str, int] = {}
     unchanged: tuple[str, ...] = ()
     is_cut: bool | None = None
-    """See `Fetched`."""
+    """The value to report as `Fetched.is_cut`, or None if the agent has sent none."""
 
 
 class _Sender(Struct):
-    """See `base_folder.Sender`."""
+    """Implements `base_folder.Sender` by asking the agent over a bulk connection."""
 
     bulk: Bulk
     reader: Reader
@@ -88,7 +90,8 @@ class _Sender(Struct):
 
 
 class Download:
-    """One fetch.  It runs on the thread of that fetch, and changes nothing of the link's state."""
+    """Downloads one node's outputs.  Runs on the fetch's thread, and leaves the link's
+    state alone."""
 
     def __init__(
         self,
@@ -99,17 +102,22 @@ class Download:
         smallest_first: bool = False,
         copied: Base | None = None,
     ) -> None:
-        """`copied`: the latest copy of its checkpoints, whose files need not be sent again."""
+        """Prepare a download.  Files in `copied`, the latest checkpoint copy, are not sent
+        again."""
         self._copied = copied and replace(copied, links=False)
         self._link, self._directory, self._paths = link, directory, paths
         self._smallest_first = smallest_first
 
     def poll(self, fetches: Fetches, identity: AttemptIdentity, folder: str) -> FetchAnswer:
-        """Begin it unless the attempt has one under way, and say how far that has come."""
+        """Start the download unless the attempt has one running, and return its progress or
+        result."""
         return fetches.poll(identity, folder, self.bring)
 
     def bring(self, transfer: Transfer) -> Sequence[str]:
-        """For `Transfer.run`.  Returns the globs that match nothing.  Raises ProviderError."""
+        """Download the outputs, reconnecting as needed, and return the globs that match nothing.
+
+        `Transfer.run` calls this.  Raises ProviderError.
+        """
         link, tries, most = self._link, 0, 0
         if link.settings.shares_hosts or link.settings.shares_disk:
             transfer.kept_on = link.name
@@ -139,13 +147,16 @@ class Download:
                 receive_tree(self._link, bulk, reader, transfer, about, self._smallest_first)
         if about.unchanged:
             names = ", ".join(map(quoted, about.unchanged[:3]))
-            tell = logger.warning if about.missing else logger.info  # A sweep finds its own.
+            # A sweep's tasks normally see each other's files, which needs no warning.
+            tell = logger.warning if about.missing else logger.info
             tell(_UNCHANGED, transfer.folder, names + " and more" * (len(about.unchanged) > 3))
         return [path for index, path in enumerate(self._paths) if index in about.missing]
 
     def _over_the_link(self, transfer: Transfer, request: Message) -> About | None:
-        """Small outputs need no login, which would cost both sides more than all else of a short
-        task.  None: they are not small, or anything else is unusual."""
+        """Download small outputs over the existing link.  Return None if that is not possible.
+
+        This avoids a login, which would be the most expensive part of a short task for both sides.
+        """
         stream = _small_outputs(self._link, request)
         transfer.raise_if_cancelled()
         if not stream:
@@ -154,14 +165,17 @@ class Download:
         entries = _list_in(reader, transfer)
         with transfer.listed(entries, about.unreadable, about.large_links) as receiver:
             if receiver is not None:
-                if receiver.wanted != all_of(entries):  # An earlier try has left some.
+                if receiver.wanted != all_of(entries):  # An earlier try has left some files.
                     return None
                 receiver.receive(reader.section())
         return about
 
 
 def _small_outputs(link: Link, request: Message) -> bytes:
-    """The link's turn lasts until the answer has come, also if nobody waits for it any more."""
+    """Request the outputs over the link, and return their stream, or no bytes on any failure.
+
+    `link.small_fetch` stays locked until the answer arrives, even after this call has timed out.
+    """
     if not (link.up.is_set() and link.small_fetch.acquire(timeout=SMALL_S)):
         return b""
     answer = asyncio.run_coroutine_threadsafe(link.ask("small_outputs", **request), link.loop)
@@ -192,7 +206,7 @@ def receive_tree(
     about: About,
     smallest_first: bool = False,
 ) -> None:
-    """All that follows the line about the outputs."""
+    """Read the agent's file list, request the files that are missing here, and receive them."""
     entries, sender = _list_in(reader, transfer), _Sender(bulk, reader, link.silence / 5)
     listed = transfer.listed(entries, about.unreadable, about.large_links, sender=sender)
     with listed as receiver:
@@ -206,10 +220,10 @@ def receive_tree(
 
 
 class Rescue(Struct):
-    """Fetches what else a job has made if a name in its `outputs` matches nothing, or it has none.
+    """Downloads a job's other files if it has no `outputs`, or if a name in them matches nothing.
 
-    The name may be mistyped, and a rented machine cannot keep the files as a host does.  This
-    follows a complete fetch, and never makes that fail.
+    The name may be mistyped, and a rented machine cannot keep the files as a host does.  A rescue
+    follows a complete fetch, and never makes that fetch fail.
     """
 
     fetched: Fetched
@@ -217,13 +231,15 @@ class Rescue(Struct):
     paths: Sequence[str]
     left_out: int
     until: float = math.inf
-    """By `monotonic`: it ends then, with the files that have arrived."""
+    """The monotonic time at which the rescue stops and keeps the files that have arrived."""
     faults: int = 0
     why_cut: str = ""
     saved: Sequence[str] = ()
 
     def poll(self, fetches: Fetches, node: Node) -> Fetched | Fetching:
-        """At its end, the answer of the fetch before it."""
+        """Advance the rescue.  Return its progress, or the preceding fetch's result once it is
+        done.
+        """
         identity, size = node.identity, self.fetched.size
         if monotonic() > self.until:
             self.why_cut = self.why_cut or "the time for that was up"
@@ -256,14 +272,18 @@ class Rescue(Struct):
 
 
 def rescue_after(fetched: Fetched, folder: str, links: Links, node: Node) -> Rescue | None:
-    """None if there is nothing to rescue."""
+    """Return a rescue of the job's other files if a name in `outputs` looks mistyped, or
+    else None."""
     above, name = os.path.split(os.path.abspath(folder))
     target = os.path.join(above, RESCUED, name)
     return _rescue(fetched, target, links, node) if may_be_mistyped(fetched.missing) else None
 
 
 def rescue_undeclared(links: Links, node: Node) -> Rescue | None:
-    """For a job without `outputs`, which has no folder for them.  Raises OSError, ProviderError."""
+    """Return a rescue into the state directory for a job without `outputs`.
+
+    Return None if there are no files or no room for them.  Raises OSError or ProviderError.
+    """
     kept = default_state_dir() / UNFETCHED
     target = str(kept / f"{node.name.replace('/', '.')}-{os.urandom(4).hex()}")
     if not has_room(str(kept)) or (rescue := _rescue(Fetched(), target, links, node)) is None:
@@ -274,7 +294,7 @@ def rescue_undeclared(links: Links, node: Node) -> Rescue | None:
 
 
 def rescued_of(run_id: RunId) -> list[str]:
-    """The folders that `rescue_undeclared` has filled for this run, also in an earlier process."""
+    """Return the folders in the state directory that hold rescued files of this run."""
     folders = map(str, (default_state_dir() / UNFETCHED).glob("cr-*"))
     return sorted(one for one in folders if (by := origins.read(one)) and by.run_id == run_id)
 

@@ -28,15 +28,16 @@ from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 
 PIECES_AT_ONCE = 24
-"""In each direction.  More would be faster over a long distance, but other requests wait behind
-them on a slow link."""
+"""The most chunks in flight in each direction.  More would be faster over a long distance, but
+would delay other requests on a slow link.
+"""
 
 _relays: set[asyncio.Task[None]] = set()
-"""An event loop does not keep its tasks alive."""
+"""References to the running relay tasks, because an event loop does not keep its tasks alive."""
 
 
 async def open_exec(node: Node, request: Request | Sync) -> socket.socket:
-    """See `OpensNodes`."""
+    """Start an exec or a file sync in the node, and return the client's socket to it."""
     link, folder = node.link, f"{node.link.machine.get('root')}/{node.name}"
     if not link.up.is_set():
         raise ProviderError(link.trouble())
@@ -67,7 +68,11 @@ async def open_exec(node: Node, request: Request | Sync) -> socket.socket:
 def _relay_beside(
     node: Node, order: Message, client: Client, instead: Callable[[], object]
 ) -> None:
-    """Pass each turn on.  After a break it only hangs up, and the client begins again."""
+    """Relay a large sync between the client and a separate connection to the machine.
+
+    If the connection cannot be opened, call `instead`.  If it breaks, hang up, so that the client
+    starts again.
+    """
     bulk = None
     try:
         with open_bulk(node.link, order, node.is_leaving) as bulk:
@@ -89,7 +94,7 @@ def _relay_beside(
 
 
 class _Relay:
-    """Between a client's socket and its tunnel.  It ends with either, or with the connection."""
+    """Copies data between a client's socket and a tunnel to the node, until either side closes."""
 
     def __init__(self, link: Link, client: socket.socket) -> None:
         self._link, self._client, self._key = link, client, uuid.uuid4().hex
@@ -111,7 +116,8 @@ class _Relay:
             await self._link.ask("tunnel", key=self._key, do="close")
 
     def _ask(self, do: str, **fields: object) -> asyncio.Task[Message]:
-        """Tasks begin in the order in which they are made, so the requests keep theirs."""
+        """Send a tunnel request from a new task.  Tasks start in order, so requests stay in
+        order."""
 
         def forget(task: asyncio.Task[Message]) -> None:
             if not task.cancelled() and task.exception() is None:
@@ -123,7 +129,7 @@ class _Relay:
         return task
 
     async def _upwards(self) -> None:
-        """From the node.  Most commands say little, so more is asked for only when much comes."""
+        """Copy the node's output to the client, with more reads in flight as the output grows."""
         reads = deque([self._ask("read"), self._ask("read"), self._ask("read")])
         while data := base64.b64decode((await reads.popleft())["data"]):
             await asyncio.get_running_loop().sock_sendall(self._client, data)
@@ -144,6 +150,6 @@ class _Relay:
             yield data
 
     async def _until_left(self) -> None:
-        """For a client that leaves while the node takes none of its input."""
+        """Wait until the client disconnects, even if the node is not reading the client's input."""
         while not has_left(self._client):  # noqa: ASYNC110 - no event tells of it
             await asyncio.sleep(LOOK_S)

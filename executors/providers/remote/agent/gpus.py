@@ -20,34 +20,36 @@ ANSWER_S = 3.0
 
 
 class HostSite(Struct, frozen=True):
-    """See `Site`.  `Claim.home` is the name of a node directory."""
+    """Implements the GPU `Site` for an SSH host.  `Claim.home` is the name of a node directory."""
 
     links: Links
     link: Link
 
     @property
     def name(self) -> str:
-        """See `Site`."""
+        """Return the host's name."""
         return self.link.name
 
     def survey(self) -> Survey:
-        """See `Site`."""
+        """Return the host's GPUs and who uses them."""
         return cast("Survey", self.links.run(self.link.ask("gpus")))
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
-        """See `Site`."""
+        """Try to take these GPUs for the claim, and return whether that succeeded."""
         return bool(self._ask("take_gpus", claim=claim, uuids=uuids)["is_taken"])
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
-        """See `Site`."""
+        """Mark these GPUs of the claim as lent in the host's ledger."""
         self._ask("lend_gpus", key=claim["key"], uuids=uuids)
 
     def queue(self, reservation: Reservation, uuids: Sequence[str]) -> None:
-        """See `Site`."""
+        """Add a reservation for these GPUs to the host's waiting line."""
         self._ask("queue_for_gpus", turn=reservation, uuids=uuids)
 
     def let_go(self, key: str) -> None:
-        """An agent that is not reached ends soon, which lets go as well."""
+        """Release the GPU claim with this key.  Errors are ignored, because an unreachable agent
+        ends soon, which releases the claim too.
+        """
         with suppress(ProviderError):
             self._ask("let_go_gpus", key=key)
 
@@ -56,7 +58,7 @@ class HostSite(Struct, frozen=True):
 
 
 class NodeGpus(Struct, frozen=True):
-    """The devices of one node, for the links' thread."""
+    """The GPUs of one node.  Use it only on the links' thread."""
 
     queue: GpuQueue
     identity: AttemptIdentity
@@ -64,19 +66,23 @@ class NodeGpus(Struct, frozen=True):
     requirement: Requirement | None
 
     def found(self, uuids: Sequence[str]) -> dict[str, str]:
-        """Its folder names these.  Returns the variables for an exec in the node."""
+        """Record the GPUs that the node's folder lists, and return the variables for an
+        exec there."""
         self.queue.note(self.identity, self.site, uuids)
         return variables(uuids) if uuids else {}
 
     async def for_start(self) -> dict[str, str]:
-        """See `GpuQueue.variables`."""
+        """Return the environment variables that give the node's command its GPUs."""
         if self.requirement is None and self.queue.site_of(self.identity) is None:
             return {}
         return await asyncio.to_thread(self.queue.variables, self.identity, self.requirement)
 
 
 async def inventory(link: Link, nodes: Mapping[str, str]) -> tuple[HostGpu, ...]:
-    """Empty if the host cannot tell soon.  `nodes` are those of the run, by directory."""
+    """Return the host's GPUs with their users, or nothing if the host does not answer soon.
+
+    `nodes` maps the run's node directories to node names.
+    """
 
     def user_of(device: Device) -> str:
         if holder := device["holder"]:

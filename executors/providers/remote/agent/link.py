@@ -1,4 +1,4 @@
-"""The one connection to a machine.  It is made again whenever it breaks.
+"""Keeps one connection to a machine's agent, and reconnects whenever it breaks.
 
 Both sides count silence as a break.  A break says nothing about the nodes: their keepers go on for
 `Settings.orphan_after`, and wait for the next connection.
@@ -39,20 +39,25 @@ from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
 Message = dict[str, Any]
 
 HANG_UP_S = 10.0
-"""In the foreground nodes stop so long after their connection was closed.  The reconciler is
-probably dead then; if it is not, this is enough to connect again."""
+"""The seconds after a closed connection at which nodes stop, unless `unattended` is set.  The
+reconciler is probably dead by then; if it is not, this is enough time to reconnect.
+"""
 FIRST_PAUSE_S, PAUSE_MAX_S, LASTING_PAUSE_MAX_S = 0.1, 4.0, 300.0
-"""Between two tries.  Hosts ban those who often fail to log in."""
+"""The pauses between tries to connect: the first, the longest, and the longest after a permanent
+fault.  Hosts ban clients that often fail to log in.
+"""
 RELAYED_FIRST_PAUSE_S, RELAYED_PAUSE_MAX_S = 0.5, 15.0
-"""Each try is a request to a server that many people share."""
+"""The longer pauses between tries to connect through a scheduler's server, which many people share.
+"""
 LINE_BYTES_MAX = 16 * 1024 * 1024
 LOGINS_MAX = 4
-"""For transfers, at once.  By default sshd begins to drop logins when ten are under way."""
+"""The most concurrent logins for file transfers.  By default, sshd starts dropping logins at ten.
+"""
 _CHECK = "check the machine and its network"
 
 
 class Settings(Struct, frozen=True):
-    """What all links of a provider share.  Times are seconds."""
+    """The settings that all links of a provider share.  Times are in seconds."""
 
     python: str
     ssh_config: str | None
@@ -60,47 +65,59 @@ class Settings(Struct, frozen=True):
     lost_after: float
     unattended: float
     secrets: tuple[str, ...] = ()
-    """Masked in what the program of a `CommandAddress` prints."""
+    """The values to mask in the output of a `CommandAddress` program."""
     shares_disk: bool = False
-    """See `Traits.shared_disk`."""
+    """Whether the machines share a disk with a login host.  See `Traits.shared_disk`."""
     shares_hosts: bool = False
-    """Nodes take slots on hosts that are booted already, and that outlast them.  False: each node
-    has a machine of its own, and ends with it."""
+    """Whether nodes take slots on permanent hosts.  If not, each node has its own machine, which
+    ends with the node.
+    """
     finishes_jobs: bool = False
-    """A job that has started runs to its end without a reconciler, and its result waits.
-    `unattended` is then the time of all else, and may be 0."""
+    """Whether a started job runs to its end without a reconciler, and keeps its result for one.
+
+    `unattended` then applies only to the other nodes, and may be 0.
+    """
 
     @property
     def orphan_after(self) -> float:
-        """A keeper cannot tell a broken network from a reconciler that is away."""
+        """Return the seconds without contact after which a keeper stops its command.
+
+        This is the longer of two settings, because a keeper cannot tell a broken network from an
+        absent reconciler.
+        """
         return max(self.lost_after, self.unattended)
 
 
 class Unreachable(ProviderError):
-    """The machine did not answer.  It may have carried the request out."""
+    """Raised when the machine does not answer.  It may still have carried out the request."""
 
 
 class AgentFailed(ProviderError):
-    """The machine has answered that it cannot do this."""
+    """Raised when the machine's agent answers a request with an error."""
 
 
 class Link:
-    """Belongs to the thread of its event loop."""
+    """A connection to a machine's agent that reconnects by itself.  Use it on its event loop's
+    thread.
+    """
 
     def __init__(
         self, address: Address, settings: Settings, changed: Callable[["Link"], None]
     ) -> None:
-        """`changed` is called when `fault` or `is_ending` has.  Raises ProviderError if SSH is not
-        installed."""
+        """Start connecting.  `changed` is called whenever `fault` or `is_ending` is updated.
+
+        Raises ProviderError if SSH is not installed.
+        """
         self.address, self.settings, self._changed = address, settings, changed
         self.given_peer_host = ""
-        """The `address` of an SSH host, which may change while it is connected."""
+        """The `address` that the user has set for an SSH host.  It may change at any time."""
         self.heard = asyncio.Event()
-        """Its sshd has answered once."""
+        """An event that is set once the machine's sshd has answered."""
         self.dialer: Dialer | CommandDialer
         self.is_relayed = isinstance(address, CommandAddress) and address.is_relayed
         self.is_ending = False
-        """Its machine has said that it is being ended.  It waits until the link is closed."""
+        """Whether the machine has reported that it is being ended.  It waits for the link to close.
+        """
         if isinstance(address, CommandAddress):
             self.name = address.name or address.peer_host
             leave = self._leave(settings.unattended or HANG_UP_S)
@@ -112,7 +129,9 @@ class Link:
         self._python = python_line(settings.python)
         self.logins = threading.Semaphore(LOGINS_MAX)
         self.loop, self.small_fetch = asyncio.get_running_loop(), threading.Lock()
-        """One at a time, so that other answers never wait behind more than one."""
+        """The lock that allows one small fetch at a time, so that other answers are not delayed
+        much.
+        """
         self.silence = PING_S * PINGS_MAX
         self.lasting_pause_max = LASTING_PAUSE_MAX_S
         self.up, self.tried = asyncio.Event(), asyncio.Event()
@@ -120,11 +139,14 @@ class Link:
         self.down_since = monotonic()
         self.fault: Fault | None = None
         self.machine: Message = {}
-        """What the latest agent has said of its machine."""
+        """The facts about the machine from the latest agent.  Empty before the first connection."""
         self.listeners: dict[str, Callable[[Message], None]] = {}
-        """By node directory: who gets its keeper's reports, and `closed` when they end."""
+        """The callback for each node directory.  It gets the keeper's reports, and then `closed`.
+        """
         self.known: set[str] = set()
-        """Node directories of earlier processes.  They tell the agent which root is its host's."""
+        """The node directories of earlier reconcilers, by which the agent finds its host's root
+        folder.
+        """
         self.abandoned: set[str] = set()
         """Node directories that are removed as soon as the machine answers."""
         self._channel: Channel | None = None
@@ -138,7 +160,10 @@ class Link:
 
     @property
     def peer_host(self) -> str:
-        """Where other nodes reach the machine.  Its name may be known only to the user's `ssh`."""
+        """Return the address at which other nodes reach the machine.
+
+        The link's name will not do, because it may be an alias that only the user's `ssh` knows.
+        """
         if isinstance(self.address, CommandAddress):
             return self.address.peer_host
         given = self.given_peer_host or self.address.peer_host
@@ -146,11 +171,12 @@ class Link:
 
     @property
     def ports(self) -> tuple[tuple[int, int], ...]:
-        """See `SshAddress.ports`."""
+        """Return the machine's port mappings, as pairs of an inner and an outer port."""
         return self.address.ports if isinstance(self.address, SshAddress) else ()
 
     def variables(self) -> dict[str, str]:
-        """Those that tell a node where others reach it."""
+        """Return the environment variables with the address and ports at which others reach
+        a node."""
         mapped = {f"CLUSTER_RECONCILER_PORT_{inner}": str(outer) for inner, outer in self.ports}
         return {"CLUSTER_RECONCILER_ADDRESS": self.peer_host, **mapped}
 
@@ -159,11 +185,11 @@ class Link:
         return self.dialer.run(self._python, is_bulk=True)
 
     def trouble(self) -> str:
-        """Why it is not up, with its name."""
+        """Return a message with the link's name and the reason why it is down."""
         return f"{self.name}: {self.fault or 'connection: no answer yet'}"
 
     def broken(self, cause: str, said: str = "") -> Fault:
-        """`said`: the last words of the program that made the connection."""
+        """Build the Fault for a broken connection, quoting the connecting program's last output."""
         if not (isinstance(address := self.address, CommandAddress) and self.is_relayed):
             cause = f"{cause} ({said})" if said else cause
             return Fault(Phase.CONNECTION, f"{cause}; {_CHECK}")
@@ -172,7 +198,11 @@ class Link:
         return Fault(Phase.CONNECTION, f"{cause} ({said}); it is tried again")
 
     async def ask(self, what: str, **fields: object) -> Message:
-        """The agent's answer.  Raises Unreachable, or ProviderError if the agent has failed."""
+        """Send a request to the agent and return its answer.
+
+        Raises Unreachable if the link is down or breaks, and AgentFailed if the agent reports an
+        error.
+        """
         answer = None
         if self.up.is_set():
             number = next(self._ids)
@@ -189,7 +219,8 @@ class Link:
         return answer
 
     async def ask_within(self, seconds: float, what: str, /, **fields: object) -> Message:
-        """The same, without waiting until a machine that has fallen silent counts as down."""
+        """Send a request like `ask`, but raise Unreachable if no answer arrives within
+        `seconds`."""
         try:
             async with asyncio.timeout(seconds):
                 return await self.ask(what, **fields)
@@ -197,7 +228,7 @@ class Link:
             raise Unreachable(f"{self.name} does not answer") from None
 
     def try_now(self) -> None:
-        """The cause of its outage may be over, so end the pause before its next try."""
+        """Try to reconnect at once if the link is down, because the outage may be over."""
         if not self.up.is_set():
             self._urged.set()
 
@@ -208,7 +239,8 @@ class Link:
             self._send({"t": "remove", "id": name, "name": name})
 
     def warn_of_kept(self, removed: Message) -> None:
-        """Say where the working folder is, if the removal of a node directory has kept it."""
+        """Log where the working folder is, if the removal of a node directory has kept that
+        folder."""
         if "kept" in removed:
             logger.warning(
                 "{}: not all results were fetched, so a working folder is kept as {}; "
@@ -218,7 +250,7 @@ class Link:
             )
 
     async def close(self) -> None:
-        """In the foreground this kills the nodes that still run."""
+        """Close the link.  Without `unattended`, this kills the nodes that still run."""
         self._changed = lambda _link: None
         self.listeners.clear()
         self._send(self._leave(self.settings.unattended))
@@ -226,7 +258,9 @@ class Link:
         await asyncio.wait([self._task])
 
     def _leave(self, seconds: float) -> Message:
-        """For the certain end of this reconciler.  The nodes wait so long for the next one."""
+        """Build the message that this reconciler has ended, and that nodes wait `seconds` for
+        another.
+        """
         machine = {"patience": self.settings.unattended or HANG_UP_S} if self.is_relayed else {}
         return {"t": "leave", "seconds": seconds, **machine}
 
@@ -255,14 +289,14 @@ class Link:
             self._note(fault)
             if await self._pause(pause):
                 pause = first_pause
-            # Nodes stop unless they are reached in time, and a broken VPN takes names away too.
+            # Back off far only if no node needs the link.  A name failure may be just a broken VPN.
             if fault.lasts and not self.listeners and fault.phase is not Phase.NAME:
                 pause = min(max(pause * 2, 2.0), self.lasting_pause_max)
             else:
                 pause = min(pause * 2, pause_max)
 
     async def _pause(self, seconds: float) -> bool:
-        """Whether `try_now` has ended it."""
+        """Wait before reconnecting, and return whether `try_now` cut the wait short."""
         ends = [*map(asyncio.ensure_future, (self.dialer.pause(seconds), self._urged.wait()))]
         try:
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
@@ -278,7 +312,7 @@ class Link:
         self._changed(self)
 
     async def _serve(self, channel: Channel) -> Fault:
-        """Start the agent, and talk to it.  Returns why that has ended."""
+        """Start the agent and exchange messages until the connection ends.  Return why it ended."""
         self._channel, self._last_words, self._greeting = channel, b"", b""
         with suppress(OSError):
             channel.write(agent_program())
@@ -344,8 +378,10 @@ class Link:
                 listener({"t": "closed"})
 
     async def _ping(self) -> None:
-        """Returns when the agent is silent.  Pings are counted, and not time: this process may have
-        been paused."""
+        """Send pings, and return once too many in a row go unanswered.
+
+        This counts pings instead of elapsed time, because this process may have been suspended.
+        """
         self._unanswered = 0
         while self._unanswered < (PINGS_MAX if self.up.is_set() else PYTHON_S / PING_S):
             self._send({"t": "ping"})
@@ -404,8 +440,11 @@ _WORK = {
 
 
 def decoded(line: bytes) -> Message:
-    """A line of the agent.  Bytes of a file's name that are no UTF-8 become `?`: msgspec refuses
-    them, here and in the store, and a dropped answer is awaited for ever.  Raises ValueError."""
+    """Parse one line from the agent.  Raises ValueError.
+
+    Invalid UTF-8 in a file name becomes `?`.  msgspec refuses such bytes, here and in the store,
+    and a dropped answer would be awaited for ever.
+    """
     try:
         return msgspec.json.decode(line, type=Message)
     except msgspec.DecodeError:
@@ -414,7 +453,7 @@ def decoded(line: bytes) -> Message:
 
 
 async def happens(event: asyncio.Event, seconds: float) -> bool:
-    """Whether the event is set within this time."""
+    """Wait up to `seconds` for the event, and return whether it is set."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()

@@ -20,26 +20,34 @@ from cluster_reconciler.messages import AttemptIdentity, Disposition
 
 T = TypeVar("T")
 UnreadSink = Callable[[AttemptIdentity, str, int, str], None]
-"""Gets the stream, the number and the text of a line.  It must not block."""
+"""A callback that gets an output line's attempt, stream, number and text.  It must not block."""
 
 CLOSE_S = 1.2
 BOOT_S = 5.0
-"""For so long nothing is printed about a new machine that cannot be reached."""
+"""The seconds for which a new machine may be unreachable before a progress line is printed."""
 
 
 class Links:
-    """The methods up to `tries` are for any thread.  The others must be given to `run`."""
+    """Owns a provider's links, and the thread that runs their event loop.
+
+    Any thread may call `run`, `soon`, `close`, `login_of` and `tries`.  The other methods must run
+    on the links' thread.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self.notices: Notices = NoNotices()
         self.unread: UnreadSink | None = None
-        """See `MachinesProvider.send_unread_to`."""
+        """The callback for output of nodes that this process has never followed."""
         self.broke: Callable[[], None] = lambda: None
-        """Called on the links' thread when a link that was up is down, or `Link.is_ending`."""
+        """A hook that is called on the links' thread when a link goes down or its machine is
+        ending.
+        """
         self.warns = True
-        """False: whoever hears `broke` says what is wrong, once for all links."""
+        """Whether to warn about each broken link.  If not, the `broke` hook warns once for all
+        links.
+        """
         self.shared_code: SharedCode | None = None
-        """None: the machines share no disk."""
+        """The code cache on the machines' shared disk, or None if they share no disk."""
         self.settings = settings
         self._links: dict[Address, Link] = {}
         self._users: Counter[Address] = Counter()
@@ -51,7 +59,9 @@ class Links:
         self._is_closed = False
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Do the work on the links' thread, and wait for it.  The first call starts that thread."""
+        """Run a coroutine on the links' thread and return its result.  The first call starts the
+        thread.
+        """
         with self._lock:
             if self._is_closed:
                 work.close()
@@ -68,7 +78,9 @@ class Links:
             raise ProviderError(CLOSED, Disposition.AMBIGUOUS) from None
 
     def soon(self, call: Callable[[], None]) -> None:
-        """Call it on the links' thread if that runs, and do not wait."""
+        """Schedule a call on the links' thread without waiting.  Does nothing unless that thread
+        runs.
+        """
         with self._lock:
             if self._loop is not None and not self._is_closed:
                 self._loop.call_soon_threadsafe(call)
@@ -82,18 +94,18 @@ class Links:
             self._thread.join(CLOSE_S)
 
     def login_of(self, host: str) -> Login:
-        """With these settings."""
+        """Return the `Login` that reaches this host with the provider's settings."""
         settings = self.settings
         return Login(host, settings.python, settings.ssh_config, settings.state_dir)
 
     def tries(self, login: Login) -> bool:
-        """Whether there is a link to the same node directories."""
+        """Return whether a link exists with this login's host, SSH config and state directory."""
         own, links = self.login_of(login.host), self._links.copy().values()
         is_alike = (own.ssh_config, own.state_dir) == (login.ssh_config, login.state_dir)
         return is_alike and any(link.name == login.host for link in links)
 
     def take(self, address: Address) -> Link:
-        """The link to this address.  It lives until all who took it have given it back."""
+        """Return the link to this address, opening it if needed.  Release it with `give_back`."""
         if address not in self._links:
             self._links[address] = link = Link(address, self.settings, self._changed)
             if self.settings.shares_hosts:  # A rented machine ends with its node.
@@ -102,28 +114,30 @@ class Links:
         return self._links[address]
 
     def change_settings(self, settings: Settings) -> None:
-        """Also those of the links that exist."""
+        """Replace the settings, for existing links as well as for new ones."""
         self.settings = settings
         for link in self._links.values():
             link.settings = settings
 
     def connected(self) -> list[Link]:
-        """Those that are up."""
+        """Return the links that are up."""
         return [link for link in self._links.values() if link.up.is_set()]
 
     async def try_now(self, link: Link | None = None) -> None:
-        """See `Link.try_now`.  None: all links."""
+        """Make this link, or all links if None, try to reconnect at once."""
         for one in [link] if link else self._links.values():
             one.try_now()
 
     def abandon(self, link: Link, name: str, tags: Mapping[str, str]) -> None:
-        """`Link.abandon`, for a directory in which a node may have run."""
+        """Have a node's directory removed once the machine answers.  For an SSH host, also record
+        that on disk, because the node may still be running.
+        """
         if isinstance(link.abandoned, Abandoned):
             link.abandoned.store(name, tags, link.machine.get("root", ""))
         link.abandon(name)
 
     async def give_back(self, link: Link) -> None:
-        """See `take`."""
+        """Release a link from `take`, and close it if it has no other user."""
         self._users[link.address] -= 1
         if not self._users[link.address]:
             del self._users[link.address], self._links[link.address]
@@ -133,14 +147,18 @@ class Links:
             await link.close()
 
     async def send_notices_to(self, notices: Notices) -> None:
-        """See `GivesNotices`."""
+        """Send warnings and progress to `notices` from now on, and repeat the current warnings."""
         self.notices = notices
         self._warned.clear()
         for link in self._links.values():
             self._changed(link)
 
     def _changed(self, link: Link) -> None:
-        """One warning for each phase: during an outage the cause changes from try to try."""
+        """Report a change in a link's state.
+
+        There is only one warning for each failing phase, since the exact cause varies from try to
+        try.
+        """
         if link.is_ending:  # Nothing is wrong with the link, and the listing has the cause.
             self.broke()
         elif link.fault is None:

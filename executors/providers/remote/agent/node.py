@@ -75,25 +75,25 @@ from cluster_reconciler.messages import (
 )
 
 UNREAD_S = 15.0
-"""How long a removal waits for the node's last output."""
+"""The seconds that a node's removal waits for the node's last output."""
 BACKLOG_SHOWN_S = 1.0
-"""How often the progress of a log is told."""
+"""The seconds between progress updates while the rest of a log is downloaded."""
 KEEPER_ENDS_S = 0.05
-"""A keeper ends a few milliseconds after its command.  Waiting for that saves a round trip."""
+"""The seconds to wait for a keeper to exit after its command, which saves a round trip."""
 LATER_RELEASE = "a later release has started it; use that release"
 FOR_GANG = Wait("its gang: the others must get ready", kind=WaitKind.GANG)
 STARTS_MAX = 3
-"""How often a keeper is started for a life that it does not begin."""
+"""The most times that a keeper is started for one life, if it keeps failing to begin that life."""
 
 
 def directory_of(own: str, machine: AttemptIdentity, user: AttemptIdentity) -> str:
-    """The machine's `own` directory, or the place of a task in it."""
+    """Return the directory in which `user` works: the machine's, or a task directory inside it."""
     return own if user == machine else f"{own}/{PLACE}{user.attempt}"
 
 
 class Session(KeeperReports):
-    """One start of a node, and whether what its machine has recorded allows that start.  `found` is
-    the agent's answer to an attach."""
+    """Tracks one start of a node's command, and decides from the machine's record whether
+    to start."""
 
     def __init__(
         self,
@@ -107,19 +107,23 @@ class Session(KeeperReports):
         self.asked, self.spec, self.digest, self.copy = asked, spec, digest_of(asked.boot), copy
         self.starts = 0
         self.key = uuid.uuid4().hex
-        """Stands in the node's folder, so a start whose answer was lost is not made again."""
+        """A unique id stored in the node's folder, so that a start with a lost answer is not
+        repeated.
+        """
         self.refusal: str | None = None
-        """Why the latest keeper has not started, if it has said so."""
+        """The reason that the latest keeper gave for not starting, if any."""
         self.is_clean = False
-        """Its keeper has ended, and has said that no process is left."""
+        """Whether the keeper has ended and has confirmed that no process is left."""
         self.awaits_gang: bool | None = None
-        """See `State`.  None: it has not come so far."""
+        """Whether the keeper is waiting for the rest of its gang, or None before it gets that far.
+        """
         self._backlog: int | None = None
-        """How much output has arrived since its end is known to follow that."""
+        """The amount of output received since the command is known to have ended, or None before.
+        """
         self._show_at = 0.0
 
     def add_setup(self) -> None:
-        """Its keeper runs the group's `setup` first, unless that has succeeded in its folder."""
+        """Make the keeper run the group's `setup` first, unless it has succeeded in that folder."""
         if (job := self.asked.boot.lifecycle) and job.setup:
             digest, seconds = digest_of(Lifecycle(setup=job.setup)), job.time_to_set_up
             self.spec["setup"] = {
@@ -129,14 +133,17 @@ class Session(KeeperReports):
             }
 
     def take_state(self, state: State) -> None:
-        """See `KeeperReports`."""
+        """Process a state report from the keeper."""
         super().take_state(state)
         self.awaits_gang = state.get("awaits_gang")
         self.is_clean = state["stage"] == "ended" and bool(state.get("clean"))
 
     def wait_for_log(self, report: Message) -> Wait | None:
-        """A new state of that wait, if this report gives one.  After a takeover the node joins only
-        with its end, so `join_timeout` begins again."""
+        """Return the progress to show while an ended command's log arrives, if an update is due.
+
+        After a takeover the node joins only when its end arrives, so progress also restarts
+        `join_timeout`.
+        """
         if report["t"] == "backlog":
             self._backlog = self._backlog or 0
         if self._backlog is None or report["t"] != "output" or self.end or self.asked_to_end:
@@ -151,7 +158,10 @@ class Session(KeeperReports):
         return Wait(what, kind=WaitKind.LOG)
 
     def is_due(self, found: Message) -> bool:
-        """Whether its life must be started.  If that has ended, it is reported."""
+        """Return whether to start the life, given the agent's answer to an attach.
+
+        If the life has already ended, its end is reported.
+        """
         verdict = found["verdict"]
         if verdict == "start" and self.starts >= STARTS_MAX:
             raise AgentFailed(self.refusal or keeper_gone(has_booted=False))
@@ -160,8 +170,12 @@ class Session(KeeperReports):
         return verdict == "start" and self.end is None
 
     def is_new(self, found: Message, boot: str, *, takes_over: bool) -> bool:
-        """The same for a node without lives, whose end fails the session.  `boot` is the machine's
-        present one."""
+        """Return whether to start the command of a node without lives, given the answer to an
+        attach.
+
+        If the command has already ended, the session fails.  `boot` is the machine's current boot
+        id.
+        """
         start = found["start"]
         if found["runs"]:
             if not found["fits"]:
@@ -179,9 +193,10 @@ class Session(KeeperReports):
 
 
 def unbegun_end(session: Session | None, life: int, fault: str) -> LifeEnd:
-    """Of a life that is stopped before it has begun.  A failed start still has to cost its try.
+    """Return the end to report for a life that is stopped before it has begun.
 
-    `fault`: why the disk has refused the fence.  Then only the end of the machine prevents a start.
+    A failed start keeps its own end, so that it still uses up a try.  `fault` is the error, if any,
+    from writing the fence to the disk.  Without a fence, only ending the machine prevents a start.
     """
     end = session.life_end if session else None
     if end is None or end.life != life:
@@ -190,7 +205,10 @@ def unbegun_end(session: Session | None, life: int, fault: str) -> LifeEnd:
 
 
 class Node:
-    """Belongs to the links' thread.  Methods raise ProviderError."""
+    """Starts, follows and stops one node's commands through the agent on its machine.
+
+    Use it only on the links' thread.  Methods raise ProviderError.
+    """
 
     def __init__(
         self,
@@ -203,47 +221,56 @@ class Node:
         *,
         is_inherited: bool,
     ) -> None:
-        """Unless `is_inherited`, this process has made its machine, so nothing runs there yet."""
+        """Create the node.  `is_inherited` means that an earlier reconciler may have started it."""
         self.link, self.name, self.identity, self.is_forgotten = link, name, identity, False
         self.is_leaving = threading.Event()
-        """It ends the copies that have a connection of their own."""
+        """An event that is set on removal, to cancel file copies that have their own connection."""
         self.session: Session | None = None
         self.code = ""
-        """The fingerprint of the code that it was given."""
+        """The fingerprint of the code in the node's folder."""
         self.user = identity
-        """Whose commands it runs: also a task that has its turn on the machine."""
+        """The attempt whose commands run here: the node itself, or a task that borrows the machine.
+        """
         self.timeout = OutageTimeout(link, self.waits)
         self.gpus: NodeGpus | None = None
-        """None: its provider hands out none."""
+        """The node's GPUs, or None if its provider does not assign GPUs."""
         self.slots: Callable[[], int | None] = lambda: None
-        """How many nodes its host may run.  None: no number limits this one."""
+        """A hook that returns how many nodes the host may run, or None if no limit applies."""
         self.note_unfit: Callable[[], bool] = bool
-        """Called if its machine cannot take it.  Returns whether another may."""
+        """A hook called if the machine cannot run the node.  It returns whether another one might.
+        """
         self.began: float | None = None
-        """When its directory was made, by the monotonic clock.  Known after the first attach."""
+        """The monotonic time at which the node's directory was created.  None before the first
+        attach.
+        """
         self.stops_at = math.inf
-        """When its keeper stops the command, because its machine's wall time is near."""
+        """The time at which the keeper stops the command, ahead of the machine's wall time."""
         self.on_attach: list[Callable[[], None]] = []
-        """Called when a session has reached its machine, before any start."""
+        """The callbacks to run when a session has reached the machine, before it starts a command.
+        """
         self.heard: dict[str, int] = {}
         """The number of the last line of each stream that has arrived."""
         self.copied: Base | None = None
-        """The latest copy of its checkpoints.  It belongs to the thread that makes them."""
+        """The latest copy of the node's checkpoints.  Only the thread that copies them updates it.
+        """
         self.is_removed = False
-        """Its machine has confirmed that its directory is gone."""
+        """Whether the machine has confirmed that the node's directory is gone."""
         self._planned: float | None = math.inf
-        """The `stops_at` that its folder has.  None: an unknown one."""
+        """The value of `stops_at` that is stored on the machine, or None if that is unknown."""
         self._planning: asyncio.Task[None] | None = None
         self.excuse: Callable[[], Wait | None] = lambda: None
-        """What its silent machine waits for, if `lost_after` is not to run meanwhile."""
+        """A hook that returns a reason to keep waiting for a silent machine, pausing `lost_after`.
+        """
         self._silence_warning: str | None = None
         self.result_waits = 0.0
-        """For `timer.owe`.  0: its machine keeps no disk."""
+        """The seconds that the machine stays on after its job (see `timer.owe`), or 0 if the
+        machine does not keep its disk.
+        """
         self._amended: Lifecycle | None = None
         self._untold: Lifecycle | None = None
         self._telling: asyncio.Task[None] | None = None
         self._is_unused = not is_inherited
-        """Whether no command or setup has ever begun in its folder."""
+        """Whether no command or setup has ever started in the node's folder."""
         self._links, self._tags, self._withheld = links, tags, withheld
         self._is_shared = link.settings.shares_hosts
         self._is_inherited = self._may_run = is_inherited
@@ -252,10 +279,13 @@ class Node:
         self._fence, self._has_lived, self._has_stopped = 0, False, False
         self._fetched: Sequence[str] = ()
         self._takes_over = is_inherited
-        """Whether what its folder holds is from an earlier process, and is still to be reported."""
+        """Whether the node's folder holds results from an earlier reconciler that are unreported.
+        """
 
     def turn_to(self, user: AttemptIdentity) -> None:
-        """Work in this task's directory from now on, or again in the machine's own."""
+        """Switch to this task's directory, or back to the machine's own, and reset the session
+        state.
+        """
         if user == self.user:
             return
         if self._following is not None:
@@ -265,22 +295,27 @@ class Node:
         self.session, self.copied, self.heard, self._planned = None, None, {}, math.inf
         self._fence, self._has_lived, self._fetched = 0, False, ()
         self._amended = self._untold = None
-        # Not unused: a start that the machine refuses has to cost a try, or it would never end.
+        # Mark the folder as used, so that a refused start costs a try and cannot repeat for ever.
         self._is_unused, self._takes_over = False, self._is_inherited
 
     def refuse_if_silent(self) -> None:
-        """For a task that has not begun.  It is better off on another machine."""
+        """Raise ProviderError if a task has not started and the machine has been silent for
+        `lost_after`, so that the task moves to another machine.
+        """
         link = self.link
         is_late = monotonic() > link.down_since + link.settings.lost_after
         if is_late and not (link.up.is_set() or self._may_run):
             raise ProviderError(no_answer(link), Disposition.ATTEMPT_ENDING)
 
     async def enter(self) -> None:
-        """Make the place of its task, unless that exists."""
+        """Create the current task's directory, unless it exists."""
         await self.link.ask("enter", name=self.name)
 
     async def leave(self) -> list[str]:
-        """`remove`, for the place of its task.  Raises MachineSpoiled."""
+        """Stop the current task and remove its directory.  Return some of the files lost with it.
+
+        Raises MachineSpoiled if the machine cannot take another task.
+        """
         if monotonic() >= self.stops_at:
             raise MachineSpoiled("its wall time is near")
         try:
@@ -297,7 +332,7 @@ class Node:
         return list(done.get("lost", ()))
 
     def stop_at(self, at: float) -> None:
-        """Set `stops_at`, and tell its machine soon."""
+        """Set the time at which the keeper stops the command, and send it in the background."""
         self.stops_at = at
         if at != self._planned and (self._planning is None or self._planning.done()):
             self._planning = asyncio.create_task(self._plan_stop())
@@ -312,12 +347,12 @@ class Node:
                 self._planned = at
 
     def amend(self, lifecycle: Lifecycle) -> None:
-        """Its machine gets these `outputs` and this `fetch_timeout` as soon as it answers."""
+        """Send changed `outputs` and `fetch_timeout` to the machine as soon as it answers."""
         self._amended = lifecycle
         self._pass_on(lifecycle)
 
     def settings_have_changed(self) -> None:
-        """Its keeper gets the new `hold` with the next attach, which is made now."""
+        """Attach to a job's keeper again, so that it gets the `hold` of the new settings."""
         if (session := self.session) is not None and is_job(session.asked.boot):
             self.timeout.allow_for(session.asked, session.spec)
             self._detached.set()
@@ -325,7 +360,7 @@ class Node:
                 self._pass_on(lifecycle)
 
     def _outputs_wait(self, lifecycle: Lifecycle) -> float:
-        """Its `Spec.fetch_timeout`."""
+        """Return the seconds that the machine waits for a fetch of the outputs."""
         finishes = self.timeout.finishes(lifecycle)
         return FOREVER if finishes else lifecycle.fetch_timeout.total_seconds()
 
@@ -353,9 +388,9 @@ class Node:
                 )
 
     async def start(self, session: Session) -> None:
-        """Returns at once.  All that follows is reported."""
+        """Start the session in the background.  Its progress is reported through its context."""
         if session.life is not None:
-            await self._stop_following()  # The machine's record decides what becomes of it.
+            await self._stop_following()  # The machine's record decides whether the life starts.
         elif self.session is not None and self._may_run and self.session.end is None:
             raise ProviderError(f"the command of {self.identity} still runs: cancel it first")
         self._takes_over &= self.session is None
@@ -365,14 +400,15 @@ class Node:
         self._following = asyncio.create_task(self._follow(session))
 
     async def cancel(self) -> None:
-        """End its processes."""
+        """Stop the node's processes."""
         await self._end("stop")
 
     async def stop_command(self, life: int) -> LifeEnd | None:
-        """See `RunsLives`."""
+        """Stop this life, prevent a late start of it, and return how it ended, if that is known."""
         self._fence = max(self._fence, life)
         if (end := await self._clean_exit()) is not None:
-            await self._stop_following()  # Its record is its fence, and no process is left.
+            # The recorded end prevents another start of this life, and no process is left.
+            await self._stop_following()
             self._may_run = False
             return end
         try:
@@ -390,7 +426,8 @@ class Node:
         return end
 
     async def _clean_exit(self) -> LifeEnd | None:
-        """The end of the life that is to stop, if that leaves its machine nothing to do."""
+        """Return the life's end if it has exited and left no process, so that no stop need
+        be sent."""
         session = self.session
         if session is None or (end := session.life_end) is None:
             return None
@@ -408,18 +445,22 @@ class Node:
         return False
 
     async def claim(self) -> int | None:
-        """Make its directory unless it exists.  Returns its slot; None: all are taken."""
+        """Create the node's directory if needed.  Return its slot, or None if all slots are
+        taken."""
         claim = {"name": machine_of(self.name), "tags": self._tags, "slots": self.slots()}
         slot: int | None = (await self.link.ask("claim", **claim))["slot"]
         return slot
 
     async def remove(self) -> list[str]:
-        """End its processes and remove its directory.  Returns some files that are lost with it."""
+        """Stop the node's processes and remove its directory.  Return some of the files lost with
+        it.
+        """
         if (done := await self._remove(name := machine_of(self.name))) is None:
             self._links.abandon(self.link, name, self._tags)
             return []
         self.is_removed = "left" not in done
-        if not (self.is_removed or self.link.settings.shares_disk):  # That gets a second try.
+        # On a shared disk, the removal is tried again from the login host.
+        if not (self.is_removed or self.link.settings.shares_disk):
             logger.warning("{}: {}; remove it by hand", self.link.name, done["left"])
         self.link.warn_of_kept(done)
         return list(done.get("lost", ()))
@@ -446,7 +487,11 @@ class Node:
         await self.link.ask_within(UNREAD_S, "unread", name=self.name, key=key)
 
     async def _end(self, what: str, **fields: object) -> Message | None:
-        """The agent's answer.  None: the machine is silent, and nothing runs there any more."""
+        """Send a stop or remove request, and return the agent's answer.
+
+        If the machine is silent, raise Unreachable while the node may still run, and then return
+        None.
+        """
         await self._stop_following()
         self.waits(None)
         await self._await_connection()
@@ -476,7 +521,10 @@ class Node:
             await happens(self.link.up, self.link.down_since + RECONNECT_S - monotonic())
 
     async def reach_outputs(self) -> NotFetched | None:
-        """None if its machine answers.  Raises while that is silent and may come back."""
+        """Return None if the outputs can be fetched now, or else why they never can.
+
+        Raises Unreachable while the machine is silent but may come back.
+        """
         link = self.link
         await self._await_connection()
         if link.up.is_set():
@@ -493,13 +541,13 @@ class Node:
         )
 
     async def note_fetched(self, paths: Sequence[str]) -> None:
-        """Its outputs are safe.  The machine is told now, and again with the removal."""
+        """Notify the machine that these outputs have been fetched.  The removal repeats this."""
         self._fetched = paths
         with suppress(ProviderError):
             await self.link.ask_within(RECONNECT_S, "fetched", name=self.name, paths=paths)
 
     async def forget(self) -> None:
-        """Its machine is gone."""
+        """Stop listening to the node and release its link, as when its machine is gone."""
         self.is_leaving.set()
         self.is_forgotten = True
         self.link.listeners.pop(self.name, None)
@@ -507,18 +555,23 @@ class Node:
         await self._links.give_back(self.link)
 
     async def machine_has_stopped(self, reason: str = "its machine has stopped") -> None:
-        """A listing says so.  It counts if the machine does not answer either."""
+        """Fail the session because a listing shows the machine as stopped, unless the link
+        is up."""
         if not self.link.up.is_set():
             self._may_run, self._has_stopped = False, True
             if self.session is not None:
                 self.session.fail(reason)
 
     async def host_is_gone(self) -> None:
-        """Wait no longer for its machine, although it may still run there."""
+        """Stop waiting for the silent machine, although the node may still be running there."""
         self.timeout.give_up()
 
     async def show_silence(self) -> float:
-        """See `OutageTimeout`.  Hosts have their own ways out, which the runtime names."""
+        """Show that the machine does not answer, and return the seconds until the next check.
+
+        Raises ProviderError once the node is given up.  Nodes on SSH hosts get no warning here,
+        because the runtime gives its own advice for them.
+        """
         is_silent = self._may_run and self.link.fault is not None  # Else it is the first login.
         if is_silent and self.timeout.outlasts_period and not self._is_shared:
             node = self.user.node
@@ -542,9 +595,11 @@ class Node:
             self._links.notices.warn(f"silence of {machine_of(self.name)}", text)
 
     def silence(self) -> Silence | None:
-        """None: nothing waits for its machine.  For any thread."""
+        """Describe the outage that the node is waiting out, or return None.  Any thread may call
+        this.
+        """
         link, now = self.link, monotonic()
-        is_needed = self._may_run or self._has_lived  # The latter may have outputs.
+        is_needed = self._may_run or self._has_lived  # A node that has run may have outputs.
         if link.up.is_set() or link.fault is None or not is_needed:
             return None
         is_given_up = now >= self.timeout.stopped_at()
@@ -552,7 +607,7 @@ class Node:
         return None if is_given_up else Silence(link.name, now - link.down_since, finishes)
 
     def waits(self, wait: Wait | None) -> None:
-        """Show this in its status."""
+        """Show this wait in the node's status.  None clears it."""
         self._links.notices.waits(self.identity, wait)
         if wait is None:
             self._warn_of_silence(None)
@@ -582,6 +637,7 @@ class Node:
                 self.heard[report["stream"]] = report["number"] + report["text"].count("\n")
 
     async def _follow(self, session: Session) -> None:
+        """Stay attached to the keeper until the session ends, attaching again after each outage."""
         try:
             while session.end is None:
                 await self.timeout.await_machine(self.show_silence)
@@ -635,13 +691,13 @@ class Node:
                 await link.ask("stop", name=self.name)
             await self._begin(session, found)
         lifecycle = session.asked.boot.lifecycle
-        if self._amended is not None:  # The session may be older than that.
+        if self._amended is not None:  # The session may predate the amendment.
             self._pass_on(self._amended)
         elif self._is_inherited and found["runs"] and lifecycle and lifecycle.outputs:
-            self._pass_on(lifecycle)  # The earlier process may have ended before it had done so.
+            self._pass_on(lifecycle)  # The earlier reconciler may not have sent an amendment.
 
     def _must_begin(self, session: Session, found: Message) -> bool:
-        """If the session has ended instead, that is reported."""
+        """Return whether the command must be started.  If it has already ended, report that."""
         if session.life is None:
             return session.is_new(found, self.link.machine["boot"], takes_over=self._takes_over)
         if self._has_lived and not found["has_lived"] and not found["runs"]:
@@ -654,7 +710,7 @@ class Node:
         return session.is_due(found)
 
     async def _begin(self, session: Session, found: Message) -> None:
-        # Again, because a slot without a keeper is free while the connection is broken.
+        # Claim again, because a slot without a keeper is free while the connection is broken.
         if (slot := found["slot"]) is None and (slot := await self.claim()) is None:
             session.fail("another run has taken its place")
             return
@@ -671,13 +727,15 @@ class Node:
             self._is_unused = False
 
     async def store_start(self, session: Session, program: str) -> None:
-        """On a login host: bring its files, and leave the start for its machine, without the
-        variables of `env`.  See `node/agent/stored_start.py`."""
+        """Upload the files to a login host, and store a start request for the queued machine.
+
+        The request leaves out the variables of `env`.  See `node/agent/stored_start.py`.
+        """
         found = await self.link.ask("prepare_start", name=self.name, tags=self._tags)
         if found["has_begun"]:
             return
         self.code = fingerprint_in(found["code"])
-        if "workdir" not in session.spec:  # The machine looks at that, when its turn has come.
+        if "workdir" not in session.spec:  # The machine checks a workdir when it starts.
             await self._bring_files(session, found, is_queued=True)
         session.add_setup()
         session.spec["give_back"] = {"seconds": 0.0, "gang": []}
@@ -715,7 +773,7 @@ class Node:
     async def _bring_files(
         self, session: Session, found: Message, *, is_queued: bool = False
     ) -> None:
-        """The code and the inputs, unless its folder has them."""
+        """Upload the code and the inputs, unless the node's folder already has them."""
         if workdir := session.spec.get("workdir"):  # Nothing is written there.
             in_place = session.spec["in_place"]
             await self.link.ask("use_workdir", name=self.name, workdir=workdir, in_place=in_place)
@@ -754,7 +812,9 @@ class Node:
             await uploader.bring(partial(inputs, life))
 
     def _hello(self, session: Session) -> Hello:
-        """One epoch is enough, because the run's lock allows one process at a time."""
+        """Build the greeting for the keeper.  The epoch is constant, because the run's lock allows
+        only one reconciler at a time.
+        """
         return {
             "t": "hello",
             "owner": self._tags[OWNER],

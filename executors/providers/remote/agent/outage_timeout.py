@@ -1,4 +1,4 @@
-"""How long a node on a silent machine is waited for.
+"""Decides how long to wait for a node whose machine does not answer.
 
 A node never runs twice.  While its machine is silent, it is given up only when its keeper, which
 hears nothing either, has certainly stopped it, or when the user wants no such wait.  The same holds
@@ -32,44 +32,51 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.boot import KILL_TIME
 
 RECONNECT_S = 3.0
-"""How long a stop waits for a connection that is just being made."""
+"""The seconds that a call such as a stop waits for a connection that is just being opened."""
 
 
 class OutageTimeout:
-    """The times that a node's keeper may have been told.  Belongs to the links' thread."""
+    """Works out when an unreachable node has certainly stopped, from the timeouts that its keeper
+    may have been given.  Use it only on the links' thread.
+    """
 
     def __init__(self, link: Link, waits: Callable[[Wait | None], None]) -> None:
-        """`waits` shows a wait in the node's status."""
+        """Start with the link's timeouts.  `waits` shows a wait in the node's status."""
         self._link, self._waits, self._is_inherited = link, waits, False
         self.stop_time, self._orphan_after = 0.0, link.settings.orphan_after
         self._hold = self._job_time = self._excused_at = 0.0
         self._has_timer = False
         self._finish_time = 0.0
-        """For how long its keeper may hold `FOREVER`."""
+        """The most seconds for which the keeper may let its job finish without a reconciler."""
         self._given_up = asyncio.Event()
         self._given_up_outage: float | None = None
-        """The link's `down_since` when it was given up, which holds for that outage only."""
+        """The link's `down_since` when the node was given up, which applies to that outage only."""
 
     def inherit(self, spec: LogicalNodeSpec | None, orphan_after: float) -> None:
-        """An earlier process may have told its keeper these times."""
+        """Allow for the timeouts that an earlier reconciler may have given the keeper."""
         self.stop_time = (spec.boot.stop_time if spec else DEFAULT_STOP_TIME).total_seconds()
         self._is_inherited, self._orphan_after = True, max(self._orphan_after, orphan_after)
         if self._link.settings.finishes_jobs:
             self.may_finish(spec.boot if spec else None)
 
     def may_finish(self, boot: BootSpec | None) -> None:
-        """If it is a job, its keeper may have been told to let it finish."""
+        """Allow for a job that its keeper may run to the end without a reconciler."""
         self._finish_time = max(self._finish_time, time_to_finish(boot))
 
     def has_timer(self, hold: float, job_time: float) -> None:
-        """Its machine destroys itself.  `hold` is the `Spec.hold` of a job that may hold it,
-        and `job_time` how long that job lasts at most."""
+        """Record that the machine has a self-destruct timer.
+
+        `hold` is the `Spec.hold` for a job that may postpone the timer, and `job_time` is that
+        job's longest duration.
+        """
         self._hold, self._has_timer = hold, True
         if self._link.settings.unattended or self._is_inherited:
             self._job_time = max(self._job_time, job_time)
 
     def hold_of(self, asked: BootstrapSessionSpec) -> float:
-        """Its `Spec.hold`."""
+        """Return `Spec.hold`: the seconds by which this session's job may postpone its machine's
+        end.
+        """
         life, job = asked.life, asked.boot.lifecycle
         if life is None or job is None or not job.is_job:
             return 0.0
@@ -80,11 +87,13 @@ class OutageTimeout:
         return self._hold if holds and not life.is_setup else 0.0
 
     def finishes(self, lifecycle: Lifecycle) -> bool:
-        """Whether it is a job that holds its machine until a reconciler has its result."""
+        """Return whether the node is a job that keeps its machine until a reconciler has its
+        result.
+        """
         return self._link.settings.finishes_jobs and lifecycle.is_job and not self._has_timer
 
     def allow_for(self, asked: BootstrapSessionSpec, spec: Spec) -> None:
-        """Its keeper is about to get the times of this session."""
+        """Extend the timeouts to cover a session that is about to be sent to the keeper."""
         self.stop_time = max(self.stop_time, spec["stop_time"])
         if (hold := self.hold_of(asked)) == FOREVER:
             self.may_finish(asked.boot)
@@ -92,14 +101,14 @@ class OutageTimeout:
             self._job_time = max(self._job_time, time_to_finish(asked.boot))
 
     def keeper_has_answered(self) -> None:
-        """So it has the `orphan_after` and the `hold` of this process."""
+        """Drop inherited timeouts, now that the keeper has received those of this reconciler."""
         self._orphan_after = self._link.settings.orphan_after
         if not self._link.settings.finishes_jobs:
             self._finish_time = 0.0
 
     @property
     def outlasts_period(self) -> bool:
-        """Whether it is waited for longer than other nodes, because it may be finishing."""
+        """Return whether to wait beyond `orphan_after`, because the node's job may be finishing."""
         return self._finish_time > self._orphan_after and not self._has_timer
 
     def give_up(self) -> None:
@@ -109,12 +118,17 @@ class OutageTimeout:
             self._given_up.set()
 
     def stopped_at(self) -> float:
-        """When its keeper has stopped it, if the machine stays silent."""
+        """Return the time by which the keeper will have stopped the node if the outage
+        continues."""
         return self._lost_at() + max(0.0, self._job_time - self._orphan_after)
 
     def _lost_at(self) -> float:
-        """The same, unless it is a job that holds its machine.  First the agent, and then the
-        keeper has to notice the silence."""
+        """Return when the node counts as lost, ignoring that a job may postpone its machine's
+        timer.
+
+        The link's timeout counts twice: first the agent and then the keeper must notice the
+        silence.
+        """
         link = self._link
         if self._given_up_outage == link.down_since:
             # The host may have returned, and a new process may just be logging in.
@@ -125,7 +139,9 @@ class OutageTimeout:
         return orphaned_at + self.stop_time + KILL_TIME.total_seconds()
 
     async def await_machine(self, show: Callable[[], Awaitable[float]]) -> None:
-        """Until it answers.  `show` calls `show_silence`, and so may raise."""
+        """Wait until the machine answers.  `show` returns the seconds to wait, or raises to give
+        up.
+        """
         while not self._link.up.is_set():
             self._given_up.clear()
             seconds = await show()
@@ -139,7 +155,10 @@ class OutageTimeout:
                     task.cancel()
 
     def show_silence(self, excuse: Wait | None, *, may_run: bool) -> float:
-        """Show it as unreachable, and return the seconds left.  Raises when it is given up."""
+        """Show the node as unreachable, and return the seconds left to wait.
+
+        Raises ProviderError when the time is up.
+        """
         link = self._link
         if excuse:
             self._excused_at = monotonic()
@@ -159,10 +178,10 @@ class OutageTimeout:
 
 
 def no_answer(link: Link) -> str:
-    """Says for how long it has been silent."""
+    """Return a message that says for how long the link's machine has not answered."""
     return f"{link.name} has not answered for {rounded(monotonic() - link.down_since)}"
 
 
 def rounded(seconds: float) -> str:
-    """For a message."""
+    """Format a duration for a message, rounded to whole seconds and at least one."""
     return format_duration(timedelta(seconds=max(1, round(seconds))))

@@ -1,4 +1,4 @@
-"""The tasks that have places on a provider's machines.  See `LendsMachines`.
+"""Tracks which task has its turn on which machine of a pool.  See `LendsMachines`.
 
 A source knows only machines.  A task's calls reach it under the identity of the machine, whose node
 meanwhile works in the task's directory.  `node/places.py` is the other end.
@@ -24,35 +24,44 @@ from cluster_reconciler.messages.pools import Place, Turn
 
 
 class Places:
-    """For any thread, but one at a time for each task."""
+    """Maps the tasks of a pool to the machines that they borrow.
+
+    Any thread may call it, but calls for one task must not overlap.
+    """
 
     def __init__(self, kind: ProviderKind, ownership: Ownership) -> None:
         self._kind, self._ownership = kind, ownership
         self._places: dict[AttemptIdentity, Place] = {}
         self.tasks: dict[AttemptIdentity, AttemptIdentity] = {}
-        """By machine."""
+        """The current task of each machine."""
 
     def __contains__(self, identity: AttemptIdentity) -> bool:
         return identity in self._places
 
     def add(self, task: AttemptIdentity, place: Place) -> None:
-        """Until `remove`."""
+        """Record that the task now runs on a pool's machine."""
         self._places[task] = place
         self.tasks[self.machine(task)] = task
 
     def remove(self, task: AttemptIdentity) -> None:
-        """Its turn is over."""
+        """Forget a task whose turn is over, and delete the file that records the turn."""
         self.drop_note(machine := self.machine(task))
         self.tasks.pop(machine, None)
         del self._places[task]
 
     def note(self, turn: Turn) -> None:
-        """Before its place is made.  On a full disk there is no note, which loses no result."""
+        """Record a turn in a file, before the task's directory is created.
+
+        On a full disk nothing is written, which loses no result.
+        """
         machine = replace(turn.task, node=turn.place.node, attempt=turn.place.attempt)
         replace_file(str(self._file(machine)), msgspec.json.encode(turn))
 
     def drop_note(self, machine: AttemptIdentity) -> None:
-        """For good: a note that came back after a power cut would count against the state file."""
+        """Delete the file that records the machine's turn, and sync the deletion to the disk.
+
+        A file that came back after a power cut would contradict the state file.
+        """
         with suppress(OSError):
             (file := self._file(machine)).unlink()
             folder = os.open(file.parent, os.O_RDONLY)
@@ -72,28 +81,32 @@ class Places:
         return self._ownership.file_of_run(machine.run_id, f"turn-{self._ownership.name(machine)}")
 
     def machine(self, identity: AttemptIdentity) -> AttemptIdentity:
-        """That of a task.  Any other attempt has a machine of its own."""
+        """Return the attempt that owns a task's machine.  Any other attempt is returned
+        unchanged."""
         place = self._places.get(identity)
         return (
             identity if place is None else replace(identity, node=place.node, attempt=place.attempt)
         )
 
     def of(self, identity: AttemptIdentity, lease_id: str) -> tuple[AttemptIdentity, str]:
-        """The same, with the id of the machine's lease."""
+        """Return the attempt that owns the machine on which `identity` runs, and that machine's
+        lease id.
+        """
         place = self._places.get(identity)
         return self.machine(identity), lease_id if place is None else place.lease_id
 
     def was_used(self, machine: AttemptIdentity) -> bool:
-        """Whether its task has come after others."""
+        """Return whether other tasks have run on this machine before its current task."""
         place = self._places.get(self.tasks.get(machine, machine))
         return place is not None and place.is_later
 
     def lease_of(self, task: AttemptIdentity) -> LeaseFacts:
-        """Raises KeyError."""
+        """Return the task's lease.  Raises KeyError if the task has no machine."""
         return self._places[task].lease_of(self._kind, task.attempt)
 
     def with_tasks(self, machines: Iterable[ListedLease]) -> Iterator[ListedLease]:
-        """These machines with their turns, and the leases of this process's tasks on them."""
+        """Yield each machine's lease with its recorded turn, followed by its current task's
+        lease."""
         places, tasks = self._places.copy(), self.tasks.copy()
         for one in machines:
             yield replace(one, turn=turn) if (turn := self._noted(one)) else one

@@ -79,7 +79,10 @@ Lookup = EndpointLookup | LeaseAbsent
 
 
 class Runner:
-    """The nodes of one provider.  For any thread, but one at a time for each attempt."""
+    """Runs the commands of one provider's nodes, and fetches their outputs.
+
+    Any thread may call it, but calls for one attempt must not overlap.
+    """
 
     def __init__(
         self,
@@ -91,7 +94,10 @@ class Runner:
         owner: str,
         account_keys: Callable[[], Sequence[str]] | None = None,
     ) -> None:
-        """See `WithheldKeys` for `account_keys`.  Raises ProviderError."""
+        """Create a runner.  `account_keys` returns secrets to keep out of uploads.
+
+        Raises ProviderError.
+        """
         self.kind, self.run_name = ProviderKind(kind), run_name
         self.ownership, self.links = Ownership(kind, owner), Links(settings)
         self.nodes: dict[AttemptIdentity, Node] = {}
@@ -106,7 +112,9 @@ class Runner:
         self._rescues_end = math.inf
 
     def check(self, spec: LogicalNodeSpec) -> None:
-        """Raises ProviderError if the node could not start on any machine."""
+        """Raise ProviderError if the spec's options would keep the node from starting on any
+        machine.
+        """
         options = self._options_of(spec)
         join_after_of(options.join_after)
         if options.workdir and (options.copy or (spec.boot.lifecycle or Lifecycle()).inputs):
@@ -120,11 +128,11 @@ class Runner:
         return RemoteOptions.of(spec.shape.options if spec else {}, copy=self._copy)
 
     def tags(self, identity: AttemptIdentity, spec: LogicalNodeSpec | None) -> dict[str, str]:
-        """Those of its machine and of its node directory."""
+        """Return the tags for the attempt's machine and node directory."""
         return self.ownership.tags(identity) | ({DIGEST: digest_of(spec)} if spec else {})
 
     def close(self) -> None:
-        """The nodes go on for `unattended`."""
+        """Close all links and fetches.  The nodes keep running for the `unattended` period."""
         self.fetches.close()
         self.links.close()
         self._withheld.close()
@@ -139,8 +147,11 @@ class Runner:
         earlier_orphan_after: float | None,
         configure: Callable[[Node], None],
     ) -> Node:
-        """Make its node.  Without `earlier_orphan_after` this process has made the machine, so
-        nothing runs there yet.  `configure` is called on the links' thread."""
+        """Create and register the attempt's node at this address.
+
+        `earlier_orphan_after` is None if this process created the machine, so that nothing runs
+        there yet.  `configure` is called on the links' thread.
+        """
         links, is_inherited = self.links, earlier_orphan_after is not None
 
         async def make() -> Node:
@@ -166,14 +177,14 @@ class Runner:
         *,
         is_inherited: bool = False,
     ) -> Node:
-        """One that is not among `nodes`.  For the links' thread."""
+        """Create a node without adding it to `nodes`.  Call this on the links' thread."""
         tags = self.tags(identity, spec)
         return Node(
             self.links, link, identity, name, tags, self._withheld, is_inherited=is_inherited
         )
 
     def endpoint(self, node: Node, hardware: str | None) -> EndpointLookup | None:
-        """None if its machine does not answer."""
+        """Return the node's endpoint, or None if its machine does not answer."""
         link = node.link
         self.links.run(happens(link.tried, RECONNECT_S))
         if not link.up.is_set():
@@ -182,9 +193,12 @@ class Runner:
         return EndpointLookup(HostEndpoint(link.peer_host, link.name, (), link.ports, hardware))
 
     def rescues(self, node: Node) -> bool:
-        """Ask this before the `remove` of a job without `outputs`, until it is False.  Meanwhile
-        its files are fetched, unless its machine keeps them.  Raises OSError, ProviderError."""
-        if node.identity in self._rescued:  # Before its place turned out to be spoiled.
+        """Download the files of a job without `outputs`, and return whether that is in progress.
+
+        Call this until it returns False, and then call `remove`.  Nothing is downloaded if the
+        files outlast the node anyway.  Raises OSError or ProviderError.
+        """
+        if node.identity in self._rescued:  # Done before the machine turned out to be spoiled.
             return False
         rescue = self._rescues.pop(node.identity, None)
         if rescue is None and node.link.up.is_set() and not _keeps_files(node):
@@ -196,16 +210,16 @@ class Runner:
         return True
 
     def limit_rescues(self, seconds: float) -> None:
-        """See `RescuesFiles`."""
+        """Make all downloads of undeclared files end within this many seconds."""
         self._rescues_end = min(self._rescues_end, monotonic() + seconds)
 
     def remove(self, node: Node) -> None:
-        """End its processes and remove its directory.  Raises ProviderError."""
+        """Stop the node's processes and remove its directory.  Raises ProviderError."""
         lost, rescued = self.links.run(node.remove()), self._rescued.get(node.identity, ())
         self.lost_files.warn(node.user, [one for one in lost if one not in rescued])
 
     def lend(self, turn: Turn) -> None:
-        """See `LendsMachines`."""
+        """Give a task its turn on a pool's machine."""
         task = turn.task
 
         async def begin() -> None:
@@ -219,7 +233,10 @@ class Runner:
             self.links.run(begin())
 
     def enter(self, machine: AttemptIdentity) -> bool:
-        """Make the place of its task.  False: it does not answer.  Raises ProviderError."""
+        """Create the directory of the machine's task.  Return False if the machine does not answer.
+
+        Raises ProviderError if the directory cannot be created.
+        """
         try:
             self.links.run(self.nodes[machine].enter())
         except AgentFailed as error:
@@ -229,7 +246,9 @@ class Runner:
         return True
 
     def take_back(self, machine: AttemptIdentity, node: Node | None) -> None:
-        """Remove the place of its task.  Raises MachineSpoiled."""
+        """Remove the directory of the machine's task.  Raises MachineSpoiled if it cannot be
+        reused.
+        """
         if node is None:
             raise MachineSpoiled("it has no address any more")
         self.fetches.cancel(machine)
@@ -238,7 +257,7 @@ class Runner:
         self.lost_files.warn(task, [one for one in lost if one not in rescued])
 
     def disconnect(self, identity: AttemptIdentity) -> None:
-        """Drop its node: the machine is about to end, or has another address."""
+        """Drop the attempt's node, because its machine is about to end or has a new address."""
         self._rescues.pop(identity, None)
         self.links.notices.warn(f"addresses of {identity.node}", None)
         if (node := self.nodes.pop(identity, None)) is not None:
@@ -248,13 +267,13 @@ class Runner:
             self.links.notices.waits(identity, None)
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """The attempt has no machine any more."""
+        """Drop the remaining state of an attempt that no longer has a machine."""
         self.amended.pop(identity, None)
         self._rescued.pop(identity, None)
         self.places.drop_note(identity)
 
     def describe(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Its machine, its directory there, and the fingerprint of its code."""
+        """Return the node's host, address, directory and code fingerprint, if they are known."""
         if (node := self.nodes.get(identity)) is None or not node.link.machine:
             return {}
         link = node.link
@@ -289,7 +308,7 @@ class Runner:
         context: BootstrapContext,
         host: str,
     ) -> Session:
-        """With what its keeper is told.  Raises ProviderError."""
+        """Create a session, including the spec for its keeper.  Raises ProviderError."""
         options = self._options_of(spec)
         join_after = join_after_of(options.join_after)
         for_keeper = node_spec(session, context, run_name=self.run_name, join_after=join_after)
@@ -302,7 +321,8 @@ class Runner:
     def _loopback_warning(
         self, spec: LogicalNodeSpec, session: BootstrapSessionSpec, link: Link
     ) -> str | None:
-        """Notices a loopback address that leads the node behind `link` to another machine."""
+        """Return a warning if the node is given a loopback address for a peer on another
+        machine."""
         named: dict[str, str] = dict(references_in(spec.boot.env))
         values, nodes = dict(session.addresses), self.nodes.copy().items()
         if session.life is not None and (master := session.life.variables.get("MASTER_ADDR")):
@@ -321,16 +341,18 @@ class Runner:
         return None
 
     def session(self, identity: AttemptIdentity) -> Session | None:
-        """The latest one that this object has started."""
+        """Return the latest session that this runner has started for the attempt, if any."""
         return node.session if (node := self.nodes.get(identity)) else None
 
     def stop(self, node: Node | None, life: int) -> LifeEnd | None:
-        """See `RunsLives`.  While the machine is silent, this raises until its keeper has certainly
-        stopped the command."""
+        """Stop the command and return how it ended, if that is known.
+
+        While the machine is silent, this raises until its keeper has certainly stopped the command.
+        """
         return None if node is None else self.links.run(node.stop_command(life))
 
     def amend(self, identity: AttemptIdentity, lifecycle: Lifecycle) -> None:
-        """See `HearsAmendments`."""
+        """Record the attempt's changed lifecycle settings, and pass them on to its machine."""
         self.amended[identity] = lifecycle
         if (node := self.nodes.get(identity)) is not None:
             self.links.soon(partial(node.amend, lifecycle))
@@ -342,8 +364,11 @@ class Runner:
         paths: Sequence[str],
         folder: str,
     ) -> FetchAnswer:
-        """See `FetchesOutputs`.  After a break the fetch goes on where it was.  `find_node` returns
-        None if the machine is gone."""
+        """Start or continue downloading the outputs, and return the progress or the result.
+
+        After a broken connection the download resumes.  `find_node` returns None if the machine is
+        gone.
+        """
         if (rescue := self._rescues.pop(identity, None)) and (node := self.nodes.get(identity)):
             return self._rescue(node, rescue)
         node = find_node()
@@ -370,15 +395,15 @@ class Runner:
 
 
 class RemoteUsage:
-    """Measures nodes, with one request to each machine.  Belongs to the links' thread."""
+    """Measures the resource usage of nodes, with one request per machine, on the links' thread."""
 
     def __init__(self) -> None:
         self._timeout = GpuQueryTimeout()
         self._asked: dict[Link, asyncio.Task[Readings]] = {}
-        """A machine that still owes an answer gets no further request."""
+        """The unanswered request on each link.  Such a link gets no further request."""
 
     async def measure(self, nodes: Iterable[Node]) -> Readings:
-        """See `MeasuresNodes`."""
+        """Return the resource usage of each node whose machine answers in time."""
         by_link: dict[Link, dict[str, AttemptIdentity]] = {}
         for node in nodes:
             if node.link.up.is_set() and node.link not in self._asked:
@@ -413,7 +438,7 @@ def checked_settings(
     unattended: timedelta | float,
     finishes_jobs: bool = False,
 ) -> Settings:
-    """From the arguments of a provider.  Raises ValueError."""
+    """Validate a provider's arguments and return them as `Settings`.  Raises ValueError."""
     return Settings(
         python=python,
         ssh_config=full_path(ssh_config) if ssh_config else None,
@@ -425,7 +450,7 @@ def checked_settings(
 
 
 def full_path(path: Path | str) -> str:
-    """Absolute, and without `~`."""
+    """Return the absolute path, with `~` expanded."""
     return os.path.abspath(os.path.expanduser(path))
 
 
@@ -434,6 +459,6 @@ def _keeps_files(node: Node) -> bool:
 
 
 def _is_loopback(address: str) -> bool:
-    """It may have a port."""
+    """Return whether the address, with or without a port, is a loopback address."""
     host = address.removeprefix("[").partition("]")[0]
     return host == "::1" or host.startswith("127.") or host.partition(":")[0] == "localhost"

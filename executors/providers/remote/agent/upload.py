@@ -30,35 +30,38 @@ from cluster_reconciler.executors.providers.remote.transport.channel import Faul
 T = TypeVar("T")
 
 INLINE_BYTES_MAX = 128 * 1024
-"""Pings wait behind so much on the link."""
+"""The most bytes to upload over the link itself, where they delay the pings."""
 INLINE_ENTRIES_MAX, INLINE_TREE_BYTES_MAX = 5000, 10**9
-"""The link hears of no progress, so the machine must be able to copy the tree quickly."""
+"""The largest tree to upload over the link itself.  Such an upload reports no progress, so the
+machine must be able to copy the tree quickly.
+"""
 TRIES_MAX = 3
-"""So many connections in a row may bring nothing, and so often a file may change under us."""
+"""The limit on connections in a row without progress, and on tries for a file that keeps changing.
+"""
 SHOW_S, RETRY_S, SHARE_S = 1.0, 0.5, 20.0
 STALLED_S = 10.0
-"""After so long without progress, the status shows the time limit, which all progress renews."""
+"""The seconds without progress after which an upload's status shows the time until it times out."""
 
 
 class Cargo(Struct, frozen=True):
-    """A tree for a node."""
+    """A tree of files to upload to a node."""
 
     kind: str
-    """See `delivery`."""
+    """The kind of tree: `CODE` or `INPUTS`."""
     title: str
-    """For people."""
+    """The tree's name in messages."""
     version: str
     tree: Tree
     may_defer: bool = False
-    """A queued node builds the tree itself, if the shared disk has its files."""
+    """Whether a queued node may build the tree later, from files already on the shared disk."""
 
 
 class _Unreadable(Exception):
-    """Carries an OSError past `stream.content`, which would go on without the file."""
+    """Wraps an OSError so that `stream.content` does not catch it and skip the file."""
 
 
 class Uploader:
-    """Of one node.  Belongs to the links' thread."""
+    """Uploads trees of files to one node.  Use it only on the links' thread."""
 
     def __init__(
         self,
@@ -68,13 +71,16 @@ class Uploader:
         show: Callable[[Wait, bool], None],
         shared: "SharedCode | None" = None,
     ) -> None:
-        """`show` gets what the node waits for, and whether that has made progress."""
+        """Create an uploader.  `show` gets the wait to display, and whether there was progress."""
         self._link, self._show, self._shared, self._run = link, show, shared, run_of({**tags})
         self._node = {"name": name, "cache": self._run if link.settings.shares_hosts else ""}
 
     async def bring(self, make: Callable[[bool, threading.Event], Cargo]) -> str:
-        """Returns the version that the node has now.  `make` runs on a thread, and again, with
-        True, if a file changes before it is sent.  Raises ProviderError."""
+        """Upload the tree that `make` returns, and return its version.  Raises ProviderError.
+
+        `make` runs on a thread.  If a file changes before it is sent, `make` is called again with
+        True.
+        """
         tries = 0
         while True:
             cargo = await _in_thread(partial(make, tries > 0))
@@ -91,9 +97,12 @@ class Uploader:
                 return cargo.version
 
     async def _in_turn(self, cargo: Cargo) -> None:
-        """A machine takes one upload at a time, since the next may need the same files, and so does
-        a shared disk until it has the code.  The progress of the one before counts for those that
-        wait."""
+        """Wait for earlier uploads, then upload the tree, showing progress all the while.
+
+        A machine takes one upload at a time, since the next may need the same files.  So does a
+        shared disk until it has the code.  The running upload's progress also counts for the
+        waiting ones.
+        """
         shared = self._shared if cargo.kind == CODE else None
         node = {**self._node, "shared_code": self._run if shared else ""}
         upload, line = _Upload(self._link, cargo, node), _LINES.setdefault(self._link, _Line())
@@ -126,7 +135,7 @@ class _Line:
         self.first: _Upload | None = None
 
     async def run(self, upload: "_Upload") -> None:
-        """The caller has the `turn`."""
+        """Run the upload.  The caller must hold the `turn` lock."""
         self.first = upload
         try:
             await upload.run()
@@ -135,16 +144,19 @@ class _Line:
 
 
 class SharedCode:
-    """The other end of `node/trees/shared_code.py`.  Belongs to the links' thread."""
+    """Uploads each version of a run's code to a shared disk only once.
+
+    `node/trees/shared_code.py` is the other end.  Use it only on the links' thread.
+    """
 
     def __init__(self, ask: Callable[..., Awaitable[object]]) -> None:
-        """`ask` reaches the login host."""
+        """Create an empty cache.  `ask` sends a request to the login host."""
         self.line, self._ask = _Line(), ask
         self._sent: dict[str, set[str]] = {}
-        """The versions of each run."""
+        """The code versions already on the shared disk, by run."""
 
     async def sends_first(self, run: str, version: str, upload: "_Upload") -> bool:
-        """Run the upload, unless an earlier one has brought this version to the disk."""
+        """Run the upload unless this version is already on the disk, and return whether it ran."""
         if version in self._sent.get(run, ()):
             return False
         async with self.line.turn:
@@ -157,8 +169,11 @@ class SharedCode:
             return True
 
     async def drop(self, run: str, *, has_ended: bool) -> None:
-        """Remove it unless the run has a node.  Unless the run `has_ended`, only if this process
-        has never used it.  Raises ProviderError."""
+        """Remove the run's code from the shared disk, unless the run still has a node there.
+
+        Code that this process has used is removed only if the run `has_ended`.  Raises
+        ProviderError.
+        """
         if has_ended or run not in self._sent:
             async with self.line.turn:
                 self._sent.pop(run, None)
@@ -175,18 +190,19 @@ class _Upload:
         self._request["may_defer"] = cargo.may_defer
         self._progress, self._news, self.has_begun = stream.Progress(), 0, False
         self._lacking = float("inf")
-        """The fewest bytes that the machine has asked for."""
+        """The fewest bytes that the machine has been missing in any try so far."""
 
     @property
     def mark(self) -> object:
-        """It changes with any progress."""
+        """Return a value that changes whenever the upload makes progress."""
         return self._request["name"], self._progress.size, self._news
 
     def words(self) -> str:
         return copy_text(self._cargo.title, self._link.name, self._progress)
 
     async def run(self) -> None:
-        """Raises ProviderError or _Unreadable."""
+        """Upload the tree over the link or a new connection.  Raises ProviderError or
+        _Unreadable."""
         self.has_begun = True
         try:
             await self._link.ask("hold_cache", cache=self._request["cache"])
@@ -199,7 +215,7 @@ class _Upload:
             raise ProviderError(f"{self._cargo.title} cannot be copied: {error}") from error
 
     async def _send_inline(self) -> bool:
-        """False: it is too large for that."""
+        """Upload the tree over the existing link.  Return False if it is too large for that."""
         entries = self._tree.entries
         if len(entries) > INLINE_ENTRIES_MAX or self._tree.size > INLINE_TREE_BYTES_MAX:
             return False
@@ -268,8 +284,11 @@ def _read(entry: Entry, source: Source, start: int) -> Iterable[tuple[int, bytes
 
 
 async def _in_thread(work: Callable[[threading.Event], T]) -> T:
-    """The work gets an event that is set when nobody waits for it any more.  An upload may take
-    hours, so it has a thread of its own, and none of the loop's pool."""
+    """Run `work` on a new thread and return its result.
+
+    `work` gets an event that is set when the caller stops waiting.  An upload may take hours, so it
+    must not occupy a thread of the loop's pool.
+    """
     loop, cancelled = asyncio.get_running_loop(), threading.Event()
     outcome: asyncio.Future[T] = loop.create_future()
 

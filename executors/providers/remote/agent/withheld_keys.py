@@ -19,25 +19,25 @@ from cluster_reconciler.executors.provider import ProviderError
 NAMED_MAX = 5
 SCAN_BYTES = 1024 * 1024
 KEY_BYTES_MIN = 16
-"""A shorter text may be in a file by chance."""
+"""The length of the shortest key that is masked.  A shorter text may occur in a file by chance."""
 INPUT_BYTES_MAX = 64 * 1024
-"""A larger file of an input is data, and is not searched."""
+"""The size of the largest input file that is searched for keys.  Larger files count as data."""
 
 
 class WithheldKeys:
-    """Reads each content once.  For any thread."""
+    """Masks account keys in files before their upload, scanning each content once.  Thread-safe."""
 
     def __init__(self, account_keys: Callable[[], Sequence[str]] | None) -> None:
-        """`account_keys` gives the texts that must not reach a machine.  It may block."""
+        """Set up masking.  `account_keys` returns the texts to keep off machines, and may block."""
         self._account_keys = account_keys
         self._lock = threading.Lock()
         self._keys: set[bytes] = set()
         self._substitutes: dict[str, Source | None] = {}
-        """By the key of a content.  None: it holds none of `_keys`."""
+        """The masked copy of each scanned content, or None if the content holds no account key."""
         self._folder: tempfile.TemporaryDirectory[str] | None = None
 
     def without(self, tree: Tree, folder: str) -> Tree:
-        """With as many asterisks in place of each key.  Raises ProviderError."""
+        """Return the tree with each account key overwritten by asterisks.  Raises ProviderError."""
         texts = self._account_keys() if self._account_keys else ()
         if not (keys := {text.encode() for text in texts if len(text) >= KEY_BYTES_MIN}):
             return tree
@@ -47,7 +47,7 @@ class WithheldKeys:
             unread = tree.sources.keys() - self._substitutes.keys()
             try:
                 for key in unread:
-                    with suppress(*CHANGES):  # The upload meets the same, and lists again.
+                    with suppress(*CHANGES):  # The upload hits the same error, and retries.
                         self._substitutes[key] = self._substitute(tree.sources[key])
             except OSError as error:
                 raise ProviderError(f"the folder cannot be copied: {error}") from error
@@ -64,7 +64,7 @@ class WithheldKeys:
         return Tree(tree.entries, ChainMap(found, tree.sources))
 
     def without_in_inputs(self, tree: Tree, names: Iterable[str]) -> Tree:
-        """The same for the small files of the inputs with these names."""
+        """Return the tree with account keys masked in the small files of the named inputs."""
         if self._account_keys is None:
             return tree
         tops = tuple(f"{name}/" for name in names)
@@ -74,7 +74,7 @@ class WithheldKeys:
         return Tree(tree.entries, {**tree.sources, **self.without(part, "the inputs").sources})
 
     def close(self) -> None:
-        """Remove the changed copies."""
+        """Delete the temporary masked copies."""
         if self._folder is not None:
             self._folder.cleanup()
 
@@ -89,7 +89,10 @@ class WithheldKeys:
 
 
 def _blanked(keys: set[bytes], source: Source) -> Iterator[tuple[bytes, bool]]:
-    """The end of each piece is held back, because a key may begin there."""
+    """Yield the file in chunks with the keys masked, each with whether a key was found.
+
+    The end of each chunk is carried over to the next, because a key may begin there.
+    """
     held, longest = b"", max(map(len, keys))
     with open(source.path, "rb") as file:
         while piece := file.read(SCAN_BYTES):

@@ -1,4 +1,4 @@
-"""What a machine is told about a `workdir`.  `node/workdirs.py` is the other end."""
+"""Describes a `workdir` for the machine that uses it.  `node/workdirs.py` is the other end."""
 
 import os
 from contextlib import suppress
@@ -12,7 +12,9 @@ from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionSpec, L
 
 
 def in_place(workdir: str, session: BootstrapSessionSpec, identity: AttemptIdentity) -> InPlace:
-    """For `Spec.in_place`."""
+    """Build `Spec.in_place`, with which a machine verifies a workdir and finds the job's files in
+    it.
+    """
     life, lifecycle = session.life or LifeSpec(0), session.boot.lifecycle or Lifecycle()
     folders = {f"outputs/{os.path.basename(one)}": one for one in life.inputs}
     if workdir.endswith(SAME_FOLDER):

@@ -1,4 +1,4 @@
-"""A program that runs on a machine, and the ways in which getting one fails."""
+"""The streams of a program that reaches a machine, and the errors in starting such a program."""
 
 import asyncio
 import errno
@@ -17,9 +17,10 @@ from cluster_reconciler.executors.redaction.secret_references import mask
 
 ERRORS_BYTES_MAX = 64 * 1024
 END_S = 0.5
-"""For so long a program may pass our last message on."""
+"""The seconds that a program gets to forward our last message and exit before it is killed."""
 PING_S, PINGS_MAX = 2.0, 5
-"""A connection is broken when so many pings in a row get no answer."""
+"""The seconds between pings, and how many may go unanswered before a connection counts as broken.
+"""
 PYTHON_S = 30.0
 _SHORTAGES = errno.EMFILE, errno.ENFILE, errno.EAGAIN
 
@@ -35,47 +36,49 @@ class Phase(StrEnum):
 
 
 class Fault(PicklableError):
-    """A machine cannot be reached.  The text gives the cause, then what to do."""
+    """Raised when a machine cannot be reached.  The text gives the cause, and then what to do."""
 
     def __init__(
         self, phase: Phase, text: str, *, lasts: bool = False, of_jump_host: bool = False
     ) -> None:
-        """`lasts`: it will not pass unless somebody does something.  `of_jump_host`: the text
-        already names a jump host as the cause."""
+        """Create a fault.  `lasts` means that it persists until someone fixes the cause, and
+        `of_jump_host` that the text already blames a jump host.
+        """
         super().__init__(f"{phase}: {text}")
         self.phase, self.text, self.lasts = phase, text, lasts
         self.of_jump_host = of_jump_host
 
 
 class Readable(Protocol):
-    """An output of a program."""
+    """An output stream of a program."""
 
     async def read(self, n: int, /) -> bytes:
-        """At most so many bytes; none at the end."""
+        """Read up to `n` bytes.  Return no bytes at the end of the stream."""
 
 
 class Channel(Struct, frozen=True):
-    """The three streams of a program."""
+    """The standard input, output and error streams of a program."""
 
     write: Callable[[bytes], None]
     stdout: Readable
     stderr: Readable
     drain: Callable[[], Awaitable[object]]
-    """Waits until most of what was written has left."""
+    """A function that waits until most of the written data has been sent."""
 
 
 def environment_without(unset: str) -> dict[str, str]:
-    """That of this process.  See `CommandAddress.unset`."""
+    """Return this process's environment without the variables whose names match the regex
+    `unset`."""
     return {name: value for name, value in os.environ.items() if not re.fullmatch(unset, name)}
 
 
 def last_line(output: bytes, secrets: Sequence[str] = ()) -> str:
-    """The end of what a program has printed, for a message."""
+    """Return the last line of a program's output, shortened and with secrets masked."""
     return mask(output.decode("utf-8", "replace"), secrets).strip().rpartition("\n")[2][:300]
 
 
 def not_started(program: str, number: int, host: str = "") -> Fault:
-    """For this errno.  `host`: where, unless it is this machine."""
+    """Build the Fault for a program that failed to start with errno `number`, here or on `host`."""
     where = f" on {host}" if host else ""
     cause = f"`{program}` cannot be started{where}: {os.strerror(number)}"
     if number in _SHORTAGES:
@@ -87,7 +90,10 @@ def not_started(program: str, number: int, host: str = "") -> Fault:
 
 
 def no_python(said: str | None, python: str, *, lasts: bool) -> Fault:
-    """Our program has not answered.  `said`: the last words; None if it has not ended."""
+    """Build the Fault for a machine on which our Python program did not answer.
+
+    The first argument is the last line of output, or None if the program is still running.
+    """
     if said is None:
         text = f"no answer within {PYTHON_S:g} s; see whether a login script waits for input"
         return Fault(Phase.PYTHON, text)
@@ -101,19 +107,20 @@ def no_python(said: str | None, python: str, *, lasts: bool) -> Fault:
 
 
 class Tail:
-    """An output of which only the end is kept, so that it holds no program up."""
+    """An output stream that keeps only its latest bytes, so that the writing program never
+    blocks."""
 
     def __init__(self) -> None:
         self.unread, self.has_ended = b"", False
         self._changed = asyncio.Event()
 
     def feed(self, data: bytes) -> None:
-        """No bytes: the end."""
+        """Append data.  Empty data marks the end of the stream."""
         self.unread, self.has_ended = (self.unread + data)[-ERRORS_BYTES_MAX:], not data
         self._changed.set()
 
     async def read(self, n: int, /) -> bytes:
-        """See `Readable`."""
+        """Read up to `n` bytes.  Return no bytes at the end of the stream."""
         while not (self.unread or self.has_ended):
             self._changed.clear()
             await self._changed.wait()
@@ -122,7 +129,7 @@ class Tail:
 
 
 class Program(asyncio.SubprocessProtocol):
-    """A process of this machine.  Its end does not depend on its pipes, which others may hold."""
+    """A local subprocess whose exit is noticed even while other processes hold its pipes open."""
 
     process: asyncio.SubprocessTransport
 
@@ -133,24 +140,26 @@ class Program(asyncio.SubprocessProtocol):
         self._is_writable.set()
 
     def channel(self) -> Channel:
-        """Its streams."""
+        """Return the program's standard streams."""
         return Channel(self._write, self.stdout, self.stderr, self._is_writable.wait)
 
     def pipes(self) -> tuple[IO[bytes], IO[bytes]]:
-        """Our ends of its input and output."""
+        """Return our ends of the program's stdin and stdout pipes."""
         return self._stdin.get_extra_info("pipe"), self._stdout.get_extra_info("pipe")
 
     def close_input(self) -> None:
-        """After what was written."""
+        """Close the program's stdin once the buffered data has been written."""
         self._stdin.close()
 
     async def exit_code(self) -> int:
-        """Wait for its end."""
+        """Wait for the program to exit, and return its exit code."""
         await self.until(lambda: self.has_exited, None)
         return self.process.get_returncode() or 0
 
     async def until(self, holds: Callable[[], object], seconds: float | None) -> bool:
-        """Whether its output or its end makes this hold in time."""
+        """Wait up to `seconds` for a condition on the program's output or exit, and return its
+        value.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while not holds():
@@ -159,7 +168,7 @@ class Program(asyncio.SubprocessProtocol):
         return bool(holds())
 
     async def end(self) -> None:
-        """Close its input, and kill it if that is not enough."""
+        """Close the program's stdin, and kill the program unless it exits soon."""
         self._is_ending = True
         self._stdin.close()
         self._stdout.resume_reading()
@@ -220,7 +229,7 @@ class Program(asyncio.SubprocessProtocol):
 async def started(
     words: Sequence[str], environment: Mapping[str, str] | None = None
 ) -> AsyncIterator[Program]:
-    """Run a program of this machine.  Raises Fault."""
+    """Start a local program, and end it when the block exits.  Raises Fault."""
     try:
         # In a session of its own, so that Ctrl-C leaves the connection for the drain, and so that
         # it has no terminal to ask questions on.

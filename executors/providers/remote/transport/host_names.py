@@ -13,7 +13,7 @@ _HOST = re.compile(
 
 
 def parse_host(text: str) -> SshAddress:
-    """Raises ValueError with what was expected."""
+    """Parse a host such as `me@gpu1:2222`.  Raises ValueError with the expected format."""
     found = _HOST.fullmatch(text)
     if found is None or not 1 <= int(found["port"] or 1) <= PORT_MAX:
         raise ValueError('a host such as "gpu1" or "me@10.0.0.7:2222"')
@@ -22,7 +22,7 @@ def parse_host(text: str) -> SshAddress:
 
 
 def host_text(address: SshAddress) -> str:
-    """The text that `parse_host` reads."""
+    """Format an address as `user@host:port`, the inverse of `parse_host`."""
     host = f"[{address.host}]" if ":" in address.host else address.host
     login = f"{address.user}@{host}" if address.user else host
     return f"{login}:{address.port}" if address.port else login

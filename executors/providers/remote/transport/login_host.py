@@ -1,7 +1,7 @@
-"""Runs programs on an SSH host with few logins, because sites ban those who make many.
+"""Runs programs on an SSH host with few logins, because sites ban users who log in too often.
 
-All links and client programs of this process share one connection to it, and all downloads another.
-After a failed login everybody gets its fault for a while, and nobody tries again.
+All links and client programs of this process share one connection to the host, and all downloads
+share another.  After a failed login, all callers get the same fault for a while, without a new try.
 `node/batch/relay.py` is the other end.
 """
 
@@ -52,7 +52,7 @@ ROOM_BYTES, BULK_ROOM_BYTES = 256 * 1024, 2 * 1024 * 1024
 
 
 class _News:
-    """Wakes tasks of any event loop."""
+    """A condition variable on which tasks of different event loops can wait."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -76,10 +76,13 @@ class _News:
 
 
 class _Output:
-    """The connection's thread feeds it, and another one reads."""
+    """A remote program's output stream, fed by the connection's thread and read by another
+    thread."""
 
     def __init__(self, *, make_room: Callable[[int], None] | None) -> None:
-        """Without `make_room` only its end is kept."""
+        """Create a stream.  `make_room` gets the number of bytes consumed, for flow control.
+        Without it, only the latest bytes are kept.
+        """
         self._make_room, self._unread, self._has_ended = make_room, bytearray(), False
         self._news, self._taken = _News(), 0
 
@@ -104,7 +107,10 @@ class _Output:
 
 
 class RemoteProgram:
-    """As `Program`.  `take` and `fail` are for the connection, the rest for one other thread."""
+    """A program that runs on the login host, with the same interface as `Program`.
+
+    The connection's thread calls `take` and `fail`.  One other thread may call the other methods.
+    """
 
     def __init__(self, send: Callable[[Frame, bytes], None]) -> None:
         self._send, self._news = send, _News()
@@ -114,23 +120,25 @@ class RemoteProgram:
         self._fault: Fault | None = None
 
     def channel(self) -> Channel:
-        """Those who write much wait for the agent's answers, so nothing has to be drained."""
+        """Return the program's standard streams.  `drain` does nothing, because callers that write
+        much wait for the agent's answers anyway.
+        """
         return Channel(self._write, self._stdout, self._stderr, lambda: asyncio.sleep(0))
 
     def close_input(self) -> None:
-        """After what was written."""
+        """Close the program's stdin once the buffered data has been written."""
         self._send(Frame.INPUT, b"")
 
     async def start_error(self) -> int:
-        """The errno; 0 if it runs.  Raises Fault."""
+        """Wait for the program's start, and return its errno, or 0 on success.  Raises Fault."""
         return await self._answer(Frame.START)
 
     async def exit_code(self) -> int:
-        """Wait for its end.  Raises Fault if that cannot be known any more."""
+        """Wait for the program's exit code.  Raises Fault if the connection ends first."""
         return await self._answer(Frame.EXIT)
 
     async def end(self) -> None:
-        """Close its input, and kill it if that is not enough."""
+        """Close the program's stdin, and kill the program unless it exits soon."""
         self.close_input()
         try:
             with suppress(TimeoutError, Fault):
@@ -140,11 +148,11 @@ class RemoteProgram:
             self.kill()
 
     def kill(self) -> None:
-        """The relay then forgets it."""
+        """Make the relay kill the program and forget it."""
         self._send(Frame.KILL, b"")
 
     def take(self, kind: int, data: bytes) -> None:
-        """A frame of the relay."""
+        """Process a frame that the relay has sent about this program."""
         if kind in {Frame.STDOUT, Frame.STDERR}:
             (self._stdout if kind == Frame.STDOUT else self._stderr).feed(data)
         else:
@@ -152,7 +160,7 @@ class RemoteProgram:
             self._news.tell()
 
     def fail(self, fault: Fault) -> None:
-        """The connection has ended."""
+        """End the program's streams and wake its waiters, because the connection has ended."""
         self._fault = fault
         if Frame.EXIT not in self._answers:
             self._stderr.feed(f"\n{split_cause(fault.text).cause}".encode())
@@ -175,7 +183,7 @@ class RemoteProgram:
 
 
 class RelayConnection:
-    """One connection, and the programs that run through it.  Belongs to its loop's thread."""
+    """Multiplexes programs over one connection to a login host.  Use it on its loop's thread."""
 
     def __init__(self, channel: Channel, host: str) -> None:
         self._channel, self._host, self._loop = channel, host, asyncio.get_running_loop()
@@ -187,7 +195,8 @@ class RelayConnection:
         self.is_open = True
 
     async def greeting(self) -> bytes | None:
-        """None when the relay runs.  Otherwise what was printed instead."""
+        """Wait for the relay's greeting.  Return None if it arrives, or else the output
+        received."""
         while GREETING not in self._unread:
             if not (data := await self._channel.stdout.read(PIECE_BYTES)):
                 return bytes(self._unread)
@@ -196,7 +205,7 @@ class RelayConnection:
         return None
 
     def start(self, words: Sequence[str], unset: str, room: int) -> RemoteProgram:
-        """`room`: how many bytes of its output may be on their way."""
+        """Start a program on the host.  `room` is how many bytes of its output may be in flight."""
         number = next(self._numbers)
 
         def send(kind: Frame, data: bytes) -> None:
@@ -209,7 +218,7 @@ class RelayConnection:
         return self._programs[number]
 
     async def serve(self) -> None:
-        """Until it breaks."""
+        """Exchange frames until the connection breaks, and then fail all its programs."""
         tasks = [*map(asyncio.create_task, (self._ping(), self._read(), self._write()))]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -230,7 +239,8 @@ class RelayConnection:
             self._has_unsent.set()
 
     async def _write(self) -> None:
-        """The programs take turns, so that an upload holds up no other node's pings."""
+        """Send the programs' frames in turn, so that an upload does not delay other nodes'
+        pings."""
         with suppress(OSError):
             while await self._has_unsent.wait():
                 number = next(iter(self._unsent))
@@ -261,7 +271,7 @@ class RelayConnection:
 
 
 class Login(Struct, frozen=True):
-    """Those who agree on all this share their connections."""
+    """The settings for reaching a login host.  Callers with equal settings share connections."""
 
     address: SshAddress
     python: str
@@ -269,20 +279,23 @@ class Login(Struct, frozen=True):
 
 
 class MayHaveStarted(Fault):
-    """The connection broke after the order was sent."""
+    """Raised when the connection breaks after a request to start a program was sent."""
 
 
 _Ordered = Future[RemoteProgram | Fault]
 
 
 class LoginHost:
-    """For any thread and event loop.  Its connections live on a thread of their own."""
+    """Starts programs on a login host over shared connections, which run on their own thread.
+
+    Any thread and any event loop may use it.
+    """
 
     def __init__(self, login: Login) -> None:
         self._login, self.name = login, f"login host {host_text(login.address)}"
         self._dialer = Dialer(login.address, login.ssh_config, lambda: None)
         self._connections: dict[bool, asyncio.Future[RelayConnection | Fault]] = {}
-        """By whether they are for downloads."""
+        """The two shared connections: True for file transfers, and False for everything else."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause = FIRST_PAUSE_S
         self._loop, self._lock, self._is_closed = asyncio.new_event_loop(), threading.Lock(), False
@@ -291,7 +304,10 @@ class LoginHost:
 
     @staticmethod
     def take(login: Login) -> "LoginHost":
-        """It lives until all have given it back.  Raises ProviderError if SSH is not installed."""
+        """Return the shared instance for this login.  Release it with `give_back`.
+
+        Raises ProviderError if SSH is not installed.
+        """
         with _LOCK:
             if login not in _HOSTS:
                 _HOSTS[login] = LoginHost(login)
@@ -299,7 +315,7 @@ class LoginHost:
             return _HOSTS[login]
 
     def give_back(self) -> None:
-        """See `take`."""
+        """Release an instance from `take`, and close its connections if it has no other user."""
         with _LOCK:
             _USERS[self._login] -= 1
             if _USERS[self._login]:
@@ -314,7 +330,7 @@ class LoginHost:
     async def started(
         self, words: Sequence[str], unset: str, *, is_bulk: bool = False
     ) -> AsyncIterator[RemoteProgram]:
-        """As `channel.started`.  Raises Fault."""
+        """Start a program on the login host, and end it when the block exits.  Raises Fault."""
         ordered: _Ordered = Future()
         with self._lock:
             if self._is_closed:
@@ -356,7 +372,7 @@ class LoginHost:
                 ordered.set_result(way if isinstance(way, Fault) else way.start(words, unset, room))
 
     async def _connect(self, *, is_bulk: bool) -> None:
-        """One login, and the pause behind it."""
+        """Log in, serve the connection until it ends, and pause before another login is allowed."""
         line, began = python_line(self._login.python), monotonic()
         fault = Fault(Phase.CONNECTION, "the connection was closed; check it and your network")
         try:
@@ -373,7 +389,8 @@ class LoginHost:
         if monotonic() > began + LASTING_PAUSE_MAX_S:
             self._pause = FIRST_PAUSE_S
         pause = max(self._pause, 2.0 * fault.lasts)
-        can_wait = fault.lasts and fault.phase is not Phase.NAME  # A broken VPN takes names away.
+        # A name failure may be just a broken VPN.
+        can_wait = fault.lasts and fault.phase is not Phase.NAME
         self._pause = min(2 * pause, LASTING_PAUSE_MAX_S if can_wait else PAUSE_MAX_S)
         await self._dialer.pause(pause)
         del self._connections[is_bulk]
@@ -409,7 +426,7 @@ class LoginHost:
 
 
 def _kill(ordered: _Ordered) -> None:
-    """Nobody waits for it any more."""
+    """Kill a program that was started for a caller who has been cancelled meanwhile."""
     if not ordered.cancelled() and isinstance(program := ordered.result(), RemoteProgram):
         program.kill()
 

@@ -37,34 +37,37 @@ Running = Program | RemoteProgram
 
 AT_ONCE = 4
 ERRORS_S = 2.0
-"""After a program's end, for the rest of standard error.  A child of it may hold that open."""
+"""The seconds to wait for the rest of stderr after a program exits.  A child may hold it open."""
 _EXECUTOR = """
 read -r _
 printf '\\n%s' "$1"; exec >&-
 sleep 3; kill -s KILL -- "-$2"
 """
-"""A program that waits for a silent server does not notice the end of its input."""
+"""A script that waits for this process to die, sends a program a last message, and kills it.
+
+The kill is needed because a program that waits for a silent server ignores the end of its input.
+"""
 
 
 class Finished(Struct, frozen=True):
-    """What a program has left."""
+    """The exit code and output of a program that has ended."""
 
     code: int
-    """Negative: the signal that ended it."""
+    """The exit code, or the negated number of the signal that ended the program."""
     stdout: str
     stderr: str
 
 
 class NotRun(ProviderError):
-    """The program has certainly not been started."""
+    """Raised when the program has certainly not been started."""
 
 
 class NoAnswer(ProviderError):
-    """The program may have done its work: it took too long, or the connection broke."""
+    """Raised after a timeout or a broken connection.  The program may still have done its work."""
 
 
 class Programs:
-    """Runs clients such as `sbatch` and `kubectl`.  For any thread without a running event loop."""
+    """Runs clients such as `sbatch` and `kubectl`, from any thread without a running event loop."""
 
     def __init__(
         self,
@@ -74,8 +77,11 @@ class Programs:
         ssh_config: str | None = None,
         unset: str = "",
     ) -> None:
-        """For `login` and `unset` see `CommandAddress`.  With the same `python` and `ssh_config` as
-        the provider, the links use the same connection.  It is made by the first call."""
+        """Run programs locally, or on the host `login`, which is connected at the first call.
+
+        `unset` is a regex for variables to remove.  With the provider's `python` and `ssh_config`,
+        the connection is shared with the provider's links.
+        """
         self._unset, self._running = unset, threading.Semaphore(AT_ONCE)
         self._login = Login(login, python, ssh_config) if login else None
         self._host: LoginHost | None = None
@@ -89,8 +95,10 @@ class Programs:
         seconds: float = 60.0,
         name: str = "",
     ) -> Finished:
-        """Any exit code is returned.  Raises NotRun or NoAnswer.  `name` is for their messages, if
-        the first word only starts the program."""
+        """Run a program and return its result, whatever its exit code.  Raises NotRun or NoAnswer.
+
+        `name` names the program in errors, which helps if the first word is only a wrapper.
+        """
         name, data = name or words[0], input.encode("utf-8", "surrogateescape")
         if any("\0" in word for word in words):
             raise NotRun(f"an argument of `{name}` has a 0 byte; remove it", needs_user=True)
@@ -102,7 +110,7 @@ class Programs:
             return runner.run(self._run(words, name, data, seconds))
 
     def close(self) -> None:
-        """Give the connection up.  Another call makes a new one."""
+        """Release the connection to the login host.  A later `run` opens a new one."""
         with self._lock:
             host, self._host = self._host, None
         if host is not None:
@@ -162,15 +170,18 @@ class CommandDialer:
     def __init__(
         self, address: CommandAddress, python: str, ssh_config: str | None, will: str = ""
     ) -> None:
-        """`will`: a line that the link's agent gets if this process dies.  A login host cannot
-        tell that from a broken network, so it passes none on."""
+        """Create a dialer.  `will` is a line that is sent to the agent if this process dies.
+
+        The line is not sent through a login host, which cannot tell our death from a broken
+        network.
+        """
         self._address, self._will = address, will
         login = address.login
         self._host = LoginHost.take(Login(login, python, ssh_config)) if login else None
 
     @asynccontextmanager
     async def run(self, command: str, *, is_bulk: bool = False) -> AsyncIterator[Channel]:
-        """Run a shell line there.  Raises Fault."""
+        """Run a shell command on the machine, and yield its streams.  Raises Fault."""
         words, unset = (*self._address.words, "/bin/sh", "-c", command), self._address.unset
         if self._host is not None:
             async with self._host.started(words, unset, is_bulk=is_bulk) as remote:
@@ -181,19 +192,21 @@ class CommandDialer:
                 yield program.channel()
 
     async def pause(self, seconds: float) -> None:
-        """Wait before the next try.  Links that broke together do not ask their server together."""
+        """Wait before the next try, with jitter if many links reconnect through the same server."""
         await asyncio.sleep(seconds * (random.uniform(0.5, 1) if self._address.is_relayed else 1))  # noqa: S311
 
     def close(self) -> None:
-        """Once, after the last `run`."""
+        """Release the login host, if any.  Call this once, after the last `run`."""
         if self._host is not None:
             self._host.give_back()
 
 
 @contextmanager
 def _executor(program: Program, will: str) -> Iterator[None]:
-    """A shell that writes the will to the program when its own input ends with our death.  It also
-    holds the program's output open, so that SIGPIPE does not end that first."""
+    """Run a helper shell that writes `will` to the program if this process dies.
+
+    The shell also holds the program's output open, so that SIGPIPE does not end the program first.
+    """
     with ExitStack() as running:
         if will:
             stdin, stdout = program.pipes()

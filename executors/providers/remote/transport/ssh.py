@@ -27,26 +27,30 @@ LOOK_S = 0.25
 
 
 class Dialer:
-    """For one host, and any event loop."""
+    """Opens SSH connections to one host.  Any event loop may use it."""
 
     def __init__(self, address: SshAddress, config: str | None, heard: Callable[[], None]) -> None:
-        """`config`: a file in place of `~/.ssh/config`.  `heard` is called when sshd answers.
-        Raises ProviderError if there is neither `ssh` nor asyncssh."""
+        """Create a dialer.  `config` replaces `~/.ssh/config`; `heard` is called when sshd answers.
+
+        Raises ProviderError if neither `ssh` nor asyncssh is installed.
+        """
         require("ssh")
         self._target = Target(address, config, heard=heard, host_key=address.host_key)
-        """What the logins so far have learnt."""
+        """The host, with what earlier logins have found out about it, such as its host key."""
         self._agent = os.environ.get(ssh_agents.VARIABLE, "")
-        """That of the last login."""
+        """The socket of the ssh-agent that the last login used."""
         self._seen: set[ssh_agents.Agent] = set()
 
     def host_key(self) -> str | None:
-        """The one that it was given, or has trusted as the first."""
+        """Return the host key that was given or was trusted on first use, if any."""
         return self._target.host_key
 
     @asynccontextmanager
     async def run(self, command: str, *, is_bulk: bool = False) -> AsyncIterator[Channel]:
-        """Run a shell line on a new connection.  `is_bulk`: for a transfer beside the link, on
-        another thread.  Raises Fault."""
+        """Run a shell command on a new connection, and yield its streams.  Raises Fault.
+
+        Set `is_bulk` for a file transfer that runs on another thread than the link.
+        """
         self._seen |= {*ssh_agents.known()}
         has_ended = not ssh_agents.answers(self._agent)
         agents = [*dict.fromkeys(([] if has_ended else [self._agent]) + ssh_agents.live())]
@@ -70,8 +74,10 @@ class Dialer:
             yield await _with_any(agents or [""], log_in)
 
     async def command_line(self) -> list[str]:
-        """After a login: the words of an `ssh` that repeats it, up to the command.  Empty: it
-        takes more than that."""
+        """Return the `ssh` arguments that repeat the last login, without a remote command.
+
+        Return an empty list if a plain `ssh` call cannot repeat the login.
+        """
         target = self._target
         is_plain = not (
             target.is_pinned or target.address.key_file or target.dialog is Dialog.PASSES
@@ -79,14 +85,14 @@ class Dialer:
         return await plain_line(target) if is_plain and shutil.which("ssh") else []
 
     async def pause(self, seconds: float) -> None:
-        """Wait before the next try, unless an agent turns up that has not been tried."""
+        """Wait before the next try, but return early if an untried ssh-agent appears."""
         until = monotonic() + seconds
         while (left := until - monotonic()) > 0 and self._seen.issuperset(ssh_agents.known()):  # noqa: ASYNC110
             await asyncio.sleep(min(left, LOOK_S))
 
 
 async def _with_any(agents: list[str], log_in: Callable[[str], Awaitable[Channel]]) -> Channel:
-    """The next agent is tried if the keys of one are refused."""
+    """Try to log in with each ssh-agent in turn, until the host accepts one agent's keys."""
     for agent in agents[:-1]:
         try:
             return await log_in(agent)

@@ -36,7 +36,7 @@ _NEEDS_SSH = re.compile(
 
 @asynccontextmanager
 async def by_asyncssh(target: Target, command: str) -> AsyncIterator[Channel]:
-    """Run a shell line on the host.  Raises Fault."""
+    """Run a shell command on the host with asyncssh, and yield its streams.  Raises Fault."""
     async with AsyncExitStack() as opened:
         connection = await _log_in(_Login(target), None, opened, 0)
         try:
@@ -64,7 +64,10 @@ async def _log_in(
     opened: AsyncExitStack,
     depth: int,
 ) -> asyncssh.SSHClientConnection:
-    """asyncssh can jump by itself, but then an error does not say which host it is about."""
+    """Log in to the host, connecting to each of its jump hosts first.
+
+    asyncssh can jump by itself, but then its errors do not say which host has failed.
+    """
     try:
         jumps = await asyncio.to_thread(login.prepare)
         if depth > JUMPS_MAX:
@@ -82,7 +85,7 @@ async def _log_in(
 
 
 class _Login(asyncssh.SSHClient):
-    """One try to log in.  It notes how far it has come, because a timeout does not say that."""
+    """One try to log in, which tracks its progress so that a timeout can name the failed step."""
 
     def __init__(self, target: Target) -> None:
         self.target = target
@@ -125,8 +128,10 @@ class _Login(asyncssh.SSHClient):
         )
 
     def _trusted(self) -> tuple[list[asyncssh.SSHKey], ...]:
-        """Keys, authorities and revoked keys, by name alone.  asyncssh would also trust those of
-        the IP address."""
+        """Return the host's trusted keys, certificate authorities and revoked keys.
+
+        They are matched by host name only.  asyncssh would also trust the keys of the IP address.
+        """
         read, known = self._read, _known_hosts(self._read.config)
         name = read.host_key_alias or (
             read.host if read.port == 22 else f"[{read.host}]:{read.port}"
@@ -141,7 +146,8 @@ class _Login(asyncssh.SSHClient):
         return [*keys], [*authorities], [*revoked]
 
     async def _keys_in_order(self, opened: AsyncExitStack) -> list[asyncssh.SSHKeyPair]:
-        """A server hangs up after six keys, so the named ones come before the agent's others."""
+        """Return the client keys to try, configured keys first, since a server hangs up
+        after six."""
         held: list[asyncssh.SSHKeyPair] = []
         if self._agent:
             with suppress(OSError, ValueError):
@@ -154,7 +160,7 @@ class _Login(asyncssh.SSHClient):
     async def connect(
         self, through: asyncssh.SSHClientConnection | None
     ) -> asyncssh.SSHClientConnection:
-        """Raises Fault."""
+        """Connect and authenticate, directly or through a jump host.  Raises Fault."""
         try:
             async with asyncio.timeout(self._seconds), AsyncExitStack() as opened:
                 return await asyncssh.connect(
@@ -188,7 +194,7 @@ class _Login(asyncssh.SSHClient):
         port: int,  # noqa: ARG002
         key: asyncssh.SSHKey,
     ) -> bool:
-        """It is asked about a key that is neither trusted nor revoked."""
+        """Return whether to accept an unknown host key, which is so only for trust on first use."""
         self._offered = key.get_fingerprint()
         if is_first := self.target.is_pinned and not self.target.host_key:
             self.target.host_key = key.export_public_key().decode().strip()
@@ -227,7 +233,7 @@ class _Login(asyncssh.SSHClient):
 
 
 def _refuse_what_needs_ssh(config: str | None) -> None:
-    """Raises ValueError, also for a file that this one includes."""
+    """Raise ValueError if the config, or a file it includes, has an option that needs OpenSSH."""
     files, home = [os.path.expanduser(config or "~/.ssh/config")], os.path.expanduser("~/.ssh")
     for file in files:
         with suppress(OSError):
@@ -245,7 +251,7 @@ def _existing(paths: Iterable[str]) -> list[str]:
 
 
 def _known_hosts(config: Any) -> asyncssh.SSHKnownHosts:  # noqa: ANN401 - its type is not public
-    """One damaged line must not hide the others."""
+    """Load the user's and the system's known_hosts files, skipping damaged lines."""
     known = asyncssh.SSHKnownHosts()
     own = config.get("UserKnownHostsFile", ["~/.ssh/known_hosts"])
     for path in _existing(
@@ -259,7 +265,10 @@ def _known_hosts(config: Any) -> asyncssh.SSHKnownHosts:  # noqa: ANN401 - its t
 
 
 def _keys(files: Iterable[str], certs: list[str]) -> tuple[list[asyncssh.SSHKeyPair], list[bytes]]:
-    """The keys that need no passphrase, and the public halves of all: the agent may have those."""
+    """Return the private keys that need no passphrase, and the public keys of all the files.
+
+    The public keys identify locked keys that the ssh-agent may hold.
+    """
     keys: list[asyncssh.SSHKeyPair] = []
     public = []
     for path in map(os.path.expanduser, files):

@@ -18,7 +18,8 @@ _LOCKED = re.compile(rb"ENCRYPTED|b3BlbnNzaC1rZXktdjEAAAAA(?!BG5vbmU)")
 
 @asynccontextmanager
 async def for_ssh(file: str | None) -> AsyncIterator[str]:
-    """A provider's key file, or a private copy in a form that `ssh` accepts.  Raises OSError."""
+    """Yield the key file's path, or that of a temporary copy that `ssh` accepts.  Raises
+    OSError."""
     path = os.path.expanduser(file or "")  # noqa: ASYNC240 - it reads no file
     if not path or (key := await asyncio.to_thread(_mended, path)) is None:
         yield path
@@ -28,12 +29,12 @@ async def for_ssh(file: str | None) -> AsyncIterator[str]:
 
 
 def is_locked(file: str) -> bool:
-    """Whether it has a passphrase."""
+    """Return whether the key file is protected by a passphrase."""
     return bool(_LOCKED.search(_read(file)))
 
 
 def not_loaded(file: str, said: str) -> str:
-    """Why the key cannot be used, then what to do.  `said` is the client's own cause."""
+    """Explain why a key file cannot be loaded and how to fix it, given the SSH client's error."""
     data, quoted = _read(file), shlex.quote(file)
     key = _tidy(data)
     if not os.path.exists(os.path.expanduser(file)):
@@ -64,7 +65,7 @@ def _copy(path: str, key: bytes, folder: str) -> str:
 
 
 def _mended(path: str) -> bytes | None:
-    """None if it is right already, or cannot be read."""
+    """Return the key in a form that `ssh` accepts, or None if the file is fine or is unreadable."""
     if not (data := _read(path)):
         return None
     key = _tidy(data) or data
@@ -85,7 +86,7 @@ def _tidy(data: bytes) -> bytes | None:
 
 
 def _converted(data: bytes) -> bytes | None:
-    """From PKCS#8 or DER, if asyncssh is installed."""
+    """Convert a PKCS#8 or DER key to OpenSSH's format with asyncssh.  Return None if that fails."""
     with suppress(ImportError, ValueError):
         with warnings.catch_warnings():  # It names ciphers that its own library has deprecated.
             warnings.simplefilter("ignore")

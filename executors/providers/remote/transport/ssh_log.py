@@ -1,6 +1,6 @@
-"""Reads what `ssh` says on standard error: how far a login has come, and why it has failed.
+"""Parses the standard error of `ssh`, to find how far a login has come and why it has failed.
 
-The verdict is that of `ssh`.  Words that are not known here only make the advice less exact.
+`ssh` alone decides whether a login succeeds.  Unknown messages only make the advice less exact.
 """
 
 import os
@@ -25,7 +25,7 @@ _ECHOES = re.compile(
     rf"|Killed by signal|Host key verification failed|Disconnected from|{_PROXY_ENDED.pattern}"
     r"|Transferred: sent|Bytes per second|Authenticated to|\*\* "
 )
-"""Lines that add nothing to the cause."""
+"""Matches the lines of `ssh` that do not help to explain a failure."""
 _NO_SESSION = r"^(?:channel \d+: open failed: .*|exec request failed on channel \d+)"
 _OLD_ALGORITHM = r"no mutual signature algorithm|Skipping \S+ key .* not in PubkeyAccepted"
 _KEY_FAULTS = {
@@ -47,13 +47,14 @@ _KEY_FAULTS = {
 
 
 class RemoteErrors:
-    """Standard error without the lines of `ssh` itself, which end with a carriage return."""
+    """Reads a remote command's stderr, dropping `ssh`'s own lines, which end in a carriage
+    return."""
 
     def __init__(self, both: Readable) -> None:
         self._both, self._unfinished, self._ready = both, b"", b""
 
     async def read(self, n: int, /) -> bytes:
-        """See `Readable`."""
+        """Read up to `n` bytes.  Return no bytes at the end of the stream."""
         while not self._ready:
             if not (data := await self._both.read(n)):
                 self._ready, self._unfinished = self._unfinished, b""
@@ -65,7 +66,10 @@ class RemoteErrors:
 
 
 def fault_of(hops: Sequence[Hop], output: bytes, *, waited: float | None) -> Fault:
-    """`waited`: the seconds after which `ssh` was given up.  None: it has ended."""
+    """Work out from the stderr of `ssh` why a login failed, and at which host.
+
+    `waited` is the timeout in seconds that expired, or None if `ssh` exited by itself.
+    """
     log = _Log(output, waited)
     # The `ssh` of each hop behind the one that has failed reports the end of its proxy.
     behind = min(len(_PROXY_ENDED.findall(log.text)), len(hops) - 1)
@@ -79,7 +83,10 @@ def fault_of(hops: Sequence[Hop], output: bytes, *, waited: float | None) -> Fau
 
 
 def stale_master(hop: Hop) -> str:
-    """The cause, then what to do.  `ssh -O exit` would hang on a master that is stopped."""
+    """Return a message that the hop's ControlMaster does not answer, with how to replace it.
+
+    The advice avoids `ssh -O exit`, which would hang on a stopped master.
+    """
     advice = (
         f"remove it with `rm {shlex.quote(hop.master)}`, and log in with `{hop.target.typed()}`"
     )
@@ -91,12 +98,12 @@ class _Log:
         self.text, self.waited = output.decode("utf-8", "replace").replace("\r", ""), waited
 
     def find(self, pattern: str) -> str:
-        """The pattern's group, or else all of it.  Empty: it is not there."""
+        """Search the log, and return the pattern's group, its whole match, or an empty string."""
         found = re.search(pattern, self.text, re.MULTILINE)
         return found[found.lastindex or 0][:300] if found else ""
 
     def without_debug(self) -> "_Log":
-        """The debug lines are all about the last hop."""
+        """Return the log without its debug lines, which all concern the last hop."""
         return _Log(re.sub(r"(?m)^debug\d: .*\n", "", self.text).encode(), self.waited)
 
     @property
@@ -155,7 +162,7 @@ def _of_login(hop: Hop, log: _Log) -> Fault | None:
 
 
 def _of_key_file(hop: Hop, log: _Log) -> str:
-    """Empty unless a key that the login needs cannot be loaded."""
+    """Return why a key file that the login needs cannot be loaded, or an empty string."""
     if log.find("with partial success"):
         return ""
     if own := hop.target.address.key_file:  # The configuration's keys are tried after it.

@@ -36,14 +36,16 @@ from cluster_reconciler.executors.providers.remote.transport.ssh_target import (
 from cluster_reconciler.messages.uncoded import split_advice
 
 MASTER_S = 4.0
-"""A ControlMaster that opens no session in this time is passed over."""
+"""The seconds to wait for a session from a ControlMaster before connecting without it."""
 _FAILED = 255
-"""The exit code of `ssh` itself."""
+"""The exit code with which `ssh` reports its own errors."""
 _ASKED = b"cluster-reconciler: a question was asked"
 _ASKPASS = f"""#!/bin/sh
 [ "$SSH_ASKPASS_PROMPT" = none ] || {{ echo '{_ASKED.decode()}' >&2; kill -s KILL $PPID; }}
 """
-"""Without it, `ssh` would send an empty answer, which counts as a wrong password."""
+"""An askpass script that kills `ssh` at its first prompt.  Otherwise `ssh` would send an empty
+answer, which counts as a wrong password.
+"""
 
 
 class _MasterIsSilent(Exception):
@@ -51,16 +53,16 @@ class _MasterIsSilent(Exception):
 
 
 class _OffersDialog(Fault):
-    """The login was refused, and the host offers a keyboard-interactive one."""
+    """Raised when a login is refused but the host offers keyboard-interactive authentication."""
 
 
 class _Asks(Exception):
-    """The login needs a person."""
+    """Raised when a login would have to prompt the user."""
 
 
 @asynccontextmanager
 async def by_ssh(target: Target, command: str) -> AsyncIterator[Channel]:
-    """Run a shell line on the host.  Raises Fault."""
+    """Run a shell command on the host with `ssh`, and yield its streams.  Raises Fault."""
     try:
         hops = await _way_to(target, 0)
     except ValueError as error:
@@ -91,15 +93,19 @@ async def by_ssh(target: Target, command: str) -> AsyncIterator[Channel]:
 
 
 async def plain_line(target: Target) -> list[str]:
-    """The words of `ssh` up to the command, for a login that needs no file of ours and no dialog.
-    Raises ValueError or Fault."""
+    """Return the `ssh` arguments, without a remote command, for a login that needs no temporary
+    files and is not keyboard-interactive.  Raises ValueError or Fault.
+    """
     return command_line(await _way_to(target, 0), None, uses_master=True, allows_dialog=False)
 
 
 async def _without_questions(
     target: Target, log_in: Callable[[bool], Awaitable[Channel]]
 ) -> Channel:
-    """`log_in` is told whether to allow a keyboard-interactive login.  Raises Fault."""
+    """Log in without prompting, using keyboard-interactive authentication only if it asks nothing.
+
+    The argument of `log_in` says whether to allow that method.  Raises Fault.
+    """
     if target.dialog is Dialog.PASSES:
         with suppress(_Asks):
             return await log_in(True)
@@ -122,7 +128,7 @@ async def _without_questions(
 
 
 async def _way_to(target: Target, depth: int) -> list[Hop]:
-    """Its jump hosts in order, then itself.  Raises ValueError or Fault."""
+    """Return the target's jump hosts in order, then the target.  Raises ValueError or Fault."""
     if depth > JUMPS_MAX:
         raise ValueError("ProxyJump leads in a circle")
     hop = await _read(target)
@@ -211,7 +217,10 @@ async def _log_in(ssh: Program, hops: Sequence[Hop], *, has_master: bool) -> Non
 
 @contextmanager
 def _known_hosts(hop: Hop) -> Iterator[Path | None]:
-    """The file for a pinned host.  `ssh` adds a first key to it, also if the login then fails."""
+    """Yield a temporary known_hosts file for a pinned host, or None for any other host.
+
+    A first key that `ssh` adds to the file is saved in the target, even if the login then fails.
+    """
     if not hop.target.is_pinned:
         yield None
         return
@@ -227,7 +236,7 @@ def _known_hosts(hop: Hop) -> Iterator[Path | None]:
 
 @contextmanager
 def _askpass(*, is_needed: bool) -> Iterator[dict[str, str]]:
-    """The variables with which `ssh` ends at its first question."""
+    """Yield the environment variables that make `ssh` end at its first prompt."""
     if not is_needed:
         yield {}
         return
@@ -259,8 +268,10 @@ async def _ssh(
 
 @contextmanager
 def _watchman() -> Iterator[int]:
-    """A pipe.  The process group that is named on it is killed when it closes, also by our death:
-    an `ssh` that waits for a silent host does not notice the end of its input."""
+    """Yield a pipe that kills the process group written to it when it closes, even if we die.
+
+    An `ssh` that waits for a silent host would not notice the end of its input.
+    """
     script = 'read -r group || exit; read -r _; kill -s KILL -- "-$group"'
     with subprocess.Popen(
         ["/bin/sh", "-c", script],

@@ -51,37 +51,37 @@ _PINNED = {
 
 
 class Hop(Struct, frozen=True):
-    """The host, or a jump host."""
+    """One host on the route of an SSH login, with its settings: a jump host or the destination."""
 
     target: Target
     settings: Mapping[str, Sequence[str]]
-    """As `ssh -G` prints them."""
+    """The host's effective SSH settings, as `ssh -G` prints them."""
     key_file: str = ""
-    """What `ssh` is given for that of the address."""
+    """The key file to pass to `ssh`: the address's own file, or a repaired copy."""
 
     def get(self, name: str) -> str:
-        """Empty if it is not set."""
+        """Return the first value of an SSH setting, or an empty string if it is not set."""
         value = self.settings.get(name, [""])[0]
         return "" if value == "none" else value
 
     @property
     def master(self) -> str:
-        """The socket of the user's ControlMaster, if there is one that may be used."""
+        """Return the socket of the user's ControlMaster, or an empty string if none may be used."""
         path = self.get("controlpath")
         return path if not self.target.is_pinned and os.path.exists(path) else ""
 
     @property
     def seconds(self) -> float:
-        """How long the login may take."""
+        """Return the timeout in seconds for the login to this host."""
         return self.target.seconds(int(self.get("connecttimeout") or 0))
 
     def known_hosts(self, name: str = "userknownhostsfile") -> list[str]:
-        """Paths with blanks are printed without quotes."""
+        """Return the paths in a known_hosts setting.  They may contain unquoted spaces."""
         return [path for path in re.split(r" (?=[/~])", self.get(name)) if path]
 
 
 def naming(target: Target) -> list[str]:
-    """The last words of `ssh`, before a command."""
+    """Return the `ssh` arguments that select the config file, port, user and host."""
     address, config = target.address, target.config
     if not config and (home := _other_home()) and os.path.exists(f"{home}/.ssh/config"):
         config = f"{home}/.ssh/config"
@@ -93,8 +93,11 @@ def naming(target: Target) -> list[str]:
 def command_line(
     hops: Sequence[Hop], known_hosts: Path | None, *, uses_master: bool, allows_dialog: bool
 ) -> list[str]:
-    """Up to the command.  The host is the last of the hops.  `known_hosts` is for a pinned host.
-    A dialog is a keyboard-interactive login, which BatchMode rules out even if it asks nothing."""
+    """Return the `ssh` command line that logs in to the last hop, without a remote command.
+
+    `known_hosts` is the file for a pinned host.  `allows_dialog` permits a keyboard-interactive
+    login, which BatchMode rules out even if it asks nothing.
+    """
     *jumps, hop = hops
     target, ours = hop.target, {"LogLevel": "DEBUG1"}  # Only that tells how far a login has come.
     if known_hosts:
@@ -111,7 +114,7 @@ def command_line(
 
 
 def pinned_keys(hop: Hop) -> bytes:
-    """The known_hosts of a pinned host: the user's revocations, then its key."""
+    """Return the known_hosts content for a pinned host: the user's revoked keys, then its key."""
     lines = []
     for path in (*_own_known_hosts(hop), *hop.known_hosts("globalknownhostsfile")):
         with suppress(OSError), open(os.path.expanduser(path), "rb") as file:
@@ -124,7 +127,8 @@ def pinned_keys(hop: Hop) -> bytes:
 def _options(
     hop: Hop, jumps: Sequence[Hop], first: Mapping[str, str], for_all: Mapping[str, str]
 ) -> list[str]:
-    """Of two values for one option, `ssh` takes the first."""
+    """Return the `-o` arguments for a hop.  Those in `first` win, as `ssh` takes the first
+    value."""
     options = [
         *first.items(),
         *for_all.items(),
@@ -145,7 +149,7 @@ def _options(
 
 
 def _known_to(hop: Hop, options: Mapping[str, str]) -> dict[str, str]:
-    """An older `ssh` refuses the options that it does not print."""
+    """Return the options that `ssh -G` has printed.  An older `ssh` would refuse the others."""
     return {name: value for name, value in options.items() if name.lower() in hop.settings}
 
 
@@ -154,7 +158,8 @@ def _path(path: Path | str) -> str:
 
 
 def _other_home() -> str:
-    """HOME, if it is not that of the account.  `ssh` looks only at the account's."""
+    """Return $HOME if it has `.ssh` and is not the account's home, the only one that `ssh`
+    reads."""
     home = os.path.expanduser("~")
     return home if home != _home_of_account() and os.path.isdir(f"{home}/.ssh") else ""
 
@@ -166,7 +171,7 @@ def _home_of_account() -> str:
 
 
 def _moved(paths: Iterable[str]) -> list[str]:
-    """Those of these files in `~/.ssh` that the other home has."""
+    """Map paths in the account's `.ssh` to a different $HOME, and return those that exist there."""
     home, pattern = _other_home(), rf"(?:~|{re.escape(_home_of_account())})(/\.ssh/.*)"
     found = (re.fullmatch(pattern, path) for path in paths if home)
     return [home + one[1] for one in found if one and os.path.exists(home + one[1])]

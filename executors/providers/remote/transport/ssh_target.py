@@ -15,7 +15,8 @@ from cluster_reconciler.executors.providers.remote.transport.channel import Faul
 from cluster_reconciler.executors.providers.remote.transport.host_names import host_text
 
 LOGIN_S = 15.0
-"""From the look-up of the name to the end of the login, unless `ConnectTimeout` is longer."""
+"""The seconds allowed for a whole login, including name look-up, unless `ConnectTimeout` is longer.
+"""
 JUMPS_MAX = 8
 NEW_KEY = "ask the host's administrator for a new one"
 _HOST, _USER = re.compile(r"[\w:][\w.+:%-]*"), re.compile(r"\w[\w.@\\+-]*")
@@ -23,44 +24,49 @@ _JUMP = re.compile(r"(?:(?P<user>.+)@)?(?:\[(?P<v6>.+)\]|(?P<name>.+?))(?::(?P<p
 
 
 class Dialog(Enum):
-    """What is known of a host's keyboard-interactive login, which may pass without a question."""
+    """Whether a host's keyboard-interactive login is known to succeed without a prompt."""
 
     UNTRIED = auto()
     PASSES = auto()
     FAILS = auto()
-    """It is not tried again: each try may count against the account, or ring a phone."""
+    """The login prompts or fails.  It is not retried, as that may lock the account or ring a phone.
+    """
 
 
 class Target(Struct):
-    """One try to log in to one host."""
+    """The host and settings for one try to log in."""
 
     address: SshAddress
     config: str | None
-    """A file in place of `~/.ssh/config`."""
+    """The SSH config file to use instead of `~/.ssh/config`, if any."""
     agent: str = ""
     """The socket of a live ssh-agent."""
     ended_agent: str = ""
-    """That of one which the login would have used."""
+    """The socket of an ssh-agent that the login would have used, had the agent not ended."""
     heard: Callable[[], None] = lambda: None
-    """Called when its sshd has answered."""
+    """A callback that is called when the host's sshd has answered."""
     host_key: str | None = None
-    """The only one to accept.  A login with `trust_first_key` sets it."""
+    """The only host key to accept.  With `trust_first_key`, the first login sets it."""
     is_bulk: bool = False
-    """It is for a large transfer."""
+    """Whether the connection is for a large file transfer."""
     dialog: Dialog = Dialog.UNTRIED
-    """A login updates it."""
+    """Whether keyboard-interactive authentication works on this host.  Each login updates it."""
     is_jump: bool = False
 
     @property
     def is_pinned(self) -> bool:
-        """Whether its provider vouches for its key, in place of known_hosts."""
+        """Return whether the host key is checked against the provider's key instead of
+        known_hosts."""
         return bool(self.host_key or self.address.trust_first_key)
 
     def jumps(
         self, proxy_jump: str, *, host: str, port: str, user: str, alias: str
     ) -> list["Target"]:
-        """The hosts on the way.  The keywords are its own settings, for tokens such as `%r`.
-        `ssh` hands the text to a shell, so variables work too."""
+        """Parse a ProxyJump value into the jump hosts for this target.
+
+        The keyword arguments fill in tokens such as `%r`.  Variables are expanded too, because
+        `ssh` passes the text to a shell.
+        """
         name = self.address.host
         tokens = {"%%": "%", "%h": host, "%p": port, "%r": user, "%n": name, "%k": alias or name}
         text = re.sub("%.", lambda token: tokens.get(token[0], token[0]), proxy_jump)
@@ -68,8 +74,11 @@ class Target(Struct):
         return [Target(one, *shared, is_bulk=self.is_bulk, is_jump=True) for one in _jumps_in(text)]
 
     def check(self) -> None:
-        """Raises ValueError for a name that could pass for an option, or that a ProxyCommand would
-        hand to a shell as more than a word.  The user's own configuration names jump hosts."""
+        """Raise ValueError for a host or user name that `ssh` could take for an option, or that is
+        unsafe in a ProxyCommand's shell.
+
+        Jump hosts are not checked, because they come from the user's own configuration.
+        """
         if self.is_jump:
             return
         host, user = self.address.host, self.address.user
@@ -79,15 +88,16 @@ class Target(Struct):
             raise ValueError(f"{user!r} is no user name")
 
     def seconds(self, connect_timeout: float) -> float:
-        """How long the login may take."""
+        """Return the timeout in seconds for a login, given the host's `ConnectTimeout`."""
         return max(LOGIN_S, connect_timeout)
 
     def ciphers(self, allowed: Sequence[str]) -> list[str]:
-        """In the order of preference.  AES-GCM needs the least CPU time."""
+        """Sort ciphers by preference.  Large transfers prefer AES-GCM, which needs the
+        least CPU."""
         return sorted(allowed, key=lambda name: self.is_bulk and "-gcm@" not in name)
 
     def typed(self, program: str = "ssh", *options: str) -> str:
-        """The command line by which a person reaches this host."""
+        """Return the command line that a user would type to reach this host."""
         address, config = self.address, ["-F", self.config] if self.config else []
         port = ["-p", str(address.port)] if address.port else []
         user = f"{address.user}@" if address.user else ""
@@ -96,35 +106,39 @@ class Target(Struct):
     # -- faults -----------------------------------------------------------------------------------
 
     def as_jump_host(self, fault: Fault) -> Fault:
-        """Its fault, for the host behind it."""
+        """Return the fault with this host named as the jump host that caused it."""
         name = "" if fault.of_jump_host else f"jump host {host_text(self.address)}: "
         return Fault(fault.phase, name + fault.text, lasts=fault.lasts, of_jump_host=True)
 
     def bad_settings(self, cause: object) -> Fault:
-        """Nothing was tried."""
+        """Build the Fault for SSH settings that are invalid, so that no login was tried."""
         text = f"its SSH settings cannot be used: {cause}; correct them"
         return Fault(Phase.NAME, text, lasts=True)
 
     def not_found(self, name: str, *, lasts: bool) -> Fault:
-        """The name has no address."""
+        """Build the Fault for a host name that does not resolve."""
         text = f"{name} is not found; check its spelling, or add it to ~/.ssh/config"
         return Fault(Phase.NAME, text, lasts=lasts)
 
     def not_connected(self, where: str, cause: str) -> Fault:
-        """Nothing accepts the connection."""
+        """Build the Fault for a host that does not accept the connection."""
         return Fault(Phase.CONNECTION, f"{where}: {cause}; check that it is on and runs sshd")
 
     def not_ssh(self, where: str, cause: str) -> Fault:
-        """Something accepts the connection, and sends no greeting."""
+        """Build the Fault for a port that accepts the connection but sends no SSH greeting."""
         text = f"{where} accepts, but does not speak SSH ({cause}); check the port and its sshd"
         return Fault(Phase.CONNECTION, text)
 
     def failed(self, phase: Phase, cause: str, *, lasts: bool = False) -> Fault:
-        """For a cause about which `ssh` says more."""
+        """Build a general Fault that advises running `ssh` by hand for the details."""
         return Fault(phase, f"{cause}; see what `{self.typed()} true` says", lasts=lasts)
 
     def untrusted(self, fingerprint: str, *, is_known: bool, saves_keys: bool) -> Fault:
-        """`is_known`: known_hosts has another key for it.  `saves_keys`: `ssh` would add one."""
+        """Build the Fault for a host key that is not trusted.
+
+        `is_known` means that known_hosts has a different key for the host, and `saves_keys` that
+        `ssh` would save a key that the user accepts.
+        """
         if self.is_pinned:
             text = "is not the expected one; another machine may have this address"
         elif is_known:
@@ -137,7 +151,7 @@ class Target(Struct):
         return refused_key(fingerprint, text)
 
     def denied(self, user: str) -> Fault:
-        """The host accepts none of the keys."""
+        """Build the Fault for a host that accepts none of the user's keys."""
         advice = f"run `{self.typed('ssh-copy-id')}`, or `ssh-add` for a key with a passphrase"
         cause, file = f"no key is accepted for {user}", self.address.key_file
         is_locked = file and ssh_keys.is_locked(file)
@@ -157,13 +171,13 @@ class Target(Struct):
         return Fault(Phase.LOGIN, f"{cause}; {advice}", lasts=True)
 
     def too_many_keys(self) -> Fault:
-        """The host has hung up before the right one."""
+        """Build the Fault for a host that hung up because too many keys were tried."""
         text = "too many keys were tried; name the right one as IdentityFile in ~/.ssh/config"
         return Fault(Phase.LOGIN, text, lasts=True)
 
 
 def refused_key(fingerprint: str, text: str) -> Fault:
-    """The text follows the words "its key"."""
+    """Build the Fault for a refused host key.  `text` continues "its key FINGERPRINT"."""
     return Fault(Phase.HOST_KEY, " ".join(filter(None, ("its key", fingerprint, text))), lasts=True)
 
 
