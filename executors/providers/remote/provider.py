@@ -253,9 +253,9 @@ class MachinesProvider:
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """Return the attempt's lease, or None if it has no machine."""
-        found = self._source.find_lease(self._places.machine(identity))
-        is_task = found is not None and identity in self._places
-        return LeaseCreated(self._places.lease_of(identity)) if is_task else found
+        created = self._source.find_lease(self._places.machine(identity))
+        is_task = created is not None and identity in self._places
+        return LeaseCreated(self._places.lease_of(identity)) if is_task else created
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
         """Return the leases of the run's machines, and of the tasks that borrow them."""
@@ -385,7 +385,9 @@ class MachinesProvider:
         a disk."""
         if not self.reads_ended_machines or (disk := self._leases.disk) is None:
             return {}
-        return self._links.run(disk.ends({one: leases[one].lease_id for one in leases}))
+        return self._links.run(
+            disk.ends({identity: leases[identity].lease_id for identity in leases})
+        )
 
     def list_offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
         """Return the offers that may be rented for this shape, best first."""
@@ -415,9 +417,9 @@ class MachinesProvider:
         """Return the machine from a fresh listing, with the address we log in to, or None if
         absent.
         """
-        found = self._leases.listing.fresh(identity.run_id).find(identity, lease.lease_id)
+        machine = self._leases.listing.fresh(identity.run_id).find(identity, lease.lease_id)
         node = self._node(identity)
-        return replace(found, address=node.link.address) if found and node else found
+        return replace(machine, address=node.link.address) if machine and node else machine
 
     def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
         """Return the longest time that the machine runs without a reconciler, or None without a
@@ -448,9 +450,9 @@ class MachinesProvider:
             answer.result()
         except ProviderError as error:
             topic = "checks" if machines.can.diagnose else "listing"
-            said = error.cause_and_advice()
-            advice = said.advice or "check the provider's table, the network and the service"
-            return [Finding(topic, "error", said.cause, advice)]
+            explanation = error.cause_and_advice()
+            advice = explanation.advice or "check the provider's table, the network and the service"
+            return [Finding(topic, "error", explanation.cause, advice)]
         return [Finding("listing", "ok", "it lists its machines")]
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
@@ -480,15 +482,15 @@ class MachinesProvider:
         # A slow listing is left to the nodes, which need it more.
         if self.machine_prices == "free" or not groups or self._leases.listing.is_slow:
             return []
-        named, found = self._leases.name_tag, []
+        named, namesakes = self._leases.name_tag, []
         tags = named if self._runner.run_name else {RUN: str(shape.run_id)}
-        for one in self._machines.list(tags):
-            node, run = one.tags.get(NODE, ""), one.tags.get(RUN, "")
-            is_foreign = one.tags.get(OWNER) not in {None, self._ownership.owner}
+        for machine in self._machines.list(tags):
+            node, run = machine.tags.get(NODE, ""), machine.tags.get(RUN, "")
+            is_foreign = machine.tags.get(OWNER) not in {None, self._ownership.owner}
             is_alike = run.isdecimal() and (named or group_of(node) in groups)
-            if is_foreign and is_alike and not one.is_over:
-                found.append(Namesake(one.id, node, int(run), one.alive))
-        return found
+            if is_foreign and is_alike and not machine.is_over:
+                namesakes.append(Namesake(machine.id, node, int(run), machine.alive))
+        return namesakes
 
     def destroy_namesake(self, machine: str) -> bool:
         """Destroy a machine from `list_namesakes`, and return whether it is gone."""

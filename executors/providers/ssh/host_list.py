@@ -60,9 +60,11 @@ def names_in(text: str) -> list[str]:
     for piece in _PIECE.findall(text) or [text]:
         parts = _BRACKETS.split(piece.strip() if "," in text else piece)
         spans = [_spans(part, text) for part in parts[1::2]]
-        count = math.prod(sum(len(numbers) for numbers, _ in each) for each in spans)
+        count = math.prod(sum(len(numbers) for numbers, _ in bracket) for bracket in spans)
         check_count(len(names) + count)
-        numbers = ([str(n).zfill(width) for span, width in each for n in span] for each in spans)
+        numbers = (
+            [str(n).zfill(width) for span, width in bracket for n in span] for bracket in spans
+        )
         for chosen in itertools.product(*numbers):
             parts[1::2] = chosen
             names.append("".join(parts))
@@ -72,12 +74,12 @@ def names_in(text: str) -> list[str]:
 def _spans(inside: str, text: str) -> list[tuple[range, int]]:
     """Parse bracket contents such as `01-04,07` into ranges, each with its zero-padded width."""
     spans = []
-    for found in map(_SPAN.fullmatch, inside.split(",")):
-        if found is None:
+    for match in map(_SPAN.fullmatch, inside.split(",")):
+        if match is None:
             raise HostsError(_A_RANGE, quoted(text))
-        if not (numbers := range(int(found[1]), int(found[2] or found[1]) + 1)):
+        if not (numbers := range(int(match[1]), int(match[2] or match[1]) + 1)):
             raise HostsError(_A_RANGE, quoted(text), "the smaller number comes first")
-        spans.append((numbers, len(found[1])))
+        spans.append((numbers, len(match[1])))
     return spans
 
 
@@ -131,21 +133,21 @@ def hosts_by_name(entries: object, file: str | os.PathLike[str] | None) -> dict[
     """
     if isinstance(entries, str | Mapping) or not isinstance(entries, Iterable):
         entries, file = [], None
-    found: dict[str, SshHost] = {}
+    hosts: dict[str, SshHost] = {}
     argument = "hosts_file"
     try:
         of_the_file = read_host_file(os.path.expanduser(file)) if file else []
         argument = "hosts"
         for entry in (*entries, *of_the_file):
             for host in hosts_in(_checked(entry)):
-                if found.setdefault(name_of(host), host) != host:
+                if hosts.setdefault(name_of(host), host) != host:
                     raise HostsError("each host only once", f"{quoted(host.host)} again")
-            check_count(len(found))
-        if not found:
+            check_count(len(hosts))
+        if not hosts:
             raise HostsError('a list such as ["gpu1", "gpu2"]', "no list of hosts")
     except HostsError as error:
         raise ValueError(f"{argument}: {error}") from None
-    return found
+    return hosts
 
 
 def _checked(entry: object) -> str | SshHost:

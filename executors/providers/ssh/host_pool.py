@@ -47,7 +47,7 @@ class Host:
         self.link, self.name = link, link.name
         self.directories: dict[str, Place] = {}
         """The host's node directories from all runs, by name."""
-        self.own: set[str] = set()
+        self.claimed: set[str] = set()
         """The directories that this process has claimed or inherited."""
         self.exited: set[str] = set()
         """The directories whose command has exited by itself."""
@@ -77,12 +77,12 @@ class Host:
             if directory["taken"] and name not in self.link.abandoned:
                 yield name, directory
 
-    def kept_slots(self, of_the_run: Mapping[str, str]) -> list[str]:
+    def kept_slots(self, run_tags: Mapping[str, str]) -> list[str]:
         """Return the directories that reserve a slot for a restarting node of the run with these
         tags.
         """
-        kept = (one for one in self.directories.items() if one[0].startswith(NEXT))
-        return [name for name, one in kept if of_the_run.items() <= one["tags"].items()]
+        kept = (item for item in self.directories.items() if item[0].startswith(NEXT))
+        return [name for name, directory in kept if run_tags.items() <= directory["tags"].items()]
 
     @property
     def load(self) -> Load:
@@ -103,7 +103,7 @@ class Host:
         """Drop a removed directory, which frees its slot."""
         self.directories.pop(name, None)
         self._load = None
-        self.own.discard(name)
+        self.claimed.discard(name)
         self.full_at = -math.inf
 
     async def look(self, age: float = 0.0) -> bool:
@@ -172,7 +172,7 @@ class HostPool:
         if not (host := self._host(name)).was_seen:
             unknown_slot = -len(host.directories) - 1
             host.add(directory, tags, unknown_slot, counts=True)
-        host.own.add(directory)
+        host.claimed.add(directory)
         host.link.known.add(directory)
 
     async def change(self, listed: dict[str, SshHost], slots: int | None) -> None:
@@ -197,7 +197,7 @@ class HostPool:
         """Disconnect from hosts that are no longer in the list and hold no slot of this process."""
         for name in self.hosts.keys() - self.listed.keys():
             host = self.hosts.get(name)
-            if host and name not in self.listed and not host.own:
+            if host and name not in self.listed and not host.claimed:
                 del self.hosts[name]
                 await self._links.give_back(host.link)
 
@@ -260,15 +260,15 @@ class HostPool:
         links = [host.link for host in self.hosts.values()]
         if all(link.fault and link.fault.lasts and not link.machine for link in links):
             raise ProviderError(some_faults([link.trouble() for link in links]))
-        found = {}
+        machines = {}
         for host in self.hosts.values():
             # A host may be in the list under two names.
             disk = host.link.machine.get("boot", host), host.link.machine.get("root")
             for name, directory in host.directories.items():
                 if tags.items() <= directory["tags"].items() and name not in host.link.abandoned:
                     machine, is_alive = f"{host.name}/{name}", self._is_alive(host, name)
-                    found[disk, name] = Machine(machine, name, directory["tags"], is_alive)
-        return [*found.values()]
+                    machines[disk, name] = Machine(machine, name, directory["tags"], is_alive)
+        return [*machines.values()]
 
     def _is_alive(self, host: Host, name: str) -> bool:
         """Return whether a directory's node counts as alive.  That includes a node on a silent host
@@ -304,7 +304,9 @@ class HostPool:
 async def look_at(hosts: Iterable[Host], age: float = 0.0) -> None:
     """List the directories of these hosts concurrently, skipping listings newer than `age`."""
     oldest = monotonic() - age
-    await asyncio.gather(*(one.look(age) for one in hosts if one.is_up and one.seen_at <= oldest))
+    await asyncio.gather(
+        *(host.look(age) for host in hosts if host.is_up and host.seen_at <= oldest)
+    )
 
 
 def some_faults(texts: Sequence[str]) -> str:

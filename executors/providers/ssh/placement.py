@@ -111,39 +111,39 @@ class Placement:
         """
         return self._pool.written_slots(host) if options.gpu else self._pool.slots_of(host)
 
-    async def capacity(self, who: PlacementRequest) -> list[tuple[Host, int | None]]:
+    async def capacity(self, request: PlacementRequest) -> list[tuple[Host, int | None]]:
         """Return the hosts that the node may use, best first, each with its free slots.
 
         The count is None if only GPUs limit the node.
         """
         await self._pool.await_others()
         await look_at(self._pool.hosts.values(), FRESH_S)
-        hosts, free, kept = await self._ranked(who), self._free(), next_of(who.name)
+        hosts, free, kept = await self._ranked(request), self._free(), next_of(request.name)
 
         def free_slots(host: Host) -> int | None:
             if not self._is_usable(host):
                 return 0
-            is_limited = self.limit(host.name, who.options) is not None
+            is_limited = self.limit(host.name, request.options) is not None
             return free[host.name] + (kept in host.directories) if is_limited else None
 
         return [(host, free_slots(host)) for host in hosts]
 
-    async def place(self, who: PlacementRequest, only: str | None = None) -> str:
+    async def claim_slot(self, request: PlacementRequest, only: str | None = None) -> str:
         """Claim a slot on the best host, or on the host `only`, and return the machine id.
 
         Raises NoSlot if the node has to wait, and ProviderError for other failures.
         """
         await self._pool.await_others()
         full, silent, faults, marked = [], [], [], []
-        for host in await self._ranked(who):
+        for host in await self._ranked(request):
             if only not in {None, host.name}:
                 continue
             if why := self.why_barred(host.name):
                 marked.append(why)
                 continue
             try:
-                if await self._claim(host, who):
-                    return f"{host.name}/{who.name}"
+                if await self._claim(host, request):
+                    return f"{host.name}/{request.name}"
                 full.append(host.name)
             except Unreachable as error:
                 silent.append(str(error))
@@ -154,7 +154,7 @@ class Placement:
         advice = "add hosts, raise `slots`, or end another run there"
         taken = [f"all places are taken on {some(full)}; {advice}"] if full else []
         why = some_faults([*taken, *marked, *silent, *faults]) or f"{only} has left the list"
-        lack = NoSlot(f"a free place: {why}", retry_after=self._pause(who.identity.node))
+        lack = NoSlot(f"a free place: {why}", retry_after=self._pause(request.identity.node))
         lack.kind = WaitKind.CORDONED_SLOT if marked else WaitKind.SLOT
         raise lack
 
@@ -185,7 +185,7 @@ class Placement:
 
     def _pause(self, node: LogicalNodeId) -> float:
         now = monotonic()
-        self._waiting = {one: until for one, until in self._waiting.items() if until > now}
+        self._waiting = {waiter: until for waiter, until in self._waiting.items() if until > now}
         pause = min(max(PAUSE_S, len(self._waiting) / ASKS_A_SECOND), PAUSE_MAX_S)
         pause *= random.uniform(0.5, 1.5)  # noqa: S311 - it only spreads them
         self._waiting[node] = now + pause + PAUSE_S
@@ -205,19 +205,19 @@ class Placement:
                 return ()
         return self._choices[1][choice]
 
-    async def _ranked(self, who: PlacementRequest) -> list[Host]:
+    async def _ranked(self, request: PlacementRequest) -> list[Host]:
         """Return the candidate hosts for a node, best first.
 
         A restarting node returns to its slot.  New nodes are spread out, away from hosts that other
         groups need.
         """
-        node, pool, kept = who.identity.node, self._pool, next_of(who.name)
-        for host in [one for one in pool.hosts.values() if kept in one.directories]:
+        node, pool, kept = request.identity.node, self._pool, next_of(request.name)
+        for host in [host for host in pool.hosts.values() if kept in host.directories]:
             await happens(host.link.up, host.link.down_since + RECONNECT_S - monotonic())
-            if host.name not in self.chosen(who.options.hosts):
+            if host.name not in self.chosen(request.options.hosts):
                 await self._drop(host, kept)
-        if not (chosen := self.chosen(who.options.hosts)):
-            cause = f'no host of provider {self._kind} matches hosts = "{who.options.hosts}"'
+        if not (chosen := self.chosen(request.options.hosts)):
+            cause = f'no host of provider {self._kind} matches hosts = "{request.options.hosts}"'
             raise ProviderError(f"{cause}; name a host or a label that it has", needs_user=True)
         free, failed = self._free(), self._failed.get(node, {})
         needed = self._needed_by_others(group_of(node), free)
@@ -226,9 +226,9 @@ class Placement:
 
         def rank(host: Host) -> tuple[int, ...]:
             is_kept = kept in host.directories and self._is_usable(host)
-            has_slot = is_kept or free[host.name] or self.limit(host.name, who.options) is None
+            has_slot = is_kept or free[host.name] or self.limit(host.name, request.options) is None
             return (
-                who.name not in host.directories,
+                request.name not in host.directories,
                 not has_slot,
                 host.name in unfit,
                 host.name in clashing,
@@ -239,15 +239,17 @@ class Placement:
                 claims[host] + host.load.nodes,
             )
 
-        hosts, avoided = (pool.hosts[n] for n in pool.listed if n in chosen), self._avoided(who)
-        hosts = (one for one in hosts if one.name not in avoided or who.name in one.directories)
+        hosts, avoided = (pool.hosts[n] for n in pool.listed if n in chosen), self._avoided(request)
+        hosts = (
+            host for host in hosts if host.name not in avoided or request.name in host.directories
+        )
         return sorted(hosts, key=rank)
 
-    def _avoided(self, who: PlacementRequest) -> Collection[str]:
+    def _avoided(self, request: PlacementRequest) -> Collection[str]:
         """Return the hosts that the node should avoid, or nothing if no other usable host fits."""
-        avoided = self.avoided(who.identity.node)
+        avoided = self.avoided(request.identity.node)
         others = (
-            self._pool.hosts[n] for n in (who.fitting() if avoided else ()) if n not in avoided
+            self._pool.hosts[n] for n in (request.fitting() if avoided else ()) if n not in avoided
         )
         return avoided if any(map(self._is_usable, others)) else ()
 
@@ -259,10 +261,12 @@ class Placement:
         def port(name: str) -> int | None:
             return port_of(ready_of(ready, name)) if (ready := checks.get(group_of(name))) else None
 
-        if (own := port(node)) is not None:
+        if (node_port := port(node)) is not None:
             hosts = {name: host for name, (_, host) in self._placed.items()}
             hosts |= {name: host.name for name, host in self._claiming.items()}
-            yield from (host for name, host in hosts.items() if name != node and port(name) == own)
+            yield from (
+                host for name, host in hosts.items() if name != node and port(name) == node_port
+            )
 
     def _is_usable(self, host: Host) -> bool:
         return host.is_up and self._pool.is_in_use(host)
@@ -272,18 +276,19 @@ class Placement:
         pool, claims = self._pool, Counter(self._claiming.values())
         usable = (host for host in pool.hosts.values() if self._is_usable(host))
         free = {
-            one.name: pool.slots_of(one.name) - claims[one] - one.load.counted for one in usable
+            host.name: pool.slots_of(host.name) - claims[host] - host.load.counted
+            for host in usable
         }
         return +Counter(free)
 
-    def _needed_by_others(self, own: str, free: Counter[str]) -> set[str]:
+    def _needed_by_others(self, own_group: str, free: Counter[str]) -> set[str]:
         """Return the hosts whose free slots are all needed by other groups that select
         those hosts."""
         groups = self.demand.groups() if self.demand else ()
         choosy = [
             (group, {*self.chosen(choice)})
             for group in groups
-            if group.provider == self._kind and group.group_id != own
+            if group.provider == self._kind and group.group_id != own_group
             if (choice := SshOptions.of(group.shape.options).hosts)
         ]
         if not choosy:
@@ -291,20 +296,20 @@ class Placement:
         placed = Counter(map(group_of, {*self._placed, *self._claiming}))
         needed: set[str] = set()
         for _, names in choosy:
-            inside = (group for group, its in choosy if its <= names)
+            inside = (group for group, group_hosts in choosy if group_hosts <= names)
             lack = (min(g.count, g.parallel or g.count) - placed[g.group_id] for g in inside)
-            if sum(max(0, each) for each in lack) >= sum(free[name] for name in names):
+            if sum(max(0, count) for count in lack) >= sum(free[name] for name in names):
                 needed |= names
         return needed
 
-    async def _claim(self, host: Host, who: PlacementRequest) -> bool:
-        link, node, kept = host.link, who.identity.node, next_of(who.name)
+    async def _claim(self, host: Host, request: PlacementRequest) -> bool:
+        link, node, kept = host.link, request.identity.node, next_of(request.name)
         if not host.is_up:
             raise Unreachable(link.trouble())
-        if who.name in link.abandoned:
+        if request.name in link.abandoned:
             raise Unreachable(f"{host.name}: the place of the last try is still being removed")
-        slots = self.limit(host.name, who.options)
-        has_right = slots is None or kept in host.directories or who.name in host.directories
+        slots = self.limit(host.name, request.options)
+        has_right = slots is None or kept in host.directories or request.name in host.directories
         if not has_right and monotonic() < host.full_at + PAUSE_S:
             return False
         self._claiming[node] = host
@@ -312,7 +317,7 @@ class Placement:
             # A claim waits for its answer until the connection breaks, and a listing only briefly.
             if kept not in host.directories and not await host.look(FRESH_S) and host.is_late:
                 raise Unreachable(f"{host.name}: no answer for {LISTING_S:g} s")
-            is_granted = await self._ask(host, who.name, who.tags, slots, takes=kept)
+            is_granted = await self._ask(host, request.name, request.tags, slots, takes=kept)
         finally:
             del self._claiming[node]
         if not is_granted:
@@ -322,10 +327,10 @@ class Placement:
         host.forget(kept)
         self._holders.pop((host.name, kept), None)
         if not self._pool.is_in_use(host):  # The host was drained or removed during the claim.
-            link.abandon(who.name)
-            host.forget(who.name)
+            link.abandon(request.name)
+            host.forget(request.name)
             return False
-        self._placed[node], self._last_hosts[node] = (who.identity, host.name), host.name
+        self._placed[node], self._last_hosts[node] = (request.identity, host.name), host.name
         self._waiting.pop(node, None)
         return True
 
@@ -333,7 +338,7 @@ class Placement:
         self, host: Host, name: str, tags: dict[str, str], slots: int | None, takes: str
     ) -> bool:
         """Ask the host's agent for a slot, and return whether it was granted."""
-        host.own.add(name)
+        host.claimed.add(name)
         slot = None
         try:
             answer = await host.link.ask("claim", name=name, tags=tags, slots=slots, takes=takes)
@@ -345,7 +350,7 @@ class Placement:
             raise
         finally:
             if slot is None:
-                host.own.discard(name)
+                host.claimed.discard(name)
         return slot is not None
 
     # -- keeping ----------------------------------------------------------------------------------
@@ -397,14 +402,14 @@ class Placement:
             with suppress(ProviderError):  # Without an agent it is soon free anyway.
                 await host.link.ask("drop", name=name)
 
-    async def tidy(self, of_the_run: Mapping[str, str]) -> None:
+    async def tidy(self, run_tags: Mapping[str, str]) -> None:
         """Claim reserved slots again after a reconnect, and free those that no node needs any more.
 
         This is polled, because a provider is not notified when a node without a lease leaves the
         shape.
         """
         hosts = self._pool.hosts.values()
-        kept = [(host, name) for host in hosts for name in host.kept_slots(of_the_run)]
+        kept = [(host, name) for host in hosts for name in host.kept_slots(run_tags)]
         await asyncio.gather(*(self._tidy(host, name) for host, name in kept))
         await self._pool.let_go_of_unused()
 

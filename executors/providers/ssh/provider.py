@@ -122,8 +122,8 @@ class SshProvider(MachinesProvider):
 
     def list_runs(self) -> Sequence[RunId]:
         """Return the runs of this owner that have a node directory on any host."""
-        found = self._links.run(self._pool.list({OWNER: self._ownership.owner}))
-        return self._ownership.runs(one.tags for one in found)
+        machines = self._links.run(self._pool.list({OWNER: self._ownership.owner}))
+        return self._ownership.runs(machine.tags for machine in machines)
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:
         """Start using `demand` to decide which nodes keep their slots between attempts."""
@@ -145,7 +145,7 @@ class SshProvider(MachinesProvider):
         together.
         """
         hosts_for = self._placement.chosen
-        chosen = [(one, hosts_for(SshOptions.of(one.shape.options).hosts)) for one in groups]
+        chosen = [(group, hosts_for(SshOptions.of(group.shape.options).hosts)) for group in groups]
         findings = self._links.run(_findings_of_hosts(self._pool, chosen))
         for group, names in chosen:
             sites = [HostSite(self._links, self._pool.hosts[name].link) for name in names]
@@ -188,8 +188,8 @@ class SshProvider(MachinesProvider):
         """Return the names of those nodes that have a slot or could get one now.  Claims
         nothing."""
         has_slot, name = self._placement.has_slot, self._ownership.name
-        placed = {one.node for one in nodes if has_slot(one.node, name(one))}
-        others = {one: spec for one, spec in nodes.items() if one.node not in placed}
+        placed = {identity.node for identity in nodes if has_slot(identity.node, name(identity))}
+        others = {identity: spec for identity, spec in nodes.items() if identity.node not in placed}
         return {*placed, *those_that_fit(others, self._hosts.capacity, self._gpus.surveys)}
 
     def mark_host(self, run_id: RunId, host: str, mark: Cordon | None) -> Sequence[str]:
@@ -229,9 +229,14 @@ class SshProvider(MachinesProvider):
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
         """Return `HOST:PATH` for each folder that holds unfetched outputs of the run."""
-        own, kept = self._ownership.tags_of_run(run_id), self._links.run(self._kept(waits=False))
-        folders = ((host, *one) for host in kept for one in kept[host].items())
-        return [f"{host}:{path}" for host, path, tags in folders if own.items() <= tags.items()]
+        run_tags, kept = (
+            self._ownership.tags_of_run(run_id),
+            self._links.run(self._kept(waits=False)),
+        )
+        folders = ((host, *folder) for host in kept for folder in kept[host].items())
+        return [
+            f"{host}:{path}" for host, path, tags in folders if run_tags.items() <= tags.items()
+        ]
 
     async def _kept(self, *, waits: bool) -> dict[str, dict[str, dict[str, str]]]:
         links = self._links.connected()
@@ -251,7 +256,7 @@ class SshProvider(MachinesProvider):
     def unchecked(self, run_id: RunId) -> Sequence[Unchecked]:
         """Describe the hosts that could not be checked for leftover nodes of the run."""
         had, marks = nodes_by_host(filter(self.owns, given_up(run_id))), self.marks(run_id)
-        run, found = self._runner.run_name or str(run_id), []
+        run, unchecked = self._runner.run_name or str(run_id), []
         for host, nodes in had.items():
             if marks.get(host) == "gone":
                 text = f"{host} is declared gone, with {nodes}; {what_next(host)}"
@@ -261,12 +266,15 @@ class SshProvider(MachinesProvider):
                 text = f"{host} does not answer, and may still run {nodes}; {way}"
             else:
                 text = f"{host} does not answer, and may still run {nodes}; {what_next(host)}"
-            found.append(Unchecked(text, is_doubtful=marks.get(host) != "gone"))
+            unchecked.append(Unchecked(text, is_doubtful=marks.get(host) != "gone"))
         hosts = self._pool.hosts.copy().values()
-        if others := {one.name for one in hosts if not (one.is_up or one.was_seen)} - had.keys():
+        if (
+            others := {host.name for host in hosts if not (host.is_up or host.was_seen)}
+            - had.keys()
+        ):
             text = f"no answer from {some(sorted(others))}; run `gc FILE` when that has changed"
-            found.append(Unchecked(text, is_doubtful=False))
-        return found
+            unchecked.append(Unchecked(text, is_doubtful=False))
+        return unchecked
 
     # -- `Rents`, `Prepaid` and `FindsNamesakes`: hosts cost nothing ------------------------------
 
@@ -292,12 +300,12 @@ class SshProvider(MachinesProvider):
 
 
 async def _report(pool: HostPool, host: Host, ownership: Ownership, run_id: RunId) -> HostReport:
-    answers, link, of_the_run = await host.look(), host.link, ownership.tags_of_run(run_id)
-    entry, kept = pool.listed.get(host.name), host.kept_slots(of_the_run)
+    answers, link, run_tags = await host.look(), host.link, ownership.tags_of_run(run_id)
+    entry, kept = pool.listed.get(host.name), host.kept_slots(run_tags)
     nodes = {
         name: identity
         for name, directory in host.directories.items()
-        if name not in link.abandoned and (directory["taken"] or name in host.own)
+        if name not in link.abandoned and (directory["taken"] or name in host.claimed)
         if (identity := ownership.identity(directory["tags"])) and identity.run_id == run_id
     }
     others = {p["slot"] for name, p in host.taken() if name not in nodes and name not in kept}
@@ -379,9 +387,9 @@ async def _about_host(link: Link) -> Finding:
     await happens(link.tried, LOGIN_S)
     if link.up.is_set():
         return Finding(f"host {link.name}", "ok", "the login works, and Python runs")
-    said = split_advice(str(link.fault or f"no answer within {LOGIN_S:g} s"))
-    advice = said.advice or "see whether `ssh` gets a shell there"
-    return Finding(f"host {link.name}", "error", said.cause, advice)
+    explanation = split_advice(str(link.fault or f"no answer within {LOGIN_S:g} s"))
+    advice = explanation.advice or "see whether `ssh` gets a shell there"
+    return Finding(f"host {link.name}", "error", explanation.cause, advice)
 
 
 def those_that_fit(
@@ -404,11 +412,11 @@ def those_that_fit(
             for site, slots in capacity[spec.group_id]
             if slots is None or placed[site.name] < slots
         ]
-        found = surveys.of((site for site, _ in free), SURVEY_S) if requirement else {}
+        surveyed = surveys.of((site for site, _ in free), SURVEY_S) if requirement else {}
         for site, slots in free:
-            devices = choose(requirement, found[site.name], "", given) if requirement else []
+            devices = choose(requirement, surveyed[site.name], "", given) if requirement else []
             if devices or requirement is None:
-                given.update(one["uuid"] for one in devices)
+                given.update(device["uuid"] for device in devices)
                 placed[site.name] += slots is not None
                 yield identity.node
                 break

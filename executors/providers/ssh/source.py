@@ -96,7 +96,7 @@ class Cordons:
     def _write(self, marks: _Stored) -> bool:
         with suppress(OSError):
             self._path.parent.mkdir(0o700, parents=True, exist_ok=True)
-        stored = {host: sorted(each) for host, each in marks.items() if each}
+        stored = {host: sorted(host_marks) for host, host_marks in marks.items() if host_marks}
         return replace_file(str(self._path), msgspec.json.encode(stored))
 
 
@@ -227,10 +227,12 @@ class Hosts:
 
     def capacity(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Capacities:
         """Return the hosts that the node may use, best first, each with its free slots."""
-        hosts = self._links.run(self.placement.capacity(self._applicant(identity, spec)))
+        hosts = self._links.run(self.placement.capacity(self._placement_request(identity, spec)))
         return [(HostSite(self._links, host.link), free) for host, free in hosts]
 
-    def _applicant(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> PlacementRequest:
+    def _placement_request(
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec
+    ) -> PlacementRequest:
         tags = self._runner.tags(identity, spec)
         options = SshOptions.of(spec.shape.options)
         fitting = partial(self._fitting, options.hosts, requirement_of(spec))
@@ -252,8 +254,8 @@ class Hosts:
     def _claim(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> str:
         site, wait = self.gpus.site_of(identity), None
         try:
-            who = self._applicant(identity, spec)
-            return self._links.run(self.placement.place(who, site.name if site else None))
+            request = self._placement_request(identity, spec)
+            return self._links.run(self.placement.claim_slot(request, site.name if site else None))
         except NoSlot as lack:
             wait = Wait(str(lack), in_line=True, kind=lack.kind)
             raise
@@ -273,11 +275,11 @@ class Hosts:
         record = self._record(identity)
         if record.machine and self._is_alive(record.machine) is not None:
             return LeaseCreated(self._lease(record.machine))
-        if (found := self._find(identity, record.machine)) is None:
+        if (listed := self._find(identity, record.machine)) is None:
             return None
         if not record.was_looked_up:
-            record.machine = found.lease.lease_id
-        return LeaseCreated(found.lease)
+            record.machine = listed.lease.lease_id
+        return LeaseCreated(listed.lease)
 
     def _is_alive(self, machine: str) -> bool | None:
         return self._links.run(self.pool.is_alive(machine, is_fresh=True))
@@ -286,19 +288,19 @@ class Hosts:
         """Search all hosts for the attempt's lease, preferring the given id, and then a
         live lease."""
         return max(
-            (one for one in self._list(identity.run_id) if one.identity == identity),
-            key=lambda one: (one.lease.lease_id == machine, one.state is LeaseState.LIVE),
+            (listed for listed in self._list(identity.run_id) if listed.identity == identity),
+            key=lambda listed: (listed.lease.lease_id == machine, listed.state is LeaseState.LIVE),
             default=None,
         )
 
     def _list(self, run_id: RunId) -> list[ListedLease]:
         self.serve(run_id)
         leases = []
-        for one in self._links.run(self.pool.list(self._ownership.tags_of_run(run_id))):
-            if (identity := self._ownership.identity(one.tags)) is not None:
-                state = LeaseState.LIVE if one.alive else LeaseState.DEAD
-                digest = one.tags.get(DIGEST, "")
-                leases.append(ListedLease(identity, self._lease(one.id), state, "", digest))
+        for machine in self._links.run(self.pool.list(self._ownership.tags_of_run(run_id))):
+            if (identity := self._ownership.identity(machine.tags)) is not None:
+                state = LeaseState.LIVE if machine.alive else LeaseState.DEAD
+                digest = machine.tags.get(DIGEST, "")
+                leases.append(ListedLease(identity, self._lease(machine.id), state, "", digest))
         return leases
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
@@ -307,8 +309,8 @@ class Hosts:
         """
         listed = self._list(run_id)
         self._links.run(self.tidy(run_id))
-        for one in listed:
-            if one.state is LeaseState.DEAD and (node := self._runner.nodes.get(one.identity)):
+        for lease in listed:
+            if lease.state is LeaseState.DEAD and (node := self._runner.nodes.get(lease.identity)):
                 self._links.run(node.machine_has_stopped())
         return listed
 
@@ -397,14 +399,14 @@ class Hosts:
             return survey is not None and len(fitting(requirement, survey)) >= requirement.count
 
         chosen = self.placement.chosen(choice)
-        return [one for one in chosen if not requirement or has_gpus(one, requirement)]
+        return [host for host in chosen if not requirement or has_gpus(host, requirement)]
 
     def _node_unless_gone(self, identity: AttemptIdentity, machine: str) -> Node | None:
         """Return the attempt's node, or None if it is gone.  Raises ProviderError if it runs
         elsewhere.
         """
         node = self._node(identity, machine)
-        if node is None and (found := self._find(identity)) and found.state is LeaseState.LIVE:
+        if node is None and (listed := self._find(identity)) and listed.state is LeaseState.LIVE:
             raise ProviderError("its machine has no address now")
         return node
 

@@ -27,19 +27,21 @@ def sweep(given_up: Collection[GivenUp], seconds: float, stop: threading.Event) 
         with suppress(ProviderError, ValueError):  # Its nodes stay noted.
             settings = Settings(login.python, login.ssh_config, login.state_dir, 0.0, 0.0)
             abandoned = Abandoned(login)
-            link = Link(parse_host(login.host), settings, lambda it: abandoned.reload(it.machine))
+            link = Link(
+                parse_host(login.host), settings, lambda changed: abandoned.reload(changed.machine)
+            )
             link.abandoned = abandoned  # It removes them as soon as it is up.
             try:
                 await _await_login(link, seconds, stop)
                 await await_removals(link, stop)
-                kept, ours = await kept_on(link), [one.tags for one in given_up]
+                kept, ours = await kept_on(link), [node.tags for node in given_up]
                 return [f"{link.name}:{path}" for path, tags in kept.items() if tags in ours]
             finally:
                 await link.close()
         return []
 
     async def sweep_all() -> list[list[str]]:
-        return await asyncio.gather(*map(sweep_host, {one.login for one in given_up}))
+        return await asyncio.gather(*map(sweep_host, {node.login for node in given_up}))
 
     return sorted({folder for folders in asyncio.run(sweep_all()) for folder in folders})
 

@@ -111,7 +111,7 @@ class Bulk:
         self._has_room.set()
         return data
 
-    def _wait_until(self, holds: Callable[[], object], seconds: float) -> None:
+    def _wait_until(self, condition: Callable[[], object], seconds: float) -> None:
         """Run the event loop until the condition is true.  Raises Fault after `seconds` without
         data.
 
@@ -120,15 +120,15 @@ class Bulk:
         """
         idle = 0
         _raise_if_set(self._cancelled)
-        while not holds():
+        while not condition():
             if self._end is not None:
                 raise self._end
             if idle * LOOK_S >= seconds:
                 raise self._link.broken(f"no data for {seconds:g} s")
             self._has_moved = self._loop.create_future()
-            look = self._loop.call_later(LOOK_S, lambda: self._wake(has_moved=False))
+            timer = self._loop.call_later(LOOK_S, lambda: self._wake(has_moved=False))
             idle = 0 if self._loop.run_until_complete(self._has_moved) else idle + 1
-            look.cancel()
+            timer.cancel()
             _raise_if_set(self._cancelled)
 
     def _wake(self, *, has_moved: bool = True) -> None:
@@ -156,14 +156,14 @@ class Bulk:
         self._wake()
 
     async def _why_closed(self) -> Exception:
-        words = b""
+        stderr = b""
         with suppress(Exception):
             async with asyncio.timeout(0.5):
                 while data := await self._channel.stderr.read(4096):
-                    words = words[-4096:] + data
-        if (said := last_line(words, self._link.settings.secrets)).startswith(FAILED):
-            return AgentFailed(said.removeprefix(FAILED))
-        return self._link.broken("it was closed", said)
+                    stderr = stderr[-4096:] + data
+        if (message := last_line(stderr, self._link.settings.secrets)).startswith(FAILED):
+            return AgentFailed(message.removeprefix(FAILED))
+        return self._link.broken("it was closed", message)
 
 
 def _raise_if_set(cancelled: threading.Event) -> None:

@@ -31,7 +31,7 @@ from cluster_reconciler.executors.providers.remote.transport.channel import Faul
 from cluster_reconciler.messages import Fetched, Saved
 
 
-class _Found(Struct, frozen=True):
+class _Header(Struct, frozen=True):
     mark: Annotated[str, Meta(pattern=r"\A[0-9a-f]{12}\Z")]
     ago: Annotated[float, Meta(ge=0, le=1e10)]
 
@@ -61,16 +61,16 @@ def copy(node: Node, order: CopyOrder, quiet: float = QUIET_S) -> Saved:
         nonlocal written
         with open_bulk(node.link, request, order.cancelled) as bulk:
             reader = Reader(bulk.pieces())
-            found = msgspec.json.decode(
-                b"".join(itertools.islice(reader.section(), 2)), type=_Found
+            header = msgspec.json.decode(
+                b"".join(itertools.islice(reader.section(), 2)), type=_Header
             )
-            written = time.time() - found.ago
+            written = time.time() - header.ago
             receive_tree(node.link, bulk, reader, transfer, About())
             for path, error in transfer.failed.items():
                 raise ProviderError(f"{path[:200]!r} cannot be read: {error}")
             if [*itertools.islice(reader.section(), 2)] != [WHOLE]:
                 raise ProviderError("its machine has not confirmed the copy")
-        transfer.folder = f"{order.home}/{name_of_copy(found.mark)}"
+        transfer.folder = f"{order.home}/{name_of_copy(header.mark)}"
         return ()
 
     try:

@@ -148,8 +148,8 @@ class Download:
         if about.unchanged:
             names = ", ".join(map(quoted, about.unchanged[:3]))
             # A sweep's tasks normally see each other's files, which needs no warning.
-            tell = logger.warning if about.missing else logger.info
-            tell(_UNCHANGED, transfer.folder, names + " and more" * (len(about.unchanged) > 3))
+            log = logger.warning if about.missing else logger.info
+            log(_UNCHANGED, transfer.folder, names + " and more" * (len(about.unchanged) > 3))
         return [path for index, path in enumerate(self._paths) if index in about.missing]
 
     def _over_the_link(self, transfer: Transfer, request: Message) -> About | None:
@@ -257,11 +257,11 @@ class Rescue(Struct):
             return Fetching(size + answer.done, size + answer.total)
         fetches.cancel(identity)
         if answer is not None:
-            self.saved = [one for one in self.paths if os.path.lexists(f"{self.folder}/{one}")]
-        self._tell(node.user)
+            self.saved = [path for path in self.paths if os.path.lexists(f"{self.folder}/{path}")]
+        self._log_result(node.user)
         return self.fetched
 
-    def _tell(self, identity: AttemptIdentity) -> None:
+    def _log_result(self, identity: AttemptIdentity) -> None:
         if self.saved:
             rest = f", except {self.left_out} beyond {RESCUE_BYTES_MAX / 1e9:g} GB"
             text = _AFTER_A_TYPO if self.fetched.missing else _WITHOUT_OUTPUTS
@@ -296,7 +296,9 @@ def rescue_undeclared(links: Links, node: Node) -> Rescue | None:
 def rescued_of(run_id: RunId) -> list[str]:
     """Return the folders in the state directory that hold rescued files of this run."""
     folders = map(str, (default_state_dir() / UNFETCHED).glob("cr-*"))
-    return sorted(one for one in folders if (by := origins.read(one)) and by.run_id == run_id)
+    return sorted(
+        folder for folder in folders if (origin := origins.read(folder)) and origin.run_id == run_id
+    )
 
 
 def _rescue(fetched: Fetched, target: str, links: Links, node: Node) -> Rescue | None:

@@ -58,8 +58,8 @@ async def open_exec(node: Node, request: Request | Sync) -> socket.socket:
         order = {"t": "sync", "work": where["work"], "home": setting.env.get("HOME")}
         order |= {"path": request.path.hex(), "name": request.name.hex()}
         instead = partial(asyncio.get_running_loop().call_soon_threadsafe, on_link)
-        given = node, {**order, "is_lenient": request.is_lenient}, Client(ours), instead
-        threading.Thread(target=_relay_beside, args=given, name="exec", daemon=True).start()
+        arguments = node, {**order, "is_lenient": request.is_lenient}, Client(ours), instead
+        threading.Thread(target=_relay_beside, args=arguments, name="exec", daemon=True).start()
     else:
         on_link()
     return theirs
@@ -105,7 +105,7 @@ class _Relay:
         with self._client:
             try:
                 self._ask("open", **opening)  # If it fails, so do the reads.
-                work = self._upwards(), self._downwards(first), self._until_left()
+                work = self._copy_output(), self._copy_input(first), self._until_left()
                 self._tasks.update(ends := [*map(asyncio.create_task, work)])
                 await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             finally:
@@ -128,7 +128,7 @@ class _Relay:
         task.add_done_callback(forget)
         return task
 
-    async def _upwards(self) -> None:
+    async def _copy_output(self) -> None:
         """Copy the node's output to the client, with more reads in flight as the output grows."""
         reads = deque([self._ask("read"), self._ask("read"), self._ask("read")])
         while data := base64.b64decode((await reads.popleft())["data"]):
@@ -136,7 +136,7 @@ class _Relay:
             is_growing = len(data) == PIECE_BYTES and len(reads) + 1 < PIECES_AT_ONCE
             reads.extend(self._ask("read") for _ in range(1 + is_growing))
 
-    async def _downwards(self, first: bytes) -> None:
+    async def _copy_input(self, first: bytes) -> None:
         writes: deque[asyncio.Task[Message]] = deque()
         async for data in self._input(first):
             writes.append(self._ask("write", data=base64.b64encode(data).decode()))

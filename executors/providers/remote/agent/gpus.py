@@ -53,8 +53,8 @@ class HostSite(Struct, frozen=True):
         with suppress(ProviderError):
             self._ask("let_go_gpus", key=key)
 
-    def _ask(self, what: str, **fields: object) -> Message:
-        return self.links.run(self.link.ask_within(ANSWER_S, what, **fields))
+    def _ask(self, request: str, **fields: object) -> Message:
+        return self.links.run(self.link.ask_within(ANSWER_S, request, **fields))
 
 
 class NodeGpus(Struct, frozen=True):
@@ -65,7 +65,7 @@ class NodeGpus(Struct, frozen=True):
     site: HostSite
     requirement: Requirement | None
 
-    def found(self, uuids: Sequence[str]) -> dict[str, str]:
+    def adopt(self, uuids: Sequence[str]) -> dict[str, str]:
         """Record the GPUs that the node's folder lists, and return the variables for an
         exec there."""
         self.queue.note(self.identity, self.site, uuids)
@@ -91,5 +91,7 @@ async def inventory(link: Link, nodes: Mapping[str, str]) -> tuple[HostGpu, ...]
 
     with suppress(ProviderError):
         devices = (await link.ask_within(ANSWER_S, "gpus"))["devices"]
-        return tuple(HostGpu(one["index"], one["name"], user_of(one)) for one in devices)
+        return tuple(
+            HostGpu(device["index"], device["name"], user_of(device)) for device in devices
+        )
     return ()

@@ -188,14 +188,14 @@ class Link:
         """Return a message with the link's name and the reason why it is down."""
         return f"{self.name}: {self.fault or 'connection: no answer yet'}"
 
-    def broken(self, cause: str, said: str = "") -> Fault:
+    def broken(self, cause: str, last_output: str = "") -> Fault:
         """Build the Fault for a broken connection, quoting the connecting program's last output."""
         if not (isinstance(address := self.address, CommandAddress) and self.is_relayed):
-            cause = f"{cause} ({said})" if said else cause
+            cause = f"{cause} ({last_output})" if last_output else cause
             return Fault(Phase.CONNECTION, f"{cause}; {_CHECK}")
         program = next((word for word in address.words if word != "env" and "=" not in word), "")
-        said = said or f"`{os.path.basename(program)}` gives no reason"
-        return Fault(Phase.CONNECTION, f"{cause} ({said}); it is tried again")
+        last_output = last_output or f"`{os.path.basename(program)}` gives no reason"
+        return Fault(Phase.CONNECTION, f"{cause} ({last_output}); it is tried again")
 
     async def ask(self, what: str, **fields: object) -> Message:
         """Send a request to the agent and return its answer.
@@ -332,7 +332,7 @@ class Link:
             }
         )
         work = self._read(channel), self._ping(), self._read_errors(channel)
-        tasks = reading, pinging, errors = [asyncio.create_task(one) for one in work]
+        tasks = reading, pinging, errors = [asyncio.create_task(coroutine) for coroutine in work]
         try:
             await asyncio.wait([reading, pinging], return_when=asyncio.FIRST_COMPLETED)
             if reading.done():
@@ -343,8 +343,10 @@ class Link:
             cause = "it was closed" if reading.done() else f"no answer for {self.silence:g} s"
             if self.is_relayed and reading.done():
                 await asyncio.wait([errors], timeout=0.1)
-            said = last_line(self._last_words, self.settings.secrets) if self.is_relayed else ""
-            self.fault = self.broken(cause, said)
+            last_output = (
+                last_line(self._last_words, self.settings.secrets) if self.is_relayed else ""
+            )
+            self.fault = self.broken(cause, last_output)
             return self.fault
         finally:
             for task in tasks:
@@ -353,16 +355,16 @@ class Link:
 
     def _no_agent(self, *, has_ended: bool) -> Fault:
         secrets = self.settings.secrets
-        said = last_line(self._last_words, secrets) or last_line(self._greeting, secrets)
+        last_output = last_line(self._last_words, secrets) or last_line(self._greeting, secrets)
         # A program that reaches a machine also fails while that boots.
         lasts = not self.machine and not isinstance(self.address, CommandAddress)
-        fault = no_python(said if has_ended else None, self.settings.python, lasts=lasts)
+        fault = no_python(last_output if has_ended else None, self.settings.python, lasts=lasts)
         if not self.is_relayed or (has_ended and fault.phase is Phase.PYTHON):
             return fault
         cause = "it cannot be made" if has_ended else f"no answer for {PYTHON_S:g} s"
         if isinstance(self.address, CommandAddress) and not has_ended:
-            said = said or self.address.if_silent
-        return self.broken(cause, said)
+            last_output = last_output or self.address.if_silent
+        return self.broken(cause, last_output)
 
     def _went_down(self) -> None:
         # If our end of this connection reaches the agent, it must not look like our death.

@@ -100,8 +100,11 @@ class Links:
 
     def tries(self, login: Login) -> bool:
         """Return whether a link exists with this login's host, SSH config and state directory."""
-        own, links = self.login_of(login.host), self._links.copy().values()
-        is_alike = (own.ssh_config, own.state_dir) == (login.ssh_config, login.state_dir)
+        our_login, links = self.login_of(login.host), self._links.copy().values()
+        is_alike = (our_login.ssh_config, our_login.state_dir) == (
+            login.ssh_config,
+            login.state_dir,
+        )
         return is_alike and any(link.name == login.host for link in links)
 
     def take(self, address: Address) -> Link:
@@ -125,8 +128,8 @@ class Links:
 
     async def try_now(self, link: Link | None = None) -> None:
         """Make this link, or all links if None, try to reconnect at once."""
-        for one in [link] if link else self._links.values():
-            one.try_now()
+        for target in [link] if link else self._links.values():
+            target.try_now()
 
     def abandon(self, link: Link, name: str, tags: Mapping[str, str]) -> None:
         """Have a node's directory removed once the machine answers.  For an SSH host, also record

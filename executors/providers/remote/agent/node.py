@@ -86,9 +86,9 @@ STARTS_MAX = 3
 """The most times that a keeper is started for one life, if it keeps failing to begin that life."""
 
 
-def directory_of(own: str, machine: AttemptIdentity, user: AttemptIdentity) -> str:
+def directory_of(machine_directory: str, machine: AttemptIdentity, user: AttemptIdentity) -> str:
     """Return the directory in which `user` works: the machine's, or a task directory inside it."""
-    return own if user == machine else f"{own}/{PLACE}{user.attempt}"
+    return machine_directory if user == machine else f"{machine_directory}/{PLACE}{user.attempt}"
 
 
 class Session(KeeperReports):
@@ -157,31 +157,31 @@ class Session(KeeperReports):
         what = f"the rest of its log after its command's end: {self._backlog / 1e6:.1f} MB so far"
         return Wait(what, kind=WaitKind.LOG)
 
-    def is_due(self, found: Message) -> bool:
+    def is_due(self, answer: Message) -> bool:
         """Return whether to start the life, given the agent's answer to an attach.
 
         If the life has already ended, its end is reported.
         """
-        verdict = found["verdict"]
+        verdict = answer["verdict"]
         if verdict == "start" and self.starts >= STARTS_MAX:
             raise AgentFailed(self.refusal or keeper_gone(has_booted=False))
         if not isinstance(verdict, str):
             self.end_life(life_end(verdict))
         return verdict == "start" and self.end is None
 
-    def is_new(self, found: Message, boot: str, *, takes_over: bool) -> bool:
+    def is_new(self, answer: Message, boot: str, *, takes_over: bool) -> bool:
         """Return whether to start the command of a node without lives, given the answer to an
         attach.
 
         If the command has already ended, the session fails.  `boot` is the machine's current boot
         id.
         """
-        start = found["start"]
-        if found["runs"]:
-            if not found["fits"]:
+        start = answer["start"]
+        if answer["runs"]:
+            if not answer["fits"]:
                 self.fail(ANOTHER_BOOT)
             return False
-        end = end_in(found["state"])
+        end = end_in(answer["state"])
         is_ours = self.was_heard or start.get("key") == self.key
         # A command that was only stopped, as for lack of a reconciler, may use its machine again.
         has_exited = takes_over and end is not None and end.exit_code is not None
@@ -267,8 +267,8 @@ class Node:
         machine does not keep its disk.
         """
         self._amended: Lifecycle | None = None
-        self._untold: Lifecycle | None = None
-        self._telling: asyncio.Task[None] | None = None
+        self._unsent_amendment: Lifecycle | None = None
+        self._amending: asyncio.Task[None] | None = None
         self._is_unused = not is_inherited
         """Whether no command or setup has ever started in the node's folder."""
         self._links, self._tags, self._withheld = links, tags, withheld
@@ -294,7 +294,7 @@ class Node:
         self.user, self.name = user, directory_of(machine_of(self.name), self.identity, user)
         self.session, self.copied, self.heard, self._planned = None, None, {}, math.inf
         self._fence, self._has_lived, self._fetched = 0, False, ()
-        self._amended = self._untold = None
+        self._amended = self._unsent_amendment = None
         # Mark the folder as used, so that a refused start costs a try and cannot repeat for ever.
         self._is_unused, self._takes_over = False, self._is_inherited
 
@@ -365,19 +365,19 @@ class Node:
         return FOREVER if finishes else lifecycle.fetch_timeout.total_seconds()
 
     def _pass_on(self, lifecycle: Lifecycle) -> None:
-        self._untold = lifecycle
-        if self._telling is None or self._telling.done():
-            self._telling = asyncio.create_task(self._tell())
+        self._unsent_amendment = lifecycle
+        if self._amending is None or self._amending.done():
+            self._amending = asyncio.create_task(self._send_amendments())
 
-    async def _tell(self) -> None:
-        while not self.is_forgotten and (lifecycle := self._untold) is not None:
-            self._untold, seconds = None, self._outputs_wait(lifecycle)
+    async def _send_amendments(self) -> None:
+        while not self.is_forgotten and (lifecycle := self._unsent_amendment) is not None:
+            self._unsent_amendment, seconds = None, self._outputs_wait(lifecycle)
             try:
                 await self.link.ask(
                     "amend", name=self.name, outputs=lifecycle.outputs, fetch_timeout=seconds
                 )
             except Unreachable:
-                self._untold = self._untold or lifecycle
+                self._unsent_amendment = self._unsent_amendment or lifecycle
                 await asyncio.sleep(RECONNECT_S / 10)
             except ProviderError as error:
                 logger.warning(
@@ -486,7 +486,7 @@ class Node:
         self.link.listeners[self.name] = take
         await self.link.ask_within(UNREAD_S, "unread", name=self.name, key=key)
 
-    async def _end(self, what: str, **fields: object) -> Message | None:
+    async def _end(self, request: str, **fields: object) -> Message | None:
         """Send a stop or remove request, and return the agent's answer.
 
         If the machine is silent, raise Unreachable while the node may still run, and then return
@@ -498,7 +498,7 @@ class Node:
         fields |= {"stop_time": self.timeout.stop_time, "is_shared": self._is_shared}
         done = None
         try:
-            done = await self.link.ask(what, **{"name": self.name} | fields)
+            done = await self.link.ask(request, **{"name": self.name} | fields)
         except Unreachable as error:
             if self._may_run and (seconds := self.timeout.stopped_at() - monotonic()) > 0:
                 self.waits(Wait(f"an answer of {self.link.name}", seconds, unreachable=True))
@@ -663,7 +663,7 @@ class Node:
 
     async def _attach_or_begin(self, session: Session) -> None:
         link = self.link
-        found = await link.ask(
+        answer = await link.ask(
             "attach",
             name=self.name,
             hello=self._hello(session),
@@ -675,51 +675,51 @@ class Node:
             fence=self._fence,
             hold=self.timeout.hold_of(session.asked),
         )
-        self.code = fingerprint_in(found["code"])
-        self.began = monotonic() - found["age"] if self.began is None else self.began
-        self._planned = math.inf if found["stop_in"] is None else None
+        self.code = fingerprint_in(answer["code"])
+        self.began = monotonic() - answer["age"] if self.began is None else self.began
+        self._planned = math.inf if answer["stop_in"] is None else None
         for call in self.on_attach:
             call()
         if self.gpus is not None:
-            session.spec["env"].update(self.gpus.found(found["gpus"]))
-        self._may_run |= found["runs"]
-        self._is_unused = not (self._has_lived or found["has_lived"] or found["runs"])
-        if found["runs"] and found["start"].get("protocol", 1) > VERSION:
+            session.spec["env"].update(self.gpus.adopt(answer["gpus"]))
+        self._may_run |= answer["runs"]
+        self._is_unused = not (self._has_lived or answer["has_lived"] or answer["runs"])
+        if answer["runs"] and answer["start"].get("protocol", 1) > VERSION:
             session.fail(LATER_RELEASE)
-        elif self._must_begin(session, found):
-            if found["start"]:  # A keeper that was killed has left its processes.
+        elif self._must_begin(session, answer):
+            if answer["start"]:  # A keeper that was killed has left its processes.
                 await link.ask("stop", name=self.name)
-            await self._begin(session, found)
+            await self._begin(session, answer)
         lifecycle = session.asked.boot.lifecycle
         if self._amended is not None:  # The session may predate the amendment.
             self._pass_on(self._amended)
-        elif self._is_inherited and found["runs"] and lifecycle and lifecycle.outputs:
+        elif self._is_inherited and answer["runs"] and lifecycle and lifecycle.outputs:
             self._pass_on(lifecycle)  # The earlier reconciler may not have sent an amendment.
 
-    def _must_begin(self, session: Session, found: Message) -> bool:
+    def _must_begin(self, session: Session, answer: Message) -> bool:
         """Return whether the command must be started.  If it has already ended, report that."""
         if session.life is None:
-            return session.is_new(found, self.link.machine["boot"], takes_over=self._takes_over)
-        if self._has_lived and not found["has_lived"] and not found["runs"]:
+            return session.is_new(answer, self.link.machine["boot"], takes_over=self._takes_over)
+        if self._has_lived and not answer["has_lived"] and not answer["runs"]:
             # It would run a second time, or without its setup.
             session.fail("its folder was removed")
             return False
-        if found["verdict"] == "wait":
+        if answer["verdict"] == "wait":
             self._may_run = True
             self._detached.set()
-        return session.is_due(found)
+        return session.is_due(answer)
 
-    async def _begin(self, session: Session, found: Message) -> None:
+    async def _begin(self, session: Session, answer: Message) -> None:
         # Claim again, because a slot without a keeper is free while the connection is broken.
-        if (slot := found["slot"]) is None and (slot := await self.claim()) is None:
+        if (slot := answer["slot"]) is None and (slot := await self.claim()) is None:
             session.fail("another run has taken its place")
             return
         if self.gpus is not None:
             session.spec["env"].update(await self.gpus.for_start())
-        await self._bring_files(session, found)
+        await self._bring_files(session, answer)
         await self._plan_stop()
-        own = {"CLUSTER_RECONCILER_SLOT": str(slot), **self.link.variables()}
-        request = self._start_request(session, own | session.spec["env"])
+        machine_env = {"CLUSTER_RECONCILER_SLOT": str(slot), **self.link.variables()}
+        request = self._start_request(session, machine_env | session.spec["env"])
         async with self._starting:
             self._may_run = True
             session.starts += 1
@@ -731,12 +731,12 @@ class Node:
 
         The request leaves out the variables of `env`.  See `node/agent/stored_start.py`.
         """
-        found = await self.link.ask("prepare_start", name=self.name, tags=self._tags)
-        if found["has_begun"]:
+        answer = await self.link.ask("prepare_start", name=self.name, tags=self._tags)
+        if answer["has_begun"]:
             return
-        self.code = fingerprint_in(found["code"])
+        self.code = fingerprint_in(answer["code"])
         if "workdir" not in session.spec:  # The machine checks a workdir when it starts.
-            await self._bring_files(session, found, is_queued=True)
+            await self._bring_files(session, answer, is_queued=True)
         session.add_setup()
         session.spec["give_back"] = {"seconds": 0.0, "gang": []}
         env = {
@@ -771,7 +771,7 @@ class Node:
         }
 
     async def _bring_files(
-        self, session: Session, found: Message, *, is_queued: bool = False
+        self, session: Session, answer: Message, *, is_queued: bool = False
     ) -> None:
         """Upload the code and the inputs, unless the node's folder already has them."""
         if workdir := session.spec.get("workdir"):  # Nothing is written there.
@@ -803,11 +803,11 @@ class Node:
             return Cargo(INPUTS, INPUTS, "all", tree)
 
         uploader = Uploader(self.link, self.name, self._tags, show, self._links.shared_code)
-        is_copied_anew = session.copy and not (life and found["code"])
+        is_copied_anew = session.copy and not (life and answer["code"])
         if fingerprint_in(saved) != self.code if saved else is_copied_anew:
             self.waits(Wait(f"the packing of {session.copy}"))
             self.code = await uploader.bring(code)
-        if life is not None and life.has_inputs and not found["inputs"]:
+        if life is not None and life.has_inputs and not answer["inputs"]:
             self.waits(Wait("the packing of its inputs"))
             await uploader.bring(partial(inputs, life))
 

@@ -145,13 +145,15 @@ class OutageTimeout:
         while not self._link.up.is_set():
             self._given_up.clear()
             seconds = await show()
-            news = [asyncio.create_task(one.wait()) for one in (self._link.up, self._given_up)]
+            waiters = [
+                asyncio.create_task(event.wait()) for event in (self._link.up, self._given_up)
+            ]
             try:
                 await asyncio.wait(
-                    news, timeout=min(seconds, FOREVER), return_when=asyncio.FIRST_COMPLETED
+                    waiters, timeout=min(seconds, FOREVER), return_when=asyncio.FIRST_COMPLETED
                 )
             finally:
-                for task in news:
+                for task in waiters:
                     task.cancel()
 
     def show_silence(self, excuse: Wait | None, *, may_run: bool) -> float:

@@ -38,9 +38,9 @@ class Places:
     def __contains__(self, identity: AttemptIdentity) -> bool:
         return identity in self._places
 
-    def add(self, task: AttemptIdentity, place: Place) -> None:
+    def add(self, task: AttemptIdentity, assignment: Place) -> None:
         """Record that the task now runs on a pool's machine."""
-        self._places[task] = place
+        self._places[task] = assignment
         self.tasks[self.machine(task)] = task
 
     def remove(self, task: AttemptIdentity) -> None:
@@ -83,22 +83,24 @@ class Places:
     def machine(self, identity: AttemptIdentity) -> AttemptIdentity:
         """Return the attempt that owns a task's machine.  Any other attempt is returned
         unchanged."""
-        place = self._places.get(identity)
+        assignment = self._places.get(identity)
         return (
-            identity if place is None else replace(identity, node=place.node, attempt=place.attempt)
+            identity
+            if assignment is None
+            else replace(identity, node=assignment.node, attempt=assignment.attempt)
         )
 
     def of(self, identity: AttemptIdentity, lease_id: str) -> tuple[AttemptIdentity, str]:
         """Return the attempt that owns the machine on which `identity` runs, and that machine's
         lease id.
         """
-        place = self._places.get(identity)
-        return self.machine(identity), lease_id if place is None else place.lease_id
+        assignment = self._places.get(identity)
+        return self.machine(identity), lease_id if assignment is None else assignment.lease_id
 
     def was_used(self, machine: AttemptIdentity) -> bool:
         """Return whether other tasks have run on this machine before its current task."""
-        place = self._places.get(self.tasks.get(machine, machine))
-        return place is not None and place.is_later
+        assignment = self._places.get(self.tasks.get(machine, machine))
+        return assignment is not None and assignment.is_later
 
     def lease_of(self, task: AttemptIdentity) -> LeaseFacts:
         """Return the task's lease.  Raises KeyError if the task has no machine."""
@@ -108,9 +110,9 @@ class Places:
         """Yield each machine's lease with its recorded turn, followed by its current task's
         lease."""
         places, tasks = self._places.copy(), self.tasks.copy()
-        for one in machines:
-            yield replace(one, turn=turn) if (turn := self._noted(one)) else one
-            task = tasks.get(one.identity, one.identity)
-            if (place := places.get(task)) and place.lease_id == one.lease.lease_id:
-                lease = place.lease_of(self._kind, task.attempt)
-                yield ListedLease(task, lease, one.state, one.detail)
+        for machine in machines:
+            yield replace(machine, turn=turn) if (turn := self._noted(machine)) else machine
+            task = tasks.get(machine.identity, machine.identity)
+            if (assignment := places.get(task)) and assignment.lease_id == machine.lease.lease_id:
+                lease = assignment.lease_of(self._kind, task.attempt)
+                yield ListedLease(task, lease, machine.state, machine.detail)

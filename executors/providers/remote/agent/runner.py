@@ -216,7 +216,7 @@ class Runner:
     def remove(self, node: Node) -> None:
         """Stop the node's processes and remove its directory.  Raises ProviderError."""
         lost, rescued = self.links.run(node.remove()), self._rescued.get(node.identity, ())
-        self.lost_files.warn(node.user, [one for one in lost if one not in rescued])
+        self.lost_files.warn(node.user, [path for path in lost if path not in rescued])
 
     def lend(self, turn: Turn) -> None:
         """Give a task its turn on a pool's machine."""
@@ -254,7 +254,7 @@ class Runner:
         self.fetches.cancel(machine)
         task, lost = node.user, self.links.run(node.leave())
         rescued = self._rescued.pop(machine, ())
-        self.lost_files.warn(task, [one for one in lost if one not in rescued])
+        self.lost_files.warn(task, [path for path in lost if path not in rescued])
 
     def disconnect(self, identity: AttemptIdentity) -> None:
         """Drop the attempt's node, because its machine is about to end or has a new address."""
@@ -331,12 +331,12 @@ class Runner:
             if not _is_loopback(value):
                 continue
             name = named.get(variable, "the node that it names")
-            there = next((one.link for who, one in nodes if who.node == name), None)
+            peer_link = next((node.link for identity, node in nodes if identity.node == name), None)
             # Two machines behind tunnels both accept their logins on loopback.
-            is_another = there and there.machine.get("boot") != link.machine.get("boot")
-            if there is not link and (is_another or not _is_loopback(link.peer_host)):
+            is_another = peer_link and peer_link.machine.get("boot") != link.machine.get("boot")
+            if peer_link is not link and (is_another or not _is_loopback(link.peer_host)):
                 given = f"{spec.logical_node_id} on {link.name} gets {variable}={value}"
-                owner = f"host {there.name}" if there else "its provider"
+                owner = f"host {peer_link.name}" if peer_link else "its provider"
                 return f"{given}, which does not lead to {name}; give {owner} an `address`"
         return None
 
@@ -413,7 +413,7 @@ class RemoteUsage:
         if not by_link:
             return {}
         done, _ = await asyncio.wait([self._asked[link] for link in by_link], timeout=USAGE_S)
-        return {identity: one for task in done for identity, one in task.result().items()}
+        return {identity: reading for task in done for identity, reading in task.result().items()}
 
     async def _ask(self, link: Link, names: Mapping[str, AttemptIdentity]) -> Readings:
         seconds, is_alone = self._timeout.seconds(link.name), not link.settings.shares_hosts
@@ -427,7 +427,7 @@ class RemoteUsage:
         if answer.get("hangs"):
             self._timeout.note_hang(link.name)
         root, readings = f"{link.machine['root'].rstrip('/')}/", readings_in(answer)
-        return {names[path.removeprefix(root)]: one for path, one in readings.items()}
+        return {names[path.removeprefix(root)]: reading for path, reading in readings.items()}
 
 
 def checked_settings(

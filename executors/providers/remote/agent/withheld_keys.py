@@ -51,8 +51,12 @@ class WithheldKeys:
                         self._substitutes[key] = self._substitute(tree.sources[key])
             except OSError as error:
                 raise ProviderError(f"the folder cannot be copied: {error}") from error
-            found = {key: one for key in tree.sources if (one := self._substitutes.get(key))}
-        new = found.keys() & unread
+            masked = {
+                key: substitute
+                for key in tree.sources
+                if (substitute := self._substitutes.get(key))
+            }
+        new = masked.keys() & unread
         if names := [entry.path for entry in tree.entries if entry.key in new]:
             logger.warning(
                 "{} of {} holds the key of the account, so the machines get asterisks in its "
@@ -61,16 +65,16 @@ class WithheldKeys:
                 folder,
             )
         # A snapshot is kept only while its own sources are referred to.
-        return Tree(tree.entries, ChainMap(found, tree.sources))
+        return Tree(tree.entries, ChainMap(masked, tree.sources))
 
     def without_in_inputs(self, tree: Tree, names: Iterable[str]) -> Tree:
         """Return the tree with account keys masked in the small files of the named inputs."""
         if self._account_keys is None:
             return tree
         tops = tuple(f"{name}/" for name in names)
-        small = [one for one in tree.entries if 0 < one.size <= INPUT_BYTES_MAX]
-        small = [one for one in small if f"{one.path}/".startswith(tops)]
-        part = Tree(small, {one.key: tree.sources[one.key] for one in small})
+        small = [entry for entry in tree.entries if 0 < entry.size <= INPUT_BYTES_MAX]
+        small = [entry for entry in small if f"{entry.path}/".startswith(tops)]
+        part = Tree(small, {entry.key: tree.sources[entry.key] for entry in small})
         return Tree(tree.entries, {**tree.sources, **self.without(part, "the inputs").sources})
 
     def close(self) -> None:
@@ -93,13 +97,13 @@ def _blanked(keys: set[bytes], source: Source) -> Iterator[tuple[bytes, bool]]:
 
     The end of each chunk is carried over to the next, because a key may begin there.
     """
-    held, longest = b"", max(map(len, keys))
+    carry, longest = b"", max(map(len, keys))
     with open(source.path, "rb") as file:
         while piece := file.read(SCAN_BYTES):
-            text = found = held + piece
+            text = original = carry + piece
             for key in keys:
                 text = text.replace(key, b"*" * len(key))
-            held = text[-longest:]
-            yield text[:-longest], text != found
+            carry = text[-longest:]
+            yield text[:-longest], text != original
         source.check(file.fileno())
-    yield held, False
+    yield carry, False

@@ -16,15 +16,17 @@ def in_place(workdir: str, session: BootstrapSessionSpec, identity: AttemptIdent
     it.
     """
     life, lifecycle = session.life or LifeSpec(0), session.boot.lifecycle or Lifecycle()
-    folders = {f"outputs/{os.path.basename(one)}": one for one in life.inputs}
+    folders = {f"outputs/{os.path.basename(folder)}": folder for folder in life.inputs}
     if workdir.endswith(SAME_FOLDER):
         folders = {"": workdir, **folders}
-    inodes, own = {}, ""
+    inodes, resumed_marks = {}, ""
     for name, folder in folders.items():
         with suppress(OSError):
             inodes[name] = os.stat(folder).st_ino
     with suppress(OSError, ValueError):  # It resumes nothing.
-        own = "".join(mark_of(path) for path, one in content_of(life.resumes) if not one.is_dir())
+        resumed_marks = "".join(
+            mark_of(path) for path, entry in content_of(life.resumes) if not entry.is_dir()
+        )
     fetched = fetched_in(os.path.expanduser(workdir), f"{lifecycle.outputs_to}/{identity.node}")
     outputs = [*lifecycle.outputs]
-    return {"inodes": inodes, "outputs": outputs, "own": own, "fetched": fetched}
+    return {"inodes": inodes, "outputs": outputs, "own": resumed_marks, "fetched": fetched}

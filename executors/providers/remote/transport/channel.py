@@ -89,21 +89,21 @@ def not_started(program: str, number: int, host: str = "") -> Fault:
     return Fault(Phase.CONNECTION, f"{cause}; {advice}", lasts=True)
 
 
-def no_python(said: str | None, python: str, *, lasts: bool) -> Fault:
+def no_python(last_output: str | None, python: str, *, lasts: bool) -> Fault:
     """Build the Fault for a machine on which our Python program did not answer.
 
     The first argument is the last line of output, or None if the program is still running.
     """
-    if said is None:
+    if last_output is None:
         text = f"no answer within {PYTHON_S:g} s; see whether a login script waits for input"
         return Fault(Phase.PYTHON, text)
-    if re.search(f"needs Python|{re.escape(os.path.basename(python))}", said):
+    if re.search(f"needs Python|{re.escape(os.path.basename(python))}", last_output):
         advice = "install Python 3.8 or later there, or set `python` to its path"
-        return Fault(Phase.PYTHON, f"{said}; {advice}", lasts=lasts)
+        return Fault(Phase.PYTHON, f"{last_output}; {advice}", lasts=lasts)
     advice = "check that the machine runs, and that this user can run commands there"
-    if said.startswith("SyntaxError"):
+    if last_output.startswith("SyntaxError"):
         advice = "see whether a login script reads input"
-    return Fault(Phase.LOGIN, f"{said or 'it ended without a word'}; {advice}", lasts=lasts)
+    return Fault(Phase.LOGIN, f"{last_output or 'it ended without a word'}; {advice}", lasts=lasts)
 
 
 class Tail:
@@ -156,16 +156,16 @@ class Program(asyncio.SubprocessProtocol):
         await self.until(lambda: self.has_exited, None)
         return self.process.get_returncode() or 0
 
-    async def until(self, holds: Callable[[], object], seconds: float | None) -> bool:
+    async def until(self, condition: Callable[[], object], seconds: float | None) -> bool:
         """Wait up to `seconds` for a condition on the program's output or exit, and return its
         value.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while not holds():
+                while not condition():
                     self._changed.clear()
                     await self._changed.wait()
-        return bool(holds())
+        return bool(condition())
 
     async def end(self) -> None:
         """Close the program's stdin, and kill the program unless it exits soon."""

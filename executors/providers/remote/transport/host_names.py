@@ -14,11 +14,11 @@ _HOST = re.compile(
 
 def parse_host(text: str) -> SshAddress:
     """Parse a host such as `me@gpu1:2222`.  Raises ValueError with the expected format."""
-    found = _HOST.fullmatch(text)
-    if found is None or not 1 <= int(found["port"] or 1) <= PORT_MAX:
+    match = _HOST.fullmatch(text)
+    if match is None or not 1 <= int(match["port"] or 1) <= PORT_MAX:
         raise ValueError('a host such as "gpu1" or "me@10.0.0.7:2222"')
-    port = int(found["port"]) if found["port"] else None
-    return SshAddress(found["name"] or found["v6"] or found["bare"], port, found["user"])
+    port = int(match["port"]) if match["port"] else None
+    return SshAddress(match["name"] or match["v6"] or match["bare"], port, match["user"])
 
 
 def host_text(address: SshAddress) -> str:

@@ -51,26 +51,26 @@ FIRST_PAUSE_S, PAUSE_MAX_S, LASTING_PAUSE_MAX_S = 0.5, 10.0, 60.0
 ROOM_BYTES, BULK_ROOM_BYTES = 256 * 1024, 2 * 1024 * 1024
 
 
-class _News:
+class _Condition:
     """A condition variable on which tasks of different event loops can wait."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self._waiting: list[Future[None]] = []
 
-    def tell(self) -> None:
+    def notify_all(self) -> None:
         with self.lock:
             waiting, self._waiting = self._waiting, []
-        for one in waiting:
+        for waiter in waiting:
             with suppress(InvalidStateError):  # It was cancelled.
-                one.set_result(None)
+                waiter.set_result(None)
 
-    async def until(self, holds: Callable[[], object]) -> None:
+    async def until(self, condition: Callable[[], object]) -> None:
         while True:
             with self.lock:
-                if holds():
+                if condition():
                     return
-                self._waiting = [one for one in self._waiting if not one.done()]
+                self._waiting = [waiter for waiter in self._waiting if not waiter.done()]
                 self._waiting.append(woken := Future[None]())
             await asyncio.wrap_future(woken)
 
@@ -84,19 +84,19 @@ class _Output:
         Without it, only the latest bytes are kept.
         """
         self._make_room, self._unread, self._has_ended = make_room, bytearray(), False
-        self._news, self._taken = _News(), 0
+        self._changed, self._taken = _Condition(), 0
 
     def feed(self, data: bytes) -> None:
-        with self._news.lock:
+        with self._changed.lock:
             self._unread += data
             self._has_ended |= not data
             if self._make_room is None:
                 del self._unread[:-ERRORS_BYTES_MAX]
-        self._news.tell()
+        self._changed.notify_all()
 
     async def read(self, n: int, /) -> bytes:
-        await self._news.until(lambda: self._unread or self._has_ended)
-        with self._news.lock:
+        await self._changed.until(lambda: self._unread or self._has_ended)
+        with self._changed.lock:
             data = bytes(self._unread[:n])
             del self._unread[:n]
         self._taken += len(data)
@@ -113,7 +113,7 @@ class RemoteProgram:
     """
 
     def __init__(self, send: Callable[[Frame, bytes], None]) -> None:
-        self._send, self._news = send, _News()
+        self._send, self._changed = send, _Condition()
         self._stdout = _Output(make_room=lambda size: send(Frame.ROOM, b"%d" % size))
         self._stderr = _Output(make_room=None)
         self._answers: dict[int, int] = {}
@@ -157,7 +157,7 @@ class RemoteProgram:
             (self._stdout if kind == Frame.STDOUT else self._stderr).feed(data)
         else:
             self._answers[kind] = int(data or 0)
-            self._news.tell()
+            self._changed.notify_all()
 
     def fail(self, fault: Fault) -> None:
         """End the program's streams and wake its waiters, because the connection has ended."""
@@ -166,10 +166,10 @@ class RemoteProgram:
             self._stderr.feed(f"\n{split_cause(fault.text).cause}".encode())
         for output in (self._stdout, self._stderr):
             output.feed(b"")
-        self._news.tell()
+        self._changed.notify_all()
 
     async def _answer(self, kind: Frame) -> int:
-        await self._news.until(lambda: kind in self._answers or self._fault)
+        await self._changed.until(lambda: kind in self._answers or self._fault)
         if self._fault is not None and kind not in self._answers:
             raise Fault(self._fault.phase, self._fault.text)
         return self._answers[kind]
@@ -358,18 +358,20 @@ class LoginHost:
     async def _order(
         self, words: Sequence[str], unset: str, is_bulk: bool, ordered: _Ordered
     ) -> None:
-        way: RelayConnection | Fault = self._closed()
+        outcome: RelayConnection | Fault = self._closed()
         try:
             if is_bulk not in self._connections:
                 self._connections[is_bulk] = self._loop.create_future()
                 self._tasks.add(task := asyncio.create_task(self._connect(is_bulk=is_bulk)))
                 task.add_done_callback(self._tasks.discard)
-            found = await asyncio.shield(self._connections[is_bulk])
-            way = found if isinstance(found, Fault) or found.is_open else way
+            connection = await asyncio.shield(self._connections[is_bulk])
+            outcome = connection if isinstance(connection, Fault) or connection.is_open else outcome
         finally:
             if ordered.set_running_or_notify_cancel():
                 room = BULK_ROOM_BYTES if is_bulk else ROOM_BYTES
-                ordered.set_result(way if isinstance(way, Fault) else way.start(words, unset, room))
+                ordered.set_result(
+                    outcome if isinstance(outcome, Fault) else outcome.start(words, unset, room)
+                )
 
     async def _connect(self, *, is_bulk: bool) -> None:
         """Log in, serve the connection until it ends, and pause before another login is allowed."""

@@ -38,7 +38,7 @@ Running = Program | RemoteProgram
 AT_ONCE = 4
 ERRORS_S = 2.0
 """The seconds to wait for the rest of stderr after a program exits.  A child may hold it open."""
-_EXECUTOR = """
+_ON_DEATH_SCRIPT = """
 read -r _
 printf '\\n%s' "$1"; exec >&-
 sleep 3; kill -s KILL -- "-$2"
@@ -157,7 +157,7 @@ async def _finish(program: Running, name: str, data: bytes, seconds: float) -> F
     finally:
         for reader in readers:
             reader.cancel()
-    return Finished(code, *(one.decode("utf-8", "replace") for one in outputs))
+    return Finished(code, *(output.decode("utf-8", "replace") for output in outputs))
 
 
 def _no_answer(name: str, fault: Fault) -> NoAnswer:
@@ -188,7 +188,7 @@ class CommandDialer:
                 yield remote.channel()
             return
         async with started(words, environment_without(unset) if unset else None) as program:
-            with _executor(program, "" if is_bulk else self._will):
+            with _send_on_death(program, "" if is_bulk else self._will):
                 yield program.channel()
 
     async def pause(self, seconds: float) -> None:
@@ -202,7 +202,7 @@ class CommandDialer:
 
 
 @contextmanager
-def _executor(program: Program, will: str) -> Iterator[None]:
+def _send_on_death(program: Program, will: str) -> Iterator[None]:
     """Run a helper shell that writes `will` to the program if this process dies.
 
     The shell also holds the program's output open, so that SIGPIPE does not end the program first.
@@ -214,7 +214,14 @@ def _executor(program: Program, will: str) -> Iterator[None]:
             with suppress(OSError, ValueError):
                 shell = running.enter_context(
                     subprocess.Popen(
-                        ["/bin/sh", "-c", _EXECUTOR, "sh", will, str(program.process.get_pid())],
+                        [
+                            "/bin/sh",
+                            "-c",
+                            _ON_DEATH_SCRIPT,
+                            "sh",
+                            will,
+                            str(program.process.get_pid()),
+                        ],
                         0,
                         stdin=subprocess.PIPE,
                         stdout=stdin,

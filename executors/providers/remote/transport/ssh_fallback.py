@@ -148,13 +148,13 @@ class _Login(asyncssh.SSHClient):
     async def _keys_in_order(self, opened: AsyncExitStack) -> list[asyncssh.SSHKeyPair]:
         """Return the client keys to try, configured keys first, since a server hangs up
         after six."""
-        held: list[asyncssh.SSHKeyPair] = []
+        agent_keys: list[asyncssh.SSHKeyPair] = []
         if self._agent:
             with suppress(OSError, ValueError):
                 agent = await opened.enter_async_context(asyncssh.connect_agent(self._agent))
-                held += await agent.get_keys()
-        named = [key for key in held if key.key_public_data in self._public]
-        keys = [*named, *self._keys, *([] if self._only_these else held)]
+                agent_keys += await agent.get_keys()
+        named = [key for key in agent_keys if key.key_public_data in self._public]
+        keys = [*named, *self._keys, *([] if self._only_these else agent_keys)]
         return [*{key.public_data: key for key in keys}.values()]
 
     async def connect(
@@ -238,8 +238,8 @@ def _refuse_what_needs_ssh(config: str | None) -> None:
     for file in files:
         with suppress(OSError):
             text = Path(file).read_text(errors="replace")
-            if found := _NEEDS_SSH.search(text):
-                raise ValueError(f"{found[1]} needs the program `ssh`, which is not installed")
+            if match := _NEEDS_SSH.search(text):
+                raise ValueError(f"{match[1]} needs the program `ssh`, which is not installed")
             for line in re.findall(r"(?im)^\s*Include[\s=]+(.*)", text):
                 for word in shlex.split(line, comments=True):
                     matches = glob(os.path.join(home, os.path.expanduser(word)))
@@ -253,9 +253,9 @@ def _existing(paths: Iterable[str]) -> list[str]:
 def _known_hosts(config: Any) -> asyncssh.SSHKnownHosts:  # noqa: ANN401 - its type is not public
     """Load the user's and the system's known_hosts files, skipping damaged lines."""
     known = asyncssh.SSHKnownHosts()
-    own = config.get("UserKnownHostsFile", ["~/.ssh/known_hosts"])
+    user_files = config.get("UserKnownHostsFile", ["~/.ssh/known_hosts"])
     for path in _existing(
-        [*own, *config.get("GlobalKnownHostsFile", ["/etc/ssh/ssh_known_hosts"])]
+        [*user_files, *config.get("GlobalKnownHostsFile", ["/etc/ssh/ssh_known_hosts"])]
     ):
         with open(path, errors="replace") as file:
             for line in file:

@@ -33,7 +33,7 @@ def is_locked(file: str) -> bool:
     return bool(_LOCKED.search(_read(file)))
 
 
-def not_loaded(file: str, said: str) -> str:
+def not_loaded(file: str, client_error: str) -> str:
     """Explain why a key file cannot be loaded and how to fix it, given the SSH client's error."""
     data, quoted = _read(file), shlex.quote(file)
     key = _tidy(data)
@@ -42,16 +42,16 @@ def not_loaded(file: str, said: str) -> str:
     elif not os.access(os.path.expanduser(file), os.R_OK):
         why = "you may not read it; correct its owner or mode"
     elif key is None:
-        why = f"it is no private key in OpenSSH's format ({said}); restore or convert it"
+        why = f"it is no private key in OpenSSH's format ({client_error}); restore or convert it"
     elif not key.startswith(_READ_BY_SSH):
         advice = "convert it, see docs/reference/machines/ssh.md"
-        why = f"its format is not OpenSSH's ({said}); {advice}"
+        why = f"its format is not OpenSSH's ({client_error}); {advice}"
     elif key == data + b"\n":
         why = f"its last line has no newline; run `echo >> {quoted}`"
     elif key != data:
         why = "it has carriage returns, blanks or text around its lines; remove them"
     else:
-        why = f"it is damaged ({said}); restore it"
+        why = f"it is damaged ({client_error}); restore it"
     return f"the key {file} cannot be loaded: {why}"
 
 
@@ -81,8 +81,8 @@ def _read(file: str) -> bytes:
 
 
 def _tidy(data: bytes) -> bytes | None:
-    found = _BLOCK.search(b"".join(line.strip() + b"\n" for line in data.splitlines()))
-    return found[0] if found else None
+    match = _BLOCK.search(b"".join(line.strip() + b"\n" for line in data.splitlines()))
+    return match[0] if match else None
 
 
 def _converted(data: bytes) -> bytes | None:

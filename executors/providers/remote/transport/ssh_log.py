@@ -99,15 +99,15 @@ class _Log:
 
     def find(self, pattern: str) -> str:
         """Search the log, and return the pattern's group, its whole match, or an empty string."""
-        found = re.search(pattern, self.text, re.MULTILINE)
-        return found[found.lastindex or 0][:300] if found else ""
+        match = re.search(pattern, self.text, re.MULTILINE)
+        return match[match.lastindex or 0][:300] if match else ""
 
     def without_debug(self) -> "_Log":
         """Return the log without its debug lines, which all concern the last hop."""
         return _Log(re.sub(r"(?m)^debug\d: .*\n", "", self.text).encode(), self.waited)
 
     @property
-    def said(self) -> str:
+    def last_message(self) -> str:
         lines = (line for line in reversed(self.text.splitlines()) if not _ECHOES.match(line))
         return next((line.strip()[:300].rstrip(".") for line in lines if line.strip()), "")
 
@@ -115,7 +115,7 @@ class _Log:
     def cause(self) -> str:
         if self.waited is not None:
             return f"no answer within {self.waited:g} s"
-        return self.said or "it was closed"
+        return self.last_message or "it was closed"
 
 
 def _of_hop(hop: Hop, log: _Log, jumps: Sequence[Hop]) -> Fault:
@@ -135,8 +135,8 @@ def _of_login(hop: Hop, log: _Log) -> Fault | None:
     target = hop.target
     if log.find("^Received disconnect .*Too many authentication failures"):
         return target.too_many_keys()
-    if log.find(KNOWS_HOST.pattern.decode()) and (said := log.find(_NO_SESSION)):
-        cause = f"it accepts the login, but starts no command ({said})"
+    if log.find(KNOWS_HOST.pattern.decode()) and (message := log.find(_NO_SESSION)):
+        cause = f"it accepts the login, but starts no command ({message})"
         return Fault(Phase.LOGIN, f"{cause}; ask its administrator, who may have set MaxSessions")
     if not (methods := log.find(r"Permission denied \((.*)\)\.$")):
         return None
@@ -165,9 +165,9 @@ def _of_key_file(hop: Hop, log: _Log) -> str:
     """Return why a key file that the login needs cannot be loaded, or an empty string."""
     if log.find("with partial success"):
         return ""
-    if own := hop.target.address.key_file:  # The configuration's keys are tried after it.
-        said = log.find(rf'^(?:Load key "|no such identity: ){re.escape(hop.key_file)}"?: (.*)')
-        return said and ssh_keys.not_loaded(own, said)
+    if key_file := hop.target.address.key_file:  # The configuration's keys are tried after it.
+        message = log.find(rf'^(?:Load key "|no such identity: ){re.escape(hop.key_file)}"?: (.*)')
+        return message and ssh_keys.not_loaded(key_file, message)
     if file := log.find("^Permissions .* for '(.*)' are too open"):
         return f"others can read the key {file}; run `chmod 600 {shlex.quote(file)}`"
     file = log.find('^Load key "(.*)": (?!incorrect passphrase)')
@@ -206,11 +206,13 @@ def _of_connection(hop: Hop, log: _Log, jumps: Sequence[Hop]) -> Fault:
                 f"{where}: the jump host forbids it; ask its administrator for AllowTcpForwarding"
             )
             return Fault(Phase.CONNECTION, text, lasts=True, of_jump_host=True)
-        if log.waited and (shared := next((one for one in jumps if one.master), None)):
+        if log.waited and (shared := next((jump for jump in jumps if jump.master), None)):
             return Fault(Phase.CONNECTION, f"{where}: {log.cause}, or {stale_master(shared)}")
         return target.not_connected(where, log.find("open failed: (.*)") or log.cause)
     if hop.get("proxycommand"):
-        return target.failed(Phase.CONNECTION, f"its ProxyCommand fails: {log.said or log.cause}")
+        return target.failed(
+            Phase.CONNECTION, f"its ProxyCommand fails: {log.last_message or log.cause}"
+        )
     if log.find("^debug1: Connection established"):
         return target.not_ssh(where, log.cause)
     return target.not_connected(where, log.find("^ssh: connect to host .*: (.*)") or log.cause)

@@ -157,10 +157,10 @@ async def _read(target: Target) -> Hop:
             raise target.failed(Phase.NAME, cause) from None
         if not printed:
             await ssh.until(lambda: ssh.stderr.has_ended, END_S)
-            said = os.fsdecode(ssh.stderr.unread).strip()
-            if "Could not resolve" in said:  # CanonicalizeHostname
+            stderr = os.fsdecode(ssh.stderr.unread).strip()
+            if "Could not resolve" in stderr:  # CanonicalizeHostname
                 raise target.not_found(target.address.host, lasts=False)
-            raise ValueError(said.splitlines()[0] if said else "`ssh -G` fails")
+            raise ValueError(stderr.splitlines()[0] if stderr else "`ssh -G` fails")
     settings = defaultdict(list)
     for name, _, value in (line.partition(" ") for line in printed.splitlines()):
         settings[name].append(value)

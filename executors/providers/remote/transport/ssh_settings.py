@@ -140,7 +140,9 @@ def _options(
         # ProxyJump passes no option on, so a jump host could ask questions or take any key.
         *earlier, jump = jumps
         words = ["ssh", *_options(jump, earlier, {"LogLevel": "INFO"}, for_all)]
-        before, after = (shlex.join(one).replace("%", "%%") for one in (words, naming(jump.target)))
+        before, after = (
+            shlex.join(part).replace("%", "%%") for part in (words, naming(jump.target))
+        )
         options.append(("ProxyCommand", f"{before} -W '[%h]:%p' {after}"))
         options.append(("ProxyUseFdpass", "no"))
         if hop.master:  # Its name may be a hash of the ProxyJump that we replace.
@@ -173,8 +175,8 @@ def _home_of_account() -> str:
 def _moved(paths: Iterable[str]) -> list[str]:
     """Map paths in the account's `.ssh` to a different $HOME, and return those that exist there."""
     home, pattern = _other_home(), rf"(?:~|{re.escape(_home_of_account())})(/\.ssh/.*)"
-    found = (re.fullmatch(pattern, path) for path in paths if home)
-    return [home + one[1] for one in found if one and os.path.exists(home + one[1])]
+    matches = (re.fullmatch(pattern, path) for path in paths if home)
+    return [home + match[1] for match in matches if match and os.path.exists(home + match[1])]
 
 
 def _own_known_hosts(hop: Hop) -> list[str]:
@@ -182,7 +184,9 @@ def _own_known_hosts(hop: Hop) -> list[str]:
 
 
 def _in_other_home(hop: Hop) -> list[tuple[str, str]]:
-    options = [("IdentityFile", _path(one)) for one in _moved(hop.settings.get("identityfile", ()))]
+    options = [
+        ("IdentityFile", _path(path)) for path in _moved(hop.settings.get("identityfile", ()))
+    ]
     if _moved(hop.known_hosts()):
         options.append(("UserKnownHostsFile", " ".join(map(_path, _own_known_hosts(hop)))))
     return options

@@ -71,7 +71,10 @@ class Target(Struct):
         tokens = {"%%": "%", "%h": host, "%p": port, "%r": user, "%n": name, "%k": alias or name}
         text = re.sub("%.", lambda token: tokens.get(token[0], token[0]), proxy_jump)
         shared = self.config, self.agent, self.ended_agent
-        return [Target(one, *shared, is_bulk=self.is_bulk, is_jump=True) for one in _jumps_in(text)]
+        return [
+            Target(address, *shared, is_bulk=self.is_bulk, is_jump=True)
+            for address in _jumps_in(text)
+        ]
 
     def check(self) -> None:
         """Raise ValueError for a host or user name that `ssh` could take for an option, or that is
@@ -182,7 +185,7 @@ def refused_key(fingerprint: str, text: str) -> Fault:
 
 
 def _jumps_in(text: str) -> Iterator[SshAddress]:
-    for one in os.path.expandvars(text).split(","):
-        if found := _JUMP.fullmatch(re.sub("^ssh://(.*?)/?$", r"\1", one)):
-            port = int(found["port"]) if found["port"] else None
-            yield SshAddress(found["v6"] or found["name"], port, found["user"])
+    for jump in os.path.expandvars(text).split(","):
+        if match := _JUMP.fullmatch(re.sub("^ssh://(.*?)/?$", r"\1", jump)):
+            port = int(match["port"]) if match["port"] else None
+            yield SshAddress(match["v6"] or match["name"], port, match["user"])
