@@ -35,7 +35,8 @@ class Pacer:
         self.free_at = -math.inf
         """The earliest monotonic time at which the next call may begin."""
         self._closed = closed
-        self._lock, self._first = threading.Lock(), threading.Lock()
+        self._lock = threading.Lock()
+        self._first = threading.Lock()
         self._waiting = 0
         self._fastest = math.inf
         self._refusal = -math.inf, ""
@@ -74,7 +75,8 @@ class Pacer:
                     self._refuse_after(self.free_at, now + timeout + self.seconds)
                     if self._closed.wait(left):
                         raise ProviderError(CLOSED)
-                self._hold_until((began := monotonic()) + self.seconds)
+                began = monotonic()
+                self._hold_until(began + self.seconds)
                 return began
         finally:
             with self._lock:
@@ -95,7 +97,8 @@ class Allowance:
     """Allows a burst of calls, and then one call every `seconds`.  The caller must hold a lock."""
 
     def __init__(self, seconds: float, at_once: int) -> None:
-        self._seconds, self._ahead = seconds, seconds * (at_once - 1)
+        self._seconds = seconds
+        self._ahead = seconds * (at_once - 1)
         self._used_until = -math.inf
 
     def wait(self) -> float:

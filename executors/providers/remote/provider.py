@@ -167,7 +167,10 @@ class MachinesProvider:
         """
         self._machines = checked = CheckedMachines(machines)
         traits = checked.traits
-        self.machine_prices = "free" if traits.is_free else "known" if traits.sells else "unknown"
+        if traits.is_free:
+            self.machine_prices = "free"
+        else:
+            self.machine_prices = "known" if traits.sells else "unknown"
         self.reads_ended_machines = traits.shared_disk is not None
         """Whether the sink of `send_unread_to` gets the last lines of a machine that has ended."""
         settings = checked_settings(
@@ -278,9 +281,8 @@ class MachinesProvider:
         machine, lease_id = self._places.of(identity, handle.lease_id)
         if machine == identity:
             return self._source.destroy(identity, lease_id)
-        if is_gone := machine not in self._source.records or self._source.take_back(
-            machine, lease_id
-        ):
+        is_gone = machine not in self._source.records or self._source.take_back(machine, lease_id)
+        if is_gone:
             self._places.remove(identity)
         return is_gone
 
@@ -397,7 +399,8 @@ class MachinesProvider:
         """Return the best offers for this shape.  The search may stop after `count` offers."""
         if not self._machines.traits.sells:
             return []
-        market, offers = self._leases.orders.market, self._machines.offers(shape, count)
+        market = self._leases.orders.market
+        offers = self._machines.offers(shape, count)
         market.forget(shape)  # No node waits because of an older price than the user has seen.
         return market.ranked(offers, shape, needs_price=False)
 
@@ -440,7 +443,8 @@ class MachinesProvider:
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """Run the plug-in's `doctor` checks, or else check that it can list its machines."""
-        machines, tags = self._machines, {OWNER: self._ownership.owner}
+        machines = self._machines
+        tags = {OWNER: self._ownership.owner}
         try:
             if machines.can.diagnose:
                 return machines.diagnose(groups)
@@ -459,8 +463,10 @@ class MachinesProvider:
         """Return the node's host, address, directory, code and remaining wall time, as far as
         known.
         """
-        details = self._runner.describe(identity := self._places.machine(identity))
-        if details and (left := self._leases.expiry.wall_times.left(identity)) is not None:
+        machine = self._places.machine(identity)
+        details = self._runner.describe(machine)
+        left = self._leases.expiry.wall_times.left(machine) if details else None
+        if left is not None:
             shown = round(left) if left < 600 else left // 60 * 60
             details["time_left"] = format_duration(timedelta(seconds=shown))
         return details
@@ -482,10 +488,12 @@ class MachinesProvider:
         # A slow listing is left to the nodes, which need it more.
         if self.machine_prices == "free" or not groups or self._leases.listing.is_slow:
             return []
-        named, namesakes = self._leases.name_tag, []
+        named = self._leases.name_tag
+        namesakes = []
         tags = named if self._runner.run_name else {RUN: str(shape.run_id)}
         for machine in self._machines.list(tags):
-            node, run = machine.tags.get(NODE, ""), machine.tags.get(RUN, "")
+            node = machine.tags.get(NODE, "")
+            run = machine.tags.get(RUN, "")
             is_foreign = machine.tags.get(OWNER) not in {None, self._ownership.owner}
             is_alike = run.isdecimal() and (named or group_of(node) in groups)
             if is_foreign and is_alike and not machine.is_over:
@@ -511,7 +519,8 @@ def _without_keys(
 
     A `.env` often has the account's own key, which the owner of a rented host could read.
     """
-    keys, env = [key for key in keys if len(key) >= KEY_BYTES_MIN], context.env
+    keys = [key for key in keys if len(key) >= KEY_BYTES_MIN]
+    env = context.env
     names = {name for name in env.keys() - session.boot.env if any(k in env[name] for k in keys)}
     if names:
         logger.warning(

@@ -101,7 +101,8 @@ def hosts_in(entry: str | SshHost) -> list[SshHost]:
             raise HostsError(_A_RANGE if is_range else str(error), quoted(table.host)) from None
     if table.slots is not None and not 1 <= table.slots <= NODES_MAX:
         raise HostsError(f"slots from 1 to {NODES_MAX}", str(table.slots))
-    if wrong := [label for label in table.labels if not _LABEL.fullmatch(label)]:
+    wrong = [label for label in table.labels if not _LABEL.fullmatch(label)]
+    if wrong:
         raise HostsError('a label of one word, such as "a100"', quoted(wrong[0]))
     if not table.address:
         return [replace(table, host=name) for name in names]
@@ -132,7 +133,8 @@ def hosts_by_name(entries: object, file: str | os.PathLike[str] | None) -> dict[
     Raises ValueError, which names the invalid argument.
     """
     if isinstance(entries, str | Mapping) or not isinstance(entries, Iterable):
-        entries, file = [], None
+        entries = []
+        file = None
     hosts: dict[str, SshHost] = {}
     argument = "hosts_file"
     try:

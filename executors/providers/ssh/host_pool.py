@@ -158,7 +158,8 @@ class HostPool:
 
     def written_slots(self, name: str) -> int | None:
         """Return the `slots` that the user has set for the host or else the provider, if any."""
-        return (entry.slots if (entry := self.listed.get(name)) else None) or self._slots
+        entry = self.listed.get(name)
+        return (entry.slots if entry else None) or self._slots
 
     def is_in_use(self, host: Host) -> bool:
         """Return whether the host may get new nodes: it is in the list, and not drained or gone."""
@@ -169,7 +170,8 @@ class HostPool:
 
         Raises ValueError if `name` is not a valid host.
         """
-        if not (host := self._host(name)).was_seen:
+        host = self._host(name)
+        if not host.was_seen:
             unknown_slot = -len(host.directories) - 1
             host.add(directory, tags, unknown_slot, counts=True)
         host.claimed.add(directory)
@@ -266,7 +268,8 @@ class HostPool:
             disk = host.link.machine.get("boot", host), host.link.machine.get("root")
             for name, directory in host.directories.items():
                 if tags.items() <= directory["tags"].items() and name not in host.link.abandoned:
-                    machine, is_alive = f"{host.name}/{name}", self._is_alive(host, name)
+                    machine = f"{host.name}/{name}"
+                    is_alive = self._is_alive(host, name)
                     machines[disk, name] = Machine(machine, name, directory["tags"], is_alive)
         return [*machines.values()]
 

@@ -118,7 +118,9 @@ class Placement:
         """
         await self._pool.await_others()
         await look_at(self._pool.hosts.values(), FRESH_S)
-        hosts, free, kept = await self._ranked(request), self._free(), next_of(request.name)
+        hosts = await self._ranked(request)
+        free = self._free()
+        kept = next_of(request.name)
 
         def free_slots(host: Host) -> int | None:
             if not self._is_usable(host):
@@ -134,7 +136,10 @@ class Placement:
         Raises NoSlot if the node has to wait, and ProviderError for other failures.
         """
         await self._pool.await_others()
-        full, silent, faults, marked = [], [], [], []
+        full = []
+        silent = []
+        faults = []
+        marked = []
         for host in await self._ranked(request):
             if only not in {None, host.name}:
                 continue
@@ -211,7 +216,9 @@ class Placement:
         A restarting node returns to its slot.  New nodes are spread out, away from hosts that other
         groups need.
         """
-        node, pool, kept = request.identity.node, self._pool, next_of(request.name)
+        node = request.identity.node
+        pool = self._pool
+        kept = next_of(request.name)
         for host in [host for host in pool.hosts.values() if kept in host.directories]:
             await happens(host.link.up, host.link.down_since + RECONNECT_S - monotonic())
             if host.name not in self.chosen(request.options.hosts):
@@ -219,9 +226,11 @@ class Placement:
         if not (chosen := self.chosen(request.options.hosts)):
             cause = f'no host of provider {self._kind} matches hosts = "{request.options.hosts}"'
             raise ProviderError(f"{cause}; name a host or a label that it has", needs_user=True)
-        free, failed = self._free(), self._failed.get(node, {})
+        free = self._free()
+        failed = self._failed.get(node, {})
         needed = self._needed_by_others(group_of(node), free)
-        claims, unfit = Counter(self._claiming.values()), self._unfit.get(node, ())
+        claims = Counter(self._claiming.values())
+        unfit = self._unfit.get(node, ())
         clashing = {*self._hosts_with_port_of(node)}
 
         def rank(host: Host) -> tuple[int, ...]:
@@ -239,7 +248,8 @@ class Placement:
                 claims[host] + host.load.nodes,
             )
 
-        hosts, avoided = (pool.hosts[n] for n in pool.listed if n in chosen), self._avoided(request)
+        hosts = (pool.hosts[n] for n in pool.listed if n in chosen)
+        avoided = self._avoided(request)
         hosts = (
             host for host in hosts if host.name not in avoided or request.name in host.directories
         )
@@ -259,7 +269,8 @@ class Placement:
         checks = {group.group_id: group.boot.ready for group in groups}
 
         def port(name: str) -> int | None:
-            return port_of(ready_of(ready, name)) if (ready := checks.get(group_of(name))) else None
+            ready = checks.get(group_of(name))
+            return port_of(ready_of(ready, name)) if ready else None
 
         if (node_port := port(node)) is not None:
             hosts = {name: host for name, (_, host) in self._placed.items()}
@@ -273,7 +284,8 @@ class Placement:
 
     def _free(self) -> Counter[str]:
         """Return the number of slots that each usable host has left, as far as is known."""
-        pool, claims = self._pool, Counter(self._claiming.values())
+        pool = self._pool
+        claims = Counter(self._claiming.values())
         usable = (host for host in pool.hosts.values() if self._is_usable(host))
         free = {
             host.name: pool.slots_of(host.name) - claims[host] - host.load.counted
@@ -285,12 +297,12 @@ class Placement:
         """Return the hosts whose free slots are all needed by other groups that select
         those hosts."""
         groups = self.demand.groups() if self.demand else ()
-        choosy = [
-            (group, {*self.chosen(choice)})
-            for group in groups
-            if group.provider == self._kind and group.group_id != own_group
-            if (choice := SshOptions.of(group.shape.options).hosts)
-        ]
+        choosy = []
+        for group in groups:
+            if group.provider == self._kind and group.group_id != own_group:
+                choice = SshOptions.of(group.shape.options).hosts
+                if choice:
+                    choosy.append((group, {*self.chosen(choice)}))
         if not choosy:
             return set()
         placed = Counter(map(group_of, {*self._placed, *self._claiming}))
@@ -303,7 +315,9 @@ class Placement:
         return needed
 
     async def _claim(self, host: Host, request: PlacementRequest) -> bool:
-        link, node, kept = host.link, request.identity.node, next_of(request.name)
+        link = host.link
+        node = request.identity.node
+        kept = next_of(request.name)
         if not host.is_up:
             raise Unreachable(link.trouble())
         if request.name in link.abandoned:
@@ -363,7 +377,8 @@ class Placement:
         Call this before the directory is removed.  `was_ready` is None if the attempt was stopped
         before it became ready or ended.  Return whether the next attempt will use the same slot.
         """
-        node, (name, _, directory) = identity.node, machine.rpartition("/")
+        node = identity.node
+        name, _, directory = machine.rpartition("/")
         if self._placed.get(node, (identity,))[0] != identity:
             return False  # An older attempt, beside the node's present one.
         self._placed.pop(node, None)
@@ -414,7 +429,8 @@ class Placement:
         await self._pool.let_go_of_unused()
 
     async def _tidy(self, host: Host, name: str) -> None:
-        if (directory := host.directories.get(name)) is None or host.is_late:
+        directory = host.directories.get(name)
+        if directory is None or host.is_late:
             return
         if (node := LogicalNodeId(directory["tags"][NODE])) in self._claiming:
             return

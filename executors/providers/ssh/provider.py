@@ -102,7 +102,8 @@ class SshProvider(MachinesProvider):
     ) -> None:
         """Create the provider, which connects on first use.  Raises ValueError or ProviderError."""
         require("ssh")
-        listed, written = hosts_by_name(hosts, hosts_file), _written(slots)
+        listed = hosts_by_name(hosts, hosts_file)
+        written = _written(slots)
         settings = checked_settings(
             python, ssh_config, state_dir, lost_after, unattended, finishes_jobs
         )
@@ -197,9 +198,10 @@ class SshProvider(MachinesProvider):
         cordons = self._hosts.serve(run_id)
         names = self._links.run(_hosts_to_mark(self._pool, host, mark, cordons.all()))
         cordons.set(names, mark)
-        for node in self._runner.nodes.copy().values() if mark == "gone" else ():
-            if node.link.name in names:
-                self._links.run(node.host_is_gone())
+        if mark == "gone":
+            for node in self._runner.nodes.copy().values():
+                if node.link.name in names:
+                    self._links.run(node.host_is_gone())
         return names
 
     def finish_jobs(self, finishes: bool) -> None:
@@ -229,10 +231,8 @@ class SshProvider(MachinesProvider):
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
         """Return `HOST:PATH` for each folder that holds unfetched outputs of the run."""
-        run_tags, kept = (
-            self._ownership.tags_of_run(run_id),
-            self._links.run(self._kept(waits=False)),
-        )
+        run_tags = self._ownership.tags_of_run(run_id)
+        kept = self._links.run(self._kept(waits=False))
         folders = ((host, *folder) for host in kept for folder in kept[host].items())
         return [
             f"{host}:{path}" for host, path, tags in folders if run_tags.items() <= tags.items()
@@ -255,8 +255,10 @@ class SshProvider(MachinesProvider):
 
     def unchecked(self, run_id: RunId) -> Sequence[Unchecked]:
         """Describe the hosts that could not be checked for leftover nodes of the run."""
-        had, marks = nodes_by_host(filter(self.owns, given_up(run_id))), self.marks(run_id)
-        run, unchecked = self._runner.run_name or str(run_id), []
+        had = nodes_by_host(filter(self.owns, given_up(run_id)))
+        marks = self.marks(run_id)
+        run = self._runner.run_name or str(run_id)
+        unchecked = []
         for host, nodes in had.items():
             if marks.get(host) == "gone":
                 text = f"{host} is declared gone, with {nodes}; {what_next(host)}"
@@ -268,10 +270,8 @@ class SshProvider(MachinesProvider):
                 text = f"{host} does not answer, and may still run {nodes}; {what_next(host)}"
             unchecked.append(Unchecked(text, is_doubtful=marks.get(host) != "gone"))
         hosts = self._pool.hosts.copy().values()
-        if (
-            others := {host.name for host in hosts if not (host.is_up or host.was_seen)}
-            - had.keys()
-        ):
+        never_seen = {host.name for host in hosts if not (host.is_up or host.was_seen)}
+        if others := never_seen - had.keys():
             text = f"no answer from {some(sorted(others))}; run `gc FILE` when that has changed"
             unchecked.append(Unchecked(text, is_doubtful=False))
         return unchecked
@@ -300,22 +300,29 @@ class SshProvider(MachinesProvider):
 
 
 async def _report(pool: HostPool, host: Host, ownership: Ownership, run_id: RunId) -> HostReport:
-    answers, link, run_tags = await host.look(), host.link, ownership.tags_of_run(run_id)
-    entry, kept = pool.listed.get(host.name), host.kept_slots(run_tags)
-    nodes = {
-        name: identity
-        for name, directory in host.directories.items()
-        if name not in link.abandoned and (directory["taken"] or name in host.claimed)
-        if (identity := ownership.identity(directory["tags"])) and identity.run_id == run_id
-    }
+    answers = await host.look()
+    link = host.link
+    run_tags = ownership.tags_of_run(run_id)
+    entry = pool.listed.get(host.name)
+    kept = host.kept_slots(run_tags)
+    nodes = {}
+    for name, directory in host.directories.items():
+        if name not in link.abandoned and (directory["taken"] or name in host.claimed):
+            identity = ownership.identity(directory["tags"])
+            if identity and identity.run_id == run_id:
+                nodes[name] = identity
     others = {p["slot"] for name, p in host.taken() if name not in nodes and name not in kept}
-    state: HostState = "up" if answers else "unreachable" if link.tried.is_set() else "connecting"
+    state: HostState = "up"
+    if not answers:
+        state = "unreachable" if link.tried.is_set() else "connecting"
     if (mark := pool.mark_of(host.name)) is not None:
         state = "draining" if mark == "drained" and nodes else mark
     elif entry is None:
         state = "removed"
     silence = f"no answer for {LISTING_S:g} s" if host.is_late else "its places cannot be listed"
-    cause = "" if answers else silence if host.is_up else str(link.fault or "no answer yet")
+    cause = ""
+    if not answers:
+        cause = silence if host.is_up else str(link.fault or "no answer yet")
     kept_for = tuple(sorted(host.directories[name]["tags"][NODE] for name in kept))
     titles = {name: identity.node for name, identity in nodes.items()}
     return HostReport(
@@ -399,7 +406,8 @@ def those_that_fit(
 ) -> Iterator[LogicalNodeId]:
     """Yield the nodes that would get a slot if placed in this order, without claiming any."""
     capacity: dict[str, Capacities] = {}
-    placed, given = Counter[str](), set[str]()
+    placed = Counter[str]()
+    given = set[str]()
     for identity, spec in nodes.items():
         try:
             requirement = requirement_of(spec)

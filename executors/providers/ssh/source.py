@@ -69,7 +69,9 @@ class Cordons:
     def of(self, host: str) -> Cordon | None:
         """Return the host's mark, if any.  "gone" takes precedence over "drained"."""
         marks = self._marks.get(host, ())
-        return "gone" if "gone" in marks else "drained" if marks else None
+        if "gone" in marks:
+            return "gone"
+        return "drained" if marks else None
 
     def all(self) -> Mapping[str, Cordon]:
         """Return the mark of each marked host."""
@@ -83,7 +85,8 @@ class Cordons:
         with self._lock:
             now = self._marks
             changed = {h: frozenset({*now.get(h, ()), mark} if mark else ()) for h in hosts}
-            if not self._write(marks := now | changed):
+            marks = now | changed
+            if not self._write(marks):
                 raise ProviderError(f"{self._path} cannot be written; make room on its disk")
             self._marks = marks
 
@@ -164,7 +167,10 @@ class Hosts:
         if self._run_id is not None:
             file = self._ownership.file_of_run(self._run_id, "finish")
             with suppress(OSError):
-                file.touch(0o600) if finishes else file.unlink()
+                if finishes:
+                    file.touch(0o600)
+                else:
+                    file.unlink()
 
     def serve(self, run_id: RunId) -> Cordons:
         """Apply this run's marks of drained and gone hosts from now on, and return them."""
@@ -252,7 +258,8 @@ class Hosts:
         return LeaseCreated(self._lease(machine))
 
     def _claim(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> str:
-        site, wait = self.gpus.site_of(identity), None
+        site = self.gpus.site_of(identity)
+        wait = None
         try:
             request = self._placement_request(identity, spec)
             return self._links.run(self.placement.claim_slot(request, site.name if site else None))
@@ -377,8 +384,10 @@ class Hosts:
         return self._runner.add(identity, record.spec, address, earlier, configure)
 
     def _configure(self, spec: LogicalNodeSpec | None, node: Node) -> None:
-        host, options = node.link.name, SshOptions.of(spec.shape.options if spec else {})
-        requirement, site = requirement_of(spec) if spec else None, HostSite(self._links, node.link)
+        host = node.link.name
+        options = SshOptions.of(spec.shape.options if spec else {})
+        requirement = requirement_of(spec) if spec else None
+        site = HostSite(self._links, node.link)
         node.slots = partial(self.placement.limit, host, options)
         node.gpus = NodeGpus(self.gpus, node.identity, site, requirement)
         node.note_unfit = lambda: self.placement.note_unfit(

@@ -62,7 +62,8 @@ class Bulk:
     ) -> None:
         self._link, self._channel, self._loop, self._cancelled = link, channel, loop, cancelled
         self._unread: deque[bytes] = deque()
-        self._unread_bytes, self._has_room = 0, asyncio.Event()
+        self._unread_bytes = 0
+        self._has_room = asyncio.Event()
         self._end: Exception | None = None
         self._has_moved: asyncio.Future[bool] = loop.create_future()
         self._reading = loop.create_task(self._read())
@@ -77,7 +78,8 @@ class Bulk:
         data = b""
         while BEGIN not in data:  # Login scripts print too.
             data = data[-len(BEGIN) :] + self._take(PYTHON_S)
-        self._unread.appendleft(rest := data.partition(BEGIN)[2])
+        rest = data.partition(BEGIN)[2]
+        self._unread.appendleft(rest)
         self._unread_bytes += len(rest)
 
     def pieces(self) -> Iterator[bytes]:
@@ -107,7 +109,8 @@ class Bulk:
 
     def _take(self, seconds: float) -> bytes:
         self._wait_until(lambda: self._unread, seconds)
-        self._unread_bytes -= len(data := self._unread.popleft())
+        data = self._unread.popleft()
+        self._unread_bytes -= len(data)
         self._has_room.set()
         return data
 
@@ -161,7 +164,8 @@ class Bulk:
             async with asyncio.timeout(0.5):
                 while data := await self._channel.stderr.read(4096):
                     stderr = stderr[-4096:] + data
-        if (message := last_line(stderr, self._link.settings.secrets)).startswith(FAILED):
+        message = last_line(stderr, self._link.settings.secrets)
+        if message.startswith(FAILED):
             return AgentFailed(message.removeprefix(FAILED))
         return self._link.broken("it was closed", message)
 

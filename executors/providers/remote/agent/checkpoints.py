@@ -52,7 +52,8 @@ def copy(node: Node, order: CopyOrder, quiet: float = QUIET_S) -> Saved:
     """
     base = node.copied if node.copied and node.copied.folder == order.last else None
     base = base or (Base(order.last, links=True) if order.last else None)
-    transfer, written = Transfer(os.path.join(order.home, "next"), base), 0.0
+    transfer = Transfer(os.path.join(order.home, "next"), base)
+    written = 0.0
     transfer.cancelled = order.cancelled
     request = {"t": "send_checkpoints", "name": node.name, "life": order.life, "paths": order.paths}
     request |= {"patience": order.patience, "quiet": quiet, "compares": base is not None}
@@ -74,7 +75,8 @@ def copy(node: Node, order: CopyOrder, quiet: float = QUIET_S) -> Saved:
         return ()
 
     try:
-        if not isinstance(fetched := transfer.run(bring), Fetched) or not fetched.files:
+        fetched = transfer.run(bring)
+        if not isinstance(fetched, Fetched) or not fetched.files:
             remove(transfer.folder)
             raise ProviderError(f"{node.link.name}: it has sent no file")
     except (Fault, OSError, msgspec.MsgspecError) as error:

@@ -132,7 +132,8 @@ class Download:
                 raise ProviderError(cause, advice="correct that there") from error
             except (BadStream, msgspec.MsgspecError) as error:
                 raise ProviderError(f"{link.name}: its outputs are refused: {error}") from error
-            tries, most = 1 if transfer.done > most else tries + 1, max(most, transfer.done)
+            tries = 1 if transfer.done > most else tries + 1
+            most = max(most, transfer.done)
             if tries >= TRIES_MAX and link.up.is_set():
                 raise ProviderError(transfer.trouble)
             while not transfer.cancelled.wait(LOOK_S) and not link.up.is_set():
@@ -143,7 +144,8 @@ class Download:
         if (about := self._over_the_link(transfer, request)) is None:
             request |= {"t": "send", "compares": transfer.base is not None}
             with open_bulk(self._link, request, transfer.cancelled) as bulk:
-                about = _begin(reader := Reader(bulk.pieces()), transfer)
+                reader = Reader(bulk.pieces())
+                about = _begin(reader, transfer)
                 receive_tree(self._link, bulk, reader, transfer, about, self._smallest_first)
         if about.unchanged:
             names = ", ".join(map(quoted, about.unchanged[:3]))
@@ -161,7 +163,8 @@ class Download:
         transfer.raise_if_cancelled()
         if not stream:
             return None
-        about = _begin(reader := Reader([stream]), transfer)
+        reader = Reader([stream])
+        about = _begin(reader, transfer)
         entries = _list_in(reader, transfer)
         with transfer.listed(entries, about.unreadable, about.large_links) as receiver:
             if receiver is not None:
@@ -207,7 +210,8 @@ def receive_tree(
     smallest_first: bool = False,
 ) -> None:
     """Read the agent's file list, request the files that are missing here, and receive them."""
-    entries, sender = _list_in(reader, transfer), _Sender(bulk, reader, link.silence / 5)
+    entries = _list_in(reader, transfer)
+    sender = _Sender(bulk, reader, link.silence / 5)
     listed = transfer.listed(entries, about.unreadable, about.large_links, sender=sender)
     with listed as receiver:
         if receiver is not None:
@@ -266,7 +270,8 @@ class Rescue(Struct):
             rest = f", except {self.left_out} beyond {RESCUE_BYTES_MAX / 1e9:g} GB"
             text = _AFTER_A_TYPO if self.fetched.missing else _WITHOUT_OUTPUTS
             logger.warning(text, identity.node, self.folder, rest if self.left_out else "")
-        if self.why_cut and (lost := len(self.paths) - len(self.saved)):
+        lost = len(self.paths) - len(self.saved)
+        if self.why_cut and lost:
             text = "{}: {} of its other files could not be fetched: {}"
             logger.warning(text, identity.node, lost, self.why_cut)
 
@@ -286,7 +291,10 @@ def rescue_undeclared(links: Links, node: Node) -> Rescue | None:
     """
     kept = default_state_dir() / UNFETCHED
     target = str(kept / f"{node.name.replace('/', '.')}-{os.urandom(4).hex()}")
-    if not has_room(str(kept)) or (rescue := _rescue(Fetched(), target, links, node)) is None:
+    if not has_room(str(kept)):
+        return None
+    rescue = _rescue(Fetched(), target, links, node)
+    if rescue is None:
         return None
     kept.mkdir(0o700, parents=True, exist_ok=True)
     rescue.until = monotonic() + UNDECLARED_S
@@ -296,16 +304,20 @@ def rescue_undeclared(links: Links, node: Node) -> Rescue | None:
 def rescued_of(run_id: RunId) -> list[str]:
     """Return the folders in the state directory that hold rescued files of this run."""
     folders = map(str, (default_state_dir() / UNFETCHED).glob("cr-*"))
-    return sorted(
-        folder for folder in folders if (origin := origins.read(folder)) and origin.run_id == run_id
-    )
+    rescued = []
+    for folder in folders:
+        origin = origins.read(folder)
+        if origin and origin.run_id == run_id:
+            rescued.append(folder)
+    return sorted(rescued)
 
 
 def _rescue(fetched: Fetched, target: str, links: Links, node: Node) -> Rescue | None:
     files = []
     with suppress(ProviderError):
         files = links.run(node.link.ask_within(STRAYS_S, "strays", name=node.name))["files"]
-    paths, bytes_left = [], RESCUE_BYTES_MAX
+    paths = []
+    bytes_left = RESCUE_BYTES_MAX
     for path, size in files:
         if size <= bytes_left:
             paths.append(path)

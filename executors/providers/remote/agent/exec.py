@@ -38,7 +38,8 @@ _relays: set[asyncio.Task[None]] = set()
 
 async def open_exec(node: Node, request: Request | Sync) -> socket.socket:
     """Start an exec or a file sync in the node, and return the client's socket to it."""
-    link, folder = node.link, f"{node.link.machine.get('root')}/{node.name}"
+    link = node.link
+    folder = f"{node.link.machine.get('root')}/{node.name}"
     if not link.up.is_set():
         raise ProviderError(link.trouble())
     setting = Setting.of(node.session.spec if node.session else None)
@@ -51,7 +52,8 @@ async def open_exec(node: Node, request: Request | Sync) -> socket.socket:
         raise ProviderError(f"no connection can be made: {error}; see `ulimit -a`") from error
 
     def on_link() -> None:
-        _relays.add(task := asyncio.create_task(_Relay(link, ours).run(first, name=node.name)))
+        task = asyncio.create_task(_Relay(link, ours).run(first, name=node.name))
+        _relays.add(task)
         task.add_done_callback(_relays.discard)
 
     if isinstance(request, Sync) and request.is_large:
@@ -106,7 +108,8 @@ class _Relay:
             try:
                 self._ask("open", **opening)  # If it fails, so do the reads.
                 work = self._copy_output(), self._copy_input(first), self._until_left()
-                self._tasks.update(ends := [*map(asyncio.create_task, work)])
+                ends = [*map(asyncio.create_task, work)]
+                self._tasks.update(ends)
                 await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             finally:
                 for task in self._tasks:

@@ -128,13 +128,15 @@ class Link:
             self.dialer = Dialer(address, settings.ssh_config, self.heard.set)
         self._python = python_line(settings.python)
         self.logins = threading.Semaphore(LOGINS_MAX)
-        self.loop, self.small_fetch = asyncio.get_running_loop(), threading.Lock()
+        self.loop = asyncio.get_running_loop()
+        self.small_fetch = threading.Lock()
         """The lock that allows one small fetch at a time, so that other answers are not delayed
         much.
         """
         self.silence = PING_S * PINGS_MAX
         self.lasting_pause_max = LASTING_PAUSE_MAX_S
-        self.up, self.tried = asyncio.Event(), asyncio.Event()
+        self.up = asyncio.Event()
+        self.tried = asyncio.Event()
         self._urged = asyncio.Event()
         self.down_since = monotonic()
         self.fault: Fault | None = None
@@ -190,7 +192,8 @@ class Link:
 
     def broken(self, cause: str, last_output: str = "") -> Fault:
         """Build the Fault for a broken connection, quoting the connecting program's last output."""
-        if not (isinstance(address := self.address, CommandAddress) and self.is_relayed):
+        address = self.address
+        if not (isinstance(address, CommandAddress) and self.is_relayed):
             cause = f"{cause} ({last_output})" if last_output else cause
             return Fault(Phase.CONNECTION, f"{cause}; {_CHECK}")
         program = next((word for word in address.words if word != "env" and "=" not in word), "")

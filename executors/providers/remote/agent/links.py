@@ -100,7 +100,8 @@ class Links:
 
     def tries(self, login: Login) -> bool:
         """Return whether a link exists with this login's host, SSH config and state directory."""
-        our_login, links = self.login_of(login.host), self._links.copy().values()
+        our_login = self.login_of(login.host)
+        links = self._links.copy().values()
         is_alike = (our_login.ssh_config, our_login.state_dir) == (
             login.ssh_config,
             login.state_dir,

@@ -104,7 +104,10 @@ class Session(KeeperReports):
         copy: str,
     ) -> None:
         super().__init__(context, host, asked.life.number if asked.life else None)
-        self.asked, self.spec, self.digest, self.copy = asked, spec, digest_of(asked.boot), copy
+        self.asked = asked
+        self.spec = spec
+        self.digest = digest_of(asked.boot)
+        self.copy = copy
         self.starts = 0
         self.key = uuid.uuid4().hex
         """A unique id stored in the node's folder, so that a start with a lost answer is not
@@ -124,8 +127,10 @@ class Session(KeeperReports):
 
     def add_setup(self) -> None:
         """Make the keeper run the group's `setup` first, unless it has succeeded in that folder."""
-        if (job := self.asked.boot.lifecycle) and job.setup:
-            digest, seconds = digest_of(Lifecycle(setup=job.setup)), job.time_to_set_up
+        job = self.asked.boot.lifecycle
+        if job and job.setup:
+            digest = digest_of(Lifecycle(setup=job.setup))
+            seconds = job.time_to_set_up
             self.spec["setup"] = {
                 "command": job.setup,
                 "digest": digest,
@@ -353,10 +358,12 @@ class Node:
 
     def settings_have_changed(self) -> None:
         """Attach to a job's keeper again, so that it gets the `hold` of the new settings."""
-        if (session := self.session) is not None and is_job(session.asked.boot):
+        session = self.session
+        if session is not None and is_job(session.asked.boot):
             self.timeout.allow_for(session.asked, session.spec)
             self._detached.set()
-            if (lifecycle := self._amended or session.asked.boot.lifecycle) and lifecycle.outputs:
+            lifecycle = self._amended or session.asked.boot.lifecycle
+            if lifecycle and lifecycle.outputs:
                 self._pass_on(lifecycle)
 
     def _outputs_wait(self, lifecycle: Lifecycle) -> float:
@@ -371,7 +378,8 @@ class Node:
 
     async def _send_amendments(self) -> None:
         while not self.is_forgotten and (lifecycle := self._unsent_amendment) is not None:
-            self._unsent_amendment, seconds = None, self._outputs_wait(lifecycle)
+            seconds = self._outputs_wait(lifecycle)
+            self._unsent_amendment = None
             try:
                 await self.link.ask(
                     "amend", name=self.name, outputs=lifecycle.outputs, fetch_timeout=seconds
@@ -455,7 +463,9 @@ class Node:
         """Stop the node's processes and remove its directory.  Return some of the files lost with
         it.
         """
-        if (done := await self._remove(name := machine_of(self.name))) is None:
+        name = machine_of(self.name)
+        done = await self._remove(name)
+        if done is None:
             self._links.abandon(self.link, name, self._tags)
             return []
         self.is_removed = "left" not in done
@@ -468,7 +478,8 @@ class Node:
     async def _remove(self, name: str) -> Message | None:
         self.is_leaving.set()
         is_heard = self.session is not None and (self.session.was_heard or self.session.position)
-        if (unread := self._links.unread) is not None and self._takes_over and not is_heard:
+        unread = self._links.unread
+        if unread is not None and self._takes_over and not is_heard:
             with suppress(ProviderError):  # The removal matters more.
                 await self._read_unread(unread)
         return await self._end("remove", name=name, fetched=self._fetched)
@@ -580,7 +591,8 @@ class Node:
                 f"machine is listed as ended or its time_limit passes, only `restart {node}` "
                 "starts it elsewhere"
             )
-        excuse, session = self.excuse(), self.session
+        excuse = self.excuse()
+        session = self.session
         seconds = self.timeout.show_silence(excuse, may_run=self._may_run)
         is_awaited = self.timeout.outlasts_period or (excuse and self.link.settings.finishes_jobs)
         if is_awaited and self._may_run and session is not None and not session.has_joined:
@@ -598,7 +610,8 @@ class Node:
         """Describe the outage that the node is waiting out, or return None.  Any thread may call
         this.
         """
-        link, now = self.link, monotonic()
+        link = self.link
+        now = monotonic()
         is_needed = self._may_run or self._has_lived  # A node that has run may have outputs.
         if link.up.is_set() or link.fault is None or not is_needed:
             return None
@@ -711,7 +724,10 @@ class Node:
 
     async def _begin(self, session: Session, answer: Message) -> None:
         # Claim again, because a slot without a keeper is free while the connection is broken.
-        if (slot := answer["slot"]) is None and (slot := await self.claim()) is None:
+        slot = answer["slot"]
+        if slot is None:
+            slot = await self.claim()
+        if slot is None:
             session.fail("another run has taken its place")
             return
         if self.gpus is not None:
@@ -751,8 +767,10 @@ class Node:
     def _start_request(self, session: Session, env: dict[str, str]) -> Message:
         link, life = self.link, session.asked.life
         spec: Spec = {**session.spec, "env": env, "orphan_after": link.settings.orphan_after}
-        spec["hold"], spec["may_expire"] = self.timeout.hold_of(session.asked), not self._is_shared
-        if (lifecycle := session.asked.boot.lifecycle) and "fetch_timeout" in spec:
+        spec["hold"] = self.timeout.hold_of(session.asked)
+        spec["may_expire"] = not self._is_shared
+        lifecycle = session.asked.boot.lifecycle
+        if lifecycle and "fetch_timeout" in spec:
             spec["fetch_timeout"] = self._outputs_wait(lifecycle)
         start = {
             "key": session.key,
@@ -780,7 +798,8 @@ class Node:
             return
         life, lifecycle = session.asked.life, session.asked.boot.lifecycle
         left_out = (*lifecycle.outputs, lifecycle.outputs_to) if lifecycle else ()
-        saved, title = life.code if life else "", os.path.basename(session.copy) or CODE
+        saved = life.code if life else ""
+        title = os.path.basename(session.copy) or CODE
 
         def show(wait: Wait, has_moved: bool) -> None:
             self.waits(wait)
@@ -789,11 +808,12 @@ class Node:
 
         def code(is_changing: bool, stop: threading.Event) -> Cargo:
             read = frozen_tree_in if is_changing else tree_in
-            name, tree = (
-                (fingerprint_in(saved), saved_tree(saved))
-                if saved
-                else read(session.copy, (*left_out, *no_code(session.asked.boot)), stop=stop)
-            )
+            if saved:
+                name = fingerprint_in(saved)
+                tree = saved_tree(saved)
+            else:
+                excluded = (*left_out, *no_code(session.asked.boot))
+                name, tree = read(session.copy, excluded, stop=stop)
             # Files that are put back must come after the code, which may have the same paths.
             may_defer = is_queued and not (life and life.resumes)
             return Cargo(CODE, title, name, self._withheld.without(tree, session.copy), may_defer)
@@ -804,7 +824,8 @@ class Node:
 
         uploader = Uploader(self.link, self.name, self._tags, show, self._links.shared_code)
         is_copied_anew = session.copy and not (life and answer["code"])
-        if fingerprint_in(saved) != self.code if saved else is_copied_anew:
+        needs_code = (fingerprint_in(saved) != self.code) if saved else is_copied_anew
+        if needs_code:
             self.waits(Wait(f"the packing of {session.copy}"))
             self.code = await uploader.bring(code)
         if life is not None and life.has_inputs and not answer["inputs"]:

@@ -45,7 +45,8 @@ class Places:
 
     def remove(self, task: AttemptIdentity) -> None:
         """Forget a task whose turn is over, and delete the file that records the turn."""
-        self.drop_note(machine := self.machine(task))
+        machine = self.machine(task)
+        self.drop_note(machine)
         self.tasks.pop(machine, None)
         del self._places[task]
 
@@ -63,7 +64,8 @@ class Places:
         A file that came back after a power cut would contradict the state file.
         """
         with suppress(OSError):
-            (file := self._file(machine)).unlink()
+            file = self._file(machine)
+            file.unlink()
             folder = os.open(file.parent, os.O_RDONLY)
             try:
                 os.fsync(folder)
@@ -109,10 +111,13 @@ class Places:
     def with_tasks(self, machines: Iterable[ListedLease]) -> Iterator[ListedLease]:
         """Yield each machine's lease with its recorded turn, followed by its current task's
         lease."""
-        places, tasks = self._places.copy(), self.tasks.copy()
+        places = self._places.copy()
+        tasks = self.tasks.copy()
         for machine in machines:
-            yield replace(machine, turn=turn) if (turn := self._noted(machine)) else machine
+            turn = self._noted(machine)
+            yield replace(machine, turn=turn) if turn else machine
             task = tasks.get(machine.identity, machine.identity)
-            if (assignment := places.get(task)) and assignment.lease_id == machine.lease.lease_id:
+            assignment = places.get(task)
+            if assignment and assignment.lease_id == machine.lease.lease_id:
                 lease = assignment.lease_of(self._kind, task.attempt)
                 yield ListedLease(task, lease, machine.state, machine.detail)

@@ -98,13 +98,17 @@ class Runner:
 
         Raises ProviderError.
         """
-        self.kind, self.run_name = ProviderKind(kind), run_name
-        self.ownership, self.links = Ownership(kind, owner), Links(settings)
+        self.kind = ProviderKind(kind)
+        self.run_name = run_name
+        self.ownership = Ownership(kind, owner)
+        self.links = Links(settings)
         self.nodes: dict[AttemptIdentity, Node] = {}
         self.places = Places(self.kind, self.ownership)
-        self.fetches, self.lost_files = Fetches(), LostFiles()
+        self.fetches = Fetches()
+        self.lost_files = LostFiles()
         self._copy = full_path(copy) if copy else ""
-        self._withheld, self.usage = WithheldKeys(account_keys), RemoteUsage()
+        self._withheld = WithheldKeys(account_keys)
+        self.usage = RemoteUsage()
         self.amended: dict[AttemptIdentity, Lifecycle] = {}
         """The latest lifecycle of each attempt, if that has changed since its spec."""
         self._rescues: dict[AttemptIdentity, Rescue] = {}
@@ -121,7 +125,8 @@ class Runner:
             raise ProviderError("nothing is copied into a workdir; remove it, or copy and inputs")
         if options.workdir and not options.workdir.startswith(("/", "~")):
             raise ProviderError(f"workdir must begin with / or ~, found {options.workdir!r}")
-        if (folder := options.copy) and not os.path.isdir(full_path(folder)):
+        folder = options.copy
+        if folder and not os.path.isdir(full_path(folder)):
             raise ProviderError(f"{folder} is no folder; check `copy`")
 
     def _options_of(self, spec: LogicalNodeSpec | None) -> RemoteOptions:
@@ -152,10 +157,12 @@ class Runner:
         `earlier_orphan_after` is None if this process created the machine, so that nothing runs
         there yet.  `configure` is called on the links' thread.
         """
-        links, is_inherited = self.links, earlier_orphan_after is not None
+        links = self.links
+        is_inherited = earlier_orphan_after is not None
 
         async def make() -> Node:
-            link, name = links.take(address), self.ownership.name(identity)
+            link = links.take(address)
+            name = self.ownership.name(identity)
             node = self.new_node(identity, spec, link, name, is_inherited=is_inherited)
             if earlier_orphan_after is not None:
                 node.timeout.inherit(spec, earlier_orphan_after)
@@ -215,7 +222,8 @@ class Runner:
 
     def remove(self, node: Node) -> None:
         """Stop the node's processes and remove its directory.  Raises ProviderError."""
-        lost, rescued = self.links.run(node.remove()), self._rescued.get(node.identity, ())
+        lost = self.links.run(node.remove())
+        rescued = self._rescued.get(node.identity, ())
         self.lost_files.warn(node.user, [path for path in lost if path not in rescued])
 
     def lend(self, turn: Turn) -> None:
@@ -224,7 +232,8 @@ class Runner:
 
         async def begin() -> None:
             self.places.add(task, turn.place)
-            self.amended.pop(machine := self.places.machine(task), None)
+            machine = self.places.machine(task)
+            self.amended.pop(machine, None)
             if (node := self.nodes.get(machine)) is not None:
                 node.turn_to(task)
 
@@ -252,7 +261,8 @@ class Runner:
         if node is None:
             raise MachineSpoiled("it has no address any more")
         self.fetches.cancel(machine)
-        task, lost = node.user, self.links.run(node.leave())
+        task = node.user
+        lost = self.links.run(node.leave())
         rescued = self._rescued.pop(machine, ())
         self.lost_files.warn(task, [path for path in lost if path not in rescued])
 
@@ -274,7 +284,8 @@ class Runner:
 
     def describe(self, identity: AttemptIdentity) -> dict[str, str]:
         """Return the node's host, address, directory and code fingerprint, if they are known."""
-        if (node := self.nodes.get(identity)) is None or not node.link.machine:
+        node = self.nodes.get(identity)
+        if node is None or not node.link.machine:
             return {}
         link = node.link
         folder = f"{link.machine['root']}/{node.name}"
@@ -324,7 +335,8 @@ class Runner:
         """Return a warning if the node is given a loopback address for a peer on another
         machine."""
         named: dict[str, str] = dict(references_in(spec.boot.env))
-        values, nodes = dict(session.addresses), self.nodes.copy().items()
+        values = dict(session.addresses)
+        nodes = self.nodes.copy().items()
         if session.life is not None and (master := session.life.variables.get("MASTER_ADDR")):
             named["MASTER_ADDR"], values["MASTER_ADDR"] = f"{spec.group_id}-0", master
         for variable, value in values.items():
@@ -342,7 +354,8 @@ class Runner:
 
     def session(self, identity: AttemptIdentity) -> Session | None:
         """Return the latest session that this runner has started for the attempt, if any."""
-        return node.session if (node := self.nodes.get(identity)) else None
+        node = self.nodes.get(identity)
+        return node.session if node else None
 
     def stop(self, node: Node | None, life: int) -> LifeEnd | None:
         """Stop the command and return how it ended, if that is known.
@@ -369,7 +382,8 @@ class Runner:
         After a broken connection the download resumes.  `find_node` returns None if the machine is
         gone.
         """
-        if (rescue := self._rescues.pop(identity, None)) and (node := self.nodes.get(identity)):
+        rescue = self._rescues.pop(identity, None)
+        if rescue and (node := self.nodes.get(identity)):
             return self._rescue(node, rescue)
         node = find_node()
         refusal = node and self.links.run(node.reach_outputs())
@@ -387,7 +401,8 @@ class Runner:
 
     def _rescue(self, node: Node, rescue: Rescue) -> FetchAnswer:
         rescue.until = min(rescue.until, self._rescues_end)
-        if isinstance(answer := rescue.poll(self.fetches, node), Fetched):
+        answer = rescue.poll(self.fetches, node)
+        if isinstance(answer, Fetched):
             self._rescued[node.identity] = rescue.saved
         else:
             self._rescues[node.identity] = rescue
@@ -416,7 +431,8 @@ class RemoteUsage:
         return {identity: reading for task in done for identity, reading in task.result().items()}
 
     async def _ask(self, link: Link, names: Mapping[str, AttemptIdentity]) -> Readings:
-        seconds, is_alone = self._timeout.seconds(link.name), not link.settings.shares_hosts
+        seconds = self._timeout.seconds(link.name)
+        is_alone = not link.settings.shares_hosts
         try:
             answer = await link.ask("usage", names=[*names], gpu_seconds=seconds, is_alone=is_alone)
         except ProviderError as error:
@@ -426,7 +442,8 @@ class RemoteUsage:
             del self._asked[link]
         if answer.get("hangs"):
             self._timeout.note_hang(link.name)
-        root, readings = f"{link.machine['root'].rstrip('/')}/", readings_in(answer)
+        root = f"{link.machine['root'].rstrip('/')}/"
+        readings = readings_in(answer)
         return {names[path.removeprefix(root)]: reading for path, reading in readings.items()}
 
 

@@ -72,7 +72,10 @@ class Uploader:
         shared: "SharedCode | None" = None,
     ) -> None:
         """Create an uploader.  `show` gets the wait to display, and whether there was progress."""
-        self._link, self._show, self._shared, self._run = link, show, shared, run_of({**tags})
+        self._link = link
+        self._show = show
+        self._shared = shared
+        self._run = run_of({**tags})
         self._node = {"name": name, "cache": self._run if link.settings.shares_hosts else ""}
 
     async def bring(self, make: Callable[[bool, threading.Event], Cargo]) -> str:
@@ -105,7 +108,8 @@ class Uploader:
         """
         shared = self._shared if cargo.kind == CODE else None
         node = {**self._node, "shared_code": self._run if shared else ""}
-        upload, line = _Upload(self._link, cargo, node), _LINES.setdefault(self._link, _Line())
+        upload = _Upload(self._link, cargo, node)
+        line = _LINES.setdefault(self._link, _Line())
         before = shared.line if shared else line
 
         async def send() -> None:
@@ -113,7 +117,8 @@ class Uploader:
                 async with line.turn:
                     await line.run(upload)
 
-        sending, seen = asyncio.create_task(send()), (line.first or upload).mark
+        sending = asyncio.create_task(send())
+        seen = (line.first or upload).mark
         moved_at = monotonic()
         try:
             while not sending.done():
@@ -151,7 +156,8 @@ class SharedCode:
 
     def __init__(self, ask: Callable[..., Awaitable[object]]) -> None:
         """Create an empty cache.  `ask` sends a request to the login host."""
-        self.line, self._ask = _Line(), ask
+        self.line = _Line()
+        self._ask = ask
         self._sent: dict[str, set[str]] = {}
         """The code versions already on the shared disk, by run."""
 
@@ -188,7 +194,9 @@ class _Upload:
         self._link, self._cargo, self._tree = link, cargo, cargo.tree
         self._request: dict[str, object] = {**node, "kind": cargo.kind, "version": cargo.version}
         self._request["may_defer"] = cargo.may_defer
-        self._progress, self._news, self.has_begun = stream.Progress(), 0, False
+        self._progress = stream.Progress()
+        self._news = 0
+        self.has_begun = False
         self._lacking = float("inf")
         """The fewest bytes that the machine has been missing in any try so far."""
 
@@ -235,7 +243,8 @@ class _Upload:
         data = b""
         for blocks in self._listing(), stream.content(self._tree, wanted, stream.Progress(), _read):
             for block in blocks:
-                if len(data := data + block) > INLINE_BYTES_MAX:
+                data += block
+                if len(data) > INLINE_BYTES_MAX:
                     return ""
         return base64.b64encode(data).decode()
 
@@ -264,7 +273,8 @@ class _Upload:
 
     def _send_once(self, cancelled: threading.Event) -> None:
         with open_bulk(self._link, {"t": "receive", **self._request}, cancelled) as bulk:
-            reader, entries = stream.Reader(bulk.pieces()), self._tree.entries
+            reader = stream.Reader(bulk.pieces())
+            entries = self._tree.entries
             for block in self._listing():
                 bulk.write(block)
             wanted = stream.wanted_in(reader.section(), entries)
@@ -289,7 +299,8 @@ async def _in_thread(work: Callable[[threading.Event], T]) -> T:
     `work` gets an event that is set when the caller stops waiting.  An upload may take hours, so it
     must not occupy a thread of the loop's pool.
     """
-    loop, cancelled = asyncio.get_running_loop(), threading.Event()
+    loop = asyncio.get_running_loop()
+    cancelled = threading.Event()
     outcome: asyncio.Future[T] = loop.create_future()
 
     def run() -> None:

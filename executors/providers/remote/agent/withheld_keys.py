@@ -57,7 +57,8 @@ class WithheldKeys:
                 if (substitute := self._substitutes.get(key))
             }
         new = masked.keys() & unread
-        if names := [entry.path for entry in tree.entries if entry.key in new]:
+        names = [entry.path for entry in tree.entries if entry.key in new]
+        if names:
             logger.warning(
                 "{} of {} holds the key of the account, so the machines get asterisks in its "
                 "place; move the key out of that folder",
@@ -97,7 +98,8 @@ def _blanked(keys: set[bytes], source: Source) -> Iterator[tuple[bytes, bool]]:
 
     The end of each chunk is carried over to the next, because a key may begin there.
     """
-    carry, longest = b"", max(map(len, keys))
+    carry = b""
+    longest = max(map(len, keys))
     with open(source.path, "rb") as file:
         while piece := file.read(SCAN_BYTES):
             text = original = carry + piece

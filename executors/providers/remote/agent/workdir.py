@@ -15,11 +15,13 @@ def in_place(workdir: str, session: BootstrapSessionSpec, identity: AttemptIdent
     """Build `Spec.in_place`, with which a machine verifies a workdir and finds the job's files in
     it.
     """
-    life, lifecycle = session.life or LifeSpec(0), session.boot.lifecycle or Lifecycle()
+    life = session.life or LifeSpec(0)
+    lifecycle = session.boot.lifecycle or Lifecycle()
     folders = {f"outputs/{os.path.basename(folder)}": folder for folder in life.inputs}
     if workdir.endswith(SAME_FOLDER):
         folders = {"": workdir, **folders}
-    inodes, resumed_marks = {}, ""
+    inodes = {}
+    resumed_marks = ""
     for name, folder in folders.items():
         with suppress(OSError):
             inodes[name] = os.stat(folder).st_ino

@@ -134,9 +134,11 @@ class Program(asyncio.SubprocessProtocol):
     process: asyncio.SubprocessTransport
 
     def __init__(self) -> None:
-        self.stdout, self.stderr = asyncio.StreamReader(), Tail()
+        self.stdout = asyncio.StreamReader()
+        self.stderr = Tail()
         self.has_printed = self.has_exited = self._is_ending = False
-        self._changed, self._is_writable = asyncio.Event(), asyncio.Event()
+        self._changed = asyncio.Event()
+        self._is_writable = asyncio.Event()
         self._is_writable.set()
 
     def channel(self) -> Channel:

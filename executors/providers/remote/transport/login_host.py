@@ -71,7 +71,8 @@ class _Condition:
                 if condition():
                     return
                 self._waiting = [waiter for waiter in self._waiting if not waiter.done()]
-                self._waiting.append(woken := Future[None]())
+                woken = Future[None]()
+                self._waiting.append(woken)
             await asyncio.wrap_future(woken)
 
 
@@ -83,8 +84,11 @@ class _Output:
         """Create a stream.  `make_room` gets the number of bytes consumed, for flow control.
         Without it, only the latest bytes are kept.
         """
-        self._make_room, self._unread, self._has_ended = make_room, bytearray(), False
-        self._changed, self._taken = _Condition(), 0
+        self._make_room = make_room
+        self._unread = bytearray()
+        self._has_ended = False
+        self._changed = _Condition()
+        self._taken = 0
 
     def feed(self, data: bytes) -> None:
         with self._changed.lock:
@@ -113,7 +117,8 @@ class RemoteProgram:
     """
 
     def __init__(self, send: Callable[[Frame, bytes], None]) -> None:
-        self._send, self._changed = send, _Condition()
+        self._send = send
+        self._changed = _Condition()
         self._stdout = _Output(make_room=lambda size: send(Frame.ROOM, b"%d" % size))
         self._stderr = _Output(make_room=None)
         self._answers: dict[int, int] = {}
@@ -143,7 +148,8 @@ class RemoteProgram:
         try:
             with suppress(TimeoutError, Fault):
                 async with asyncio.timeout(END_S):
-                    await self.start_error() or await self.exit_code()
+                    if not await self.start_error():
+                        await self.exit_code()
         finally:
             self.kill()
 
@@ -186,11 +192,15 @@ class RelayConnection:
     """Multiplexes programs over one connection to a login host.  Use it on its loop's thread."""
 
     def __init__(self, channel: Channel, host: str) -> None:
-        self._channel, self._host, self._loop = channel, host, asyncio.get_running_loop()
+        self._channel = channel
+        self._host = host
+        self._loop = asyncio.get_running_loop()
         self._programs: dict[int, RemoteProgram] = {}
-        self._numbers, self._unread = itertools.count(1), bytearray()
+        self._numbers = itertools.count(1)
+        self._unread = bytearray()
         self._unsent: dict[int, deque[tuple[Frame, bytes]]] = {}
-        self._has_unsent, self._same_input = asyncio.Event(), b""
+        self._has_unsent = asyncio.Event()
+        self._same_input = b""
         self._unanswered = 0
         self.is_open = True
 
@@ -244,13 +254,17 @@ class RelayConnection:
         with suppress(OSError):
             while await self._has_unsent.wait():
                 number = next(iter(self._unsent))
-                kind, data = (frames := self._unsent.pop(number)).popleft()
+                frames = self._unsent.pop(number)
+                kind, data = frames.popleft()
                 if frames:
                     self._unsent[number] = frames
                 elif not self._unsent:
                     self._has_unsent.clear()
                 if kind is Frame.SAME_INPUT:
-                    data, self._same_input = b"" if data is self._same_input else data, data
+                    is_repeat = data is self._same_input
+                    self._same_input = data
+                    if is_repeat:
+                        data = b""
                 self._channel.write(framed(number, kind, data))
                 await self._channel.drain()
 
@@ -292,13 +306,16 @@ class LoginHost:
     """
 
     def __init__(self, login: Login) -> None:
-        self._login, self.name = login, f"login host {host_text(login.address)}"
+        self._login = login
+        self.name = f"login host {host_text(login.address)}"
         self._dialer = Dialer(login.address, login.ssh_config, lambda: None)
         self._connections: dict[bool, asyncio.Future[RelayConnection | Fault]] = {}
         """The two shared connections: True for file transfers, and False for everything else."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause = FIRST_PAUSE_S
-        self._loop, self._lock, self._is_closed = asyncio.new_event_loop(), threading.Lock(), False
+        self._loop = asyncio.new_event_loop()
+        self._lock = threading.Lock()
+        self._is_closed = False
         self._thread = threading.Thread(target=self._live, name="login host", daemon=True)
         self._thread.start()
 
@@ -362,7 +379,8 @@ class LoginHost:
         try:
             if is_bulk not in self._connections:
                 self._connections[is_bulk] = self._loop.create_future()
-                self._tasks.add(task := asyncio.create_task(self._connect(is_bulk=is_bulk)))
+                task = asyncio.create_task(self._connect(is_bulk=is_bulk))
+                self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
             connection = await asyncio.shield(self._connections[is_bulk])
             outcome = connection if isinstance(connection, Fault) or connection.is_open else outcome
@@ -375,7 +393,8 @@ class LoginHost:
 
     async def _connect(self, *, is_bulk: bool) -> None:
         """Log in, serve the connection until it ends, and pause before another login is allowed."""
-        line, began = python_line(self._login.python), monotonic()
+        line = python_line(self._login.python)
+        began = monotonic()
         fault = Fault(Phase.CONNECTION, "the connection was closed; check it and your network")
         try:
             async with self._dialer.run(line, is_bulk=is_bulk) as channel:
@@ -404,7 +423,8 @@ class LoginHost:
         self._connections[is_bulk].set_result(named)
 
     async def _start_relay(self, channel: Channel) -> RelayConnection:
-        connection, errors = RelayConnection(channel, self.name), b""
+        connection = RelayConnection(channel, self.name)
+        errors = b""
         channel.write(relay_program())
         try:
             async with asyncio.timeout(PYTHON_S):

@@ -82,7 +82,8 @@ class Programs:
         `unset` is a regex for variables to remove.  With the provider's `python` and `ssh_config`,
         the connection is shared with the provider's links.
         """
-        self._unset, self._running = unset, threading.Semaphore(AT_ONCE)
+        self._unset = unset
+        self._running = threading.Semaphore(AT_ONCE)
         self._login = Login(login, python, ssh_config) if login else None
         self._host: LoginHost | None = None
         self._lock = threading.Lock()
@@ -99,7 +100,8 @@ class Programs:
 
         `name` names the program in errors, which helps if the first word is only a wrapper.
         """
-        name, data = name or words[0], input.encode("utf-8", "surrogateescape")
+        name = name or words[0]
+        data = input.encode("utf-8", "surrogateescape")
         if any("\0" in word for word in words):
             raise NotRun(f"an argument of `{name}` has a 0 byte; remove it", needs_user=True)
         with self._running, ExitStack() as opened:
@@ -135,7 +137,8 @@ class Programs:
 
 
 async def _finish(program: Running, name: str, data: bytes, seconds: float) -> Finished:
-    channel, outputs = program.channel(), (bytearray(), bytearray())
+    channel = program.channel()
+    outputs = (bytearray(), bytearray())
 
     async def collect(number: int) -> None:
         while piece := await (channel.stdout, channel.stderr)[number].read(1 << 20):
@@ -182,7 +185,8 @@ class CommandDialer:
     @asynccontextmanager
     async def run(self, command: str, *, is_bulk: bool = False) -> AsyncIterator[Channel]:
         """Run a shell command on the machine, and yield its streams.  Raises Fault."""
-        words, unset = (*self._address.words, "/bin/sh", "-c", command), self._address.unset
+        words = (*self._address.words, "/bin/sh", "-c", command)
+        unset = self._address.unset
         if self._host is not None:
             async with self._host.started(words, unset, is_bulk=is_bulk) as remote:
                 yield remote.channel()

@@ -54,7 +54,8 @@ class Dialer:
         self._seen |= {*ssh_agents.known()}
         has_ended = not ssh_agents.answers(self._agent)
         agents = [*dict.fromkeys(([] if has_ended else [self._agent]) + ssh_agents.live())]
-        known, ended = self._target, self._agent if has_ended else ""
+        known = self._target
+        ended = self._agent if has_ended else ""
         async with AsyncExitStack() as opened:
 
             async def log_in(agent: str) -> Channel:

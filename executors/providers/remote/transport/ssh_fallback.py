@@ -132,7 +132,8 @@ class _Login(asyncssh.SSHClient):
 
         They are matched by host name only.  asyncssh would also trust the keys of the IP address.
         """
-        read, known = self._read, _known_hosts(self._read.config)
+        read = self._read
+        known = _known_hosts(self._read.config)
         name = read.host_key_alias or (
             read.host if read.port == 22 else f"[{read.host}]:{read.port}"
         )
@@ -142,7 +143,8 @@ class _Login(asyncssh.SSHClient):
             revoked = [*revoked, *more]
         if self.target.is_pinned:
             pinned = self.target.host_key
-            keys, authorities = [asyncssh.import_public_key(pinned)] if pinned else [], []
+            keys = [asyncssh.import_public_key(pinned)] if pinned else []
+            authorities = []
         return [*keys], [*authorities], [*revoked]
 
     async def _keys_in_order(self, opened: AsyncExitStack) -> list[asyncssh.SSHKeyPair]:
@@ -196,13 +198,16 @@ class _Login(asyncssh.SSHClient):
     ) -> bool:
         """Return whether to accept an unknown host key, which is so only for trust on first use."""
         self._offered = key.get_fingerprint()
-        if is_first := self.target.is_pinned and not self.target.host_key:
+        is_first = self.target.is_pinned and not self.target.host_key
+        if is_first:
             self.target.host_key = key.export_public_key().decode().strip()
         return is_first
 
     def _fault(self, error: Exception) -> Fault:
-        target, where = self.target, f"port {self._read.port} of {self._read.host}"
-        cause = os.strerror(number) if (number := getattr(error, "errno", 0)) else str(error)
+        target = self.target
+        where = f"port {self._read.port} of {self._read.host}"
+        number = getattr(error, "errno", 0)
+        cause = os.strerror(number) if number else str(error)
         if isinstance(error, TimeoutError):
             cause = f"no answer within {self._seconds:g} s"
         if isinstance(error, socket.gaierror | UnicodeError):
@@ -234,7 +239,8 @@ class _Login(asyncssh.SSHClient):
 
 def _refuse_what_needs_ssh(config: str | None) -> None:
     """Raise ValueError if the config, or a file it includes, has an option that needs OpenSSH."""
-    files, home = [os.path.expanduser(config or "~/.ssh/config")], os.path.expanduser("~/.ssh")
+    files = [os.path.expanduser(config or "~/.ssh/config")]
+    home = os.path.expanduser("~/.ssh")
     for file in files:
         with suppress(OSError):
             text = Path(file).read_text(errors="replace")

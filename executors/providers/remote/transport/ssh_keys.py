@@ -35,7 +35,8 @@ def is_locked(file: str) -> bool:
 
 def not_loaded(file: str, client_error: str) -> str:
     """Explain why a key file cannot be loaded and how to fix it, given the SSH client's error."""
-    data, quoted = _read(file), shlex.quote(file)
+    data = _read(file)
+    quoted = shlex.quote(file)
     key = _tidy(data)
     if not os.path.exists(os.path.expanduser(file)):
         why = "it does not exist; put it back"

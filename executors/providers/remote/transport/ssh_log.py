@@ -95,7 +95,8 @@ def stale_master(hop: Hop) -> str:
 
 class _Log:
     def __init__(self, output: bytes, waited: float | None) -> None:
-        self.text, self.waited = output.decode("utf-8", "replace").replace("\r", ""), waited
+        self.text = output.decode("utf-8", "replace").replace("\r", "")
+        self.waited = waited
 
     def find(self, pattern: str) -> str:
         """Search the log, and return the pattern's group, its whole match, or an empty string."""
@@ -122,7 +123,8 @@ def _of_hop(hop: Hop, log: _Log, jumps: Sequence[Hop]) -> Fault:
     target = hop.target
     if name := log.find(r"^ssh: Could not resolve hostname (\S+):"):
         return target.not_found(name, lasts=not log.find("Temporary failure|Try again"))
-    if fault := _of_login(hop, log) or _of_host_key(hop, log):
+    fault = _of_login(hop, log) or _of_host_key(hop, log)
+    if fault:
         return fault
     if log.find(KNOWS_HOST.pattern.decode()):
         return target.failed(Phase.LOGIN, log.cause)
@@ -183,7 +185,8 @@ def _of_host_key(hop: Hop, log: _Log) -> Fault | None:
         if detail := log.find(pattern):
             also = "or its CA " if "revoked" in text and log.find("Server host certificate") else ""
             return refused_key(fingerprint, also + text.format(detail))
-    sent, known = log.find(r"^The fingerprint for the (\S+)"), log.find(r"^Offending (\S+) key in")
+    sent = log.find(r"^The fingerprint for the (\S+)")
+    known = log.find(r"^Offending (\S+) key in")
     if sent and known and sent != known and not target.is_pinned:
         cause = f"its key is of type {sent}, and known_hosts has one of type {known}"
         return target.failed(Phase.HOST_KEY, f"{cause}; check HostKeyAlgorithms", lasts=True)
@@ -198,7 +201,8 @@ def _of_host_key(hop: Hop, log: _Log) -> Fault | None:
 
 
 def _of_connection(hop: Hop, log: _Log, jumps: Sequence[Hop]) -> Fault:
-    target, where = hop.target, f"port {hop.get('port')} of {hop.get('hostname')}"
+    target = hop.target
+    where = f"port {hop.get('port')} of {hop.get('hostname')}"
     if jumps:
         where += f" through {jumps[-1].target.address.host}"
         if log.find("open failed: administratively prohibited"):

@@ -147,7 +147,8 @@ async def _way_to(target: Target, depth: int) -> list[Hop]:
 
 async def _read(target: Target) -> Hop:
     target.check()
-    words, seconds = ["ssh", "-G", "-T", *naming(target)], target.seconds(0)
+    words = ["ssh", "-G", "-T", *naming(target)]
+    seconds = target.seconds(0)
     async with _ssh(words, target, {}) as ssh:
         try:
             async with asyncio.timeout(seconds):
@@ -186,7 +187,8 @@ async def _session(
 
 
 async def _log_in(ssh: Program, hops: Sequence[Hop], *, has_master: bool) -> None:
-    log, seconds = ssh.stderr, sum(hop.seconds for hop in hops)
+    log = ssh.stderr
+    seconds = sum(hop.seconds for hop in hops)
 
     def is_in() -> bool:
         has_run = ssh.has_exited and 0 <= (ssh.process.get_returncode() or 0) < _FAILED
@@ -225,7 +227,8 @@ def _known_hosts(hop: Hop) -> Iterator[Path | None]:
         yield None
         return
     with tempfile.NamedTemporaryFile(prefix="known-hosts-") as file:
-        file.write(ours := pinned_keys(hop))
+        ours = pinned_keys(hop)
+        file.write(ours)
         file.flush()
         try:
             yield Path(file.name)
@@ -241,7 +244,8 @@ def _askpass(*, is_needed: bool) -> Iterator[dict[str, str]]:
         yield {}
         return
     with tempfile.TemporaryDirectory(prefix="askpass-") as folder:
-        (program := Path(folder, "askpass")).write_text(_ASKPASS)
+        program = Path(folder, "askpass")
+        program.write_text(_ASKPASS)
         program.chmod(0o700)
         if not os.access(program, os.X_OK):  # The folder is mounted with noexec.
             raise _Asks

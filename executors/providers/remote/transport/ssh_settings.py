@@ -174,7 +174,8 @@ def _home_of_account() -> str:
 
 def _moved(paths: Iterable[str]) -> list[str]:
     """Map paths in the account's `.ssh` to a different $HOME, and return those that exist there."""
-    home, pattern = _other_home(), rf"(?:~|{re.escape(_home_of_account())})(/\.ssh/.*)"
+    home = _other_home()
+    pattern = rf"(?:~|{re.escape(_home_of_account())})(/\.ssh/.*)"
     matches = (re.fullmatch(pattern, path) for path in paths if home)
     return [home + match[1] for match in matches if match and os.path.exists(home + match[1])]
 

@@ -101,7 +101,8 @@ class Target(Struct):
 
     def typed(self, program: str = "ssh", *options: str) -> str:
         """Return the command line that a user would type to reach this host."""
-        address, config = self.address, ["-F", self.config] if self.config else []
+        address = self.address
+        config = ["-F", self.config] if self.config else []
         port = ["-p", str(address.port)] if address.port else []
         user = f"{address.user}@" if address.user else ""
         return shlex.join([program, *config, *port, *options, user + address.host])
@@ -156,7 +157,8 @@ class Target(Struct):
     def denied(self, user: str) -> Fault:
         """Build the Fault for a host that accepts none of the user's keys."""
         advice = f"run `{self.typed('ssh-copy-id')}`, or `ssh-add` for a key with a passphrase"
-        cause, file = f"no key is accepted for {user}", self.address.key_file
+        cause = f"no key is accepted for {user}"
+        file = self.address.key_file
         is_locked = file and ssh_keys.is_locked(file)
         # The keys that we make for clouds have neither a passphrase nor a public half on disk.
         needs_agent = not file or is_locked or os.path.exists(os.path.expanduser(f"{file}.pub"))
