@@ -67,7 +67,8 @@ class About(Struct, frozen=True):
     large_links: dict[str, int] = {}
     unchanged: tuple[str, ...] = ()
     is_cut: bool | None = None
-    """The value to report as `Fetched.is_cut`, or None if the agent has sent none."""
+    """Whether the checkpoints may be incomplete, as after a kill during a save.  None if unknown.
+    """
 
 
 class _Sender(Struct):
