@@ -12,6 +12,7 @@ from tests.kits.clouds.vast_kit import PROGRAM, Project
 from tests.kits.ports import free_port
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.slow_line import SlowLine
+from tests.kits.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.proof]
 
@@ -62,7 +63,7 @@ class Training(Project):
 
     def ends_well(self):
         self.sign("end")
-        assert self.process.wait(45) == 0
+        assert self.process.wait(DEADLINE_S) == 0
 
 
 @pytest.fixture
@@ -94,9 +95,10 @@ def test_a_checkpoint_truncated_by_a_full_disk_is_not_copied(new):
 
 def test_a_slow_copy_does_not_hold_the_disk_space_of_a_deleted_checkpoint(new):
     host = (job := new()).lab.small_host(100)
-    SlowLine(job.lab, host, 10**6)
+    line = SlowLine(job.lab, host, 10**6)
     job.write(
-        "set -e; fill 40 ckpt/step-1; after 1; fill 40 ckpt/step-2; rm ckpt/step-1; sleep 4\n"
+        "set -e; fill 40 ckpt/step-1; after 1; fill 40 ckpt/step-2; rm ckpt/step-1\n"
+        "until [ $(df -m --output=avail . | tail -1) -gt 45 ]; do sleep 0.1; done\n"
         "fill 40 ckpt/step-3; rm ckpt/*; echo done >model",
         f"{KEYS}\nretries = 0",
     )
@@ -106,6 +108,7 @@ def test_a_slow_copy_does_not_hold_the_disk_space_of_a_deleted_checkpoint(new):
     job.sign("1")
 
     job.ends_well()
+    assert line.received < 40 * 10**6, "the space was freed before the first copy could end"
 
 
 def test_older_checkpoint_copies_are_deleted_when_the_local_disk_is_full(new):
@@ -140,7 +143,7 @@ def test_a_new_run_keeps_the_last_checkpoint_copy_of_the_previous_run(new):
     job.up()
     job.has_copied(1)
     assert "--failed" in job.run("down")[1]
-    job.process.wait(45)
+    job.process.wait(DEADLINE_S)
 
     job.write("echo second >ckpt/last; after end; touch model")
     job.up()

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +45,7 @@ until [ -e $SAVED ]; do sleep 0.05; done; exit 1
 
 
 def saved_step(project):
-    """Of the copy that was reported last."""
+    """Return the step in the copy that was reported last, or 0 if there is none."""
     folders = re.findall(r"copied its checkpoints to (\S+)", project.said())
     try:
         return int(Path(project.folder, folders[-1], "ckpt/step").read_text())
@@ -64,7 +65,7 @@ def test_an_outbid_spot_job_resumes_from_its_checkpoint_without_using_a_retry(tm
             project.until(lambda n=number: saved_step(project) == n * steps, "it is saved")
             project.fake.outbid(project.fake.running()[0].id)
 
-        assert project.process.wait(90) == 0
+        assert project.process.wait(DEADLINE_S) == 0
         starts = re.findall(r"\| from step (\d+)", project.said())
         assert "can be taken away" not in project.said()
         assert starts == [str(number * steps) for number in range(outbids + 1)]
@@ -73,48 +74,75 @@ def test_an_outbid_spot_job_resumes_from_its_checkpoint_without_using_a_retry(tm
         assert not project.fake.existing()
 
 
-@pytest.mark.proof
-def test_copies_survive_a_takeover_send_only_changes_and_serve_up_failed(tmp_path):
-    # given a job with a large file that stays, which later hangs in the middle of a save
-    script = """mkdir -p ckpt; if [ -e ckpt/step ]; then cat ckpt/step >model; exit; fi
-    head -c 3000000 /dev/urandom >ckpt/base
-    for step in 1 2 3; do echo $step >ckpt/step; until rm next 2>&-; do sleep 0.1; done; done
-    exec sleep 300 >ckpt/step"""
+@pytest.fixture
+def project(tmp_path):
     with project_at_vast(tmp_path, speed=20) as project:
-        (project.folder / "train.sh").write_text(script)
-        project.write(SPOT_JOB.replace("python train.py", "sh train.sh"), "unattended = '5m'")
+        yield project
 
-        def copies():
-            return sorted(project.folder.glob("outputs/checkpoints/worker-0/2*"))
 
-        def go_on_after(step):
-            project.until(lambda: saved_step(project) == step, "it is saved")
-            assert project.run("exec", "worker-0", "--", "touch", "next")[0] == 0
+def start_saving(project, steps):
+    """Start a job that saves so many steps beside a large file, and then hangs in a save."""
+    (project.folder / "train.sh").write_text(
+        f"""mkdir -p ckpt; if [ -e ckpt/step ]; then cat ckpt/step >model; exit; fi
+        head -c 3000000 /dev/urandom >ckpt/base
+        for step in $(seq {steps}); do
+            echo $step >ckpt/step; until rm next 2>&-; do sleep 0.1; done
+        done
+        exec sleep 300 >ckpt/step"""
+    )
+    project.write(SPOT_JOB.replace("python train.py", "sh train.sh"), "unattended = '5m'")
+    project.up()
 
-        project.up()
-        go_on_after(1)
-        inode = (copies()[0] / "ckpt/base").stat().st_ino
 
-        # when its reconciler is killed
-        project.kill()
-        project.up()
-        go_on_after(2)
-        go_on_after(3)
-        project.until(lambda: "'ckpt/step' is open for writing" in project.said(), "it warns")
+def continue_after_copy(project, step):
+    project.until(lambda: saved_step(project) == step, "it is saved")
+    assert project.run("exec", "worker-0", "--", "touch", "next")[0] == 0
 
-        # then two copies stay, and share that file
-        assert [(one / "ckpt/base").stat().st_ino for one in copies()] == [inode] * 2
-        [node] = json.loads(project.run("status", "--json")[1])["nodes"]
-        assert node["checkpoint"] == str(copies()[-1]) and node["checkpoint_at"]
-        assert re.search(r"CHECKPOINT.*\n.* ago", project.run("status")[1])
 
-        # and the torn file of the last fetch is not put back
-        assert "may be incomplete" in project.run("down")[1] + project.said()
-        assert (project.folder / "outputs/worker-0/ckpt/step").read_text() == ""
-        code, said = project.run("up", "--failed")
-        assert code == 0, said
-        assert (project.folder / "outputs/worker-0/model").read_text() == "3\n"
-        assert not copies()
+def copies(project):
+    return sorted(project.folder.glob("outputs/checkpoints/worker-0/2*"))
+
+
+def test_the_last_two_copies_are_kept_and_share_unchanged_files_across_a_takeover(project):
+    start_saving(project, steps=3)
+    project.until(lambda: saved_step(project) == 1, "it is saved")
+    inode = (copies(project)[-1] / "ckpt/base").stat().st_ino
+
+    project.kill()
+    project.up()
+    project.until(lambda: project.run("exec", "worker-0", "--", "true")[0] == 0, "it is attached")
+    for step in 1, 2, 3:
+        continue_after_copy(project, step)
+
+    assert [(copy / "ckpt/base").stat().st_ino for copy in copies(project)] == [inode] * 2
+
+
+def test_status_shows_the_latest_checkpoint_copy_and_its_age(project):
+    start_saving(project, steps=1)
+    project.until(lambda: saved_step(project) == 1, "it is saved")
+
+    [node] = json.loads(project.run("status", "--json")[1])["nodes"]
+
+    assert node["checkpoint"] == str(copies(project)[-1]) and node["checkpoint_at"]
+    assert re.search(r"CHECKPOINT.*\n.* ago", project.run("status")[1])
+
+
+def test_up_failed_resumes_from_the_last_complete_copy_after_down_interrupts_a_save(project):
+    # given
+    start_saving(project, steps=2)
+    continue_after_copy(project, 1)
+    continue_after_copy(project, 2)
+    project.until(lambda: "'ckpt/step' is open for writing" in project.said(), "it warns")
+    assert "may be incomplete" in project.run("down")[1] + project.said()
+    assert (project.folder / "outputs/worker-0/ckpt/step").read_text() == ""
+
+    # when
+    code, said = project.run("up", "--failed")
+
+    # then
+    assert code == 0, said
+    assert (project.folder / "outputs/worker-0/model").read_text() == "2\n"
+    assert not copies(project)
 
 
 def test_every_rank_of_a_retried_gang_gets_the_checkpoint_files_of_all_ranks(user):

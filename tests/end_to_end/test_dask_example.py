@@ -15,7 +15,7 @@ import pytest
 from tests.kits.cli.process_kit import MODULE, Command, up
 from tests.kits.ports import free_port
 from tests.kits.ssh.hosts import QUICK, Lab, lacks
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 __all__ = ["up"]
 
@@ -87,7 +87,7 @@ def example(repository, port):
 
 def assert_a_job_survives(running, scheduler, folder):
     job = [sys.executable, "-c", JOB, scheduler, folder / "killed"]
-    assert int(subprocess.check_output(job, timeout=90)) == sum(n * n for n in range(100))
+    assert int(subprocess.check_output(job, timeout=DEADLINE_S)) == sum(n * n for n in range(100))
     until(lambda: "(restart 1)" in running.out + running.errors, lambda: running.errors)
     running.send(signal.SIGINT)
     assert running.wait() in (0, 130)
@@ -161,7 +161,7 @@ def test_scaling_down_computes_nothing_twice(example, port, tmp_path, up, retire
         file.write_text(file.read_text().replace("count = 3", "count = 1"))
         env = {**os.environ, "XDG_STATE_HOME": str(running.state)}
         apply = [sys.executable, *MODULE, "apply", file, "--yes"]
-        subprocess.run(apply, env=env, check=True, timeout=90)
+        subprocess.run(apply, env=env, check=True, timeout=DEADLINE_S)
 
         # Then the result is right, and only without before_stop is anything computed again
         job.wait_for(f"sum {sum(n * n for n in range(63))}\n")

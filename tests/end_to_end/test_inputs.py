@@ -70,10 +70,12 @@ def test_a_job_gets_its_inputs_before_setup_and_its_variables_from_env_file(user
     assert all((user.folder / name).read_text() == text for name, text in FILES.items())
 
 
-def test_a_service_is_taken_over_stores_no_value_and_gets_changed_inputs(user):
+READS_INPUT = "cat set/deep/rows; echo up ${#HF_TOKEN}; exec sleep 300"
+
+
+def test_a_takeover_keeps_a_service_with_edited_inputs_and_stores_no_env_file_value(user):
     # given a service with an input
-    command = "cat set/deep/rows; echo up ${#HF_TOKEN}; exec sleep 300"
-    user.write(count=1, command=command, more=f'{KEYS}inputs.set = "code/data"')
+    user.write(count=1, command=READS_INPUT, more=f'{KEYS}inputs.set = "code/data"')
     user("up -d --trace trace.jsonl")
     pids = user.commands(1)
 
@@ -87,9 +89,14 @@ def test_a_service_is_taken_over_stores_no_value_and_gets_changed_inputs(user):
     assert user.commands(1) == pids
     kept = stored() + (user.folder / "trace.jsonl").read_bytes()
     assert TOKEN.encode() not in kept and MODE.encode() not in kept
+    user("down")
 
-    # when the input gets another source, then the command reads that
-    user.write(count=1, command=command, more=f'{KEYS}inputs.set = "other"')
+
+def test_apply_replaces_a_service_whose_input_has_a_new_source(user):
+    user.write(count=1, command=READS_INPUT, more=f'{KEYS}inputs.set = "code/data"')
+    user("up -d")
+
+    user.write(count=1, command=READS_INPUT, more=f'{KEYS}inputs.set = "other"')
     assert "w-0: replaced" in user("apply --yes")
     until(lambda: "other rows" in user("logs w-0"))
     user("down")
@@ -105,7 +112,7 @@ def test_a_job_outlives_a_takeover_that_cannot_read_its_env_file(user, key):
     user.kill()
     (user.folder / "code/.env").write_text("A='open")
 
-    assert "the nodes of w cannot be taken over" in user("up -d --timeout 3s", 2)
+    assert "the nodes of w cannot be taken over" in user("up -d", 2)
 
     assert user.commands(1) == pids
     user("down")

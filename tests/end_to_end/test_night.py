@@ -14,7 +14,7 @@ from cluster_reconciler.actors.control.run_dir.folder import run_folders
 from tests.kits.exec_kit import PROGRAM, User
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.variants import proofs
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -130,7 +130,7 @@ def test_a_job_outlasts_the_end_of_its_reconciler(night, kind, number, morning):
     up = night.up()
 
     up.send_signal(number)
-    up.wait(60)
+    up.wait(DEADLINE_S)
     # A host waits 10 s for a reconciler that has not said goodbye.
     night.works_for(12 if (kind, number) == ("ssh", signal.SIGKILL) else OUTLAST_S[kind])
     night.let_it_end()
@@ -151,7 +151,7 @@ def test_a_job_outlasts_a_frozen_reconciler(night, kind):
     night.let_it_end()
     up.send_signal(signal.SIGCONT)
 
-    assert up.wait(60) == 0
+    assert up.wait(DEADLINE_S) == 0
     assert night.has_the_model_made_once()
 
 
@@ -188,7 +188,7 @@ def test_a_reconciler_frozen_for_a_minute_still_fetches_the_result_from_an_ssh_h
     time.sleep(45)  # Beyond the time after which any other node is given up.
     up.send_signal(signal.SIGCONT)
 
-    assert up.wait(60) == 0
+    assert up.wait(DEADLINE_S) == 0
     assert night.has_the_model_made_once()
 
 
@@ -203,7 +203,7 @@ def test_applying_unattended_finish_lets_a_running_job_outlive_its_reconciler(ni
     assert " finish " in night("ps").out
     night.works_for(1)  # A container hears of it with its next heartbeat.
     up.send_signal(signal.SIGTERM)
-    up.wait(60)
+    up.wait(DEADLINE_S)
 
     night.works_for(OUTLAST_S[kind])
     night.let_it_end()
@@ -265,14 +265,14 @@ def test_a_job_on_an_unreachable_host_moves_only_after_the_host_is_declared_gone
     if returns:
         silent.plug(is_in=True)
         night.let_it_end()
-        assert second.wait(90) == 0
+        assert second.wait(DEADLINE_S) == 0
         assert night.has_the_model_made_once()
     else:
         night("hosts gone", silent.name)
         until(lambda: night.count("starts") == 2)
         silent.plug(is_in=True)
         night.let_it_end()
-        second.wait(90)
+        second.wait(DEADLINE_S)
 
 
 @pytest.mark.parametrize("kind", [*proofs("ssh")])
@@ -298,5 +298,5 @@ def test_a_job_runs_once_although_its_host_becomes_unreachable_during_the_start(
         night.let_it_end()
 
         # then
-        assert up.wait(60) == 0
+        assert up.wait(DEADLINE_S) == 0
     assert night.has_the_model_made_once()

@@ -15,7 +15,7 @@ import pytest
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.vast_kit import project_at_vast
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 slow, proof = pytest.mark.slow, pytest.mark.proof
 pytestmark = pytest.mark.timeout(300)
@@ -132,7 +132,7 @@ def morning(cloud, how):
     if how != "frozen":
         return project.run(how)
     project.process.send_signal(signal.SIGCONT)
-    return project.process.wait(90), project.said()
+    return project.process.wait(DEADLINE_S), project.said()
 
 
 def model(cloud):
@@ -256,7 +256,7 @@ def test_an_offline_machine_with_a_result_is_kept_beyond_fetch_timeout(cloud, is
 
     if is_away:
         cloud.fake.stop(rental.id)
-        assert project.process.wait(90) == 0
+        assert project.process.wait(DEADLINE_S) == 0
         assert_collected(cloud)
     else:
         assert (project.run("down", "--abandon-outputs")[0], cloud.left()) == (0, [])
@@ -285,7 +285,7 @@ def test_apply_refuses_to_remove_the_only_cost_limit_of_an_unattended_job(cloud)
     box.run("echo 0 >/run/code")
 
     assert (code, "set budget.total, or give" in " ".join(said.split())) == (2, True), said
-    assert project.process.wait(60) == 0
+    assert project.process.wait(DEADLINE_S) == 0
     assert_collected(cloud)
 
 
@@ -340,7 +340,7 @@ def test_a_stopped_machine_that_cannot_restart_is_kept_beyond_fetch_timeout(clou
     cloud.fake.free_gpus(rental.id)
     project.up()
 
-    assert project.process.wait(60) == 0
+    assert project.process.wait(DEADLINE_S) == 0
     assert_collected(cloud)
 
 
@@ -437,7 +437,7 @@ def test_completely_fetched_files_are_kept_when_the_budget_destroys_the_machine(
     cloud.project.until(lambda: "| began" in cloud.project.said(), "the job runs")
 
     with slow_link(cloud.machines()[0].box):
-        assert cloud.project.process.wait(60) == 6
+        assert cloud.project.process.wait(DEADLINE_S) == 6
 
     kept = cloud.project.folder / "outputs/incomplete/worker-0"
     assert ([one.name for one in kept.iterdir()], cloud.left()) == (["model"], [])
@@ -453,7 +453,7 @@ def test_an_unreachable_machine_is_kept_and_its_result_is_fetched_after_it_stops
 
     end_and_stop(cloud, box)
 
-    assert project.process.wait(90) == 0
+    assert project.process.wait(DEADLINE_S) == 0
     assert_collected(cloud)
 
 

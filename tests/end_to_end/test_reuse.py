@@ -13,7 +13,7 @@ from tests.kits.exec_kit import User
 from tests.kits.process.process_kit import paths_under
 from tests.kits.reuse_kit import GRID, assert_took_turns, write_code
 from tests.kits.ssh.hosts import Lab
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 __all__ = ["shop", "user"]
 
@@ -127,7 +127,7 @@ def test_an_unfrozen_reconciler_fetches_from_a_stopped_machine_and_runs_the_rema
 
     project.process.send_signal(signal.SIGCONT)
 
-    assert project.process.wait(90) == 0
+    assert project.process.wait(DEADLINE_S) == 0
     assert (models(project), project.fake.existing()) == (["worker-0\n", "worker-1\n"], [])
     assert project.said().count("| began") == 2
 

@@ -16,6 +16,7 @@ from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.kinds import BUILT_IN, ONCE_FREE
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from tests.kits.ssh.outage_kit import released_build
+from tests.kits.waiting import DEADLINE_S
 
 PLUG_IN = """
 import os
@@ -142,7 +143,7 @@ def test_a_node_started_by_release_b118468_can_be_taken_over_and_stopped(
         command = [sys.executable, "-m", "cluster_reconciler", *words.split()]
         env = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, (site, *path)))}
         done = subprocess.run(
-            command, env=env, capture_output=True, text=True, timeout=60, check=False
+            command, env=env, capture_output=True, text=True, timeout=DEADLINE_S, check=False
         )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout

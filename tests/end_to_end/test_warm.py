@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from tests.kits.clouds.vast_kit import project_at_vast
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 GROUP = """
@@ -28,7 +28,7 @@ def project(tmp_path):
         project.run("down")
 
 
-def test_each_up_runs_the_edited_code_anew_on_the_same_machine_until_that_is_given_back(project):
+def test_a_second_up_runs_the_edited_code_on_the_kept_machine_without_repeating_setup(project):
     script, outputs = project.folder / "train.sh", project.folder / "outputs"
     script.write_text("echo first >model; exit 3")
     code, said = project.run("up")
@@ -40,15 +40,22 @@ def test_each_up_runs_the_edited_code_anew_on_the_same_machine_until_that_is_giv
     assert (code, "| second" in said, "| set up" in said) == (0, True, False), said
     assert (outputs / "worker-0/model").read_text() == "second\n"
     assert [one.read_text() for one in outputs.glob("earlier/*/model")] == ["first\n"]
+    assert len(project.fake.rentals) == 1
+
+
+def test_new_requirements_repeat_setup_and_a_shorter_idle_timeout_releases_the_machine(project):
+    outputs = project.folder / "outputs"
+    (project.folder / "train.sh").write_text("echo first >model")
+    assert project.run("up")[0] == 0
 
     (project.folder / "requirements.txt").write_text("numpy")
-    project.write(f"{GROUP.replace('sh train.sh', 'echo third >model')}idle_timeout = '1s'")
+    project.write(f"{GROUP.replace('sh train.sh', 'echo second >model')}idle_timeout = '1s'")
     code, said = project.run("up", "--logs", "--json")
 
     lines = [json.loads(line) for line in said.splitlines() if line.startswith("{")]
     assert "set up" in [line["event"]["line"] for line in lines if "event" in line], said
     assert (code, lines[-1]["results"][0]["state"]) == (0, "succeeded"), said
-    assert (outputs / "worker-0/model").read_text() == "third\n"
+    assert (outputs / "worker-0/model").read_text() == "second\n"
     until(lambda: not project.fake.existing(), "the machine is given back")
     assert (project.run("wait")[0], len(project.fake.rentals)) == (0, 1)
 
@@ -63,6 +70,6 @@ def test_a_second_up_leaves_a_running_job_alone_and_ctrl_c_stops_it(project):
     project.process.send_signal(signal.SIGINT)
 
     assert (code, "is up already" in said) == (2, True), said
-    assert (project.process.wait(60), project.fake.existing()) == (-signal.SIGINT, [])
+    assert (project.process.wait(DEADLINE_S), project.fake.existing()) == (-signal.SIGINT, [])
     assert project.said().count("| began") == 1
     assert (project.folder / "outputs/worker-0/model").exists()

@@ -9,6 +9,7 @@ from collections import Counter
 
 import pytest
 
+from tests.kits.waiting import DEADLINE_S, NEVER_S
 from tests.proofs.planted import plant
 from tests.proofs.simulation.__main__ import ENOUGH, Totals, failure_text, main, replay_command
 from tests.proofs.simulation.faults import Chance, every_kind
@@ -40,7 +41,7 @@ def test_a_seed_gives_the_same_simulation_in_every_process(repository):
             capture_output=True,
             text=True,
             check=True,
-            timeout=60,
+            timeout=DEADLINE_S,
         )
         found.update(line for line in told.stdout.splitlines() if line.startswith("all traces"))
     assert len(found) == 1
@@ -70,7 +71,7 @@ def test_an_interrupted_simulation_prints_its_totals_so_far(repository):
     try:
         assert running.stdout.readline().startswith("seeds 0 to 999999, modes safety, liveness")
         running.send_signal(signal.SIGINT)
-        rest, _ = running.communicate(timeout=60)
+        rest, _ = running.communicate(timeout=DEADLINE_S)
     finally:
         running.kill()
     assert rest.startswith("interrupted; so far:\nlives: ")
@@ -106,7 +107,7 @@ def test_a_failing_simulation_is_shrunk_and_printed_with_a_command_that_replays_
     found = next(outcome for outcome in lives if outcome.failure is not None)
 
     # When the smaller life is replayed by the command that is told
-    told = failure_text(found, seconds=20)
+    told = failure_text(found, seconds=NEVER_S)
     command = shlex.split(told.splitlines()[-1])
     assert main(command[3:]) == 1
 

@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from tests.kits.ssh.controller import PROGRAM, laptop_in
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.proof
 
@@ -89,7 +89,9 @@ def test_up_still_fetches_the_outputs_when_its_stdout_is_closed(laptop, go):
     go.touch()
     line = ["sh", "-c", '"$@" up 2>&1 | true', "sh", *PROGRAM]
 
-    subprocess.run(line, cwd=laptop.project, env=os.environ | laptop.env, check=True, timeout=100)
+    subprocess.run(
+        line, cwd=laptop.project, env=os.environ | laptop.env, check=True, timeout=DEADLINE_S
+    )
 
     assert laptop.outputs("result") == {"job-0": "s3cret"}
 

@@ -3,13 +3,14 @@
 import json
 import signal
 import subprocess
-from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from cluster_reconciler.executors.node.machine import descendants, read
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.ssh.controller import laptop_in
 from tests.kits.waiting import until
 from tests.kits.webhook import webhook
 
@@ -44,9 +45,9 @@ echo "{\\"index\\": $CLUSTER_RECONCILER_INDEX}" > m.json
 SECRETS = "s3cret-of-variable", "s3cret-of-file", "s3cret-of-dotenv"
 
 
-@pytest.mark.slow
-def test_a_sweep_goes_on_without_the_laptop_and_wait_brings_all_outputs_home(laptop, tmp_path):
-    # given a sweep with data and three kinds of secrets, in a repository
+def run_sweep_without_the_laptop(laptop, tmp_path):
+    """Start a sweep, kill `up`, and let the sweep end.  Return the host's command lines."""
+    # The sweep has data and three kinds of secrets, and is in a repository.
     (notes := tmp_path / "notes").mkdir()
     laptop.write("cluster.toml", SWEEP)
     laptop.write("task.sh", TASK)
@@ -67,35 +68,68 @@ def test_a_sweep_goes_on_without_the_laptop_and_wait_brings_all_outputs_home(lap
     assert up.process.poll() is None, up.errors
     lines = b"".join(read(pid, "cmdline") for pid in laptop.host.processes())
 
-    # when all on the laptop's side is killed, and a task then fails
+    # A task fails only after all processes of the laptop have been killed.
     subprocess.run(
         ["kill", "-KILL", *map(str, [up.process.pid, *descendants(up.process.pid)])], check=False
     )
     assert up.wait() == 128 + signal.SIGKILL
     (notes / "night").touch()
     until(lambda: any(laptop.there.glob("ended-runs/*")))
-    assert laptop.outputs("result") == {}
-    assert "`fetch -r sweep` brings its outputs home" in laptop("ps").stderr
-    table = json.loads(laptop("results", "--sort", "index", "--descending", "--json").stdout)
-    assert [row["index"] for row in table["rows"]] == [3, 2, 1, 0]
-    done = laptop("wait")
+    return lines
 
-    # then each task was done once, and all results are here with their origin
-    assert sorted(starts.read_text().split()) == ["task-0", "task-1", "task-2", "task-2", "task-3"]
-    result = f"cifar\nkept {' '.join(SECRETS)[::-1]}"
-    assert laptop.outputs("result") == {f"task-{n}": result for n in range(4)}
-    assert "4 of 4 jobs succeeded" in done.stdout and " outputs/task-3" in done.stdout
-    origin = json.loads(laptop("origin", "outputs/task-2", "--json").stdout)
-    assert (origin["file"], origin["node"]) == (str(laptop.project / "cluster.toml"), "task-2")
-    assert len(origin["commit"]["id"]) == 40
-    assert "with *** *** ***" in laptop("logs", "task-0").stdout
 
-    # and no secret was stored, there or here
-    assert b"s3cret" not in lines
-    files = [*laptop.host.home.rglob("*"), *laptop.state.rglob("*")]
-    kept = (path for path in files if path.is_file() and "releases" not in path.parts)
-    assert [path for path in kept if b"s3cret" in path.read_bytes()] == []
-    assert {path.name for path in Path(laptop.mirror).iterdir()}.isdisjoint({".env", "ignored.bin"})
+@pytest.mark.slow
+class TestSweepThatEndedWithoutTheLaptop:
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def sweep(tmp_path_factory, shared_lab):
+        """Run the sweep and then `wait`, and record what the laptop saw before `wait`."""
+        folder = tmp_path_factory.mktemp("sweep")
+        with laptop_in(folder, shared_lab) as laptop:
+            sweep = SimpleNamespace(laptop=laptop, starts=folder / "notes/starts")
+            sweep.command_lines = run_sweep_without_the_laptop(laptop, folder)
+            sweep.outputs_before_wait = laptop.outputs("result")
+            sweep.ps = laptop("ps")
+            sweep.results = laptop("results", "--sort", "index", "--descending", "--json")
+            sweep.wait = laptop("wait")
+            yield sweep
+
+    def test_only_the_task_that_failed_was_started_twice(self, sweep):
+        starts = sorted(sweep.starts.read_text().split())
+
+        assert starts == ["task-0", "task-1", "task-2", "task-2", "task-3"]
+
+    def test_ps_says_how_to_fetch_outputs_that_are_still_on_the_controller(self, sweep):
+        assert sweep.outputs_before_wait == {}
+        assert "`fetch -r sweep` brings its outputs home" in sweep.ps.stderr
+
+    def test_results_shows_the_summaries_before_wait_has_run(self, sweep):
+        assert [row["index"] for row in json.loads(sweep.results.stdout)["rows"]] == [3, 2, 1, 0]
+
+    def test_wait_fetches_the_outputs_of_all_tasks(self, sweep):
+        result = f"cifar\nkept {' '.join(SECRETS)[::-1]}"
+
+        assert sweep.laptop.outputs("result") == {f"task-{n}": result for n in range(4)}
+        assert "4 of 4 jobs succeeded" in sweep.wait.stdout
+        assert " outputs/task-3" in sweep.wait.stdout
+
+    def test_the_origin_of_an_output_names_the_laptops_shape_file_and_commit(self, sweep):
+        origin = json.loads(sweep.laptop("origin", "outputs/task-2", "--json").stdout)
+
+        assert origin["file"] == str(sweep.laptop.project / "cluster.toml")
+        assert (origin["node"], len(origin["commit"]["id"])) == ("task-2", 40)
+
+    def test_no_secret_appears_in_a_log_a_command_line_or_a_stored_file(self, sweep):
+        assert "with *** *** ***" in sweep.laptop("logs", "task-0").stdout
+        assert b"s3cret" not in sweep.command_lines
+        assert [
+            path for path in files_with(sweep.laptop, "s3cret") if "releases" not in path.parts
+        ] == []
+
+    def test_the_env_file_and_files_that_git_ignores_are_not_uploaded(self, sweep):
+        uploaded = {path.name for path in sweep.laptop.mirror.iterdir()}
+
+        assert uploaded.isdisjoint({".env", "ignored.bin"})
 
 
 RENTED = """
@@ -143,7 +177,7 @@ def test_the_controller_stops_a_rented_job_at_its_budget_and_sends_notifications
 
 
 def files_with(laptop, *secrets):
-    """On the host, and in the laptop's state."""
+    """Return the files on the controller and in the laptop's state that contain a secret."""
     files = (path for top in (laptop.host.home, laptop.state) for path in top.rglob("*"))
     texts = ((path, path.read_bytes()) for path in files if path.is_file())
     return [path for path, text in texts if any(one.encode() in text for one in secrets)]

@@ -14,8 +14,10 @@ import pytest
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.ports import free_port
-from tests.kits.ssh.controller import PROGRAM
-from tests.kits.waiting import until
+from tests.kits.ssh.controller import PROGRAM, laptop_in
+from tests.kits.waiting import DEADLINE_S, until
+
+pytestmark = pytest.mark.slow
 
 SERVICE = """
 name = "web"
@@ -52,67 +54,119 @@ def serve(laptop):
 
 
 def get(url, **headers):
-    with DIRECT.open(urllib.request.Request(url, headers=headers), timeout=60) as answer:
+    with DIRECT.open(urllib.request.Request(url, headers=headers), timeout=DEADLINE_S) as answer:
         return answer.read().decode()
 
 
-@pytest.mark.slow
-def test_a_service_is_watched_entered_and_ended_from_the_laptop(laptop):
+class TestRunningService:
+    """These tests share one service, and none of them restarts or stops it."""
+
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def laptop(tmp_path_factory, shared_lab):
+        with laptop_in(tmp_path_factory.mktemp("service"), shared_lab) as laptop:
+            yield laptop
+
+    @pytest.fixture(scope="class", autouse=True)
+    @staticmethod
+    def port(laptop):
+        return serve(laptop)
+
+    def test_status_in_a_subfolder_finds_the_run_with_one_ssh_login(self, laptop):
+        logins = laptop.host.logins()
+
+        run = json.loads(laptop("status", "--json", cwd=laptop.project / "app").stdout)["run"]
+
+        assert laptop.host.logins() == logins + 1
+        assert (run["file"], run["running"]) == (f"{laptop.project}/cluster.toml", 1)
+
+    def test_ps_lists_the_run_with_its_controller(self, laptop):
+        (listed,) = json.loads(laptop("ps", "--json").stdout)["runs"]
+
+        assert (listed["name"], listed["other_host"]) == ("web", "h0")
+        assert " on h0" in laptop("ps", "-H", "h0", XDG_STATE_HOME=f"{laptop.state}2").stdout
+
+    def test_an_unknown_run_or_node_is_named_in_the_error(self, laptop):
+        assert ODD.partition("\n")[0] in laptop("status", ODD, code=2).stderr
+        assert "nobody" in laptop("exec", "nobody", "--", "true", code=125).stderr
+
+    def test_exec_passes_on_arguments_streams_and_the_exit_code(self, laptop):
+        script = 'cat; printf %s "$0" >&2; exit 255'
+
+        done = laptop("exec", "w-0", "--", "sh", "-c", script, ODD, stdin="typed", code=255)
+
+        assert (done.stdout, done.stderr) == ("typed", ODD)
+
+    def test_an_interactive_shell_gets_the_size_of_the_laptops_terminal(self, laptop):
+        shell = laptop.on_terminal("exec", "web", "w-0", "--", "sh")
+
+        shell.type_after("", "echo $(cat page) $(stty size); exit 7\n")
+
+        shell.type_after("first 30 100")
+        assert shell.process.wait(DEADLINE_S) == 7
+
+    def test_cp_copies_a_large_file_from_the_laptop_to_a_node_and_back(self, laptop):
+        data = os.urandom(12_000_000)
+        (laptop.project / "large").write_bytes(data)
+
+        laptop("cp", "large", "w-0:.")
+        laptop("cp", "w-0:large", "back")
+
+        assert (laptop.project / "back").read_bytes() == data
+
+    def test_a_forwarded_connection_that_is_not_read_does_not_block_another(self, laptop, port):
+        laptop("exec", "w-0", "--", "sh", "-c", "head -c 12000000 /dev/urandom >download")
+        forward = laptop.start("port-forward", "web", "w-0", f"0:{port}", "--json")
+        forward.wait_for("local_port")
+        local = json.loads(forward.out)["local_port"]
+
+        with socket.create_connection(("127.0.0.1", local)) as unread:
+            unread.sendall(b"GET /download HTTP/1.0\r\n\r\n")
+            assert get(f"http://127.0.0.1:{local}/page") == "first"
+
+        forward.send(signal.SIGINT)
+        assert forward.wait() == 130
+
+    def test_the_dashboard_is_served_on_the_laptop_and_requires_its_token(self, laptop):
+        page = laptop.start("dashboard", "--json")
+        page.wait_for("token=")
+        address, _, token = json.loads(page.out)["url"].partition("#token=")
+
+        assert '"web"' in get(f"{address}api/runs", Authorization=f"Bearer {token}")
+        with pytest.raises(urllib.error.HTTPError, match="401") as refused:
+            get(f"{address}api/runs")
+
+        refused.value.close()
+        page.send(signal.SIGINT)
+        assert page.wait() == 0
+
+    def test_ctrl_c_stops_following_the_logs_and_leaves_the_service_running(self, laptop):
+        following = laptop.on_terminal("logs", "-f")
+
+        following.type_after("begun one", "\x03")
+
+        assert following.process.wait(DEADLINE_S) == -signal.SIGINT
+        assert "1 of 1" in laptop("status").stdout
+
+    def test_a_closed_pipe_stops_following_the_events_and_leaves_the_service_running(self, laptop):
+        line = ["sh", "-c", '"$@" events -f | head -1', "sh", *PROGRAM]
+
+        subprocess.run(
+            line, cwd=laptop.project, env=os.environ | laptop.env, check=True, timeout=DEADLINE_S
+        )
+
+        assert "1 of 1" in laptop("status").stdout
+
+
+def test_down_removes_the_run_from_the_controller(laptop):
     serve(laptop)
 
-    logins = laptop.host.logins()
-    status = json.loads(laptop("status", "--json", cwd=laptop.project / "app").stdout)
-    assert laptop.host.logins() == logins + 1
-    assert (status["run"]["file"], status["run"]["running"]) == (
-        f"{laptop.project}/cluster.toml",
-        1,
-    )
-
-    script = 'cat; printf %s "$0" >&2; exit 255'
-    done = laptop("exec", "w-0", "--", "sh", "-c", script, ODD, stdin="typed", code=255)
-    assert (done.stdout, done.stderr) == ("typed", ODD)
-
     laptop("down")
+
     assert list(laptop.there.glob("runs/*")) == []
 
 
-@pytest.mark.proof
-def test_files_ports_and_the_dashboard_are_the_laptops(laptop):
-    port, data = serve(laptop), os.urandom(12_000_000)
-    (laptop.project / "large").write_bytes(data)
-
-    laptop("cp", "large", "w-0:.")
-    laptop("cp", "w-0:large", "back")
-    assert (laptop.project / "back").read_bytes() == data
-
-    forward = laptop.start("port-forward", "web", "w-0", f"0:{port}", "--json")
-    forward.wait_for("local_port")
-    local = json.loads(forward.out)["local_port"]
-    with socket.create_connection(("127.0.0.1", local)) as unread:  # It holds no other up.
-        unread.sendall(b"GET /large HTTP/1.0\r\n\r\n")
-        assert get(f"http://127.0.0.1:{local}/page") == "first"
-    forward.send(signal.SIGINT)
-    assert forward.wait() == 130
-
-    page = laptop.start("dashboard", "--json")
-    page.wait_for("token=")
-    address, _, token = json.loads(page.out)["url"].partition("#token=")
-    assert '"web"' in get(f"{address}api/runs", Authorization=f"Bearer {token}")
-    with pytest.raises(urllib.error.HTTPError, match="401") as refused:
-        get(f"{address}api/runs")
-    refused.value.close()
-    page.send(signal.SIGINT)
-    assert page.wait() == 0
-
-    (listed,) = json.loads(laptop("ps", "--json").stdout)["runs"]
-    assert (listed["name"], listed["other_host"]) == ("web", "h0")
-    assert " on h0" in laptop("ps", "-H", "h0", XDG_STATE_HOME=f"{laptop.state}2").stdout
-    assert ODD.partition("\n")[0] in laptop("status", ODD, code=2).stderr
-    assert "nobody" in laptop("exec", "nobody", "--", "true", code=125).stderr
-
-
-@pytest.mark.proof
-def test_a_terminal_gets_questions_shells_and_ctrl_c(laptop):
+def test_apply_asks_on_the_laptops_terminal_and_deploys_the_new_code_and_variables(laptop):
     serve(laptop)
     laptop.write("app/page", "second")
     laptop.write("app/.env", "WORD=two")
@@ -121,22 +175,12 @@ def test_a_terminal_gets_questions_shells_and_ctrl_c(laptop):
     for answer, code in ("n", 2), ("y", 0):
         asking = laptop.on_terminal("apply")
         asking.type_after("[y/N] ", f"{answer}\n")
-        assert asking.process.wait(60) == code
+        assert asking.process.wait(DEADLINE_S) == code
 
-    shell = laptop.on_terminal("exec", "web", "w-0", "--", "sh")
-    shell.type_after("", "echo $(cat page) $(stty size); exit 7\n")
-    shell.type_after("second 30 100")
-    assert shell.process.wait(60) == 7
-
-    following = laptop.on_terminal("logs", "-f")
-    following.type_after("begun two", "\x03")
-    assert following.process.wait(60) == -signal.SIGINT
-    line = ["sh", "-c", '"$@" events -f | head -1', "sh", *PROGRAM]
-    subprocess.run(line, cwd=laptop.project, env=os.environ | laptop.env, check=True, timeout=60)
-    assert "1 of 1" in laptop("status").stdout
+    assert laptop("exec", "w-0", "--", "cat", "page").stdout == "second"
+    until(lambda: "begun two" in laptop("logs").stdout)
 
 
-@pytest.mark.proof
 def test_a_second_run_archives_the_first_result_and_fetch_restores_a_deleted_result(laptop):
     laptop.write("cluster.toml", JOB)
     for text, words in ("one", ["up"]), ("two", ["up", "-d"]):
@@ -153,40 +197,59 @@ def test_a_second_run_archives_the_first_result_and_fetch_restores_a_deleted_res
     assert laptop.outputs("result") == {"job-0": "two"}
 
 
-@pytest.mark.proof
-def test_run_detaches_at_ctrl_c_and_is_found_again(laptop, tmp_path):
+@pytest.fixture
+def run_on_h0(laptop):
+    """Let the controller log in to itself, and return the start of a `run` command that does."""
+    (laptop.host.home / ".ssh").symlink_to(laptop.lab.folder)
+    yield "run", "-H", "h0", "--hosts", "h0"
+    (laptop.host.home / ".ssh").unlink()
+
+
+@pytest.fixture
+def waiting_job(laptop, tmp_path):
+    """Return the arguments of `run` for a job that writes its output once the file `go` exists."""
     laptop.write("../data/set", "cifar")
     laptop.write("../.env", "WORD=s3cret")
-    (laptop.host.home / ".ssh").symlink_to(laptop.lab.folder)
     script = f'echo begun; until [ -e {tmp_path}/go ]; do sleep 0.1; done; echo "$0 $(cat data/set) $WORD" >out'
-    words = "--inputs", tmp_path / "data", "--env-file", "../.env", "--outputs", "out"
-    run = laptop.start("run", "-H", "h0", "--hosts", "h0", *words, "--", "sh", "-c", script, ODD)
+    options = "--inputs", tmp_path / "data", "--env-file", "../.env", "--outputs", "out"
+    return *options, "--", "sh", "-c", script, ODD
+
+
+def test_ctrl_c_detaches_from_run_and_wait_fetches_the_output(
+    laptop, run_on_h0, waiting_job, tmp_path
+):
+    run = laptop.start(*run_on_h0, *waiting_job)
     run.wait_for("| begun")
 
     run.send(signal.SIGINT)
     assert run.wait() == 130
-    assert "Ctrl-C only detaches" in run.errors
     (tmp_path / "go").touch()
     laptop("wait")
 
+    assert "Ctrl-C only detaches" in run.errors
     assert laptop.outputs("out") == {"job-0": f"{ODD} cifar s3cret"}
-    failed = laptop(
-        "run", "-H", "h0", "--hosts", "h0", "--", "sh", "-c", "echo bad; exit 3", code=5
-    )
-    assert "bad" in failed.stdout and "--failed`" in failed.stderr
-    (tmp_path / "go").unlink()
-    words = "-d", "--name", "far", *words, "--", "sh", "-c", script, "later"
-    assert "`wait -r far`" in laptop("run", "-H", "h0", "--hosts", "h0", *words).stderr
+
+
+def test_wait_finds_a_detached_run_by_its_name(laptop, run_on_h0, waiting_job, tmp_path):
+    assert "`wait -r far`" in laptop(*run_on_h0, "-d", "--name", "far", *waiting_job).stderr
+
     (tmp_path / "go").touch()
     laptop("wait", "-r", "far")
-    assert laptop.outputs("out") == {"job-0": "later cifar s3cret"}
+
+    assert laptop.outputs("out") == {"job-0": f"{ODD} cifar s3cret"}
+
+
+def test_a_failed_run_is_reported_and_each_ended_run_keeps_its_own_log(laptop, run_on_h0):
+    laptop(*run_on_h0, "--", "echo", "good")
+
+    failed = laptop(*run_on_h0, "--", "sh", "-c", "echo bad; exit 3", code=5)
+
+    assert "bad" in failed.stdout and "--failed`" in failed.stderr
     ended = json.loads(laptop("ps", "--all", "-H", "h0", "--json").stdout)["runs"]
-    logs = [laptop("logs", run["id"]).stdout for run in ended]
-    assert logs == ["job-0 | begun\n", "job-0 | bad\n", "job-0 | begun\n"]
-    (laptop.host.home / ".ssh").unlink()
+    logs = sorted(laptop("logs", run["id"]).stdout for run in ended)
+    assert logs == ["job-0 | bad\n", "job-0 | good\n"]
 
 
-@pytest.mark.proof
 def test_the_price_is_confirmed_on_the_laptop_and_the_controller_stores_no_api_key(
     laptop, tmp_path
 ):

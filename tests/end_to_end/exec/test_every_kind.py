@@ -11,7 +11,7 @@ import pytest
 from tests.kits.exec_kit import echo_server, rest_of, user_with_run
 from tests.kits.exec_streams import SLEEP, sleepers
 from tests.kits.variants import proofs
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -93,20 +93,29 @@ def test_exec_on_a_group_sends_stdin_to_every_node_and_names_the_node_that_faile
     assert done.said == "w-0 | fault\nw-1 | fault\nexit code 4: w-1\nfailed on 1 of 2 nodes\n"
 
 
-def test_a_folder_goes_to_a_group_and_comes_back(user):
+def test_cp_copies_a_folder_to_a_group_and_back_with_its_names_and_modes(user):
     (inner := user.folder / "data" / ODD).mkdir(parents=True)
     (inner / "run:1").write_bytes(content := os.urandom(300_000))
     (inner / "run:1").chmod(0o755)
 
     assert "copied 2 files, 600.0 kB, to w-0, w-1" in user("cp -r data w:").said
     user("cp", f"w-1:data/{ODD}", "renamed")
-    user("cp w:mark marks")
 
     assert (user.folder / "renamed/run:1").read_bytes() == content
     assert os.access(user.folder / "renamed/run:1", os.X_OK)
+
+
+def test_cp_from_a_group_makes_a_folder_for_each_node(user):
+    user("cp w:mark marks")
+
     assert [(user.folder / f"marks/w-{n}/mark").read_text() for n in (0, 1)] == ["w-0\n", "w-1\n"]
-    assert "absent" in user("cp w-0:absent marks/w-0/mark", code=1).said
-    assert (user.folder / "marks/w-0/mark").read_text() == "w-0\n"
+
+
+def test_cp_of_a_missing_file_leaves_the_target_unchanged(user):
+    (user.folder / "target").write_text("old")
+
+    assert "absent" in user("cp w-0:absent target", code=1).said
+    assert (user.folder / "target").read_text() == "old"
 
 
 def test_a_tmux_session_survives_exec_and_ends_when_the_node_restarts(user, kind):
@@ -127,7 +136,9 @@ def test_port_forward_supports_concurrent_and_half_closed_connections(user):
         url, _, target = process.stdout.readline().decode().split()
         address = "127.0.0.1", int(url.removeprefix("http://127.0.0.1:"))
         with ExitStack() as stack:
-            peers = [stack.enter_context(socket.create_connection(address, 30)) for _ in range(5)]
+            peers = [
+                stack.enter_context(socket.create_connection(address, DEADLINE_S)) for _ in range(5)
+            ]
             for number, peer in enumerate(peers):
                 peer.sendall(b"%d" % number)
 

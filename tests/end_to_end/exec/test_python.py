@@ -22,6 +22,7 @@ from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from tests.kits.exec_kit import SHAPE, echo_server, rest_of
 from tests.kits.runtime.cluster_kit import started
+from tests.kits.waiting import DEADLINE_S
 
 
 @pytest.fixture(scope="module")
@@ -96,7 +97,7 @@ def test_port_forward_closes_its_connections_when_the_with_block_ends(run):
     with echo_server() as port, socket.socket() as idle:
         with run.port_forward("w-0", port) as forward:
             idle.connect(forward.address)
-            with socket.create_connection(forward.address, 30) as peer:
+            with socket.create_connection(forward.address, DEADLINE_S) as peer:
                 assert rest_of(peer) == b" and goodbye"
 
         with pytest.raises(ConnectionRefusedError):

@@ -17,7 +17,7 @@ from cluster_reconciler.actors.control.server import CLIENTS_MAX
 from cluster_reconciler.executors.node import sync
 from tests.kits.exec_kit import echo_server, rest_of, user_with_run
 from tests.kits.ports import free_port
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -141,15 +141,15 @@ def test_following_the_hint_for_a_failed_job_makes_exec_possible(tmp_path, kind)
         until(lambda: connect().exec("job-0", ["cat", "core"]).stdout == "trace\n")
 
 
-def test_json_has_each_result_and_a_timeout_spares_the_other_nodes(user):
+def test_exec_json_reports_each_nodes_result_when_one_node_times_out(user):
     script = "cat mark; [ $(cat mark) = w-0 ] || exec sleep 300"
 
-    done = user("exec w --json --timeout 2s -- sh -c", script, code=125)
+    done = user("exec w --json --timeout 10s -- sh -c", script, code=125)
 
     report = json.loads(done.out)
     found = [(one["exit_code"], one["stdout"], one["timed_out"]) for one in report["results"]]
     assert (found, report["exit_code"]) == ([(0, "w-0\n", False), (None, "w-1\n", True)], 125)
-    assert "w-1: stopped after 2s" in done.said
+    assert "w-1: stopped after 10s" in done.said
 
 
 def test_a_terminal_can_be_forced_or_forbidden(user):
@@ -220,7 +220,7 @@ def test_forwarded_connections_do_not_count_against_the_control_sockets_client_l
     run = connect()
     with ExitStack() as stack:
         forward = stack.enter_context(run.port_forward("w-0", stack.enter_context(echo_server())))
-        dial = lambda: stack.enter_context(socket.create_connection(forward.address, 60))
+        dial = lambda: stack.enter_context(socket.create_connection(forward.address, DEADLINE_S))
         peers = [dial() for _ in range(CLIENTS_MAX + 6)]
         for peer in peers:
             peer.sendall(b"x")
@@ -230,45 +230,69 @@ def test_forwarded_connections_do_not_count_against_the_control_sockets_client_l
         assert {rest_of(peer) for peer in peers} == {b" and goodbye"}
 
 
-def test_a_forward_outlasts_a_silent_port_the_node_and_the_reconciler(tmp_path):
+class Forward:
+    """A running `port-forward` to the port `port` of the node w-0."""
+
+    def __init__(self, user, process, port):
+        self.user, self.process, self.port = user, process, port
+        self.address = "127.0.0.1", json.loads(process.stdout.readline())["local_port"]
+
+    def assert_works(self):
+        with echo_server(self.port), socket.create_connection(self.address, DEADLINE_S) as peer:
+            assert rest_of(peer) == b" and goodbye"
+
+    def assert_fails_with(self, text):
+        with (
+            pytest.raises(ConnectionError),
+            socket.create_connection(self.address, DEADLINE_S) as peer,
+        ):
+            peer.recv(1)
+        assert text in self.process.stderr.readline().decode()
+
+
+@pytest.fixture
+def forward(tmp_path):
     port = free_port()
     with (
         user_with_run(tmp_path) as user,
         user.starts(f"port-forward w-0 :{port} --json -q") as process,
-        ExitStack() as stack,
     ):
-        address = "127.0.0.1", json.loads(process.stdout.readline())["local_port"]
+        yield Forward(user, process, port)
 
-        def assert_works():
-            with socket.create_connection(address, 30) as peer:
-                assert rest_of(peer) == b" and goodbye"
 
-        def assert_told(text):
-            with pytest.raises(ConnectionError), socket.create_connection(address, 30) as peer:
-                peer.recv(1)
-            assert text in process.stderr.readline().decode()
+def test_port_forward_reports_a_closed_port_and_works_once_it_is_open(forward):
+    forward.assert_fails_with(f"port {forward.port}")
+    forward.assert_works()
 
-        assert_told(f"port {port}")
-        stack.enter_context(echo_server(port))
-        assert_works()
 
-        connect().stop("w-0")
-        assert_told("w-0 is stopped; `start -r lab w-0`")
-        connect().start("w-0")
-        assert_works()
+def test_port_forward_reports_a_stopped_node_and_works_once_it_is_started(forward):
+    forward.assert_works()
 
-        os.kill(connect().status(details=False).run.pid, signal.SIGKILL)
-        until(lambda: connect().status(details=False).run.pid is None)
-        assert_told("no reconciler keeps run lab")
-        assert "`up -d " in user("exec w-0 -- true", code=125).said
-        user("up -d")
-        assert_works()
+    connect().stop("w-0")
+    forward.assert_fails_with("w-0 is stopped; `start -r lab w-0`")
 
-        # A command whose output nobody reads does not hold the end up.
-        with user.starts("exec w-0 -- yes") as unread:
-            unread.stdout.readline()
-            assert connect().down().drained
-        assert (process.wait(), process.stderr.read()) == (0, b"run lab has ended\n")
+    connect().start("w-0")
+    forward.assert_works()
+
+
+def test_port_forward_reports_a_dead_reconciler_and_works_after_a_takeover(forward):
+    forward.assert_works()
+
+    os.kill(connect().status(details=False).run.pid, signal.SIGKILL)
+    until(lambda: connect().status(details=False).run.pid is None)
+    forward.assert_fails_with("no reconciler keeps run lab")
+    assert "`up -d " in forward.user("exec w-0 -- true", code=125).said
+
+    forward.user("up -d")
+    forward.assert_works()
+
+
+def test_down_ends_port_forward_and_is_not_blocked_by_an_exec_with_unread_output(forward):
+    with forward.user.starts("exec w-0 -- yes") as unread:
+        unread.stdout.readline()
+        assert connect().down().drained
+
+    assert (forward.process.wait(), forward.process.stderr.read()) == (0, b"run lab has ended\n")
 
 
 def test_cp_can_save_outputs_while_down_is_unable_to_fetch_them(tmp_path):

@@ -18,7 +18,7 @@ from tests.kits.schedulers.queued_jobs import (
     up_with,
     write,
 )
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 proof = pytest.mark.proof
@@ -90,10 +90,12 @@ def test_a_queued_gang_runs_without_a_reconciler_and_wait_collects_its_results(a
 
 @pytest.mark.parametrize("part", ["command", pytest.param("setup", marks=proof)])
 def test_a_member_that_fails_ends_the_job_with_its_exit_code(alice, part):
-    # given
-    fails = "if [ $RANK = 1 ]; then sleep 1; exit 3; fi"
-    saves = "trap 'echo saved >result; exit 0' TERM; sleep 600 & wait"
-    gang(alice, f"{BEGINS}; {fails}; {saves}", 3, setup=fails if part == "setup" else "")
+    # given a member that fails once the others have got as far
+    others_are_there = "until [ -e ~/at0 ] && [ -e ~/at2 ]; do sleep 0.1; done"
+    fails = f"touch ~/at$RANK; if [ $RANK = 1 ]; then {others_are_there}; exit 3; fi"
+    saves = "trap 'echo saved >result; exit 0' TERM"
+    command = f"{BEGINS}; {saves}; {fails}; while :; do sleep 0.1; done"
+    gang(alice, command, 3, setup=fails if part == "setup" else "")
     [job] = submit_and_leave(alice, 3)
 
     # when
@@ -113,9 +115,8 @@ def test_a_member_that_fails_ends_the_job_with_its_exit_code(alice, part):
 @proof
 def test_a_gang_that_failed_unattended_is_retried_after_a_takeover(alice):
     # given
-    command = (
-        f"{BEGINS}; [ $CLUSTER_RECONCILER_TRY = 2 ] || {{ [ $RANK = 0 ] && sleep 600; exit 3; }}"
-    )
+    fails = "[ $RANK = 0 ] && sleep 600; until grep -q command0 ~/runs; do sleep 0.1; done; exit 3"
+    command = f"{BEGINS}; [ $CLUSTER_RECONCILER_TRY = 2 ] || {{ {fails}; }}"
     gang(alice, f"{command}; {FACTS} >result", restart="on-failure")
     run_to_the_end(alice, submit_and_leave(alice, 2))
 
@@ -124,7 +125,7 @@ def test_a_gang_that_failed_unattended_is_retried_after_a_takeover(alice):
     run_to_the_end(alice, next_job(alice))
 
     # then
-    assert (up.outer.wait(60), len(runs(alice)), len(outputs(alice))) == (0, 4, 2)
+    assert (up.outer.wait(DEADLINE_S), len(runs(alice)), len(outputs(alice))) == (0, 4, 2)
 
 
 @proof
@@ -145,7 +146,7 @@ def test_a_takeover_restarts_nothing_even_if_a_member_is_done(alice, first):
     (alice.cluster.home / "go").touch()
 
     # then
-    assert (up.outer.wait(60), len(runs(alice)), failures(alice)) == (0, 4, [])
+    assert (up.outer.wait(DEADLINE_S), len(runs(alice)), failures(alice)) == (0, 4, [])
     assert outputs(alice) == ["0/2 n1 n1 n1 n1,n2", "1/2 n2 n1 n1 n1,n2"]
     assert (alice.cluster.record(job), alice.left()) == (("COMPLETED", "0:0"), [])
 
@@ -205,7 +206,7 @@ def test_no_member_starts_its_command_unless_all_start_requests_are_stored(alice
         run_to_the_end(alice, next_job(alice))
 
     # then no try is lost
-    assert up.outer.wait(60) == 0
+    assert up.outer.wait(DEADLINE_S) == 0
     assert sorted(runs(alice)) == ["command0", "command1", *["setup0"] * (1 + is_over), "setup1"]
     assert outputs(alice) == ["0/2 n1 n1 n1 n1,n2", "1/2 n2 n1 n1 n1,n2"]
 
@@ -226,7 +227,7 @@ def test_a_gang_that_is_cancelled_in_the_queue_loses_no_try(alice, is_watched):
     run_to_the_end(alice, next_job(alice, first))
 
     # then
-    assert (up.outer.wait(60), len(runs(alice)), alice.left()) == (0, 3, [])
+    assert (up.outer.wait(DEADLINE_S), len(runs(alice)), alice.left()) == (0, 3, [])
 
 
 @proof
@@ -301,7 +302,7 @@ def test_queued_jobs_are_submitted_again_when_together_changes(alice, was_gang):
     run_to_the_end(alice, alice.machines())
 
     # then
-    assert (up.outer.wait(60), outputs(alice)) == (0, ["at" if was_gang else "at n1"] * 2)
+    assert (up.outer.wait(DEADLINE_S), outputs(alice)) == (0, ["at" if was_gang else "at n1"] * 2)
 
 
 @proof
@@ -316,7 +317,7 @@ def test_removing_together_restarts_the_members_without_the_gangs_variables(alic
     alice("apply --yes --no-wait")
 
     # then
-    assert (up.outer.wait(60), outputs(alice)) == (0, ["at"] * 2)
+    assert (up.outer.wait(DEADLINE_S), outputs(alice)) == (0, ["at"] * 2)
 
 
 @proof
@@ -357,4 +358,4 @@ def test_status_warns_that_a_gang_of_separate_slurm_jobs_needs_a_reconciler_to_s
     assert "do not start their commands until" in said and "by themselves" not in said
     up = alice.up()
     run_to_the_end(alice, alice.machines())
-    assert (up.outer.wait(60), len(outputs(alice))) == (0, count)
+    assert (up.outer.wait(DEADLINE_S), len(outputs(alice))) == (0, count)

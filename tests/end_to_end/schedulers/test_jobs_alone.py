@@ -23,7 +23,7 @@ from tests.kits.schedulers.queued_jobs import (
     write,
 )
 from tests.kits.schedulers.slurm_cluster import Slurm
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 proof = pytest.mark.proof
@@ -37,8 +37,8 @@ def alice(running_slurm):
     running_slurm.clear()
 
 
-def test_a_queued_job_runs_its_setup_and_command_and_its_result_is_found(alice):
-    # given two tasks in the queue, and no reconciler
+def queue_two_tasks(alice):
+    """Queue a task that succeeds and one that fails, kill `up`, and return their job ids."""
     (alice.folder / "train.sh").write_text('echo "lr $lr, token $KEY"; cat made >model; exit $code')
     write(
         alice,
@@ -52,7 +52,12 @@ def test_a_queued_job_runs_its_setup_and_command_and_its_result_is_found(alice):
         outputs = ["model"]
         """,
     )
-    jobs = submit_and_leave(alice, 2)
+    return submit_and_leave(alice, 2)
+
+
+def test_a_queued_job_runs_its_setup_and_command_and_its_result_is_found(alice):
+    # given
+    jobs = queue_two_tasks(alice)
     assert "queued jobs (job-0, job-1) start by themselves" in alice("status", code=1)
 
     # when
@@ -62,22 +67,6 @@ def test_a_queued_job_runs_its_setup_and_command_and_its_result_is_found(alice):
     assert sorted(told_by_slurm) == [("COMPLETED", "0:0"), ("FAILED", "3:0")]
     files = [one for one in paths_under(alice.cluster.home, "*") if one.is_file()]
     assert [one for one in files if SECRET.encode() in one.read_bytes()] == []
-    assert [(n["state"], n["exit_code"]) for n in alice.nodes()] == [
-        ("finishing", 0),
-        ("failed", 3),
-    ]
-    said = alice("status", code=1)
-    assert "2 of 2 jobs ended, 2 not collected yet" in said and "queued" not in said
-    assert said.count("`wait` to collect its result") == 2
-    table = json.loads(alice("results --json"))
-    assert [row["state"] for row in table["rows"]] == ["finishing", "failed"]
-    assert "`wait` collects the results" in table["warnings"][0]
-    said = alice.run("sh", "-c", f"{PROGRAM} fetch 2>&1 || true")
-    assert "succeeded: job-0" in said and "`wait` collects" in said and "queued" not in said
-    ask = "import cluster_reconciler as c; print(*c.connect().status().warnings)"
-    assert "may have ended, which `status` shows" in alice.run(sys.executable, "-c", ask)
-    for verb in ("ps", "logs"):
-        assert "`wait` updates it" in alice.run("sh", "-c", f"{PROGRAM} {verb} 2>&1")
     first, second = results(alice, code=5)
     assert (first["result"], first["last_failure"]) == ("succeeded", None)
     assert (second["result"], second["exit_code"]) == ("failed", 3)
@@ -86,6 +75,45 @@ def test_a_queued_job_runs_its_setup_and_command_and_its_result_is_found(alice):
     assert alice("logs job-0").startswith("lr a:b, token ")
     assert SECRET not in alice("logs job-0")
     assert (sorted(runs(alice)), alice.left()) == (["command"] * 2 + ["setup"] * 2, [])
+
+
+class TestJobsThatEndedWithoutAReconciler:
+    """These tests share one run, and none of them collects its results."""
+
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def alice(running_slurm):
+        with Alice(running_slurm) as alice:
+            alice.words.append(f"TOKEN={SECRET}")
+            run_to_the_end(alice, queue_two_tasks(alice))
+            yield alice
+        running_slurm.clear()
+
+    def test_status_shows_the_exit_codes_of_uncollected_jobs(self, alice):
+        assert [(n["state"], n["exit_code"]) for n in alice.nodes()] == [
+            ("finishing", 0),
+            ("failed", 3),
+        ]
+        said = alice("status", code=1)
+        assert "2 of 2 jobs ended, 2 not collected yet" in said and "queued" not in said
+        assert said.count("`wait` to collect its result") == 2
+
+    def test_results_lists_uncollected_jobs_and_suggests_wait(self, alice):
+        table = json.loads(alice("results --json"))
+        assert [row["state"] for row in table["rows"]] == ["finishing", "failed"]
+        assert "`wait` collects the results" in table["warnings"][0]
+
+    def test_fetch_names_the_uncollected_job_that_succeeded_and_suggests_wait(self, alice):
+        said = alice.run("sh", "-c", f"{PROGRAM} fetch 2>&1 || true")
+        assert "succeeded: job-0" in said and "`wait` collects" in said and "queued" not in said
+
+    def test_the_python_api_warns_that_queued_jobs_may_have_ended(self, alice):
+        ask = "import cluster_reconciler as c; print(*c.connect().status().warnings)"
+        assert "may have ended, which `status` shows" in alice.run(sys.executable, "-c", ask)
+
+    def test_ps_and_logs_warn_that_they_are_out_of_date(self, alice):
+        for verb in ("ps", "logs"):
+            assert "`wait` updates it" in alice.run("sh", "-c", f"{PROGRAM} {verb} 2>&1")
 
 
 @pytest.mark.parametrize("top", [pytest.param('unattended = "finish"', marks=proof), ""])
@@ -164,7 +192,7 @@ def test_a_takeover_attaches_to_a_job_that_has_started_by_itself(alice):
     (alice.cluster.home / "go").touch()
 
     # then
-    assert up.outer.wait(60) == 0
+    assert up.outer.wait(DEADLINE_S) == 0
     assert (runs(alice), alice("logs job-0")) == (["setup", "command"], "early\nlate\n")
     assert (ends(alice, [job]), alice.left()) == ([("COMPLETED", "0:0")], [])
 
@@ -229,7 +257,7 @@ def test_a_job_that_is_cancelled_in_the_queue_loses_no_try(alice):
     run_to_the_end(alice, alice.machines())
 
     # then
-    assert (up.outer.wait(60), runs(alice), alice.left()) == (0, ["command"], [])
+    assert (up.outer.wait(DEADLINE_S), runs(alice), alice.left()) == (0, ["command"], [])
 
 
 @proof
@@ -257,7 +285,7 @@ def test_a_finished_job_is_not_repeated_after_the_state_file_is_lost(alice):
         alice.run("rm", "-r", f"{HOME}/{path.relative_to(alice.cluster.home)}")
 
     # when
-    alice("up --timeout 60")
+    alice(f"up --timeout {DEADLINE_S}")
 
     # then
     assert (alice.folder / "outputs/job-0/m").read_text() == "command\n"
@@ -339,7 +367,7 @@ def test_an_exit_with_0_while_slurm_ends_the_job_is_no_success(alice):
     up.outer.send_signal(signal.SIGCONT)  # `nsenter` stops with its child.
 
     # then
-    assert up.outer.wait(60) == 5
+    assert up.outer.wait(DEADLINE_S) == 5
 
 
 @proof
@@ -357,7 +385,7 @@ def test_a_restart_in_the_queue_gets_the_new_values_of_env_file(alice):
     run_to_the_end(alice, alice.machines())
 
     # then
-    assert (up.outer.wait(60), runs(alice)) == (0, ["new"])
+    assert (up.outer.wait(DEADLINE_S), runs(alice)) == (0, ["new"])
 
 
 @proof
@@ -382,7 +410,7 @@ def test_an_output_added_by_apply_is_reported_missing_if_its_file_predates_the_j
     (alice.cluster.home / "go").touch()
 
     # then
-    assert (up.outer.wait(60), alice.nodes()[0]["missing_outputs"]) == (0, ["model"])
+    assert (up.outer.wait(DEADLINE_S), alice.nodes()[0]["missing_outputs"]) == (0, ["model"])
     assert (alice.folder / "outputs/job-0/b").read_text() == "new\n"
 
 
@@ -422,7 +450,7 @@ def test_a_job_whose_start_was_never_stored_loses_no_try(alice):
     run_to_the_end(alice, alice.machines())
 
     # then
-    assert (up.outer.wait(60), runs(alice)) == (0, ["command"])
+    assert (up.outer.wait(DEADLINE_S), runs(alice)) == (0, ["command"])
 
 
 @proof
@@ -441,7 +469,7 @@ def test_up_fails_for_a_job_that_can_never_start_even_with_a_long_poll_interval(
     with (alice.folder / "cluster.toml").open("a") as file:
         file.write('poll_interval = "11s"\n')
 
-    code = alice.up().outer.wait(100)
+    code = alice.up().outer.wait(DEADLINE_S)
 
     assert (code != 0, "lower `time`" in alice.log.read_text()) == (True, True)
 
@@ -456,7 +484,7 @@ def test_up_fails_when_a_held_job_turns_out_to_exceed_the_partitions_time_limit(
     alice.cluster.admin("scontrol", "release", *alice.machines())
 
     # then
-    assert up.outer.wait(40) != 0
+    assert up.outer.wait(DEADLINE_S) != 0
     assert "job-0 gets no machine" in (said := alice.log.read_text())
     assert ("lower `time`" in said, "its turn has come" in said, alice.left()) == (True, False, [])
 
@@ -486,7 +514,7 @@ def test_a_job_that_uses_up_the_quota_and_fails_gives_its_allocation_back(alice)
     write(alice, f'command = "{command}"\n{keys}', top="")
 
     # when
-    said = alice("up --timeout 60", code=5)
+    said = alice(f"up --timeout {DEADLINE_S}", code=5)
 
     # then
     assert ("cannot be stopped" in said, alice.machines()) == (False, [])
@@ -509,7 +537,7 @@ def test_wait_repeats_no_job_when_another_reconciler_takes_over_first(alice):
     run_to_the_end(alice, submit_and_leave(alice))
 
     # when the run ends between the decision to take over and the start of that reconciler
-    said = alice.run(*up_with(OVERTAKEN)[:-1], "wait", "--timeout=15")
+    said = alice.run(*up_with(OVERTAKEN)[:-1], "wait", f"--timeout={DEADLINE_S}")
 
     # then
     assert (said.count("1 of 1 job succeeded"), alice.left()) == (2, [])
@@ -519,6 +547,6 @@ def test_wait_repeats_no_job_when_another_reconciler_takes_over_first(alice):
 def test_up_fails_and_names_a_mistyped_sbatch_option(alice):
     write(alice, 'sbatch = "--exlusive"\ncommand = "true"\nrestart = "never"')
 
-    code = alice.up().outer.wait(30)
+    code = alice.up().outer.wait(DEADLINE_S)
 
     assert (code != 0, "'--exlusive'; check `sbatch`" in alice.log.read_text()) == (True, True)
