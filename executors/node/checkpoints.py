@@ -1,4 +1,4 @@
-"""Tells when a command's checkpoints are whole, without any help from that command.
+"""Detects when a command's checkpoints are completely written, without help from the command.
 
 They are *at rest* when no process has one open for writing, and none has changed for `QUIET_S`.  A
 program that saves more often than that gets a shorter time, once its rhythm is known.  Logs among
@@ -30,26 +30,29 @@ if TYPE_CHECKING:
 
 QUIET_S, POLL_S = 5.0, 0.02
 SAVES_MIN, SHARE_OF_PAUSE = 3, 0.6
-"""After so many versions of one file, the longest pause so far is one between two saves."""
+"""The tuning for commands that save often.  After `SAVES_MIN` versions of a file, the longest pause
+so far is taken as the time between saves.  A save then counts as complete after `SHARE_OF_PAUSE` of
+that time without changes.
+"""
 HANDLER_S = 0.25
-"""What is written so soon after a signal may be the flush of a save that it has interrupted."""
+"""The seconds after a stop signal in which a write may be just the flush of an interrupted save."""
 START_S = 120.0
-"""What a command writes so soon after its start may be only its settings."""
+"""The seconds after a command's start in which a new file may be settings, not a checkpoint."""
 FULL_BYTES, FULL_FOR_ROOT_BYTES = 2**20, 2**25
 RECORD_FILE = "checkpoints.json"
 _LOG = r"tfevents|\.(log|wandb)$|(^|_)(logs?|metrics)\.(txt|csv|jsonl)$"
 _STEP = r"(checkpoint|ckpt|step|epoch|iter)[-_=]?\d+|\b\d+/"
 NUMBERED = r"((?:.*/)?(?:[^/]*(?:checkpoint|ckpt|step|epoch|iter)[-_=]?)?)(\d+)"
-"""Such as `checkpoint-500`, and not `rank1`."""
+"""The pattern of a numbered checkpoint's path.  It matches `checkpoint-500`, but not `rank1`."""
 
 
 def is_log(path: str) -> bool:
-    """By its name."""
+    """Return whether the file's name looks like that of a log or metrics file."""
     return re.search(_LOG, os.path.basename(path)) is not None
 
 
 class Look:
-    """The checkpoints at one moment."""
+    """A listing of a command's checkpoint files at one moment."""
 
     def __init__(self, work: str, paths: Sequence[str], folder: str = "") -> None:
         self.at = time.time()
@@ -57,9 +60,11 @@ class Look:
         others = (one for one in outputs.entries if not stat.S_ISDIR(one.mode))
         self.entries = [one for one in others if not is_log(one.path)]
         self.mark = name_of(self.entries)[:12]
-        """It changes with any of them."""
+        """A fingerprint that changes whenever any checkpoint file changes."""
         self.written, self.newest = 0.0, ""
-        """By the ctime, because a file that was put back has the mtime of another machine."""
+        """The ctime and path of the most recently changed file.  The mtime is not used, because a
+        restored file keeps its mtime from another machine.
+        """
         self._paths: dict[str, str] = {}
         self._times: list[float] = []
         for one in (one for one in self.entries if stat.S_ISREG(one.mode)):
@@ -72,8 +77,10 @@ class Look:
                 self._times.append(at)
 
     def empty_save(self) -> str:
-        """A numbered folder that is newer than all files, and has none yet.  A program would try to
-        load it.  Or empty."""
+        """Return a numbered checkpoint folder that is newer than all files but still empty, or "".
+
+        A resuming program would try to load such a folder.
+        """
         entries = self.outputs.entries
         latest = max((one.mtime_ns for one in self.entries), default=0)
         for one in (one for one in entries if stat.S_ISDIR(one.mode) and one.mtime_ns >= latest):
@@ -84,21 +91,26 @@ class Look:
         return ""
 
     def has_save_since(self, folder: str, begun: float) -> bool:
-        """Whether the life that began then has saved.  An earlier one may have left a torn save,
-        which a file of settings beside it must not make look new."""
+        """Return whether the command that started at `begun` has saved a checkpoint.
+
+        An earlier life may have left a partial checkpoint.  A settings file written at startup must
+        not make that look new, so the first `START_S` seconds are then ignored.
+        """
         with suppress(FileNotFoundError):
             first = _time_of(folder, BEGUN)
             begun += START_S * any(first < one < begun for one in self._times)
         return self.written > begun
 
     def is_disk_full(self) -> bool:
-        """Then a save that has failed is closed and quiet too."""
+        """Return whether the checkpoints' disk is full, in which case a failed save looks
+        complete."""
         disk = os.statvfs(os.path.join(self.outputs.work, os.path.dirname(self.newest)))
         has_reserve = os.getuid() == 0 and disk.f_bfree * disk.f_frsize > FULL_FOR_ROOT_BYTES
         return disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < FULL_BYTES and not has_reserve
 
     def open_file(self) -> str:
-        """One that a process has open for writing, as far as /proc shows that.  Or empty."""
+        """Return a checkpoint file that /proc shows to be open for writing, or "" if there
+        is none."""
         for pid in filter(str.isdigit, _names_in("/proc")):
             for link in (f"/proc/{pid}/fd/{one}" for one in _names_in(f"/proc/{pid}/fd")):
                 with suppress(OSError):
@@ -115,25 +127,28 @@ def _names_in(folder: str) -> list[str]:
 
 
 def _time_of(folder: str, name: str) -> float:
-    """By the clock of that disk, which may be a server's."""
+    """Return the file's mtime in seconds, which may come from the clock of a file server."""
     return os.stat(os.path.join(folder, name)).st_mtime_ns / 1e9
 
 
 def runs(folder: str, number: int) -> bool:
-    """Whether this life has begun, and has no end."""
+    """Return whether the life with this number has begun and not yet ended."""
     life = read_life(folder)
     return life is not None and life["number"] == number and life["end"] is None
 
 
 def probe(folder: str, work: str, paths: Sequence[str], number: int) -> str:
-    """The mark of the checkpoints.  Empty unless this life runs, and has written one."""
+    """Return a fingerprint of the checkpoints, and record whether any is open for writing.
+
+    The result is empty unless life `number` is running and has saved a checkpoint.
+    """
     if not runs(folder, number):
         return ""
     look = Look(work, paths, folder)
     is_own = look.has_save_since(folder, _time_of(folder, LIFE_FILE))
     record = {"paths": list(paths), "open": look.mark if is_own and look.open_file() else ""}
     if record != read_record(folder, RECORD_FILE) and runs(folder, number):
-        with suppress(OSError):  # As under a quota.
+        with suppress(OSError):  # The disk may be full or over quota.
             write_anew(os.path.join(folder, RECORD_FILE), encoded(record))
     return look.mark if is_own else ""
 
@@ -146,8 +161,12 @@ def at_rest(
     check: Callable[[], None],
     folder: str = "",
 ) -> Look:
-    """Wait for that.  `check` is called after each look, and raises if the command has ended: the
-    files of a killed one are closed and quiet too."""
+    """Wait until the checkpoint files are closed and have stopped changing, and return their
+    listing.
+
+    `check` is called after each scan.  It must raise if the command has ended, because the partial
+    files of a killed command would look complete.
+    """
     until, mark = time.monotonic() + patience, ""
     since = pause = longest = 0.0
     versions: dict[str, set[float]] = {}
@@ -170,8 +189,10 @@ def at_rest(
 
 
 def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
-    """After the end of a command: whether its checkpoints may be those of an unfinished save, or
-    older than that command.  None: it has none."""
+    """Return whether an ended command's checkpoints may be incomplete, or older than the command.
+
+    Returns None if the command has no checkpoints.
+    """
     if not (record := read_record(folder, RECORD_FILE)):
         return None
     life = read_life(folder)
@@ -179,7 +200,7 @@ def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
         return True
     look, ended = Look(work, record["paths"], folder), _time_of(folder, LIFE_FILE)
     if not look.has_save_since(folder, life["begun"]):
-        return True  # An earlier life may have torn them.
+        return True  # An earlier life may have left them incomplete.
     if end["code"] == 0 or look.mark == record["open"] or look.is_disk_full() or look.empty_save():
         return end["code"] != 0
     if end["cause"] != "exit" and look.written > ended + HANDLER_S:

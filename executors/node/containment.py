@@ -1,4 +1,4 @@
-"""Reaches every process of the node, also one that has left its parent, group and session.
+"""Finds and signals all processes of a node, even those that left their parent and session.
 
 The best way that the machine allows is taken:
 
@@ -33,7 +33,7 @@ KILL_S = 5.0
 
 
 class Processes:
-    """All processes that this one has started, and those that they have started."""
+    """Tracks, signals and reaps all descendants of the current process."""
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
@@ -42,11 +42,11 @@ class Processes:
         self._ends: dict[int, Callable[[int], None]] = {}
 
     def on_end(self, pid: int, call: Callable[[int], None]) -> None:
-        """Let `collect` call with this child's exit code."""
+        """Register a callback that `collect` calls with the exit code of the child `pid`."""
         self._ends[pid] = call
 
     def collect(self) -> bool:
-        """Collect the children that have ended.  Returns whether there are others."""
+        """Reap the children that have exited, and return whether any children remain."""
         with suppress(ChildProcessError):
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if call := self._ends.pop(ended[0], None):
@@ -55,22 +55,23 @@ class Processes:
         return False
 
     def have_ended(self) -> bool:
-        """Whether none is left."""
+        """Return whether all tracked processes have exited."""
         return not self.collect() and (self.adopts or not self._all())
 
     def living(self) -> set[int]:
-        """Their pids.  It is quick if there are none."""
+        """Return the pids of the processes that are still alive.  This is fast if there are
+        none."""
         found = () if self.have_ended() else self._all()
         return {pid for pid in found if stat(pid)[:1] not in ([], [b"Z"])}
 
     def send(self, number: int, but: Collection[int] = ()) -> None:
-        """Send the signal to each process once."""
+        """Send signal `number` once to each process, except those in `but`."""
         targets = {-1} if self.has_namespace else set(map(_group_of, self._all()))
         for target in self._all() - {*but} if but else targets:
             send_signal(target, number)
 
     def kill(self) -> bool:
-        """Send KILL until none is left; False: some do not end."""
+        """Send SIGKILL until all processes have exited.  Return False if some outlast `KILL_S`."""
         deadline = time.monotonic() + KILL_S
         while not self.have_ended():
             if time.monotonic() >= deadline:
@@ -87,8 +88,11 @@ class Processes:
 
 
 def _group_of(pid: int) -> int:
-    """The process's group, as `kill` takes it: that also reaches a child that is forked just now.
-    A process of our own session is addressed alone."""
+    """Return the target for `kill` that covers the process: normally its negated process group id.
+
+    A group signal also reaches a child that is being forked.  For a process in our own session,
+    only its pid is returned.
+    """
     with suppress(OSError):
         if os.getsid(pid) != os.getsid(0):
             return -os.getpgid(pid)
@@ -97,7 +101,7 @@ def _group_of(pid: int) -> int:
 
 @lru_cache(maxsize=None)
 def find_prctl() -> Callable[..., int] | None:
-    """None if this Python or this system lacks it."""
+    """Return the C library's `prctl` function, or None if this Python or system lacks it."""
     try:
         import ctypes  # noqa: PLC0415 - some builds of Python lack it
 

@@ -1,4 +1,5 @@
-"""`cp` as a tar stream, and back: for Docker, plug-ins and earlier releases.  See also `sync.py`.
+"""Packs and unpacks the tar streams of `cp`, for Docker, plug-ins and earlier releases.  See also
+`sync.py`.
 
 The stream's first member is what was named, and all others lie in it.  Modes, times, hard links and
 holes are kept.  A link that was named is followed; links in a folder stay links.  Functions raise
@@ -36,17 +37,20 @@ __all__ = ["CONTENTS", "PARTIAL", "UNSIZED_BYTES_MAX", "Packed", "name_of", "unp
 
 
 class Packed:
-    """The pieces of the stream.  Sockets, pipes and devices in a folder are left out, and so is a
-    file that a running node removes before its turn."""
+    """Packs a file or folder into a tar stream, which is read by iterating over this object.
+
+    Sockets, pipes and devices in a folder are skipped, and so is a file that a running node deletes
+    before it is read.
+    """
 
     def __init__(self, path: str, progress: Callable[[int], object] = int) -> None:
         self.files = self.size = 0
-        """What has been sent."""
+        """The number of files and of bytes packed so far."""
         self._progress, self._path, self._name = progress, path, name_of(path)
         self._entries = listed(path, self._name).entries
 
     def __iter__(self) -> Iterator[bytes]:
-        """Each piece fills a frame."""
+        """Yield the tar stream in pieces that each fill one frame."""
         held = bytearray()
         for piece in self._pieces():
             held += piece
@@ -76,7 +80,9 @@ class Packed:
         yield END
 
     def _file(self, name: str, file: IO[bytes]) -> Iterator[bytes]:
-        """As it was when it was opened: a running node may replace it at any time."""
+        """Yield the tar member for an open file.  The metadata is read from the descriptor, because
+        a running node may replace the file at any time.
+        """
         about = os.fstat(file.fileno())
         size = about.st_size
         if not about.st_blocks and size <= PAGE_BYTES_MAX:
@@ -102,11 +108,11 @@ def unpack(
     name: str | None = None,
     progress: Callable[[int], object] = int,
 ) -> tuple[int, int]:
-    """Put what the stream has into `target` if that is a folder, and else there.  Folders merge.
-    Returns the number of files and their bytes.
+    """Extract the tar stream, and return the number of files and their total size in bytes.
 
-    With a `name` of the caller's, the stream need not be trusted: nothing is written outside the
-    copy or through a link.
+    The copy goes inside `target` if that is a folder, and otherwise becomes `target`.  Folders are
+    merged.  If the caller gives the copy's `name`, the stream need not be trusted: nothing is
+    written outside the copy or through a link.
     """
     stream = TarStream(pieces)
     try:
@@ -121,7 +127,7 @@ def unpack(
         copy.finish()
     except BadStream as error:
         raise OSError(str(error)) from error
-    for _ in pieces:  # The sender may still have a fault to tell.
+    for _ in pieces:  # The sender may still have an error to report.
         pass
     return copy.files, copy.size
 

@@ -52,70 +52,80 @@ if TYPE_CHECKING:
 RECORD_FILE, START_FILE, ENDED, KEPT = "place.json", "start.json", "ended", "kept"
 UNTIL_FILE, NEXT, BUSY = "until.json", "next-", "busy"
 HANDOVER_S = 15.0
-"""After a takeover, a node between two attempts has so long to claim its GPUs again."""
+"""The seconds that a restarting node has to claim its GPUs again after a takeover."""
 ENDED_MAX = 20
 LOCK_S = 2.0
-"""The agent answers nothing while it waits for ROOT/lock."""
+"""The timeout for ROOT/lock.  It is short, because the agent answers nothing while it waits."""
 KEPT_S = 7 * 24 * 3600
-"""After this, logs and dead directories of any run are removed."""
+"""The age in seconds at which the logs and dead node directories of any run are removed."""
 
 
 class NodeDirectories:
     """All node directories of this user on this machine.  Methods raise OSError."""
 
     def __init__(self, state_dir: str | None, alias: str = "", known: Collection[str] = ()) -> None:
-        """For the last two see `host_folder`."""
+        """Set up access to `state_dir`.  `alias` and `known` help `host_folder` to identify this
+        host.
+        """
         self._find_root = partial(host_folder, state_folder(state_dir), alias, known)
         self._held: dict[str, int] = {}
         self._lock_s = LOCK_S
 
     @cached_property
     def root(self) -> str:
-        """This host's folder.  The hosts of a lab often share their home folders."""
+        """Return this host's folder in the state directory, which hosts with a common home
+        share."""
         return self._find_root()
 
     def aliases(self) -> list[str]:
-        """The names by which this host has been reached."""
+        """Return the names by which reconcilers have connected to this host."""
         return list(self.read("", HOST_FILE).get("aliases", ()))
 
     def folder(self, name: str) -> str:
-        """The path of a directory."""
+        """Return the path of the node directory `name`."""
         return os.path.join(self.root, name)
 
     def work(self, name: str) -> str:
-        """The folder in which its commands start."""
+        """Return the path of the working folder in which the node's commands start."""
         return os.path.join(self.root, name, "work")
 
     def user_of(self, name: str) -> str:
-        """The directory of the task that has its turn in this one, or else this one."""
+        """Return the name of the current task's directory on a reused machine, or else `name`
+        itself.
+        """
         place = place_in(self.folder(name))
         return name if place is None else f"{name}/{place}"
 
     def has_lived(self, name: str) -> bool:
-        """Whether a life has begun there."""
+        """Return whether a life has ever begun in the node directory."""
         return os.path.lexists(os.path.join(self.root, name, LIFE_FILE))
 
     def age(self, name: str) -> float:
-        """The seconds since it was made; 0 if it does not exist."""
+        """Return the seconds since the node directory was created, or 0 if it does not exist."""
         with suppress(OSError):
             made = os.stat(os.path.join(self.root, machine_of(name), RECORD_FILE)).st_mtime
             return max(0.0, time.time() - made)
         return 0.0
 
     def has_keeper(self, name: str) -> bool:
-        """Whether a keeper has the folder's lock.  It has before it listens, and until its end."""
+        """Return whether a keeper holds the node directory's lock.
+
+        A keeper takes the lock before it listens on its socket, and holds it until it exits.
+        """
         return is_locked(os.path.join(self.root, name, "lock"), even_shared=True)
 
     def read(self, name: str, file: str) -> dict[str, Any]:
-        """One of its records; empty if it is missing or damaged."""
+        """Read a JSON file in the node directory.  Return an empty dict if it is missing or
+        damaged.
+        """
         return read_record(self.folder(name), file)
 
     def write(self, name: str, file: str, record: object) -> None:
-        """Replace one of its records in one step."""
+        """Replace a JSON file in the node directory atomically."""
         write_anew(os.path.join(self.root, name, file), encoded(record))
 
     def listing(self) -> dict[str, Place]:
-        """By name."""
+        """Return the tags, slot and status of each node directory, by its name."""
         if not os.path.isdir(self.root):
             return {}
         with ExitStack() as held:
@@ -126,10 +136,12 @@ class NodeDirectories:
     def claim(
         self, name: str, tags: dict[str, str], slots: int | None, takes: str | None = None
     ) -> int | None:
-        """Make the directory unless it exists, and hold it.  Returns its slot; None: all are taken.
+        """Create the node directory if necessary, and hold it.  Return its slot, or None if all
+        slots are taken.
 
-        `takes`: a directory of the same node, whose slot passes to this one.  If it has only kept
-        that slot, it is removed.  Without `slots` there is no limit, and it counts against none.
+        `takes` names an earlier directory of the same node, whose slot passes to this one.  It is
+        removed if it was only a placeholder for the slot.  If `slots` is None, there is no limit,
+        and the directory does not count against the limits of other runs.
         """
         os.makedirs(self.root, 0o700, exist_ok=True)
         with self._locked():
@@ -149,12 +161,16 @@ class NodeDirectories:
             return slot
 
     def held_slot(self, name: str) -> int | None:
-        """Its slot if this process holds it, so that a `claim` would change nothing."""
+        """Return the node directory's slot if this process already holds it, and otherwise None."""
         entry = self._entry(name) if name in self._held else None
         return entry["slot"] if entry else None
 
     def _free_slot(self, slots: int | None, earlier: str) -> int | None:
-        """The earlier directory's if it can be had, even if runs with more `slots` have come."""
+        """Choose a free slot, or return None if the host is full.
+
+        The slot of the directory `earlier` is preferred, even if runs with a higher `slots` limit
+        have filled the host since.
+        """
         entries = self._listing()
         before = entries.pop(earlier, None)
         used = {one["slot"]: one["counts"] for one in entries.values() if one["taken"]}
@@ -166,7 +182,7 @@ class NodeDirectories:
         return next(n for n in itertools.count() if n not in used) if has_capacity else None
 
     def hold(self, name: str) -> None:
-        """Keep it alive for as long as this process is."""
+        """Lock the node directory, so that it counts as alive for as long as this process runs."""
         held = _lock(os.path.join(self.root, name, "held"), fcntl.LOCK_SH)
         self.release(name)
         self._held[name] = held
@@ -177,24 +193,25 @@ class NodeDirectories:
                 os.unlink(os.path.join(self.root, name, UNTIL_FILE))
 
     def drop(self, name: str) -> None:
-        """Remove a directory that has only kept a slot."""
+        """Remove the directory if it is a placeholder that only reserved a slot."""
         if name.startswith(NEXT):
             self.release(name)
             _remove_tree(self.folder(name))
 
     def leave(self, seconds: float) -> None:
-        """The directories that are held stay taken for so long."""
+        """Reserve all held directories for `seconds` from now, so that they outlast this
+        process."""
         for name in self._held if seconds else ():
             with suppress(OSError):
                 self.write(name, UNTIL_FILE, {"at": time.time() + seconds})
 
     def release(self, name: str) -> None:
-        """Do not hold it any more."""
+        """Release this process's lock on the node directory, if it has one."""
         if name in self._held:
             os.close(self._held.pop(name))
 
     def connect(self, name: str) -> socket.socket | None:
-        """A connection to its keeper; None if none runs."""
+        """Connect to the node's keeper, or return None if no keeper is running."""
         connection = socket.socket(socket.AF_UNIX)
         connection.settimeout(1.0)
         try:
@@ -210,9 +227,10 @@ class NodeDirectories:
         return connection
 
     def stop(self, name: str, stop_time: float, *, has_term: bool) -> None:
-        """End all processes of the node.  This blocks for its stop time.
+        """Stop all processes of the node, and block until they have exited.
 
-        `stop_time` counts if the folder has none.  `has_term`: its keeper was told to stop it.
+        `stop_time` is the grace period to use if the folder records none.  `has_term` means that
+        the keeper was already asked to stop the node.
         """
         kill_at = time.monotonic() + self.read(name, START_FILE).get("stop_time", stop_time) + 2.0
         while (keeper := self.connect(name)) or (self.has_lived(name) and self.has_keeper(name)):
@@ -231,10 +249,11 @@ class NodeDirectories:
             _end_marked(self.folder(name), kill_at, has_term=has_term)
 
     def remove(self, name: str, *, keep: bool = True) -> dict[str, Any]:
-        """Remove the directory of a stopped node.  If it has failed, its logs are kept.
+        """Remove the directory of a stopped node.  If the node failed, its logs are kept.
 
-        `keep`: also a working folder with outputs that were not fetched.  The answer has its new
-        path as `kept`, or else, as `lost`, some of the files that the command has made.
+        With `keep`, a working folder with unfetched outputs is kept too, and the result has its new
+        path as `kept`.  Otherwise `lost` lists some of the deleted files that the command had
+        created.
         """
         folder, user = self.folder(name), self.user_of(name)
         answer: dict[str, Any] = {}
@@ -252,7 +271,10 @@ class NodeDirectories:
         return answer
 
     def remove_place(self, name: str, *, keep: bool) -> dict[str, Any]:
-        """The same for the place of a stopped task.  Only the task's own files go, or are kept."""
+        """Remove the directory of a stopped task on a reused machine.
+
+        This works like `remove`, but deletes or keeps only the task's own files.
+        """
         folder, work = self.folder(name), self.work(machine_of(name))
         answer: dict[str, Any] = {}
 
@@ -289,7 +311,10 @@ class NodeDirectories:
                 os.replace(os.path.join(folder, log), os.path.join(ended, log))
 
     def _keep(self, name: str, make: Callable[[str], None]) -> str:
-        """It is moved, because a later run may give a directory the same name."""
+        """Create a uniquely named folder under `kept/` by calling `make`, and return its path.
+
+        Kept files cannot stay where they are, because a later run may reuse the directory's name.
+        """
         os.makedirs(self.folder(KEPT), 0o700, exist_ok=True)
         stem = os.path.join(self.root, KEPT, name.replace("/", "."))
         names = itertools.chain([stem], (f"{stem}-{n}" for n in itertools.count(2)))
@@ -301,7 +326,7 @@ class NodeDirectories:
         return path
 
     def kept(self) -> dict[str, dict[str, str]]:
-        """The path of each working folder that has stayed, with the tags of its directory."""
+        """Return the path of each kept working folder, mapped to the tags of its node."""
         folder = self.folder(KEPT)
         names = sorted(os.listdir(folder)) if os.path.isdir(folder) else []
         return {
@@ -311,6 +336,7 @@ class NodeDirectories:
         }
 
     def _sweep(self) -> None:
+        """Remove expired node directories, and the oldest logs of failed nodes."""
         old = time.time() - KEPT_S
         others = (one for one in os.scandir(self.root) if one.name not in {ENDED, KEPT})
         if any(one.is_dir() and one.stat().st_mtime < old for one in others):
@@ -325,7 +351,10 @@ class NodeDirectories:
 
     @contextmanager
     def in_use(self, name: str) -> Iterator[None]:
-        """Wait until nobody else works on its files.  Raises FileNotFoundError if it is gone."""
+        """Lock the node's files against other uploads and removals, waiting if necessary.
+
+        Raises FileNotFoundError if the node directory is gone.
+        """
         name = machine_of(name)
         with open(_lock(os.path.join(self.root, name, BUSY), fcntl.LOCK_EX), "rb", 0):
             os.stat(os.path.join(self.root, name, RECORD_FILE))
@@ -376,30 +405,34 @@ class NodeDirectories:
 
 
 def state_folder(state_dir: str | None) -> str:
-    """The path of the state directory on this machine."""
+    """Return the path of the state directory on this machine."""
     base = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
     return os.path.expanduser(state_dir or os.path.join(base, "cluster-reconciler"))
 
 
 def next_of(name: str) -> str:
-    """The one that keeps its slot.  The directories of all attempts of a node end with one hash."""
+    """Return the name of the placeholder directory that reserves the node's slot between attempts.
+
+    The directory names of all attempts of a node end with the same hash.
+    """
     return NEXT + name.rpartition("-")[2]
 
 
 def awaits_takeover(folder: str) -> bool:
-    """Whether this node directory, or the one that follows it, is kept for a reconciler."""
+    """Return whether the node directory, or its placeholder, is reserved for the next
+    reconciler."""
     root, name = os.path.split(folder)
     return _lingers(folder) or _lingers(os.path.join(root, next_of(name)))
 
 
 def _lingers(folder: str) -> bool:
-    """Whether the time that its last agent has left with is not over."""
+    """Return whether the reservation that the last agent left in the folder is still valid."""
     until = read_record(folder, UNTIL_FILE).get("at")
     return isinstance(until, float) and time.time() < until
 
 
 def lock_within(path: str, seconds: float) -> int:
-    """A descriptor that has the file's exclusive lock.  Raises OSError."""
+    """Lock the file exclusively and return its descriptor.  Raises OSError after `seconds`."""
     end = time.monotonic() + seconds
     while True:
         with suppress(BlockingIOError):
@@ -420,7 +453,10 @@ def _lock(path: str, how: int) -> int:
 
 
 def _signal(keeper: socket.socket, number: int) -> None:
-    """The kernel says who listens, so the pid cannot be that of another process by now."""
+    """Send a signal to the keeper at the other end of the socket.
+
+    The pid comes from the kernel's record of the peer, so it cannot be stale.
+    """
     with suppress(AttributeError):  # Only Linux can.
         pid = struct.unpack("3i", keeper.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
         if pid > 0:
@@ -428,7 +464,10 @@ def _signal(keeper: socket.socket, number: int) -> None:
 
 
 def _end_marked(folder: str, kill_at: float, *, has_term: bool) -> None:
-    """End a node whose keeper was killed, or has lost its socket with the folder."""
+    """Stop the processes that have the node's marker variable, with SIGKILL from `kill_at` on.
+
+    This is needed if the keeper was killed, or its socket was deleted along with the folder.
+    """
     deadline = max(kill_at, time.monotonic()) + KILL_S
     while pids := marked([folder]).get(folder):
         if time.monotonic() > deadline:
@@ -442,7 +481,7 @@ def _end_marked(folder: str, kill_at: float, *, has_term: bool) -> None:
 
 
 def _remove_tree(path: str) -> None:
-    """Also folders that the node has made read-only.  Links are not followed."""
+    """Delete a folder recursively, including read-only subfolders.  Links are not followed."""
     if os.path.isdir(path) and not os.path.islink(path):
         os.chmod(path, 0o700)
         for above, folders, _ in os.walk(path):

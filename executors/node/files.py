@@ -1,4 +1,4 @@
-"""The files of a node: the outputs that it makes, and what is left beside what was delivered.
+"""Finds a node's outputs and the other files that its command created, and tracks their fetch.
 
 `folder` is the node's own folder, which has the records below.  `work` is where its command starts.
 
@@ -42,13 +42,16 @@ if TYPE_CHECKING:
 PIECE_BYTES = 256 * 1024
 NAMED_MAX, STRAYS_MAX = 5, 1000
 KEPT_MAX, KEPT_BYTES_MAX = 100, 10 * 10**9
-"""Once a machine keeps so many folders or bytes, the files of jobs without `outputs` are removed.
-The folder that crosses the line stays, so a single result may have any size."""
+"""The limits on a machine's kept folders, above which the files of jobs without `outputs` are
+deleted.  The folder that crosses the limit is kept, so a single result may have any size.
+"""
 BEGUN, OUTPUTS_FILE, FOUND_FILE = "begun", "outputs.json", "found.json"
 ALL_MADE, CARRIED_MAX = ".cluster-reconciler-made*", 2 * 10**9
-"""See `messages.lifecycle.ALL_MADE`; and how many bytes it stands for at most."""
+"""The special output pattern for all files that the command created, and the maximum total size of
+those files.  See `messages.lifecycle.ALL_MADE`.
+"""
 LARGE_BYTES = 100 * 10**6
-"""A link that brings so much from outside the outputs is named in a warning."""
+"""The size from which a symbolic link to data outside the outputs causes a warning."""
 _ABSENT = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG
 
 
@@ -56,17 +59,20 @@ _ABSENT = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG
 
 
 def parts_of(pattern: str) -> list[str]:
-    """The names in a relative path or glob."""
+    """Split a relative path or glob into its components, without empty ones and "."."""
     return [part for part in pattern.split("/") if part not in {"", "."}]
 
 
 def covers(pattern: str, path: str) -> bool:
-    """Whether the glob matches this relative path, or a folder above it."""
+    """Return whether the glob matches the relative path or one of its parent folders."""
     return _covers(parts_of(pattern), parts_of(path))
 
 
 def _covers(globs: list[str], names: list[str], is_open: bool = False) -> bool:
-    """`is_open`: any names may follow."""
+    """Return whether the glob components match the start of the path `names`.
+
+    With `is_open`, it is enough that they could match something below the path.
+    """
     if not globs or not names:
         return is_open or not globs
     if globs[0] != "**":
@@ -77,7 +83,7 @@ def _covers(globs: list[str], names: list[str], is_open: bool = False) -> bool:
 
 
 def may_match_in(pattern: str, folder: str) -> bool:
-    """Whether the glob `covers` this folder, or could match something in it."""
+    """Return whether the glob covers the folder, or could match something inside it."""
     return _covers(parts_of(pattern), parts_of(folder), is_open=True)
 
 
@@ -89,7 +95,10 @@ def _fits(glob: str, name: str) -> bool:
 def _expand(
     work: str, path: str, globs: list[str], failed: Callable[[str, OSError], None] | None = None
 ) -> Iterator[str]:
-    """`failed` gets what cannot be looked into.  Without it, that raises."""
+    """Yield the files and folders below `path` that match the glob components, relative to `work`.
+
+    Errors of unreadable paths are passed to `failed`, or raised if that is None.
+    """
     full, names = os.path.join(work, path), globs[:1]
     try:
         mode = os.stat(full).st_mode
@@ -117,7 +126,10 @@ def _expand(
 
 
 def _is_closed(full: str, rest: list[str]) -> bool:
-    """As in a shell, `*/model.pt` passes over a folder of somebody else's, such as lost+found."""
+    """Return whether a glob would have to enter an inaccessible folder of another user.
+
+    As in a shell, `*/model.pt` skips such folders, for example lost+found.
+    """
     return bool(rest) and not os.access(full, os.X_OK) and not _is_ours(full)
 
 
@@ -133,7 +145,7 @@ def _is_folder(path: str) -> bool:
 
 
 class Outputs(NamedTuple):
-    """What the globs match in `work`, in the order in which it is sent."""
+    """The files in `work` that match the output patterns, in the order in which they are sent."""
 
     work: str
     entries: list[Entry]
@@ -141,27 +153,37 @@ class Outputs(NamedTuple):
     """The globs that match nothing."""
     sources: MutableMapping[str, Source]
     unreadable: dict[str, str]
-    """By path: why it could not be listed."""
+    """The error message for each path that could not be listed."""
     large_links: dict[str, int]
-    """By path: the bytes that a link brings from outside the outputs."""
+    """The size in bytes of the target of each link that points to large data outside the outputs.
+    """
     unchanged: Sequence[str] = ()
-    """The files of a `workdir` that are left out, because they were there before the node."""
+    """The files of a `workdir` that are left out because they have not changed since the node
+    started.
+    """
 
     @property
     def size(self) -> int:
-        """The bytes of all files."""
+        """Return the total size of all files in bytes."""
         return sum(entry.size for entry in self.entries)
 
     def tree(self, *, as_it_is: bool) -> Tree:
-        """`as_it_is`: a file that has changed since is read all the same, up to its listed size."""
+        """Return the outputs as a `Tree` for a transfer.
+
+        With `as_it_is`, a file that has changed since the listing is still read, up to its listed
+        size.
+        """
         if as_it_is:
             return Tree(self.entries, {key: Source(one.path) for key, one in self.sources.items()})
         return Tree(self.entries, self.sources)
 
 
 def match_outputs(work: str, patterns: Sequence[str]) -> Outputs:
-    """`list_outputs` for plug-ins, which may send any of the entries in their own way.  So a hard
-    link is listed as a file of its own, and what cannot be listed raises."""
+    """List the files in `work` that match the patterns, for use by plug-ins.
+
+    Plug-ins may send any entry in their own way.  So unlike `list_outputs`, this lists a hard link
+    as a separate file, and raises OSError for a path that cannot be listed.
+    """
     found = list_outputs(work, patterns)
     for path, why in found.unreadable.items():
         raise OSError(f"{path}: {why}")
@@ -175,8 +197,11 @@ def match_outputs(work: str, patterns: Sequence[str]) -> Outputs:
 def list_outputs(
     work: str, patterns: Sequence[str], left_out: Callable[[str], object] = lambda _path: False
 ) -> Outputs:
-    """A link into the outputs stays one, and becomes relative.  Any other link is replaced by what
-    it points to, which would be lost otherwise.  Sockets, pipes and devices are left out."""
+    """List the files in `work` that match the patterns, except paths for which `left_out` is true.
+
+    A symbolic link into the outputs stays a link, and becomes relative.  Any other link is replaced
+    by its target, which would otherwise be lost.  Sockets, pipes and devices are skipped.
+    """
     scan = _Scan(work := os.path.realpath(work), left_out)
     found = {one: list(_expand(work, "", parts_of(one), scan.failed)) for one in patterns}
     scan.add_all({path for paths in found.values() for path in paths})
@@ -195,7 +220,9 @@ class _Scan:
         self.large_links: dict[str, int] = {}
         self._tops: set[str] = set()
         self._paths: dict[str, str] = {}
-        """For places on the disk, the path under which all that is there is sent."""
+        """Maps the real path of each matched file or folder to the relative path under which it is
+        sent.
+        """
 
     def failed(self, path: str, error: OSError) -> None:
         if error.errno != errno.ENOENT and not self._left_out(path):
@@ -224,7 +251,9 @@ class _Scan:
         return path in self._tops or (bool(path) and self._is_sent(_above(path)))
 
     def _add(self, path: str, full: str, above: tuple[str, ...]) -> None:
-        """No folder above `full` is a link."""
+        """Add the file or folder at `full` to the listing as `path`.  No parent of `full` may be a
+        link.
+        """
         try:
             if why := why_too_long(os.fsencode(path)):
                 raise OSError(f"it {why}")
@@ -263,7 +292,9 @@ class _Scan:
             self.large_links[path] = size
 
     def _link_within(self, path: str, full: str) -> str:
-        """What the link says after its arrival.  Empty: it leads out of the outputs."""
+        """Return the target that the symbolic link gets in the fetched copy, or "" if it points
+        outside the outputs.
+        """
         link = os.readlink(full)
         folder, name = os.path.split(os.path.join(os.path.dirname(full), link).rstrip("/") or "/")
         place = top = os.path.normpath(os.path.join(os.path.realpath(folder), name))
@@ -289,8 +320,11 @@ def outputs_to_fetch(
     paths: Sequence[str],
     left_out: Callable[[str], object] = lambda _path: False,
 ) -> Outputs:
-    """Nothing where no command has begun.  What matches there was only brought, perhaps in part,
-    and must not replace the whole checkpoint that it is a copy of."""
+    """List the node's outputs for a fetch, and record that they are not fetched yet.
+
+    The list is empty if no command has started.  Matching files were then only uploaded, perhaps in
+    part, and must not replace the complete checkpoint that they were copied from.
+    """
     if not any(_is_there(os.path.join(folder, name)) for name in (BEGUN, LIFE_FILE)):
         return Outputs(work, [], [one for one in paths if not one.startswith(ALL_MADE)], {}, {}, {})
     with suppress(OSError):  # The group's `outputs` may have changed since the start.
@@ -304,8 +338,11 @@ def own_outputs(
     paths: Sequence[str],
     left_out: Callable[[str], object] = lambda _path: False,
 ) -> Outputs:
-    """`list_outputs` of a node.  Of a `workdir`, only what has been written since the node began,
-    so that an old result cannot pass for a new one."""
+    """List the node's files that match the output patterns.
+
+    In a `workdir`, only files written since the node started count, so that an old result is not
+    mistaken for a new one.
+    """
     if not (workdir := folder and workdir_of(folder)):
         return list_outputs(work, paths, left_out)
     if not (found := read_record(folder, FOUND_FILE)):
@@ -337,7 +374,7 @@ def own_outputs(
 
 
 def version_of(path: str) -> list[int]:
-    """It changes with each write, also through a link."""
+    """Return the file's inode, size, mtime and ctime, to detect changes.  Links are followed."""
     about = os.stat(path) if os.path.exists(path) else os.lstat(path)
     return [about.st_ino, about.st_size, about.st_mtime_ns, about.st_ctime_ns]
 
@@ -348,7 +385,7 @@ def _all_above(path: str) -> Iterator[str]:
 
 
 def _is_there(path: str) -> bool:
-    """Unlike `os.path.exists`, it raises if the disk cannot tell."""
+    """Return whether the path exists.  Unlike `os.path.exists`, this raises on a disk error."""
     try:
         os.lstat(path)
     except (FileNotFoundError, NotADirectoryError):
@@ -357,8 +394,10 @@ def _is_there(path: str) -> bool:
 
 
 def tar_of(outputs: Outputs, skip: int = 0) -> Iterator[bytes]:
-    """The outputs as a tar stream, in small pieces.  Equal `Outputs` give the same stream, so a
-    broken transfer goes on by skipping the bytes that have arrived."""
+    """Yield the outputs as a tar stream in small pieces, without the first `skip` bytes.
+
+    Equal `Outputs` give the same stream, so `skip` can resume a broken transfer.
+    """
     from cluster_reconciler.executors.node.trees import tar  # noqa: PLC0415 - no agent needs it
 
     for entry in outputs.entries:
@@ -373,8 +412,11 @@ def tar_of(outputs: Outputs, skip: int = 0) -> Iterator[bytes]:
 def note_start(
     folder: str, outputs: Sequence[str], *, is_setup: bool = False, logs: Sequence[str] = ()
 ) -> None:
-    """Call it before each start of a command, after its code is delivered.  `logs`: files that are
-    read as its output, and so are not lost with the folder."""
+    """Record that a command is about to start, and that its outputs are not fetched.
+
+    Call this before each start, after the code is delivered.  `logs` lists files that are streamed
+    as the command's output, and so are not lost with the folder.
+    """
     has_begun = os.path.exists(os.path.join(folder, BEGUN))
     if has_begun or not is_setup:  # Before that, all outputs in the folder are copies.
         note_unfetched(folder, outputs)
@@ -383,14 +425,17 @@ def note_start(
 
 
 def note_unfetched(folder: str, outputs: Sequence[str]) -> None:
-    """These are the declared outputs now, and they are not safe yet."""
+    """Record the node's declared outputs, and mark them as not yet fetched."""
     record = json.dumps({"paths": list(outputs), "fetched": False}).encode()
     if record != _read(folder, OUTPUTS_FILE):
         write_anew(os.path.join(folder, OUTPUTS_FILE), record, sync=bool(outputs))
 
 
 def note_amended(folder: str, outputs: Sequence[str]) -> bool:
-    """The same for a command that has begun.  False: none has, or its outputs are fetched."""
+    """Update the declared outputs of a command that has started.
+
+    Returns False, and changes nothing, if no command has started or its outputs were fetched.
+    """
     record = _declared(folder)
     is_open = os.path.exists(os.path.join(folder, BEGUN)) and not record["fetched"]
     if is_open:
@@ -399,7 +444,7 @@ def note_amended(folder: str, outputs: Sequence[str]) -> bool:
 
 
 def note_fetched(folder: str, outputs: Sequence[str]) -> None:
-    """Call it when the outputs are safe.  It needs no room on the disk."""
+    """Record that the outputs have been fetched.  This also works on a full disk."""
     path = os.path.join(folder, OUTPUTS_FILE)
     try:
         record = {"paths": list(outputs), "fetched": True}
@@ -410,14 +455,18 @@ def note_fetched(folder: str, outputs: Sequence[str]) -> None:
 
 
 def owes_outputs(folder: str) -> bool:
-    """Whether outputs are declared and not fetched, also if none is written yet."""
+    """Return whether the node has declared outputs that are not fetched, even if none
+    exists yet."""
     record = _declared(folder)
     return bool(record["paths"]) and not record["fetched"]
 
 
 def has_unfetched(folder: str, work: str) -> bool:
-    """Whether removing `work` would lose declared outputs, or a result that they were meant to
-    name.  True also if nobody can tell."""
+    """Return whether removing `work` would lose unfetched outputs, or a result whose name was
+    probably mistyped in `outputs`.
+
+    If `work` cannot be read, unfetched outputs are assumed to exist.
+    """
     record = _declared(folder)
     paths, is_owed = record["paths"], not record["fetched"]
     try:
@@ -431,8 +480,11 @@ def has_unfetched(folder: str, work: str) -> bool:
 
 
 def is_worth_keeping(folder: str, work: str, kept: str) -> bool:
-    """Whether `work` is to be moved into the folder `kept`, and not removed.  Unlike
-    `has_unfetched`, it must never keep a machine: nobody has asked for undeclared files."""
+    """Return whether `work` should be moved into the folder `kept` instead of being deleted.
+
+    Unlike `has_unfetched`, this also counts undeclared files, so it must never be a reason to keep
+    a machine.
+    """
     if has_unfetched(folder, work):
         return True
     with suppress(OSError):
@@ -441,7 +493,9 @@ def is_worth_keeping(folder: str, work: str, kept: str) -> bool:
 
 
 def has_room(kept: str) -> bool:
-    """Whether this folder takes the files of another job that declares no outputs."""
+    """Return whether the folder `kept` is below its limits, and so can take the files of another
+    job that declares no outputs.
+    """
     names = os.listdir(kept) if os.path.isdir(kept) else ()
     paths = [os.path.join(kept, name) for name in names if not name.startswith(".")]
     sizes = (_size_of(path, os.lstat(path).st_ctime_ns) for path in paths)
@@ -450,7 +504,9 @@ def has_room(kept: str) -> bool:
 
 @lru_cache(maxsize=KEPT_MAX)
 def _size_of(folder: str, _changed: int) -> int:
-    """Of its first 100 000 files.  Cached, because each task of a sweep asks."""
+    """Return the total size of the folder's first 100 000 files.  The result is cached, because
+    each task of a sweep needs it.
+    """
     size = 0
     paths = (os.path.join(above, name) for above, _, names in os.walk(folder) for name in names)
     for _, path in zip(range(100_000), paths):
@@ -460,8 +516,11 @@ def _size_of(folder: str, _changed: int) -> int:
 
 
 def _declares_nothing(folder: str) -> bool:
-    """Whether a job without `outputs` has succeeded, so that any file may be its result.  A single
-    path is taken for its summary, unless it began with that as an output: both may be edited."""
+    """Return whether a job without `outputs` has succeeded, so that any file may be its result.
+
+    A single recorded path is assumed to be the job's summary file, unless it was an output when the
+    job started.  Both settings may have been edited since.
+    """
     paths = read_record(folder, OUTPUTS_FILE).get("paths")
     if paths is None or len(paths) > 1 or not _has_succeeded(folder):
         return False
@@ -470,7 +529,7 @@ def _declares_nothing(folder: str) -> bool:
 
 
 def has_new_outputs(folder: str, work: str, paths: Sequence[str]) -> bool:
-    """Whether a command has written one of these outputs, which may also have been brought."""
+    """Return whether a command has written any of these outputs.  Uploaded copies do not count."""
     with suppress(OSError):
         begun = os.stat(os.path.join(folder, BEGUN)).st_mtime_ns
         found = own_outputs(folder, work, paths)
@@ -479,7 +538,9 @@ def has_new_outputs(folder: str, work: str, paths: Sequence[str]) -> bool:
 
 
 def strays(folder: str, work: str) -> list[tuple[str, int]]:
-    """The paths and sizes of the files that a mistyped or forgotten output may be meant to name."""
+    """Return the path and size of each file that a successful command created and that the user may
+    have forgotten or mistyped in `outputs`.
+    """
     missing, found = _unmatched(work, _declared(folder)["paths"]), []
     is_suspect = (may_be_mistyped(missing) and _has_succeeded(folder)) or _declares_nothing(folder)
     for path in left_behind(folder, work, STRAYS_MAX) if is_suspect else ():
@@ -498,14 +559,18 @@ def _has_succeeded(folder: str) -> bool:
 
 
 def may_be_mistyped(missing: Sequence[str]) -> bool:
-    """Whether a command that has succeeded may have put its result under another name than these
-    entries of `outputs`.  A glob is allowed to match nothing."""
+    """Return whether any of these unmatched `outputs` is a literal path, which suggests a typo.
+
+    A glob is allowed to match nothing.
+    """
     return any(not set(one) & set("*?[") for one in missing)
 
 
 def left_behind(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:
-    """Up to `most` files that the command has made and no declared output covers.  It never
-    raises, and looks at no more than 100 000 files."""
+    """Return up to `most` files that the command created and that no declared output covers.
+
+    This never raises, and examines at most 100 000 files.
+    """
     with suppress(OSError), os.scandir(work) as entries:
         if next(entries, None) is None:
             return []
@@ -513,8 +578,11 @@ def left_behind(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:
 
 
 def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
-    """These outputs, with the command's other files for `ALL_MADE`, the newest first.  Files
-    that were put back count too, since they may be its checkpoints."""
+    """Return `paths` with the pattern `ALL_MADE` replaced by the command's other files, newest
+    first.
+
+    Files restored from an earlier attempt count too, since they may be checkpoints.
+    """
     found, others, room = [one for one in paths if not one.startswith(ALL_MADE)], [], CARRIED_MAX
     inputs = tuple(f"{one.partition('/')[2]}/" for one in paths if one.startswith(f"{ALL_MADE}/"))
     if ALL_MADE in paths:
@@ -557,7 +625,7 @@ def _own_files(path: str) -> Iterator[os.DirEntry[str]]:
 
 
 def is_generated(path: str) -> bool:
-    """Whether it is git's folder, Python's cache or a virtual environment."""
+    """Return whether the folder is `.git`, `__pycache__` or a virtual environment."""
     is_named = os.path.basename(path) in {".git", "__pycache__"}
     return is_named or os.path.exists(os.path.join(path, "pyvenv.cfg"))
 

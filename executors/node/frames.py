@@ -1,4 +1,4 @@
-"""What passes between a client and its exec session in a node: a kind, a length, and so many bytes.
+"""The frames between a client and its exec session in a node.  Each has a type, a length and data.
 
 Each session ends with one EXIT or FAILED.  A client that closes the connection earlier hangs up.
 """
@@ -13,46 +13,48 @@ from typing import Iterator
 
 HEADER = struct.Struct("!BI")
 SIZE = struct.Struct("!HH")
-"""Of a terminal: rows and columns."""
+"""The wire format of a terminal's size: rows and columns."""
 DATA_BYTES_MAX = 256 * 1024
 HOLD = "to look around after a failure, add `|| { sleep 3600; exit 1; }` to its command"
 NODE_ENDED = f"the node's command has ended or restarts, and this with it; see `status`; {HOLD}"
 LOOK_S = 0.2
-"""How often somebody who waits for something else looks whether the client is still there."""
+"""The seconds between checks that the client is still connected, during a wait."""
 
 
 class Kind(IntEnum):
-    """Unknown ones are ignored."""
+    """The types of frame in an exec session.  Receivers ignore unknown types."""
 
     DATA = 0
-    """Both ways: standard input or output, the bytes of a port, or files."""
+    """Carries standard input or output, port traffic, or files, in either direction."""
     END = 1
-    """To the node: no more DATA follows.  In a `Sync` it ends only a turn."""
+    """Tells the node that no more DATA follows.  In a `Sync`, it ends only the client's turn."""
     RESIZE = 2
-    """To the node: a `SIZE`."""
+    """Tells the node the new size of the terminal, packed as `SIZE`."""
     SIGNAL = 3
-    """To the node: a name such as INT, because numbers differ between systems."""
+    """Sends the command a signal by name, such as INT, because numbers differ between systems."""
     STDERR = 4
     EXIT = 5
-    """One byte: the exit code, as a shell gives it."""
+    """Ends the session with one byte: the exit code, as a shell reports it."""
     FAILED = 6
-    """The cause, and what to do."""
+    """Ends the session with an error message that gives the cause and what to do."""
 
 
 def framed(kind: Kind, data: bytes = b"") -> bytes:
-    """One frame, or several if the data is long."""
+    """Encode the data as one frame, or as several if it is too long."""
     pieces = (data[at : at + DATA_BYTES_MAX] for at in range(0, len(data) or 1, DATA_BYTES_MAX))
     return b"".join(HEADER.pack(kind, len(piece)) + piece for piece in pieces)
 
 
 def failed(reason: str) -> bytes:
-    """The frame with this reason, which may name a file that is not UTF-8."""
+    """Encode a FAILED frame with this reason.  File names that are not UTF-8 are escaped."""
     return framed(Kind.FAILED, reason.encode("utf-8", "backslashreplace"))
 
 
 def frames_of(connection: socket.socket) -> Iterator[tuple[int, bytes]]:
-    """Each frame, until the connection ends, breaks or carries something else.  Nothing is read
-    ahead, so the socket is readable whenever a frame waits."""
+    """Yield the type and data of each frame, until the connection closes or sends an invalid frame.
+
+    Nothing is read ahead, so the socket is readable whenever a frame is pending.
+    """
     while header := _exactly(connection, HEADER.size):
         kind, size = HEADER.unpack(header)
         if size > DATA_BYTES_MAX or (data := _exactly(connection, size)) is None:
@@ -61,7 +63,8 @@ def frames_of(connection: socket.socket) -> Iterator[tuple[int, bytes]]:
 
 
 def has_left(connection: socket.socket) -> bool:
-    """Whether the other side has closed it, also if some of its data is still unread."""
+    """Return whether the peer has closed the connection, even if some of its data is still
+    unread."""
     try:
         connection.send(b"", socket.MSG_DONTWAIT | getattr(socket, "MSG_NOSIGNAL", 0))
     except OSError as error:

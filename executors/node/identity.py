@@ -35,10 +35,10 @@ _SAME_BOOT = 3
 
 
 def host_folder(base: str, alias: str = "", names: Collection[str] = ()) -> str:
-    """The folder in `base`.  It is made if that is possible; otherwise its first use fails.
+    """Find or create this host's folder in `base`, and return its path.
 
-    `alias`: the name by which the caller has reached this host.  `names`: node directories that the
-    caller knows to be here.
+    If the folder cannot be created, its first use fails.  `alias` is the name by which the caller
+    reached this host, and `names` are node directories that the caller knows to be on it.
     """
     own = _facts(alias)
     named = os.path.join(base, PREFIX + own["name"])
@@ -81,7 +81,7 @@ def _facts(alias: str) -> Facts:
 
 
 def _agreement(record: Facts, own: Facts) -> int:
-    """How sure it is that the record is of this host.  0: it is of another."""
+    """Rate how likely the record describes this host, from 0 (another host) to `_SAME_BOOT`."""
     same = {key for key in own if record.get(key) == own[key]}
     has_other_hardware = own["hardware"] and record.get("hardware") and "hardware" not in same
     # The kernel gives the number of a network namespace that has ended to the next.
@@ -95,13 +95,16 @@ def _agreement(record: Facts, own: Facts) -> int:
 
 
 def _runs_here(folder: str, own: Facts) -> bool:
-    """Whether a process of this host belongs to a node directory in the folder."""
+    """Return whether a process on this host belongs to a node directory in the folder."""
     paths = _started_in(os.path.realpath(folder), own)
     return bool(paths and marked(paths))
 
 
 def _was_here(folder: str, named: str, own: Facts, names: Collection[str]) -> bool:
-    """For a folder without a record: an earlier release has named it after its host."""
+    """Return whether a folder without a host record belongs to this host.
+
+    Earlier releases wrote no record, and only named the folder after the host.
+    """
     if any(os.path.isdir(os.path.join(folder, name)) for name in names):
         return True
     # A keeper that has its lock runs elsewhere, since this host does not see it.
@@ -110,13 +113,13 @@ def _was_here(folder: str, named: str, own: Facts, names: Collection[str]) -> bo
 
 
 def _started_in(folder: str, own: Facts) -> list[str]:
-    """Its node directories whose commands were started since the boot of this kernel."""
+    """Return the node directories in the folder whose commands started since this kernel booted."""
     paths = [os.path.join(folder, name) for name in names_in(folder)]
     return [one for one in paths if read_record(one, "start.json").get("boot") == own["boot"] != ""]
 
 
 def _take(folder: str, own: Facts) -> bool:
-    """False: another host has it.  Two of them may try in the same moment."""
+    """Claim the folder for this host, and return False if another host has it.  Hosts may race."""
     with suppress(OSError):
         os.makedirs(folder, 0o700, exist_ok=True)
         path = os.path.join(folder, HOST_FILE)
@@ -145,7 +148,10 @@ def _updated(folder: str, record: Facts, own: Facts) -> str:
 
 
 def _draft(path: str, record: Facts) -> str:
-    """It is synced, because the record must outlast a power cut."""
+    """Write the record to a temporary file beside `path`, and return that file's path.
+
+    The file is synced, because the record must survive a power cut.
+    """
     draft = f"{path}.{os.urandom(6).hex()}"
     try:
         write_file(draft, encoded(record), os.O_EXCL, sync=True)

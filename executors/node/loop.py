@@ -1,4 +1,4 @@
-"""The keeper's only way to wait: for descriptors, signals and times of the monotonic clock."""
+"""The keeper's event loop, which waits for descriptors, signals and monotonic deadlines."""
 
 from __future__ import annotations
 
@@ -12,16 +12,18 @@ if TYPE_CHECKING:
     from typing import Callable
 
 FOREVER = 999_999_999
-"""`NEVER` as a number of seconds, for a reader that may be a shell or an earlier release."""
+"""A finite stand-in for infinite seconds, which shell scripts and earlier releases can parse."""
 NEVER = float("inf")
 WAIT_MAX_S = 3600.0
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _MOMENTS = 4
-"""All keepers of a machine beat at the same so many moments of an interval.  Their code is then in
-the processor's caches, and their reader wakes once for many.  With a single moment, hundreds would
-wait for a core at once, and the load average would leap."""
+"""The number of fixed moments in each interval at which a machine's keepers send heartbeats.
+
+Sending together keeps their code in the CPU caches, and wakes their reader once for many.  With a
+single moment, hundreds would wait for a core at once, and the load average would leap.
+"""
 _POLLIN: int = getattr(select, "POLLIN", 1)
-"""The reconciler imports this module too, and some builds for macOS have no poll."""
+"""`select.POLLIN`, with a fallback for reconcilers on macOS builds that have no `poll`."""
 
 
 class Beat:
@@ -32,20 +34,27 @@ class Beat:
     def __init__(
         self, descriptor: int, data: bytes, seconds: float, send: Callable[[bytes], None]
     ) -> None:
-        """`send` gets what the descriptor does not take at once."""
+        """Define a heartbeat that is due every `seconds`.  `send` handles bytes that cannot be
+        written at once.
+        """
         self.descriptor, self.data, self.send = descriptor, data, send
         self.step, self.at = seconds / _MOMENTS, 0.0
 
 
 class Loop:
-    """Calls the keeper's parts while the keeper waits for something."""
+    """A small event loop that runs callbacks for descriptors and timers, and sends heartbeats."""
 
     def __init__(self) -> None:
         self.ticks: list[Callable[[float], float]] = []
-        """Each is called with the time before every wait, and returns how long that may last.  The
-        newest comes first, so that the lasting parts see what the others have done."""
+        """Callbacks that get the current time before each wait, and return the longest allowed
+        wait.
+
+        The newest is called first, so that long-lived components see what the others have done.
+        """
         self.beats: list[Callable[[], Beat | None]] = []
-        """Each is asked before every wait.  None: other bytes are not yet sent."""
+        """Callbacks that return a heartbeat to send during the next wait, or None if their
+        connection still has unsent data.
+        """
         self.stop_signal: int | None = None
         """The signal by which somebody has asked this process to end."""
         self._watched: dict[tuple[int, int], Callable[[], object]] = {}
@@ -62,11 +71,11 @@ class Loop:
             self.stop_signal = number
 
     def watch(self, descriptor: int, call: Callable[[], object], events: int = _POLLIN) -> None:
-        """Call whenever the descriptor is ready, until `forget`."""
+        """Run `call` whenever the descriptor is ready, until `forget` is called."""
         self._watched[descriptor, events] = call
 
     def once(self, descriptor: int, call: Callable[[], object]) -> None:
-        """Call when the descriptor is readable for the first time."""
+        """Run `call` the first time that the descriptor is readable."""
 
         def forget_and_call() -> None:
             self.forget(descriptor)
@@ -75,11 +84,11 @@ class Loop:
         self.watch(descriptor, forget_and_call)
 
     def forget(self, descriptor: int, events: int = _POLLIN) -> None:
-        """Stop watching.  Do this before the descriptor is closed."""
+        """Stop watching the descriptor.  Do this before closing it."""
         self._watched.pop((descriptor, events), None)
 
     def run_until(self, holds: Callable[[], object], seconds: float = NEVER) -> bool:
-        """Run until `holds()`; False: the time is over."""
+        """Run the loop until `holds()` is true.  Return False if `seconds` pass first."""
         deadline = time.monotonic() + seconds
         while True:
             now = time.monotonic()
@@ -104,8 +113,11 @@ class Loop:
                 call()
 
     def _poll(self, poll: select.poll, deadline: float) -> list[tuple[int, int]]:
-        """Send heartbeats meanwhile.  They are all that an idle keeper does, and each further
-        function that it called for them would cost it misses of the processor's caches."""
+        """Wait for events until the deadline, and send heartbeats meanwhile.
+
+        The code is inlined because heartbeats are all that an idle keeper does, and each extra
+        function call would cost CPU cache misses.
+        """
         beats = [beat for offer in self.beats if (beat := offer()) is not None]
         monotonic, write, wait = time.monotonic, os.write, poll.poll
         now = monotonic()

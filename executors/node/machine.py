@@ -1,4 +1,4 @@
-"""A machine's files, processes and network interfaces.  The reconciler uses it too."""
+"""Helpers to inspect a machine's files, processes and network.  The reconciler uses them too."""
 
 from __future__ import annotations
 
@@ -17,27 +17,34 @@ if TYPE_CHECKING:
     from typing import Any, Collection, Iterator
 
 LEASE_VARIABLE = "CLUSTER_RECONCILER_LEASE"
-"""The mark of a node's processes, which inherit it.  Its value is the node's folder."""
+"""The environment variable that marks all processes of a node.  Its value is the node's folder."""
 WORKDIR_FILE = "workdir"
 FUNCTIONS_VARIABLE = "CLUSTER_RECONCILER_FUNCTIONS"
-"""Carries Bash's exported functions, such as `module`, into a Slurm job: a /bin/sh on the way may
-drop them.  They are as in /proc/PID/environ, in base 64."""
+"""The variable that carries Bash's exported functions, such as `module`, into a Slurm job.
+
+An intermediate /bin/sh might drop them otherwise.  The value has the format of /proc/PID/environ,
+in base64.
+"""
 _OF_THE_LOGIN = ("SSH_", "PWD", "OLDPWD", FUNCTIONS_VARIABLE)
-"""Variables that are wrong for a node, which outlives the login and has another folder."""
+"""The prefixes of variables that a node must not inherit, because it outlives the login and runs in
+another folder.
+"""
 LINUX_SIGRTMIN = 34
 _LINUX_SIGNALS = (
     "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP "
     "TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS"
 )
-"""From 1 on.  A reconciler on macOS has other numbers than its nodes."""
+"""The names of Linux's signals in order, from number 1.  macOS numbers them differently."""
 _BOOT: list[str] = []
 _SIOCGIFADDR, _SIOCGIFHWADDR = 0x8915, 0x8927
 _COMMON_ADDRESSES = ("000000000000", "0242", "525400123456")
-"""No address, those that Docker derives from a private IP address, and QEMU's default."""
+"""The prefixes of MAC addresses that do not identify a host: all zeros, those that Docker derives
+from a private IP address, and QEMU's default.
+"""
 
 
 def inherited_variables() -> dict[str, str]:
-    """Those of this process that a node gets."""
+    """Return the environment variables of this process that a node inherits."""
     found = {key: text for key, text in os.environ.items() if not key.startswith(_OF_THE_LOGIN)}
     if packed := os.environ.get(FUNCTIONS_VARIABLE):
         from binascii import a2b_base64  # noqa: PLC0415
@@ -50,7 +57,9 @@ def inherited_variables() -> dict[str, str]:
 
 
 def boot_id() -> str:
-    """Differs after each boot.  Containers have that of their host.  Empty if there is none."""
+    """Return the kernel's unique id for this boot, or "" if it has none.  Containers share their
+    host's.
+    """
     if sys.platform != "linux":
         return ""
     if not _BOOT:  # A failure is not remembered: the descriptors may have run out.
@@ -59,18 +68,21 @@ def boot_id() -> str:
 
 
 def own_pid() -> int:
-    """The pid of this process as /proc has it, which may be that of an outer pid namespace."""
+    """Return this process's pid according to /proc, which may belong to an outer pid namespace."""
     return int(os.readlink("/proc/self"))
 
 
 def read(pid: int, name: str) -> bytes:
-    """A file about the process; empty if it has ended or belongs to somebody else."""
+    """Read /proc/PID/NAME.  Return b"" if the process has exited or the file is not readable."""
     return read_file(f"/proc/{pid}/{name}")
 
 
 def read_file(path: str, bytes_max: int = sys.maxsize) -> bytes:
-    """Empty if it cannot be read.  It does not wait for a pipe that a node's command has put
-    there, and takes less than half the system calls of `open`."""
+    """Return the file's content, or b"" if it cannot be read.
+
+    This does not block if a node's command has replaced the file with a pipe, and it needs less
+    than half the system calls of `open`.
+    """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
         try:
@@ -85,12 +97,12 @@ def read_file(path: str, bytes_max: int = sys.maxsize) -> bytes:
 
 
 def read_text(path: str) -> str:
-    """The same as a text without blanks around it."""
+    """Return the file's text without surrounding whitespace, or "" if it cannot be read."""
     return read_file(path).decode("utf-8", "replace").strip()
 
 
 def read_record(folder: str, name: str) -> dict[str, Any]:
-    """The JSON object in a file; empty if it is missing or damaged."""
+    """Read a JSON object from a file.  Return an empty dict if the file is missing or damaged."""
     with suppress(ValueError):
         found = json.loads(read_file(os.path.join(folder, name)))
         return found if isinstance(found, dict) else {}
@@ -98,13 +110,13 @@ def read_record(folder: str, name: str) -> dict[str, Any]:
 
 
 def workdir_of(folder: str) -> str:
-    """The user's folder in which the commands of this node run, if any; see `workdirs.py`."""
+    """Return the `workdir` in which the node's commands run, or "" if it has none."""
     return os.fsdecode(read_file(os.path.join(folder, WORKDIR_FILE)))
 
 
 @contextmanager
 def opened(path: str | os.PathLike[str], flags: int = os.O_RDONLY) -> Iterator[int]:
-    """A descriptor, also without waiting for a pipe.  Only its owner may read a new file."""
+    """Open the file without blocking, and yield its descriptor.  A new file gets mode 0600."""
     descriptor = os.open(path, flags | os.O_NONBLOCK, 0o600)
     try:
         yield descriptor
@@ -113,7 +125,10 @@ def opened(path: str | os.PathLike[str], flags: int = os.O_RDONLY) -> Iterator[i
 
 
 def is_locked(path: str, *, even_shared: bool = False) -> bool:
-    """NFS gives an exclusive lock only on a file that is open for writing."""
+    """Return whether the file has an exclusive lock, or with `even_shared` any lock.
+
+    The latter test opens the file for writing, because NFS requires that for an exclusive lock.
+    """
     try:
         with opened(path, os.O_RDWR if even_shared else os.O_RDONLY) as file:
             fcntl.flock(file, (fcntl.LOCK_EX if even_shared else fcntl.LOCK_SH) | fcntl.LOCK_NB)
@@ -123,14 +138,17 @@ def is_locked(path: str, *, even_shared: bool = False) -> bool:
 
 
 def names_in(folder: str) -> list[str]:
-    """Empty if it cannot be listed."""
+    """Return the names in the folder, or an empty list if it cannot be listed."""
     with suppress(OSError):
         return os.listdir(folder)
     return []
 
 
 def close_inherited(but: int | None = None) -> None:
-    """Somebody may wait for the end of a pipe or socket that this process has inherited."""
+    """Close all descriptors except the standard streams and `but`.
+
+    Another process may be waiting for an inherited pipe or socket to close.
+    """
     with suppress(OSError):
         for descriptor in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, but}:
             with suppress(OSError):  # That of the listing is closed already.
@@ -138,13 +156,13 @@ def close_inherited(but: int | None = None) -> None:
 
 
 def send_signal(pid: int, number: int) -> None:
-    """Unless the process has ended, or belongs to somebody else."""
+    """Send a signal, and ignore the error if the process has exited or belongs to another user."""
     with suppress(ProcessLookupError, PermissionError):
         os.kill(pid, number)
 
 
 def stat(pid: int) -> list[bytes]:
-    """The fields behind the process's name, which may contain blanks and brackets."""
+    """Return the fields of /proc/PID/stat after the process name, which may contain spaces."""
     return read(pid, "stat").rpartition(b")")[2].split()
 
 
@@ -154,12 +172,12 @@ def _numbers_in(folder: str) -> list[int]:
 
 @lru_cache(maxsize=None)
 def _lists_children() -> bool:
-    """Whether the kernel has CONFIG_PROC_CHILDREN."""
+    """Return whether /proc lists the children of processes (CONFIG_PROC_CHILDREN)."""
     return os.path.exists("/proc/thread-self/children")
 
 
 def children(pid: int) -> list[int]:
-    """The direct children of all its threads."""
+    """Return the pids of the process's direct children, from all its threads."""
     if not _lists_children():
         return [other for other in _numbers_in("/proc") if stat(other)[1:2] == [b"%d" % pid]]
     threads = _numbers_in(f"/proc/{pid}/task")
@@ -167,7 +185,7 @@ def children(pid: int) -> list[int]:
 
 
 def descendants(pid: int) -> list[int]:
-    """Its children, then their children, and so on."""
+    """Return the pids of all descendants of the process, in breadth-first order."""
     found = children(pid)
     for child in found:
         found.extend(children(child))
@@ -175,7 +193,8 @@ def descendants(pid: int) -> list[int]:
 
 
 def marked(folders: Collection[str], variable: str = LEASE_VARIABLE) -> dict[str, list[int]]:
-    """The living processes with the mark of each of these nodes, found in one pass."""
+    """Return, for each folder, the pids of the processes whose environment sets `variable`
+    to it."""
     marks = {os.fsencode(f"{variable}={folder}"): folder for folder in folders}
     found: dict[str, list[int]] = {}
     for pid in _numbers_in("/proc"):
@@ -185,17 +204,18 @@ def marked(folders: Collection[str], variable: str = LEASE_VARIABLE) -> dict[str
 
 
 def exit_code(status: int) -> int:
-    """Of what `waitpid` says; negative: the signal that ended the process."""
+    """Convert a `waitpid` status to an exit code, which is the negated signal number after
+    a kill."""
     return -os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
 
 
 def how_it_ended(code: int) -> str:
-    """An exit code in words."""
+    """Describe an exit code in words, such as "exited with code 1" or "was ended by SIGKILL"."""
     return f"exited with code {code}" if code >= 0 else f"was ended by {signal_name(-code)}"
 
 
 def signal_name(number: int) -> str:
-    """Such as SIGTERM, by the numbers of Linux."""
+    """Return the name of a Linux signal number, such as "SIGTERM"."""
     if sys.platform != "linux":
         names = {number: f"SIG{name}" for number, name in enumerate(_LINUX_SIGNALS.split(), 1)}
         return names.get(number, f"signal {number}")
@@ -206,8 +226,12 @@ def signal_name(number: int) -> str:
 
 
 def hardware_address() -> str:
-    """That of the interface with the default route, or else of the first.  Empty if it tells
-    nothing.  Unlike /sys, the calls used here answer for the present network namespace."""
+    """Return the MAC address of the interface with the default route, or else of the first
+    interface.
+
+    Returns "" if the address does not identify the host.  Unlike /sys, the calls used here answer
+    for the current network namespace.
+    """
     names = [route[0] for route in _table("route") if route[1:2] == ["00000000"]]
     with suppress(OSError), socket.socket() as probe:
         for name in [*names, *(name for _, name in sorted(socket.if_nameindex()))]:
@@ -218,9 +242,10 @@ def hardware_address() -> str:
 
 
 def interface_of(host: str) -> str | None:
-    """The interface that has this address.  None: nobody can tell.
+    """Return the name of the network interface that has the address `host`, or None if it is
+    unknown.
 
-    It is that of the default route for an address that a router translates, and for a name that
+    The interface of the default route is assumed for an address behind NAT, and for a name that
     only this machine resolves to loopback, as Debian does with its own.
     """
     with suppress(OSError, UnicodeError):
@@ -235,7 +260,7 @@ def interface_of(host: str) -> str | None:
 
 
 def _interfaces() -> dict[str, str]:
-    """By address."""
+    """Return the names of this machine's network interfaces, by IP address."""
     found = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():

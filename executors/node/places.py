@@ -1,8 +1,8 @@
-"""The places of tasks that take turns on one machine, in the folder of its setup.
+"""Manages the directories of tasks that take turns on one machine and share its working folder.
 
     NAME/               the node directory of the machine; its setup has run in `NAME/work`
     NAME/setup.json     what the setup has left there, apart from the code as it was delivered
-    NAME/task-N/        a place: the records of one task, as in any node directory
+    NAME/task-N/        a task directory: the records of one task, as in any node directory
     NAME/task-N/work    a link to `NAME/work`, because a virtual environment has absolute paths
 
 A task has its turn exactly while its link exists, and a machine has at most one such link.
@@ -29,25 +29,29 @@ if TYPE_CHECKING:
 
 SETUP_FILE = "setup.json"
 _CODE_RECORDS = f"{CODE}.list", f"{CODE}.entries", f"{CODE}.name"
-"""They describe the working folder, so they go with it from task to task."""
+"""The files that describe the code in the working folder.  They are passed from task to task."""
 _BYTECODE = "__pycache__"
 _FOLDER = [0, 0, 0]
-"""The signature of any folder."""
+"""The value that `_signature` returns for every folder."""
 
 
 def machine_of(name: str) -> str:
-    """The node directory that has this place.  Any other name stays as it is."""
+    """Return the machine's part of a task directory name `NAME/task-N`.  Other names are
+    unchanged."""
     return name.partition("/")[0]
 
 
 def place_in(folder: str) -> str | None:
-    """The name of the place that has its turn in this node directory."""
+    """Return the name of the task directory that is currently using this node directory, if any."""
     places = (name for name in names_in(folder) if name.startswith(PLACE))
     return next((name for name in places if os.path.islink(f"{folder}/{name}/work")), None)
 
 
 def begin_turn(folder: str) -> None:
-    """Give this place its turn, unless it has it."""
+    """Create the task directory and link it to the machine's working folder, unless that is done.
+
+    Raises OSError if another task is using the machine.
+    """
     machine, name = os.path.split(folder)
     if (other := place_in(machine)) is not None:
         if other != name:
@@ -62,15 +66,18 @@ def begin_turn(folder: str) -> None:
 
 
 def forget_setup(machine: str) -> None:
-    """Before another setup."""
+    """Delete the list of files that the last setup created.  Call this before the next setup."""
     with suppress(FileNotFoundError):
         os.unlink(f"{machine}/{SETUP_FILE}")
 
 
 def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
-    """End this place's turn, and leave the working folder as the setup has left it.  `take` removes
-    the files and folders at relative paths.  Changed code is delivered again for the next task.
-    If that cannot succeed, nothing is taken: the files then go, or are kept, with the machine."""
+    """End the task's turn, and restore the working folder to its state after the setup.
+
+    `take` is called with the relative paths of the task's files and folders, and must remove them.
+    Changed code is delivered again for the next task.  If the folder cannot be restored, OSError is
+    raised first, and the files are later removed or kept together with the machine.
+    """
     machine = os.path.dirname(folder)
     work, code = f"{machine}/work", _code_in(folder)
     if not (left_by_setup := read_record(machine, SETUP_FILE)):
@@ -108,8 +115,11 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
 
 
 def _left_by_setup(machine: str) -> dict[str, object]:
-    """The signatures of its `files`, with None for a file of the code that it has removed, and the
-    `modes` of its folders."""
+    """List the changes that the setup has made to the working folder.
+
+    `files` has each file's signature, or None for a code file that the setup has removed.  `modes`
+    has the mode of each folder.
+    """
     work, code = f"{machine}/work", _code_in(machine)
     listed: dict[str, list[int] | None] = dict.fromkeys(code)
     modes = {}
@@ -125,8 +135,12 @@ def _left_by_setup(machine: str) -> dict[str, object]:
 def _walk(
     work: str, code: dict[str, Entry], enters: Callable[[str], bool], above: str = ""
 ) -> Iterator[tuple[str, os.stat_result]]:
-    """A folder comes first, and then its content if it `enters` it.  The bytecode of installed
-    libraries is left out: it is nobody's work, and each task would compile it again."""
+    """Yield the path and status of each entry in `work`, descending into folders that `enters`
+    accepts.
+
+    The bytecode of installed libraries is skipped.  It is not a task's result, and if it were
+    removed, each task would compile it again.
+    """
     for name in os.listdir(f"{work}/{above}"):
         if name == _BYTECODE and above and above[:-1] not in code:
             continue
@@ -136,14 +150,17 @@ def _walk(
 
 
 def _signature(about: os.stat_result) -> list[int]:
-    """The time of an empty file does not count, because tools touch their locks."""
+    """Return the file's mode, size and mtime, to detect changes.
+
+    The mtime of an empty file is ignored, because tools touch their lock files.
+    """
     if stat.S_ISDIR(about.st_mode):
         return _FOLDER
     return [about.st_mode, about.st_size, about.st_size and about.st_mtime_ns]
 
 
 def _is_as(entry: Entry, about: os.stat_result, work: str) -> bool:
-    """Whether it is as it was delivered."""
+    """Return whether the file is unchanged since it was delivered as `entry`."""
     if stat.S_IFMT(entry.mode) != stat.S_IFMT(about.st_mode):
         return False
     if stat.S_ISLNK(entry.mode):

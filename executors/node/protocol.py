@@ -1,4 +1,4 @@
-"""What a keeper is told, and what it reports.  Each is one line of JSON.
+"""The messages that a keeper receives and sends.  Each is one line of JSON.
 
 The `Spec` comes first, on standard input.  It has secrets, so it is never written to the disk.
 After that, standard input and output are the first connection.  If the node may outlive it, others
@@ -29,21 +29,24 @@ from __future__ import annotations
 from typing import Any, Literal, TypedDict
 
 VERSION = 1
-"""Later releases attach to this one's keepers.  Both sides ignore unknown keys and, after the
-hello, unknown messages.  Any other change needs a new version; hello and stop must stay."""
+"""The version of the keeper protocol, with which later releases attach to this release's keepers.
+
+Both sides ignore unknown keys and, after the hello, unknown messages.  Any other change needs a new
+version, and the hello and stop messages must never change.
+"""
 
 Stage = Literal["verifying", "running", "ready", "stopping", "ended"]
 Cause = Literal["exit", "check", "time_limit", "start", "lost", "stopped", "orphaned", "outdated"]
-"""See `messages.EndCause`."""
+"""The reasons for which a life can end.  `messages.EndCause` explains each."""
 
 
 class _ReadyOptions(TypedDict, total=False):
     http: str
-    """`port` is that of this URL."""
+    """The URL of an HTTP check.  The check's `port` is then the port of this URL."""
 
 
 class Ready(_ReadyOptions):
-    """When the node is ready; see `messages.ReadyCheck`."""
+    """The settings of a node's readiness check.  See `messages.ReadyCheck`."""
 
     port: int | None
     command: str
@@ -55,15 +58,15 @@ class Ready(_ReadyOptions):
 
 
 class BeforeStop(TypedDict):
-    """What runs before the command gets its signal; see `messages.BootSpec`."""
+    """The command that runs before a node gets its stop signal.  See `messages.BootSpec`."""
 
     command: str
     seconds: float
-    """Its limit, which is a part of the stop time."""
+    """The time limit of the `before_stop` command, which counts towards the stop time."""
 
 
 class Setup(TypedDict):
-    """A group's `setup` as the first part of a life.  It is skipped once it has succeeded."""
+    """A group's `setup` command, run at the start of a life unless it has already succeeded."""
 
     command: str
     digest: str
@@ -71,26 +74,33 @@ class Setup(TypedDict):
 
 
 class GiveBack(TypedDict):
-    """When a machine whose folder outlasts it ends without a reconciler; see
-    `keeper/presence.py`."""
+    """The conditions under which a scheduler's machine exits by itself after its command has ended.
+
+    They apply if its folder is on a shared disk.  See `keeper/presence.py`.
+    """
 
     seconds: float
-    """After the end of its command."""
+    """How long the machine waits for a reconciler after its command has ended."""
     gang: list[str]
-    """The node directories of all members, beside its own folder."""
+    """The names of the node directories of all gang members, which are siblings of this node's."""
 
 
 class InPlace(TypedDict):
-    """How another machine uses a `workdir`; see `workdirs.py`."""
+    """The settings for running a node in a `workdir` on a remote machine.  See `workdirs.py`."""
 
     inodes: dict[str, int]
-    """By their paths in it: folders that must be the reconciler's own, if they exist.  A network
-    file system shows the same numbers on all its hosts."""
+    """The expected inode numbers of folders, by their path in the `workdir`.
+
+    They prove that a folder, if it exists, is the one that the reconciler sees, because a network
+    file system shows the same numbers on all hosts.
+    """
     outputs: list[str]
     own: str
-    """The `workdirs.mark_of` each file that the job has written on an earlier machine."""
+    """The concatenated path hashes (`workdirs.mark_of`) of the files that the job wrote on earlier
+    machines.
+    """
     fetched: str
-    """See `outputs.fetched_in`."""
+    """A regular expression for the paths that hold fetched outputs.  See `outputs.fetched_in`."""
 
 
 class Life(TypedDict):
@@ -99,15 +109,15 @@ class Life(TypedDict):
     number: int
     digest: str
     may_end: bool
-    """It is a job or a setup, so its exit with 0 needs no advice."""
+    """Whether the command is a job or a setup, and so is expected to exit."""
     results: list[str]
-    """Its `outputs` other than its summary."""
+    """The command's `outputs`, without its summary file."""
     in_gang: bool
 
 
 class _EndOptions(TypedDict, total=False):
     is_last: bool
-    """Its machine has got notice of its end."""
+    """Whether this was the machine's last life, because its cloud has announced an interruption."""
 
 
 class End(_EndOptions):
@@ -117,16 +127,16 @@ class End(_EndOptions):
     cause: Cause
     reason: str
     code: int | None
-    """Only with the cause "exit"; negative: the signal that ended the command."""
+    """The exit code if the cause is "exit", and otherwise None.  A negative code is a signal."""
     ran: float | None
     at: float
-    """By the machine's clock."""
+    """The time at which the life ended, by the machine's wall clock."""
     ago: float
-    """When it was reported."""
+    """The seconds between the end of the life and this report."""
 
 
 class Record(TypedDict):
-    """What `life.json` holds."""
+    """The record of a machine's latest life, as stored in `life.json`."""
 
     number: int
     digest: str
@@ -136,42 +146,48 @@ class Record(TypedDict):
     end: End | None
     may_end: bool
     results: list[str]
-    """The first of `Life.results`.  The record of an older keeper lacks these two."""
+    """As many of `Life.results` as fit.  Older keepers wrote neither this field nor `may_end`."""
 
 
 class _SpecOptions(TypedDict, total=False):
     life: Life
     time_limit: float
-    """From the command's start."""
+    """The seconds for which the command may run, counted from its start."""
     hold: float
-    """Above 0: the life needs no reconciler.  Its machine's timer is kept so far ahead until the
-    life has ended; see `keeper/timer.py`.  `loop.FOREVER`: there is no timer."""
+    """How many seconds ahead the keeper keeps the machine's self-destruct timer while the life
+    runs.
+
+    A positive value lets the life run without a reconciler, and `loop.FOREVER` does so on a machine
+    without a timer.  See `keeper/timer.py`.
+    """
     shell: list[str]
-    """The program that gets `-c` and a command line, with its own arguments."""
+    """The shell that runs command lines, with the arguments that come before `-c`."""
     stop_signal: str
-    """Such as "QUIT"; see `keeper/main_process.py`."""
+    """The signal that stops the command's main process, such as "QUIT"."""
     before_stop: BeforeStop
     workdir: str
-    """Commands start here instead of in `work`.  It may begin with `~`."""
+    """The folder in which commands start, instead of `work`.  It may begin with `~`."""
     in_place: InPlace
     may_expire: bool
-    """Its machine may have a wall time; see `keeper/wall_time.py`."""
+    """Whether the machine may have a wall time.  See `keeper/wall_time.py`."""
     is_setup: bool
     setup: Setup
     fetch_timeout: float
-    """It has outputs, which its machine keeps for so long; see `keeper/presence.py`."""
+    """How long the machine waits for its outputs to be fetched.  It is set only if there are
+    outputs.
+    """
     give_back: GiveBack
     gang: list[str]
-    """The node directories of the members that share its job; see `keeper/gang.py`."""
+    """The node directories of the gang members that share this node's Slurm job."""
     may_stay: bool
-    """After a brief life the keeper may offer to take another spec; see `keeper/spare.py`."""
+    """Whether the keeper may offer itself for another task after a short life."""
 
 
 class Spec(_SpecOptions):
-    """What to run."""
+    """Everything that a keeper needs to run one node."""
 
     folder: str
-    """An absolute path.  Commands start in `work` below it."""
+    """The absolute path of the node's folder.  Commands start in its subfolder `work`."""
     verify: list[str]
     verify_time: float
     command: str
@@ -179,15 +195,18 @@ class Spec(_SpecOptions):
     secrets: list[str]
     """Texts that are masked in all output."""
     sources: dict[str, list[str]]
-    """For `stdout` and `stderr`: files whose lines count as that output too."""
+    """The log files whose lines are added to the node's output, by stream (`stdout` or `stderr`).
+    """
     ready: Ready | None
     ready_after: float
-    """Without `ready`: for how long the command must have run."""
+    """The seconds for which the command must run to count as ready, if it has no `ready` check."""
     stop_time: float
     orphan_after: float
-    """When nobody is attached for so long, the node is stopped.  With 0 it is killed."""
+    """The seconds without an attached reconciler after which the node is stopped.  With 0 it is
+    killed at once.
+    """
     open_files: int | None
-    """The soft limit for the commands; None: the one that the keeper was started with."""
+    """The commands' soft limit on open files, or None to inherit the keeper's limit."""
     owner_pidfd: int | None
     """An inherited pidfd.  When that process ends, the first connection counts as closed."""
     swarm: dict[str, Any] | None
@@ -195,71 +214,84 @@ class Spec(_SpecOptions):
 
 
 class Hello(TypedDict):
-    """Attaches a connection.  One is attached at a time."""
+    """The message with which a reconciler attaches to a keeper.  Only one can be attached at a
+    time.
+    """
 
     t: Literal["hello"]
     owner: str
-    """Another owner is refused while this one is attached."""
+    """The identity of the reconciler.  While it is attached, other owners are refused."""
     epoch: int
-    """Counts the owner's starts.  A later one takes the node over; an earlier one is refused."""
+    """A counter of the owner's starts.  A higher epoch takes the node over, and a lower one is
+    refused.
+    """
     position: int
-    """How many lines of output it has read already."""
+    """The number of output lines that the reconciler has already read."""
     silence: float | None
-    """When it says nothing for so long, its connection counts as broken.  None: never."""
+    """The seconds without a message after which the keeper closes the connection, or None for no
+    limit.
+    """
 
 
 class _StateOptions(TypedDict, total=False):
     end: End
-    """Of a life, from the stage "stopping" on.  That stage is left out if nothing is left to do."""
+    """How the life ended.  It is present from the stage "stopping" on, which is skipped if there is
+    nothing left to stop or send.
+    """
     sets_up: bool
-    """`Spec.setup` runs."""
+    """Whether the `setup` command is running."""
     awaits_gang: bool
-    """With `Spec.gang`, once it is set up: whether it still waits for the others."""
+    """Whether this gang member is still waiting for the others.  It is present once its setup is
+    done.
+    """
 
 
 class State(_StateOptions):
-    """How the node is.  The same stands in `state.json`, which outlasts the keeper."""
+    """The keeper's report of a node's state.  It is also saved in `state.json`, which outlasts the
+    keeper.
+    """
 
     t: Literal["state"]
     stage: Stage
     pids: dict[str, int]
-    """Of `keeper` and `command`, inside the node's pid namespace if it has one."""
+    """The pids of the `keeper` and the `command`, inside the node's pid namespace if it has one."""
     lines: dict[str, int]
     """How many lines each stream has had."""
     code: int | None
-    """The command's exit code; negative: the signal that ended it."""
+    """The command's exit code, once it has exited.  A negative code is the signal that killed it.
+    """
     reason: str | None
-    """Why the node stops, unless it was asked to."""
+    """Why the node is stopping, or None if it is running or was asked to stop."""
     clean: bool
-    """Whether all its processes have ended."""
+    """Whether all processes of the node have exited."""
 
 
 class Output(TypedDict):
-    """Some lines of one stream."""
+    """A message with consecutive lines of one output stream."""
 
     t: Literal["output"]
     position: int
-    """How many lines of both streams came before."""
+    """The number of lines, of both streams together, that came before this message."""
     stream: str
     number: int
-    """Of the first line in its stream, from 1."""
+    """The line number of the first line within its own stream, starting at 1."""
     text: str
 
 
 class Gap(TypedDict):
-    """Lines that were dropped before this connection had read them."""
+    """A message that says how many lines were dropped before this connection could read them."""
 
     t: Literal["gap"]
     lines: int
 
 
 class Place(TypedDict):
-    """Where one node lives on a machine; see `directories.py`."""
+    """The tags, slot and status of one node directory on a machine.  See `directories.py`."""
 
     tags: dict[str, str]
     slot: int
     counts: bool
-    """Against the `slots` of its host."""
+    """Whether the directory counts against its host's `slots` limit."""
     alive: bool
     taken: bool
-    """Alive, or kept for a reconciler that may take its run over."""
+    """Whether the directory is alive, or reserved for a reconciler that may take over its run."""

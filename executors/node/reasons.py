@@ -14,57 +14,66 @@ if TYPE_CHECKING:
     from typing import Iterable
 
 DETAILS = "; its command: "
-"""Stands between a cause and its details."""
+"""The separator between the cause of a failure and its details."""
 LAST_LINES = 5
-"""The reason for a node's end quotes so many lines of output."""
+"""The number of output lines that the reason for a node's end quotes."""
 SHOWN_MAX = 400
-"""The details quote so many characters of a command or line, to fit into a frame."""
+"""The maximum length of a command or line in a failure's details, so that they fit into a frame."""
 QUOTED_MAX = 120
-"""The cause quotes so many characters of the last line."""
+"""The maximum length of the last output line that the cause of a failure quotes."""
 BAR_END = r"\[[\d:]+(<[\d:?]+)?, [^]/]*/[^]]*]\s*$"
 """How a progress bar of tqdm ends, as in `[00:34<00:08, 1.17it/s]`."""
 NAMED_MAX = 3
 SOON_S = 10.0
-"""A command that ends with exit code 0 before this was probably started in the background."""
+"""The run time below which a service that exits with 0 has probably forked into the background."""
 
 STOPPED = "it was stopped"
 STOPPED_BEFORE_START = "it was stopped before it began"
 ANOTHER_BOOT = "it was started with another command or environment"
-"""Why a running node is not taken over."""
+"""The reason for not taking over a running node whose command or environment has changed."""
 NO_OUTPUT = "it printed nothing"
 TIME_LIMIT = "did not end within its time_limit"
 SETUP_TIME = "did not end within its setup_time"
 MAKE_A_JOB = 'if it is meant to end, set restart = "on-failure"'
 RAISE = "if it needs longer, raise"
-"""The name of a setting follows."""
+"""The start of the advice to raise a time limit.  The name of the setting follows it."""
 
 
 def shortened(text: str, length_max: int = SHOWN_MAX) -> str:
-    """Leave out the middle of a long text: programs say at the end of a line what was wrong."""
+    """Cut out the middle of a long text.  The end is kept, because it usually says what
+    went wrong."""
     head = length_max // 3
     return text if len(text) <= length_max else f"{text[:head]}…{text[head + 1 - length_max :]}"
 
 
 def with_details(cause: str, command: str, last_lines: Iterable[str]) -> str:
-    """The cause, then the command and its last output.  The caller masks the secrets."""
+    """Return `cause`, followed by the command and its last output.  The caller masks the
+    secrets."""
     output = " | ".join(map(shortened, last_lines))
     said = f"its last output: {output}" if output else NO_OUTPUT
     return f"{cause}{DETAILS}{shortened(command)!r}; {said}"
 
 
 def may_be_cause(line: str) -> bool:
-    """`torchrun` ends its report with a rule, and tqdm draws its bar again after a traceback."""
+    """Return whether an output line could explain a failure, unlike a separator or a progress bar.
+
+    `torchrun` ends its report with a separator, and tqdm redraws its bar after a traceback.
+    """
     return any(map(str.isalnum, line)) and not re.search(BAR_END, line[-SHOWN_MAX:])
 
 
 def last_words_in(lines: list[str], command: str) -> str:
-    """Of the last lines of a command, as a terminal shows them."""
+    """Return the last of a command's lines that could explain its exit, or a note that there is
+    none.
+
+    The lines must already be as a terminal shows them.
+    """
     silence = f"`{command}` printed {'no words at its end' if any(lines) else 'nothing'}"
     return next(filter(may_be_cause, reversed(lines)), silence)
 
 
 def exited(code: int, ran: float, last_words: str) -> str:
-    """For a command that was not meant to exit with this code.  It has run for `ran` seconds."""
+    """Return the message for a command that exited unexpectedly with `code` after `ran` seconds."""
     if code != 0:
         return f"{how_it_ended(code)}: {last_words}"
     words = "the command must stay in the foreground" if ran < SOON_S else last_words
@@ -72,7 +81,10 @@ def exited(code: int, ran: float, last_words: str) -> str:
 
 
 def left_running(commands: list[str], seconds: float) -> str:
-    """For the processes that have outlasted a job's command.  The caller masks the secrets."""
+    """Return the warning about background processes that were killed after a job's command exited.
+
+    The caller masks the secrets.
+    """
     named = ", ".join(f"`{shortened(one, QUOTED_MAX)}`" for one in commands[:NAMED_MAX])
     more = f" and {len(commands) - NAMED_MAX} more" if len(commands) > NAMED_MAX else ""
     return (
@@ -82,35 +94,38 @@ def left_running(commands: list[str], seconds: float) -> str:
 
 
 def time_limit_passed(seconds: float, *, is_setup: bool) -> str:
-    """For a life."""
+    """Return the message for a command or setup that exceeded its time limit."""
     return f"{SETUP_TIME if is_setup else TIME_LIMIT} of {seconds:g} s"
 
 
 def keeper_gone(*, has_booted: bool) -> str:
-    """For a keeper that has left no reason.  `has_booted`: its machine, since the node's start."""
+    """Return the message for a keeper that disappeared without recording a reason.
+
+    `has_booted` says whether the machine has rebooted since the node started.
+    """
     return "its machine has restarted" if has_booted else "its keeper has ended"
 
 
 def verify_timed_out(seconds: float, last_words: str) -> str:
-    """For one verify command."""
+    """Return the message for a `verify` command that timed out."""
     return f"`verify` did not end within {seconds:g} s: {last_words}; {RAISE} verify_time"
 
 
 def ready_command_timed_out(seconds: float) -> str:
-    """For one run of it."""
+    """Return the message for one run of `ready.command` that timed out."""
     return f"`ready.command` did not end within {round(seconds, 1):g} s"
 
 
 def not_ready(seconds: float, fault: str) -> str:
-    """For a node whose `ready.timeout` has passed."""
+    """Return the message for a node that did not become ready within `ready.timeout`."""
     return f"was not ready within {seconds:g} s: {fault}"
 
 
 def check_failed(times: int, fault: str) -> str:
-    """For a node that was ready."""
+    """Return the message for a node that was ready, and then failed its check `times` times."""
     return f"its check failed {times} times: {fault}" if times > 1 else f"its check failed: {fault}"
 
 
 def before_stop_killed(seconds: float) -> str:
-    """For one that has used up its share of the stop time."""
+    """Return the message for a `before_stop` command that used up its share of the stop time."""
     return f"`before_stop` was killed after {seconds:g} s; {RAISE} stop_time"

@@ -30,15 +30,18 @@ if TYPE_CHECKING:
 
 MACHINES = "machines"
 SKEW_S = 2.0
-"""The members of a gang stop at nearly the same time, and one may crash on losing another."""
+"""How long before a planned stop a command's end already counts as caused by the wall time.
+
+Gang members stop at slightly different times, and one may crash when it loses another.
+"""
 LAST_LINES = 200
 ANSWER_SIZE = 512 * 1024
 NOTE = b"[keeper] "
-"""Begins the line about a life's end, which is in the log but has no number."""
+"""The prefix of the keeper's own log lines.  The line about a life's end has no line number."""
 
 
 class SharedDirectories(NodeDirectories):
-    """See `NodeDirectories`."""
+    """Manages the node directories of a scheduler's machines, on a disk that many hosts share."""
 
     def __init__(self, state_dir: str | None) -> None:
         super().__init__(state_dir)
@@ -52,7 +55,9 @@ class SharedDirectories(NodeDirectories):
         slots: int | None,  # noqa: ARG002
         takes: str | None = None,  # noqa: ARG002
     ) -> int:
-        """A machine has one node, so nobody competes for its directory."""
+        """Create and hold the node directory.  The slot is always 0, because a machine has only one
+        node.
+        """
         os.makedirs(self.root, 0o700, exist_ok=True)
         os.makedirs(self.folder(name), 0o700, exist_ok=True)
         if not self.read(name, RECORD_FILE):
@@ -62,11 +67,15 @@ class SharedDirectories(NodeDirectories):
         return 0
 
     def listing(self) -> dict[str, Place]:
-        """Only those of this machine."""
+        """Return only the node directories that this agent holds, not those of other machines."""
         return {name: entry for name in self._held if (entry := self._entry(name)) is not None}
 
     def tick(self, now: float) -> float:
-        """For the agent's loop.  A directory is also in use between two keepers."""
+        """Touch the heartbeat file of each held directory, so that it looks in use between two
+        keepers.
+
+        Returns the seconds until the next heartbeat.
+        """
         if now >= self._beat_at:
             self._beat_at = now + BEAT_S
             for name in self._held:
@@ -74,14 +83,18 @@ class SharedDirectories(NodeDirectories):
         return self._beat_at - now
 
     def _keep_logs(self, name: str) -> None:
-        """The reconciler has the last lines, and nothing may pile up in a home folder."""
+        """Keep no logs: the reconciler has the last lines, and files must not pile up in a home
+        folder.
+        """
 
     def _sweep(self) -> None:
-        """Only the scheduler knows whether another directory's machine has ended."""
+        """Remove no old directories, because only the scheduler knows whether their machines have
+        ended.
+        """
 
 
 def survey(directories: NodeDirectories) -> dict[str, dict[str, Any]]:
-    """The tags of each directory, and for how many seconds it has shown no life."""
+    """Return the tags of each node directory, and the seconds since its last heartbeat."""
     names = os.listdir(directories.root) if os.path.isdir(directories.root) else []
     return {
         name: {"tags": tags, "idle": _idle(directories.folder(name))}
@@ -91,10 +104,10 @@ def survey(directories: NodeDirectories) -> dict[str, dict[str, Any]]:
 
 
 def outcome(directories: NodeDirectories, name: str, outputs: Sequence[str]) -> dict[str, Any]:
-    """What a node's files say of its latest command.  It works on any host that sees them.
+    """Report how the node's latest command ended, using only its files, so any host can do it.
 
-    `is_quiet`: no keeper is at work.  `is_expired`: the command ran into the stop before a wall
-    time.  `has_progress`: it has written some of `outputs` there.
+    In the result, `is_quiet` means that no keeper is active, `is_expired` that the command ran into
+    the stop before a wall time, and `has_progress` that it has written some of `outputs`.
     """
     folder = directories.folder(name)
     _refresh(directories, name, outputs)
@@ -111,14 +124,17 @@ def outcome(directories: NodeDirectories, name: str, outputs: Sequence[str]) -> 
 
 
 def recorded_ends(directories: NodeDirectories, names: Sequence[str]) -> dict[str, End]:
-    """Of these nodes' latest lives, as far as they have ended."""
+    """Return the recorded end of each named node's latest life, omitting lives that have
+    not ended."""
     records = ((name, read_life(directories.folder(name))) for name in names)
     return {name: record["end"] for name, record in records if record and record["end"]}
 
 
 def last_output(directories: NodeDirectories, name: str, position: int) -> dict[str, Any]:
-    """As `reports`, the stream, first number and text of a node's lines from this position on.
-    With `next`, there are more from that position on."""
+    """Return the node's saved output from line `position` on, as a list of `reports`.
+
+    If the result has `next`, more output is available from that position.
+    """
     folder = directories.folder(name)
     if not any(unread_output(folder)):
         return {"reports": _end_of_logs(directories, name)}
@@ -133,8 +149,11 @@ def last_output(directories: NodeDirectories, name: str, position: int) -> dict[
 
 
 def _end_of_logs(directories: NodeDirectories, name: str) -> list[dict[str, Any]]:
-    """For a keeper without a spool that was killed, or has given its last lines to an agent whose
-    connection was cut."""
+    """Return the last lines of the node's log files as output reports.
+
+    This is the fallback for a keeper without a spool that was killed, or that sent its last lines
+    to an agent whose connection was broken.
+    """
     folder, reports = directories.folder(name), []
     has_ended = directories.read(name, STATE_FILE).get("stage") == "ended"
     counts = dict(zip(STREAMS, map(int, read_file(os.path.join(folder, COUNTS_FILE)).split())))
@@ -152,8 +171,10 @@ def _end_of_logs(directories: NodeDirectories, name: str) -> list[dict[str, Any]
 
 
 def _refresh(directories: NodeDirectories, name: str, outputs: Sequence[str]) -> None:
-    """NFS remembers names and sizes for a minute, unless a file or folder is opened.  With an old
-    size, only a part of a checkpoint would be fetched."""
+    """Open the node's folders and outputs, so that NFS refreshes its cached names and sizes.
+
+    NFS caches them for a minute.  With a stale size, only part of a checkpoint would be fetched.
+    """
 
     def reopen(*parts: str) -> None:
         with suppress(OSError):

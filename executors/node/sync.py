@@ -1,7 +1,7 @@
 """Both ends of `cp`, on a node or on the client, with the sections of `trees/stream.py`.
 
 The two sides speak in turns: the list, the files that the target seems to have, their digests, the
-request, the content, and an empty section when the copy stands.  The list's first entry is what was
+request, the content, and an empty section after the last file.  The list's first entry is what was
 named, and all others lie in it.  Content gathers in a hidden folder at the target, where the next
 copy finds it, and whole files are renamed into place.
 
@@ -53,39 +53,43 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.trees.listing import Tree
 
     Equal = Callable[[dict[int, Source]], Iterable[int]]
-    """Of the target's files, by index: those that have the sender's bytes."""
+    """A function that takes existing files at the target, by index, and returns the indexes of
+    those whose content equals the sender's.
+    """
 
 CONTENTS = "."
-"""The name of a folder of which only the contents are copied."""
+"""The special name which means that only a folder's contents are copied, not the folder itself."""
 PARTIAL = ".copying-"
-"""What is not whole yet has such a name, with 12 hex digits."""
+"""The name prefix of unfinished copies.  It is followed by 12 hex digits."""
 TOP = "PATH"
-"""Stands for what was named in the paths of a list."""
+"""The placeholder for the copied file or folder at the start of each path in a listing."""
 PAGE_BYTES_MAX, UNSIZED_BYTES_MAX = 64 * 1024, 64 * 1024 * 1024
-"""The files of /proc and /sys have no blocks, and claim to be empty or a page long."""
+"""The largest page size, and the read limit for files of unknown size.  Files in /proc and /sys
+have no blocks, and claim to be empty or one page long.
+"""
 BUSY_S = 10.0
 READ_PER_SENT = 512
-"""So many bytes that are compared weigh as one that travels."""
+"""How many compared bytes count as one transferred byte when the remaining work is estimated."""
 _LOCK = "lock"
 _SETTLED = "S"
-"""Before a key in the list: the sender has brought this file in an earlier try."""
+"""The key prefix that marks a file as already transferred by an earlier try."""
 
 
 def name_of(path: str) -> str:
-    """What its copy is called in another folder."""
+    """Return the name that a copy of `path` gets inside the destination folder."""
     name = os.path.basename(path.rstrip("/"))
     return CONTENTS if name in {"", "..", "~"} else name
 
 
 def why(error: OSError) -> str:
-    """The error in words, with its file."""
+    """Return the error's message, with the file name if it has one."""
     if error.filename is None or not error.strerror:
         return error.strerror or str(error)
     return f"{os.fsdecode(error.filename)}: {error.strerror}"
 
 
 def in_node(path: bytes, home: str | None) -> str:
-    """The path of a request, for a process in the node's folder."""
+    """Decode a path from a request, and expand a leading `~` to the node's home folder."""
     text = os.fsdecode(path) or "."
     if text.partition("/")[0] == "~":
         return (home or os.path.expanduser("~")) + (text[1:] or "/.")
@@ -98,7 +102,10 @@ def serve(
     pieces: Iterable[bytes],
     say: Callable[[Iterable[bytes]], None],
 ) -> None:
-    """The node's side of an `inside.Sync`.  The client knows of the files that have failed."""
+    """Send or receive files as the node's side of an `inside.Sync` request.
+
+    Failures of single files are not raised here, because the client learns of them anyway.
+    """
     try:
         if order["name"]:
             Copy().receive(path, os.fsdecode(bytes.fromhex(order["name"])), pieces, say)
@@ -111,8 +118,11 @@ def serve(
 
 
 def listed(path: str, top: str) -> Tree:
-    """It is complete before anything is sent, because the copy may be made in this very folder.
-    Sockets, pipes, devices and unfinished copies in a folder are left out."""
+    """List the file or folder at `path` as a tree whose root is named `top`.
+
+    The list is completed before anything is sent, because the copy may be made inside this folder.
+    Sockets, pipes, devices and unfinished copies in a folder are skipped.
+    """
     about = os.stat(path)
     if not (stat.S_ISDIR(about.st_mode) or stat.S_ISREG(about.st_mode)):
         raise OSError(f"{path} is neither a file nor a folder")
@@ -136,7 +146,7 @@ def _is_partial(name: str) -> bool:
 
 
 def to_its_end(file: IO[bytes]) -> bytes:
-    """For a file whose size says nothing."""
+    """Read all of a file whose reported size is meaningless, such as one in /proc."""
     data = bytearray()
     try:
         os.set_blocking(file.fileno(), False)  # Some wait for news instead of ending.
@@ -150,10 +160,11 @@ def to_its_end(file: IO[bytes]) -> bytes:
 
 
 class Sender:
-    """A file or folder as a tree.  A file that changes after the listing fails.
+    """Lists and reads the source of a copy.  Reading fails for a file that changes after the
+    listing.
 
-    With `is_lenient` it is sent up to its listed size unless it was replaced, and the small files
-    that a running node keeps changing are read at once.
+    With `is_lenient`, such a file is sent up to its listed size unless it was replaced, and small
+    files that a running node keeps changing are read into memory at once.
     """
 
     def __init__(self, path: str, *, is_lenient: bool) -> None:
@@ -172,7 +183,8 @@ class Sender:
                         data = to_its_end(file)
                 except FileNotFoundError:
                     continue
-                except OSError as error:  # It needs a size to be asked for, and to fail alone.
+                # Give the file a size, so that it is requested and only its own transfer fails.
+                except OSError as error:
                     self._hold(index, b"?", full, is_unsized=True)
                     self._errors[self.tree.entries[index].key] = error
                     continue
@@ -188,7 +200,7 @@ class Sender:
         self.tree.sources[key], self._held[key] = Source(full), data
 
     def read(self, entry: Entry, source: Source, start: int) -> Iterator[tuple[int, bytes]]:
-        """As `content_of`."""
+        """Yield the file's content from offset `start`, as pairs of offset and data."""
         if error := self._errors.get(entry.key):
             raise error
         if data := self._held.get(entry.key):
@@ -200,7 +212,7 @@ class Sender:
         yield from content_of(entry, Source(source.path, version), start)
 
     def read_or_fail(self, entry: Entry, source: Source, start: int) -> Iterator[tuple[int, bytes]]:
-        """The same, and an error is noted in `failed`."""
+        """Yield the file's content like `read`, and add any error to `failed` before raising it."""
         try:
             yield from self.read(entry, source, start)
         except OSError as error:
@@ -212,24 +224,32 @@ class Sender:
 
 
 class Copy:
-    """One side, through all tries.  `say` sends a turn.  Methods also raise BadStream, and return
-    why single files have failed, which may be `Changed`."""
+    """Runs the sending or receiving side of a `cp`, and keeps its progress across retries.
+
+    The methods' `say` callback sends one turn of the exchange.  They raise OSError and BadStream,
+    and return the errors of single files, which may be `Changed`.
+    """
 
     def __init__(self, expect: Callable[[int], object] = int) -> None:
-        """`expect` gets the bytes that are still to travel, as soon as those are known."""
+        """Start a copy.  `expect` is called with the bytes left to transfer, as soon as those are
+        known.
+        """
         self.progress, self._expect = Progress(), expect
         self.files = self.size = 0
         self.unchanged: int | None = None
-        """So many files with content were at the target from the start."""
+        """The number of non-empty files that the target already had before the first try."""
         self.is_sent = False
         self._settled: set[str] = set()
-        """The keys of a try that has come to its end.  Their files are not compared again, since a
-        file that keeps changing must be read soon after its listing."""
+        """The keys of the files listed in a completed try.  These files are not compared again,
+        because a file that keeps changing must be read soon after it is listed.
+        """
 
     def send(
         self, sender: Sender, pieces: Iterable[bytes], say: Callable[[Iterable[bytes]], None]
     ) -> list[OSError]:
-        """Returns when the copy stands."""
+        """Send the files, wait until the receiver has finished, and return the errors of single
+        files.
+        """
         reader, entries, self.is_sent = Reader(pieces), sender.tree.entries, False
         marked = (
             e._replace(key=_SETTLED + e.key) if e.key in self._settled else e for e in entries
@@ -250,8 +270,11 @@ class Copy:
     def receive(
         self, path: str, name: str, pieces: Iterable[bytes], say: Callable[[Iterable[bytes]], None]
     ) -> list[OSError]:
-        """Put the tree under this name into `path` if that is a folder, and else there.  Folders
-        merge.  Nothing is written outside the copy or through a link, whatever comes."""
+        """Receive the files, and return the errors of those that the sender could not read.
+
+        The copy goes to `path/name` if `path` is a folder, and otherwise to `path`.  Folders are
+        merged.  Whatever the sender sends, nothing is written outside the copy or through a link.
+        """
         reader = Reader(pieces)
         target = _Target(path, name, entries := unpacked(reader.section()))
 
@@ -281,7 +304,8 @@ class Copy:
         return failed
 
     def _settle(self, entries: Sequence[Entry], failed: list[OSError]) -> None:
-        if failed and all(isinstance(one, Changed) for one in failed):  # Those get new keys.
+        # Changed files get new keys in the next listing, so they do not count as settled.
+        if failed and all(isinstance(one, Changed) for one in failed):
             self._settled = {entry.key for entry in entries if entry.size}
 
     def _count(self, entries: Sequence[Entry], wanted: dict[int, int]) -> None:
@@ -293,7 +317,8 @@ class Copy:
 
 
 def destination_of(target: str, name: str, *, of_folder: bool) -> str:
-    """Where `cp -r` would put it."""
+    """Return the path at which `cp -r` would put a source called `name` when copying to
+    `target`."""
     if os.path.isdir(target):
         return os.path.join(target, name)
     above = os.path.dirname(target.rstrip("/") if of_folder else target) or "."
@@ -303,7 +328,10 @@ def destination_of(target: str, name: str, *, of_folder: bool) -> str:
 
 
 class _Target:
-    """Nothing replaces a folder, so none becomes a link after it was checked."""
+    """The destination of a copy, with the staging folder in which incoming files are collected.
+
+    Folders are never replaced, so none can become a link after it was checked.
+    """
 
     def __init__(self, path: str, name: str, entries: list[Entry]) -> None:
         tops = [entry for entry in entries if "/" not in entry.path]
@@ -323,11 +351,13 @@ class _Target:
         self.stage = mark if self._is_new else beside
         self._entries, self._is_contents = entries, name == CONTENTS
         self._due: dict[int, str] = {}
-        """By index, the name in the stage of each file that the target lacks."""
+        """The name in the staging folder of each file that the target lacks, by entry index."""
 
     @contextmanager
     def staging(self, equal: Equal) -> Iterator[list[Entry]]:
-        """Make the folders.  Gives the entries as a `Receiver` must write them into the stage."""
+        """Create the folders and lock the staging folder.  Yield the entries for a `Receiver` to
+        write there.
+        """
         entries = self._entries
         if stat.S_ISDIR(entries[0].mode):
             self._make_folder(entries[0])
@@ -379,17 +409,24 @@ class _Target:
             raise OSError(f"{full} is in the way of a folder; remove it, or copy elsewhere")
 
     def _is_like(self, entry: Entry) -> bool:
-        """It proves nothing: files that one script writes often have one size and one time."""
+        """Return whether the target has a file of the entry's size and mtime, which is worth
+        comparing.
+
+        That is no proof of equal content: files that one script writes often agree in both.
+        """
         about = _replaceable(self._full(entry.path))
         if about is None or entry.link or not stat.S_ISREG(about.st_mode):
             return False
         times = (entry.mtime_ns - entry.mtime_ns % step for step in (1, 100, 10**3, 10**7, 10**9))
         if about.st_size != entry.size or about.st_mtime_ns not in times:  # Disks round them.
             return False
-        return about.st_mode == entry.mode or about.st_nlink == 1  # Its other names keep theirs.
+        # Changing the mode must not affect other hard links to the file.
+        return about.st_mode == entry.mode or about.st_nlink == 1
 
     def finish(self, failed: dict[int, OSError]) -> None:
-        """Put all other files into place."""
+        """Move the received files from the staging folder to their destinations, except the failed
+        ones.
+        """
         lacking = {self._entries[index].path for index in failed}
         for index, name in self._due.items():
             entry, staged = self._entries[index], os.path.join(self.stage, name)
@@ -403,7 +440,8 @@ class _Target:
 
     def _place(self, entry: Entry, staged: str) -> None:
         full, first = self._full(entry.path), self._full(entry.link)
-        if entry.link and stat.S_ISREG(entry.mode) and os.path.islink(first):  # It ignores case.
+        # On a disk that ignores case, a symbolic link may have replaced the link's target.
+        if entry.link and stat.S_ISREG(entry.mode) and os.path.islink(first):
             raise BadStream(f"the list has a link that cannot be made: {entry.path!r}")
         if not entry.size:
             with replacing(full) as new:
@@ -427,7 +465,8 @@ def _hashed(text: str) -> str:
 
 
 def _lock(stage: str) -> int:
-    """Make the folder, and wait until no other copy uses it."""
+    """Create and lock the staging folder, waiting for other copies.  Return the lock's
+    descriptor."""
     path = os.path.join(stage, _LOCK)
     while True:
         with suppress(FileExistsError):
@@ -454,7 +493,7 @@ def _replaceable(full: str) -> os.stat_result | None:
 
 @contextmanager
 def writing(full: str) -> Iterator[None]:
-    """Errors of the block name this target."""
+    """Reword any OSError in the `with` block to say that `full` cannot be written."""
     try:
         yield
     except OSError as error:
@@ -464,7 +503,7 @@ def writing(full: str) -> Iterator[None]:
 
 @contextmanager
 def replacing(full: str) -> Iterator[str]:
-    """A name beside it, for the file that takes its place if the block succeeds."""
+    """Yield a temporary path, and rename it to `full` if the `with` block succeeds."""
     _replaceable(full)
     new = os.path.join(os.path.dirname(full), PARTIAL + os.urandom(6).hex())
     try:

@@ -20,19 +20,23 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import InPlace
 
 MARK = 7
-"""So many characters stand for a path.  Those of the most files that a fetch takes fit into one
-request, which their paths do not."""
+"""The length of a path's hash.  The hashes of the largest possible fetch fit into one request,
+whereas the paths would not.
+"""
 
 
 def mark_of(path: str) -> str:
-    """For `InPlace.own`."""
+    """Return the short hash that stands for this path in `InPlace.own`."""
     from hashlib import sha256  # noqa: PLC0415 - each agent would load it
 
     return b2a_base64(sha256(os.fsencode(path)).digest())[:MARK].decode()
 
 
 def use_workdir(folder: str, workdir: str, in_place: InPlace) -> None:
-    """Call it before each start.  Raises OSError."""
+    """Check the node's `workdir`, and on first use record which outputs already exist in it.
+
+    Call this before each start.  Raises OSError.
+    """
     check_workdir(workdir := os.path.expanduser(workdir), in_place["inodes"])
     if workdir_of(folder):
         return
@@ -53,7 +57,8 @@ def use_workdir(folder: str, workdir: str, in_place: InPlace) -> None:
 
 
 def check_workdir(workdir: str, inodes: dict[str, int]) -> None:
-    """See `InPlace.inodes`.  Raises OSError."""
+    """Raise OSError unless `workdir` is accessible and its folders have the expected inode
+    numbers."""
     if not (os.path.isdir(workdir) and os.access(workdir, os.X_OK)):
         cause = f"its workdir {os.path.normpath(workdir)} is no folder that it can enter there"
         raise OSError(f"{cause}; name a folder that this host has, or use copy")

@@ -98,7 +98,9 @@ if TYPE_CHECKING:
 
 LINE_BYTES_MAX = 16 * 1024 * 1024
 UNSENT_BYTES_MAX = 256 * 1024
-"""With so much unsent, keepers are not read.  Their output waits with them."""
+"""The size of the send buffer above which the agent stops reading from keepers, so that they buffer
+their own output.
+"""
 
 
 def main() -> NoReturn:
@@ -110,10 +112,11 @@ def main() -> NoReturn:
 
 
 class Agent:
-    """Each request `X` is carried out by the method `on_X`.  What may take long runs in a child.
+    """Serves the reconciler's requests on one machine.  The method `on_X` handles the request `X`.
 
-    What each task needs is then done by `do_X`, in a worker.  That is a child which stays for the
-    next request, because a fork and its imports cost several times as much as such work.
+    Slow requests run in a child process.  Slow requests that every task needs are handled by `do_X`
+    in a worker: a child that is reused, because a fork and its imports cost several times as much
+    as the work itself.
     """
 
     def __init__(self) -> None:
@@ -124,24 +127,29 @@ class Agent:
         self._gpus, self._presence = Ledger(), Presence()
         self._keepers: dict[str, Connection] = {}
         self._finishing: set[str] = set()
-        """The keeper of an earlier release heeds `hold` only with a time limit.  So those that are
-        to hold `FOREVER` also get that as their `orphan_after`, and keep it."""
+        """The nodes that may run to their end without a reconciler (their `hold` is `FOREVER`).
+
+        Keepers of earlier releases obey `hold` only if there is a time limit.  These nodes
+        therefore also get `FOREVER` as their `orphan_after`, and keep it after a disconnect.
+        """
         self._awaited: dict[Connection, Message] = {}
-        """Requests that are answered when a keeper or child says something."""
+        """The pending requests, by the connection of the keeper or child whose next message
+        completes them.
+        """
         self._idle_worker: Connection | None = None
         self._caches = Caches()
         self._after_hang_up: float | None = None
         self._directories_stay = 0.0
-        """For so many seconds after this agent, nobody else gets the directories it holds."""
+        """The seconds for which this agent's node directories stay reserved after it exits."""
         self._has_left = False
-        """The reconciler has said that it ends."""
+        """Whether the reconciler has announced that it is exiting."""
         self._pinged_at = 0.0
         self._timer: int | None = None
         self._tunnels = Tunnels(self._loop, self._reconciler, self._answer)
         self._loop.ticks.append(self._tick)
 
     def serve(self) -> None:
-        """Until the connection ends or is silent."""
+        """Handle requests until the connection closes or times out, or a stop signal arrives."""
         self._reconciler.send(b"\n")  # A login script may have left its line unfinished.
         self._loop.run_until(lambda: not self._reconciler.is_open or self._loop.stop_signal)
         has_hung_up = not (self._reconciler.is_open or self._reconciler.was_silent)
@@ -155,7 +163,9 @@ class Agent:
     # -- the requests -----------------------------------------------------------------------------
 
     def on_begin(self, request: Message) -> Message:
-        """Take the settings, and say what this machine is."""
+        """Apply the reconciler's settings, and return the machine's root folder, boot id, address
+        and aliases.
+        """
         known = request.get("alias", ""), request.get("known", ())
         self._directories = NodeDirectories(request["state_dir"], *known)
         if request.get("shares_disk"):
@@ -174,11 +184,12 @@ class Agent:
         return {"root": self._directories.root, **facts}
 
     def on_ping(self, _request: Message) -> Message:
-        """Answer."""
+        """Send an empty answer, to show that the connection works."""
         return {}
 
     def on_renew(self, request: Message) -> Message:
-        """See `timer.renew`."""
+        """Postpone the machine's self-destruct timer, if it has one, and return the timer's
+        status."""
         self._timer = find_timer(self._timer)
         if self._timer is not None:
             renew(request["seconds"], request["limit"], request["spare"])
@@ -189,17 +200,22 @@ class Agent:
         }
 
     def on_release(self, request: Message) -> Message:
-        """The machine holds nothing any more, and is to end itself in so many `seconds`."""
+        """Mark the machine as holding no results, and set it to destroy itself after `seconds`."""
         owe(None)
         return self.on_renew({**request, "limit": request["seconds"], "spare": 0})
 
     def on_leave(self, request: Message) -> None:
-        """End; the keepers wait so long for the next agent.  None: as they were told before."""
+        """Close the connection, which makes the agent exit.
+
+        The keepers wait `seconds` for the next agent.  If that is None, their current timeout
+        applies.
+        """
         self._after_hang_up = request["seconds"]
         if self._after_hang_up is not None:
             self._directories_stay, self._has_left = self._after_hang_up, True
         self._reconciler.close()
-        if "patience" in request:  # It is shorter, and outputs would end with the machine.
+        # This shortens the machine's wait, so it must not apply while outputs are unfetched.
+        if "patience" in request:
             folders = map(
                 self._directories.folder,
                 map(self._directories.user_of, self._directories.listing()),
@@ -208,42 +224,43 @@ class Agent:
                 self._presence.wait_for_next(request["patience"])
 
     def on_list(self, _request: Message) -> Message:
-        """Say which node directories there are, and how the nodes of the dead ones have ended."""
+        """Return all node directories, and the last keeper state of those that are no
+        longer alive."""
         directories = self._directories.listing()
         dead = (name for name, entry in directories.items() if not entry["alive"])
         ends = {name: self._directories.read(name, STATE_FILE) for name in dead}
         return {"places": directories, "ends": ends}
 
     def on_kept(self, _request: Message) -> Message:
-        """Say which working folders have stayed because their outputs were not fetched."""
+        """Return the working folders that were kept because their outputs were not fetched."""
         return {"folders": self._directories.kept()}
 
     def on_claim(self, request: Message) -> Message:
-        """See `NodeDirectories.claim`."""
+        """Claim a node directory and return its slot.  See `NodeDirectories.claim`."""
         asked = request["name"], request["tags"], request["slots"], request.get("takes")
         return {"slot": self._directories.claim(*asked)}
 
     def on_enter(self, request: Message) -> None:
-        """See `places.begin_turn`."""
+        """Run `do_enter` in a worker process."""
         self._in_worker(request)
 
     def do_enter(self, request: Message) -> Message:
-        """See `on_enter`."""
+        """Create the directory of a task that begins its turn on a reused machine."""
         with self._directories.in_use(request["name"]):
             begin_turn(self._directories.folder(request["name"]))
         return {}
 
     def on_drop(self, request: Message) -> Message:
-        """See `NodeDirectories.drop`."""
+        """Remove a placeholder directory that only reserved a slot."""
         self._directories.drop(request["name"])
         return {}
 
     def on_gpus(self, request: Message) -> None:
-        """See `Ledger.survey`."""
+        """Report the machine's GPUs and which nodes hold them."""
         self._in_child(request, lambda: {**self._gpus.survey()})
 
     def on_usage(self, request: Message) -> None:
-        """See `usage.measure`."""
+        """Report the CPU, memory and GPU usage of the named nodes."""
 
         def in_child() -> Message:
             folders = map(self._directories.folder, request["names"])
@@ -254,30 +271,33 @@ class Agent:
         self._in_child(request, in_child)
 
     def on_take_gpus(self, request: Message) -> Message:
-        """See `Ledger.take`.  The claim names a node directory as its home."""
+        """Try to claim the GPUs for a node.  The claim's `home` is the name of its node
+        directory."""
         claim = request["claim"]
         claim["home"] = self._directories.folder(claim["home"])
         return {"is_taken": self._gpus.take(claim, request["uuids"])}
 
     def on_lend_gpus(self, request: Message) -> Message:
-        """See `Ledger.lend`."""
+        """Withdraw an idle node's claims on the GPUs, so that other nodes can use them."""
         self._gpus.lend(request["key"], request["uuids"])
         return {}
 
     def on_queue_for_gpus(self, request: Message) -> Message:
-        """See `Ledger.queue`."""
+        """Reserve the next turn on the GPUs for a waiting group."""
         self._gpus.queue(request["turn"], request["uuids"])
         return {}
 
     def on_let_go_gpus(self, request: Message) -> Message:
-        """See `Ledger.let_go`."""
+        """Release this agent's locks on a GPU claim or reservation.  See `Ledger.let_go`."""
         self._gpus.let_go(request["key"])
         return {}
 
     def on_attach(self, request: Message) -> Message | None:
-        """Attach to the node's keeper if one runs, and say what its folder knows.
+        """Attach to the node's keeper if it is running, and report the records in the node's
+        folder.
 
-        For a life, `verdict` is that of `life.decide`, or "wait" while a keeper starts or ends.
+        If the request names a life, the answer's `verdict` is the result of `life.decide`, or
+        "wait" while a keeper is starting or exiting.
         """
         name, directories, life = request["name"], self._directories, request.get("life")
         folder, verdict, has_ended = directories.folder(name), None, False
@@ -326,19 +346,22 @@ class Agent:
         return None
 
     def on_start(self, request: Message) -> None:
-        """Start a keeper.  The answer comes when it can be reached, and so can be stopped."""
+        """Start a keeper.  The answer is sent once the keeper is reachable, and so can be
+        stopped."""
         name, spec = request["name"], prepare_keeper(self._directories, request)
         keeper = self._relay(name, fork(keeper_main)[1], request["start"]["key"])
         self._awaited[keeper] = request
         keeper.send(encoded(spec) + encoded(request["hello"]))
 
     def on_prepare_start(self, request: Message) -> None:
-        """For the agent of a login host, as are the next three.  Make the directory of a machine
-        that is queued, and say what it has."""
+        """Run `do_prepare_start` in a worker process."""
         self._in_worker(request)
 
     def do_prepare_start(self, request: Message) -> Message:
-        """See `on_prepare_start`."""
+        """Create the node directory of a queued machine, and report which code and inputs it has.
+
+        This runs on a login host.
+        """
         name, folder = request["name"], self._directories.folder(request["name"])
         if has_begun(folder):
             return {"has_begun": True}
@@ -346,42 +369,46 @@ class Agent:
         return {"has_begun": False, "code": delivered(folder), "inputs": delivered(folder, INPUTS)}
 
     def on_store_start(self, request: Message) -> None:
-        """See `stored_start.store`."""
+        """Run `do_store_start` in a worker process."""
         self._in_worker(request)
 
     def do_store_start(self, request: Message) -> Message:
-        """See `on_store_start`."""
+        """Store a start request on the login host's shared disk, for a machine that is still
+        queued.
+        """
         start = encoded({**request["request"], "root": self._directories.root})
         store(self._directories.folder(request["name"]), a2b_base64(request["program"]) + start)
         return {}
 
     def on_withdraw(self, request: Message) -> None:
-        """See `stored_start.withdraw`."""
+        """Cancel a stored start request, from the login host.  See `stored_start.withdraw`."""
         folder = self._directories.folder(request["name"])
         self._in_child(request, lambda: withdraw(folder, request["life"]))
 
     def on_bypass(self, request: Message) -> None:
-        """See `stored_start.bypass`."""
+        """Record on the login host that the reconciler has reached the machine directly, and report
+        whether its stored start request was still unused.
+        """
         folder = self._directories.folder(request["name"])
         self._in_child(request, lambda: {"was_stored": bypass(folder)})
 
     def on_all_at_start(self, request: Message) -> Message:
-        """See `keeper/gang.py`."""
+        """Write the marker file that tells a keeper that its whole gang is ready to start."""
         folder = self._directories.folder(request["name"])
         return {"is_told": replace_file(f"{folder}/{ALL_AT_START}.{request['life']}", b"")}
 
     def on_exit(self, request: Message) -> Message:
-        """The machine is to end with this `code`, as soon as this agent has."""
+        """Make the scheduler's job or pod exit with `code` as soon as this agent has exited."""
         self._presence.give_back(0.0, request["code"])
         return {"exits": bool(Presence.address)}
 
     def on_stop_in(self, request: Message) -> Message:
-        """See `wall_time.plan_stop`."""
+        """Schedule the node's command to stop in `seconds`, before its machine's wall time ends."""
         folder = self._directories.folder(request["name"])
         return {"is_planned": plan_stop(folder, request["seconds"])}
 
     def on_outcome(self, request: Message) -> None:
-        """See `shared_directories.outcome`."""
+        """Report how a node ended, from the records that its machine left on the shared disk."""
         name, outputs = request["name"], request["outputs"]
         folder = self._directories.folder(name)
         self._in_child(
@@ -389,45 +416,46 @@ class Agent:
         )
 
     def on_ends(self, request: Message) -> None:
-        """See `shared_directories.recorded_ends`."""
+        """Report how the commands of the named nodes ended, as recorded on the shared disk."""
         names = request["names"]
         self._in_child(request, lambda: {"ends": recorded_ends(self._directories, names)})
 
     def on_mark_shared(self, request: Message) -> None:
-        """For the agent of a login host.  See `presence.SHARED_FILE`."""
+        """Mark the node's folder as visible from the login host, on which this agent runs."""
         path = os.path.join(self._directories.folder(request["name"]), SHARED_FILE)
         self._in_child(request, lambda: {"is_marked": replace_file(path, b"")})
 
     def on_last_output(self, request: Message) -> None:
-        """See `shared_directories.last_output`."""
+        """Report a node's output after line `position`, read from the shared disk."""
         name, position = request["name"], request["position"]
         self._in_child(request, lambda: last_output(self._directories, name, position))
 
     def on_survey(self, request: Message) -> None:
-        """See `shared_directories.survey`."""
+        """Report the node directories on the shared disk."""
         self._in_child(request, lambda: {"places": survey(self._directories)})
 
     def on_use_workdir(self, request: Message) -> None:
-        """See `workdirs.use_workdir`."""
+        """Run `do_use_workdir` in a worker process."""
         self._in_worker(request)
 
     def do_use_workdir(self, request: Message) -> Message:
-        """See `on_use_workdir`."""
+        """Prepare the node to run in the existing folder that `workdir` names."""
         folder = self._directories.folder(request["name"])
         use_workdir(folder, request["workdir"], request["in_place"])
         return {}
 
     def on_hold_cache(self, request: Message) -> Message:
-        """See `Caches`."""
+        """Protect a run's upload cache from removal for as long as this agent runs."""
         self._caches.hold(self._directories, request["cache"])
         return {}
 
     def on_share_code(self, request: Message) -> None:
-        """For the agent of a login host.  See `shared_code.share`."""
+        """Create the folder on the login host's disk through which a run's nodes share
+        their code."""
         self._in_child(request, partial(share, self._directories.root, request["run"]))
 
     def on_drop_code(self, request: Message) -> None:
-        """The same for `shared_code.drop`."""
+        """Remove shared code that is no longer needed from the login host's disk."""
 
         def in_child() -> None:
             runs = {run_of(one["tags"]) for one in survey(self._directories).values()}
@@ -436,19 +464,27 @@ class Agent:
         self._in_child(request, in_child)
 
     def on_upload(self, request: Message) -> None:
-        """See `Upload.take_inline`."""
+        """Receive a small upload whose data is contained in the request."""
         self._in_child(request, Upload(self._directories, request).take_inline)
 
     def on_receive(self, request: Message) -> NoReturn:
-        """See `Upload.take_from`.  After a cut link it ends soon, because the next one waits."""
+        """Use this connection to receive one upload, then exit.
+
+        The timeout is short, because after a broken connection the next upload waits for this
+        process.
+        """
         self._directories.root = request["root"]
         serve_bulk(
             {"silence": request["silence"] / 4}, Upload(self._directories, request).take_from
         )
 
     def on_stop(self, request: Message) -> None:
-        """See `NodeDirectories.stop`.  With `fence`, no life up to that number starts afterwards,
-        unless the answer's `fault` says why not.  The answer has the end of the latest one."""
+        """Stop all processes of the node.
+
+        If the request has `fence`, no life up to that number can start afterwards, unless the
+        answer's `fault` says why the fence could not be written.  The answer then also says how the
+        latest life ended.
+        """
         folder = self._directories.folder(request["name"])
         if "fence" in request:
             if not request["is_shared"]:  # A rented machine has no folder before its first start.
@@ -457,20 +493,20 @@ class Agent:
             try:
                 fence(folder, request["fence"])
             except OSError as error:
-                if request["is_shared"]:  # To wait for room costs nothing there.
+                if request["is_shared"]:  # On a shared host, retrying costs no rent.
                     raise
                 request = {**request, "fault": f"{folder} cannot be written: {error.strerror}"}
         self._in_worker(self._begin_stop(request))
 
     def do_stop(self, request: Message) -> Message:
-        """See `on_stop`."""
+        """Wait until the node has stopped, and return the answer for `on_stop`."""
         self._finish_stop(request)
         folder = self._directories.folder(request["name"])
         return {"end": end_of(folder), "fault": request.get("fault")} if "fence" in request else {}
 
     def on_remove(self, request: Message) -> None:
-        """Stop the node, then see `NodeDirectories.remove`.  `left` says why its folder has
-        stayed."""
+        """Stop the node and remove its directory.  If removal fails, the answer's `left`
+        says why."""
         request = self._begin_stop(request)
         self._directories.release(request["name"])
         self._directories.release(self._directories.user_of(request["name"]))
@@ -478,23 +514,28 @@ class Agent:
         self._in_worker(request)
 
     def do_remove(self, request: Message) -> Message:
-        """See `on_remove`."""
+        """Wait until the node has stopped, remove its directory, and return the answer for
+        `on_remove`.
+        """
         self._finish_stop(request)
         return {**self._remove(request), "has_notice": os.path.exists(NOTICE)}
 
     def on_clear(self, request: Message) -> None:
-        """The same for the node directory of a machine that has ended.  It signals no process."""
+        """Remove the node directory of a machine that has ended, without signalling any process."""
         self._in_child(request, lambda: self._remove(request))
 
     def on_fetched(self, request: Message) -> Message:
-        """Note that the outputs are safe, for whoever removes the node directory."""
+        """Record that the node's outputs were fetched, so that its directory can be removed
+        safely."""
         note_fetched(self._directories.folder(request["name"]), request["paths"])
         self._presence.keep_outputs(0)
         return {}
 
     def on_amend(self, request: Message) -> Message:
-        """Take the `outputs` and `fetch_timeout` that have changed since a command's start.  A
-        keeper that runs decides at its end whether the machine stays for the outputs."""
+        """Apply changes to `outputs` and `fetch_timeout` that were made after the command started.
+
+        If a keeper is running, it decides when it exits whether the machine must wait for a fetch.
+        """
         name, outputs, directories = request["name"], request["outputs"], self._directories
         folder = directories.folder(name)
         if note_amended(folder, outputs):
@@ -506,21 +547,23 @@ class Agent:
         return {}
 
     def on_unread(self, request: Message) -> None:
-        """Pass on the output of a node that has ended with nobody attached."""
+        """Send the saved output of a node that ended while no reconciler was attached."""
         self._answer_behind_unread(request, 0, {})
 
     def on_strays(self, request: Message) -> None:
-        """See `files.strays`."""
+        """Run `do_strays` in a worker process."""
         self._in_worker(request)
 
     def do_strays(self, request: Message) -> Message:
-        """See `on_strays`."""
+        """Return the files that the command created and that the user may have meant to list in
+        `outputs`.
+        """
         name = request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
         return {"files": strays(folder, work)}
 
     def on_size(self, request: Message) -> None:
-        """Say how many bytes a fetch of these outputs would bring now."""
+        """Report how many bytes a fetch of the requested outputs would transfer now."""
         name = request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
 
@@ -531,33 +574,33 @@ class Agent:
         self._in_child(request, in_child)
 
     def on_tunnel(self, request: Message) -> None:
-        """See `exec/tunnels.py`."""
+        """Open, read, write or close a tunnel to an exec process.  See `exec/tunnels.py`."""
         self._tunnels.take(request)
 
     def on_send(self, request: Message) -> NoReturn:
-        """See `send.py`."""
+        """Use this connection to send the node's outputs, then exit."""
         self._directories.root, name = request["root"], request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
         serve_bulk(request, partial(send_outputs, folder, work, request))
 
     def on_small_outputs(self, request: Message) -> None:
-        """See `send.small_outputs`."""
+        """Run `do_small_outputs` in a worker process."""
         self._in_worker(request)
 
     def do_small_outputs(self, request: Message) -> Message:
-        """See `on_small_outputs`."""
+        """Return the node's outputs inside the answer, if they are small enough."""
         name = request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
         return small_outputs(folder, work, request)
 
     def on_checkpoints(self, request: Message) -> None:
-        """See `checkpoints.probe`."""
+        """Report a fingerprint of the running command's checkpoints.  See `checkpoints.probe`."""
         name, asked = request["name"], (request["paths"], request["life"])
         folder, work = self._directories.folder(name), self._directories.work(name)
         self._in_child(request, lambda: {"mark": probe(folder, work, *asked)})
 
     def on_send_checkpoints(self, request: Message) -> NoReturn:
-        """See `send_checkpoints.py`."""
+        """Use this connection to send the running command's checkpoints, then exit."""
         self._directories.root, name = request["root"], request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
 
@@ -567,7 +610,11 @@ class Agent:
         serve_bulk(request, partial(send_checkpoints, folder, work, request, goes_on))
 
     def on_sync(self, request: Message) -> NoReturn:
-        """See `sync.serve`.  After a cut link it ends soon, because the next one waits."""
+        """Use this connection for one `cp` to or from the node, then exit.
+
+        A copy to the node has a short timeout, because after a broken connection the next copy
+        waits for this process.
+        """
 
         def work(peer: Peer) -> None:
             os.chdir(workdir_of(os.path.dirname(request["work"])) or request["work"])
@@ -576,11 +623,14 @@ class Agent:
 
         serve_bulk({"silence": request["silence"] / (4 if request["name"] else 1)}, work)
 
-    # -- what they share --------------------------------------------------------------------------
+    # -- helpers ----------------------------------------------------------------------------------
 
     def _answer_behind_unread(self, request: Message, heard: int, answer: Message) -> None:
-        """`heard`: how many lines the reconciler has already.  The rest may be long, so it goes
-        piece by piece, as fast as the connection takes it."""
+        """Send the node's unread output, and then the answer to the request.
+
+        `heard` is the number of lines that the reconciler already has.  The rest may be long, so it
+        is sent in pieces, as fast as the connection accepts them.
+        """
         reports = unread_output(self._directories.folder(request["name"]), heard)
 
         def send_next(_now: float) -> float:
@@ -615,7 +665,11 @@ class Agent:
             return {"left": f"{directories.folder(name)} cannot be removed: {cause}"}
 
     def _begin_stop(self, request: Message) -> Message:
-        """Returns the request for a worker.  An attached keeper is reached without its folder."""
+        """Ask the node's keeper to stop, and return the request with which a worker finishes the
+        stop.
+
+        An attached keeper is reached through its open connection, even if its folder is gone.
+        """
         name, seconds = self._directories.user_of(request["name"]), request.get("stop_time", 0)
         if (keeper := self._keepers.get(name)) is not None:
             keeper.send(encoded({"t": "stop"}))
@@ -623,7 +677,7 @@ class Agent:
         return {**request, "begun": (name, seconds, keeper is not None, pids)}
 
     def _finish_stop(self, request: Message) -> None:
-        """The part that blocks."""
+        """End the node's exec sessions and processes, and block until they have exited."""
         name, seconds, has_term, pids = request["begun"]
         end_commands(self._directories.folder(name), is_removed=request["t"] == "remove")
         await_ends(pids)
@@ -655,7 +709,11 @@ class Agent:
         return connection
 
     def _relay(self, name: str, descriptor: int, key: str) -> Connection:
-        """`key` names the session, because late reports of one life must not count for the next."""
+        """Forward the reports of the keeper on `descriptor` to the reconciler.
+
+        Each report is tagged with the session's `key`, so that late reports of one life do not
+        count for the next.
+        """
 
         def pass_on(keeper: Connection, report: Message) -> None:
             self._answer(self._awaited.pop(keeper, None), {})
@@ -667,6 +725,8 @@ class Agent:
         return self._keepers[name]
 
     def _in_child(self, request: Message, work: Callable[[], Message | None]) -> None:
+        """Run `work` in a new child process, and answer the request with its result."""
+
         def child() -> None:
             close_inherited()
             os.write(1, encoded(work() or {}))
@@ -677,7 +737,9 @@ class Agent:
         self._awaited[self._connect(fork(child)[1], done)] = request
 
     def _in_worker(self, request: Message) -> None:
-        """No request waits for another: if no worker is idle, a new one is made."""
+        """Hand the request to the idle worker process, or to a new one, so that it never has to
+        wait.
+        """
 
         def work() -> None:
             close_inherited()
@@ -687,7 +749,7 @@ class Agent:
 
         def done(worker: Connection, answer: Message) -> None:
             self._answer(self._awaited.pop(worker, None), answer)
-            if self._idle_worker is None and "error" not in answer:  # An error has ended it.
+            if self._idle_worker is None and "error" not in answer:  # A worker exits on error.
                 self._idle_worker = worker
             else:
                 worker.close()

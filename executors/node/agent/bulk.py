@@ -1,4 +1,4 @@
-"""Turns an agent's connection into one for a transfer.  `remote/agent/bulk.py` is the other end."""
+"""Uses an agent's connection for one large transfer.  `remote/agent/bulk.py` is the other end."""
 
 from __future__ import annotations
 
@@ -17,11 +17,13 @@ if TYPE_CHECKING:
     from typing import Any, Callable, Iterable, Iterator, NoReturn
 
 BEGIN, FAILED = b"\nthe transfer begins\n", "the transfer has failed: "
-"""The first comes before the stream.  The second begins a line on standard error."""
+"""Markers for the other end: `BEGIN` precedes the stream, and `FAILED` starts an error message on
+standard error.
+"""
 
 
 def serve_bulk(request: dict[str, Any], work: Callable[[Peer], object]) -> NoReturn:
-    """Do the work, and end the process.  An error of the work is told to the other end."""
+    """Run the transfer function `work`, report any error to the other end, and exit the process."""
     gc.disable()  # Collections would walk the list of files again and again, and find nothing.
     try:
         work(Peer(request["silence"]))
@@ -32,8 +34,11 @@ def serve_bulk(request: dict[str, Any], work: Callable[[Peer], object]) -> NoRet
 
 
 class Peer:
-    """Standard input and output, which do not block.  It sends beats by itself, so the other end
-    may wait for any work.  The process ends when that end has gone."""
+    """The connection of a large transfer, over non-blocking standard input and output.
+
+    A thread sends heartbeats, so that the other end does not time out during slow work.  The
+    process exits when the other end is gone.
+    """
 
     def __init__(self, silence: float) -> None:
         self._silence, self._writing = silence, allocate_lock()
@@ -41,14 +46,16 @@ class Peer:
         start_new_thread(self._beat, ())
 
     def pieces(self) -> Iterator[bytes]:
-        """What the other end writes."""
+        """Yield the bytes that the other end sends, and exit the process at the end of the
+        input."""
         while True:
             self._wait([0], [])
             with suppress(BlockingIOError):
                 yield os.read(0, PIECE_BYTES) or os._exit(0)
 
     def write(self, block: bytes) -> None:
-        """Whole blocks only, since a beat may follow."""
+        """Send `block` to the other end.  It must be complete, because a heartbeat may
+        follow it."""
         rest = memoryview(block)
         with self._writing:
             while rest:
@@ -57,7 +64,8 @@ class Peer:
                     rest = rest[os.write(1, rest) :]
 
     def say(self, blocks: Iterable[bytes]) -> None:
-        """As a section of their own, so that a relay sees where they end without reading them."""
+        """Send the blocks as one section, so that a relay can find their end without
+        parsing them."""
         for block in blocks:
             self.write(plain(block))
         self.write(END)

@@ -41,21 +41,25 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.trees.listing import Entry, Tree
 
 COARSE_NS = 2 * 10**9
-"""A disk may give one time to all changes within this period."""
+"""The coarsest resolution of file timestamps.  Changes this close may get the same timestamp."""
 SMALL_BYTES_MAX, SMALL_PATHS_MAX = 128 * 1024, 200
-"""Such outputs take the machine's link.  At 1 Mbit/s they hold it for less than two seconds."""
+"""The limits for outputs that are sent over the agent's main connection.  At 1 Mbit/s such outputs
+occupy it for less than two seconds.
+"""
 
 
 def send_outputs(folder: str, work: str, request: dict[str, Any], peer: Peer) -> None:
-    """Raises OSError and BadStream."""
+    """List the requested outputs and send them to `peer`.  Raises OSError and BadStream."""
     listed_at, outputs = time.time(), outputs_to_fetch(folder, work, request["paths"])
     about, tree = _about(folder, work, request, outputs), outputs.tree(as_it_is=request["as_it_is"])
     send_tree(peer, request, about, outputs, listed_at, tree)
 
 
 def small_outputs(folder: str, work: str, request: dict[str, Any]) -> dict[str, str]:
-    """As `stream`, all that `send_outputs` sends to a receiver that has no file yet.  Empty: the
-    outputs are not small.  Raises OSError."""
+    """Return the node's outputs as a base64 `stream`, or an empty dict if they are too large.
+
+    The stream is what `send_outputs` would send to a receiver that has no files.  Raises OSError.
+    """
     listed_at, paths = time.time(), iter(range(SMALL_PATHS_MAX))
 
     def count(_path: str) -> None:
@@ -75,7 +79,7 @@ def small_outputs(folder: str, work: str, request: dict[str, Any]) -> dict[str, 
 
 
 def all_of(entries: Iterable[Entry]) -> dict[int, int]:
-    """What a receiver wants that has no file yet."""
+    """Return a request for all non-empty files: each file's index, mapped to the start offset 0."""
     return {index: 0 for index, entry in enumerate(entries) if entry.size}
 
 
@@ -87,7 +91,7 @@ def _about(folder: str, work: str, request: dict[str, Any], outputs: Outputs) ->
         "unchanged": [*_some(dict.fromkeys(outputs.unchanged))],
         "is_cut": True,
     }
-    with suppress(OSError):  # The outputs matter more.
+    with suppress(OSError):  # A failed check must not prevent the fetch.
         about["is_cut"] = is_cut(folder, work, read_record(folder, START_FILE).get("stop_time", 0))
     return about
 
@@ -109,8 +113,11 @@ def send_tree(
     prepare: Callable[[Iterable[int]], object] = list,
     go_on: Callable[[], object] = list,
 ) -> None:
-    """`tree` has the sources to read.  `prepare` gets the indexes of the files that are wanted.
-    `go_on` is called before each block, and may raise."""
+    """Send the list of outputs to `peer`, and then the content of the files that it asks for.
+
+    The files are read from the sources in `tree`.  `prepare` is first called with the indexes of
+    the requested files.  `go_on` is called before each block, and may raise to abort the transfer.
+    """
 
     def write(blocks: Iterable[bytes]) -> None:
         for block in blocks:
@@ -126,7 +133,7 @@ def send_tree(
 
 
 def _recent(tree: Tree, listed_ns: int) -> Iterator[int]:
-    """These may change once more and keep their keys."""
+    """Yield the indexes of files so new that another write might not change their timestamps."""
     for index, entry in enumerate(tree.entries):
         if entry.size and tree.sources[entry.key].version[-1] > listed_ns - COARSE_NS:
             yield index

@@ -31,7 +31,10 @@ SPARE_DESCRIPTORS, ROOM_S = 64, 0.5
 def send_checkpoints(
     folder: str, work: str, request: dict[str, Any], runs: Callable[[], bool], peer: Peer
 ) -> None:
-    """Raises OSError and BadStream."""
+    """Wait until the command's checkpoints are completely written, and send them to `peer`.
+
+    Raises OSError and BadStream.
+    """
 
     def check() -> None:
         if not runs():
@@ -58,7 +61,10 @@ def send_checkpoints(
 
 
 class _Held:
-    """Files beyond the limit of descriptors are read by their paths."""
+    """Keeps checkpoint files open during a transfer, so that the command may rename or delete them.
+
+    Files beyond the limit on open files are read by path.
+    """
 
     def __init__(self, folder: str, outputs: Outputs) -> None:
         self._folder, self.tree = folder, Tree(outputs.entries, {})
@@ -81,7 +87,9 @@ class _Held:
         self.tree.sources[key] = Source(f"/proc/self/fd/{descriptor}", source.version)
 
     def make_way(self) -> None:
-        """Raises OSError if files that only this process keeps take the room of the next save."""
+        """Raise OSError if deleted files that this process keeps open use the disk space that the
+        command needs for its next checkpoint.
+        """
         if (now := time.monotonic()) < self._look_at:
             return
         found = map(os.fstat, self._descriptors.values())
@@ -91,7 +99,11 @@ class _Held:
         self._look_at = now + max(ROOM_S, 10 * (time.monotonic() - now))
 
     def freeze(self, indexes: Iterable[int]) -> None:
-        """Unless that would leave the command too little room for two more saves."""
+        """Copy the requested files to unnamed temporary files, so that the command may overwrite
+        them.
+
+        Nothing is copied if that would leave too little disk space for two more checkpoints.
+        """
         entries = [self.tree.entries[index] for index in indexes]
         for key in self._descriptors.keys() - {entry.key for entry in entries}:
             os.close(self._descriptors.pop(key))
@@ -105,7 +117,7 @@ class _Held:
                 for offset, piece in content_of(entry, self.tree.sources[entry.key]):
                     write_at(copy, offset, piece)
                 os.ftruncate(copy, entry.size)
-            except OSError:  # As under a quota.  If the file has changed, its transfer tells so.
+            except OSError:  # Perhaps a quota.  The transfer itself reports a changed file.
                 os.close(copy)
                 return
             os.close(self._descriptors[entry.key])

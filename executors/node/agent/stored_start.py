@@ -1,4 +1,4 @@
-"""A start that waits in a node's folder on a shared disk, for a machine that is still queued.
+"""Stores a start request on a shared disk, so that a queued machine can start by itself.
 
     FOLDER/stored-start.due       the folder was made for such a start
     FOLDER/stored-start           the program whose `main` is below, and the request for the start
@@ -62,11 +62,16 @@ if TYPE_CHECKING:
 STORED = "stored-start"
 DUE, TAKEN, BYPASSED = (f"{STORED}.{word}" for word in ("due", "taken", "bypassed"))
 STARTING_S = 60.0
-"""After so long, a start that was taken and has not begun its life is believed to have failed."""
+"""The seconds after which a stored start counts as failed if the machine has picked it up but has
+not started the command.
+"""
 
 
 def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spec:
-    """All that precedes the keeper of any start, stored or not.  Returns its whole spec."""
+    """Write the records that must exist before a keeper starts, and return its completed spec.
+
+    Both direct and stored starts use this function.
+    """
     name, spec, is_setup = request["name"], request["spec"], request["is_setup"]
     login = inherited_variables()
     folder = directories.folder(name)
@@ -86,21 +91,24 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
 
 
 def prepare(directories: NodeDirectories, name: str, tags: dict[str, str]) -> None:
-    """Make the directory of a machine that is queued.  Raises OSError."""
+    """Create the node directory of a machine that is still queued.  Raises OSError."""
     directories.claim(name, tags, None)
     directories.release(name)
     write_anew(os.path.join(directories.folder(name), DUE), b"")
 
 
 def store(folder: str, data: bytes) -> None:
-    """Leave this start, unless the machine has begun.  Raises OSError."""
+    """Write the start request to the node's folder, unless the machine has already started.
+
+    Raises OSError.
+    """
     if not has_begun(folder):
         write_anew(os.path.join(folder, SHARED_FILE), b"")
         write_anew(os.path.join(folder, STORED), data, sync=True)
 
 
 def has_begun(folder: str) -> bool:
-    """Whether its machine has done anything there, or may have."""
+    """Return whether the node's machine has used this folder, or may have."""
     return any(os.path.lexists(os.path.join(folder, one)) for one in (TAKEN, BYPASSED, LIFE_FILE))
 
 
@@ -112,8 +120,11 @@ def _unlink(folder: str) -> bool:
 
 
 def withdraw(folder: str, life: int) -> dict[str, Any]:
-    """No life up to this one starts afterwards, unless `fault` says why the disk has refused that.
-    `is_unused`: none has ever begun there.  Otherwise `life` and `digest` are of the latest."""
+    """Delete the stored start request, and prevent all lives up to number `life` from starting.
+
+    In the result, `fault` describes a disk error that prevented this, and `is_unused` is true if no
+    life has ever begun in the folder.  `life` and `digest` identify the latest life, if any.
+    """
     fault = ""
     try:
         _unlink(folder)  # First, because that also works above a quota.
@@ -127,14 +138,21 @@ def withdraw(folder: str, life: int) -> dict[str, Any]:
 
 
 def bypass(folder: str) -> bool:
-    """On the login host, once a reconciler has attached to the machine.  True: the start is still
-    stored, so the machine does not see this folder."""
+    """Record that a reconciler has reached the machine directly, and delete the stored start.
+
+    This runs on the login host.  Returns True if the start was still stored, which shows that the
+    machine cannot see this folder.
+    """
     replace_file(os.path.join(folder, BYPASSED), b"")
     return _unlink(folder)
 
 
 def corrected(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
-    """`shared_directories.outcome`, for a folder that may be older than its machine."""
+    """Adjust a result of `shared_directories.outcome` for a folder that holds a stored start.
+
+    Such a folder is created before its machine, so its existence does not prove that the machine
+    used it.
+    """
 
     def has(name: str) -> bool:
         return os.path.lexists(os.path.join(folder, name))
@@ -149,7 +167,11 @@ def corrected(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
 
 
 def is_starting(folder: str) -> bool:
-    """On the machine, for a reconciler that is about to start the life itself."""
+    """Return whether the machine is in the middle of running its stored start request.
+
+    This runs on the machine when a reconciler is about to start the life itself, so a request that
+    has not been picked up yet is deleted.
+    """
     if _unlink(folder):
         _begin_allocation(folder)
     with suppress(FileNotFoundError):
@@ -160,14 +182,17 @@ def is_starting(folder: str) -> bool:
 
 
 def _begin_allocation(folder: str) -> None:
-    """The age of this file is that of the machine, which must not include the time in the queue."""
+    """Touch the record that gives the machine's age, so that the age excludes time in the queue."""
     with suppress(OSError):
         os.utime(os.path.join(folder, RECORD_FILE))
 
 
 def main() -> NoReturn:
-    """Keep the node.  Standard input has the request, then its `env` and `secrets`, and then the
-    end of the machine's wall time in seconds since 1970, each as one line."""
+    """Run a stored start request, and become the node's keeper.
+
+    Standard input has three lines: the request, its `env` and `secrets`, and the end of the
+    machine's wall time in seconds since 1970.
+    """
     request, private, ends = sys.stdin.buffer.read().split(b"\n")[:3]
     request, private = json.loads(request), json.loads(private)
     directories, spec = NodeDirectories(None), request["spec"]
@@ -176,7 +201,7 @@ def main() -> NoReturn:
     if directories.has_lived(request["name"]):
         os._exit(0)
     _begin_allocation(folder)
-    with suppress(ValueError):  # It has none.
+    with suppress(ValueError):  # The machine has no wall time.
         plan_stop(folder, last_stop(float(ends) - time.time(), spec["stop_time"]))
     address = {"CLUSTER_RECONCILER_ADDRESS": socket.gethostname()}
     spec.update(env={**address, **spec["env"], **private["env"]}, secrets=private["secrets"])
@@ -190,7 +215,7 @@ def main() -> NoReturn:
             use_workdir(folder, spec["workdir"], spec["in_place"])
         with directories.in_use(request["name"]):
             deliver_deferred(folder, directories.work(request["name"]))
-            os.utime(os.path.join(folder, TAKEN))  # That may have taken long.
+            os.utime(os.path.join(folder, TAKEN))  # The delivery may have taken long.
         spec = prepare_keeper(directories, request)
     except OSError as error:
         end = new_end(spec["life"]["number"], "start", f"the command cannot be started: {error}")

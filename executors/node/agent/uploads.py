@@ -1,4 +1,4 @@
-"""Takes a tree of code or inputs for a node.  `remote/agent/upload.py` is the other end.
+"""Receives the code or inputs of a node.  `remote/agent/upload.py` is the other end.
 
 The nodes of one run on a shared host have one cache, `ROOT/cache/RUN`.  Elsewhere a machine has one
 node, and the files only pass through `NODE/incoming`.  On a shared disk the code then stays for
@@ -35,9 +35,12 @@ NEWS_S = 0.5
 
 
 class Upload:
-    """One request, with the `name` of a node, the `kind` and `version` of its tree, `cache`, and
-    perhaps the run whose `shared_code` it uses.  With `may_defer`, the node is still queued.
-    Methods raise OSError."""
+    """Receives one upload of code or inputs, and delivers it to a node's working folder.
+
+    The request has the node's `name`, the tree's `kind` and `version`, and the `cache` to use.
+    `shared_code` may name the run whose shared code it uses, and `may_defer` means that the node is
+    still queued.  Methods raise OSError.
+    """
 
     def __init__(self, directories: NodeDirectories, request: dict[str, Any]) -> None:
         self._directories, self._request = directories, request
@@ -46,7 +49,9 @@ class Upload:
         self._is_receiving = False
 
     def take_inline(self) -> dict[str, str]:
-        """From the request's `stream`.  If that lacks content, `wanted` says which."""
+        """Receive the upload from the request's `stream`.  If file content is missing from the
+        stream, return a request for it as `wanted`.
+        """
         answer: list[bytes] = []
         try:
             self._take([base64.b64decode(self._request["stream"])], answer.append)
@@ -55,7 +60,8 @@ class Upload:
         return {}
 
     def take_from(self, peer: Peer) -> None:
-        """A last section has a block for each bit of progress, and ends when the tree stands."""
+        """Receive the upload from `peer`, and send progress reports until all files are
+        delivered."""
         start_new_thread(self._tell_news, (peer,))
         self._take(peer.pieces(), peer.write)
         self._is_receiving = False
@@ -90,7 +96,10 @@ class Upload:
                 empty(at)
 
     def _receive(self, receiver: Receiver, reader: Reader, write: Callable[[bytes], None]) -> None:
-        """The receiver's memory is free again for the delivery."""
+        """Request the missing files and receive them.
+
+        This is a separate method so that the receiver's memory is freed before the delivery.
+        """
         for block in receiver.request():
             write(block)
         self._is_receiving = True
@@ -99,7 +108,10 @@ class Upload:
             raise error
 
     def _tell_news(self, peer: Peer) -> None:
-        """Beats also come while a disk hangs, so they must not count as progress."""
+        """Send a block to `peer` whenever the upload has made progress.
+
+        Heartbeats cannot show progress, because they continue while a disk hangs.
+        """
         told: object = None
         with suppress(OSError):
             while True:
@@ -114,26 +126,31 @@ class Upload:
 
 
 def cache_of(directories: NodeDirectories, run: str) -> str:
-    """The folder of a shared cache."""
+    """Return the path of the upload cache that the nodes of `run` share."""
     return os.path.join(directories.folder(CACHES), run)
 
 
 class Caches:
-    """The shared caches that an agent uses.  One stays while an agent holds it, or while its run
-    has a node here, so it outlasts both the pause between two tasks and a reconciler."""
+    """Tracks the shared upload caches that an agent uses.
+
+    A cache is kept while an agent holds it or its run has a node on this host.  It therefore
+    survives the pause between two tasks, and a restart of the reconciler.
+    """
 
     def __init__(self) -> None:
         self._held: dict[str, int] = {}
 
     def hold(self, directories: NodeDirectories, run: str) -> None:
-        """Raises OSError."""
+        """Create the run's cache if necessary, and lock it against removal.  Raises OSError."""
         if run and run not in self._held:
             os.makedirs(folder := cache_of(directories, run), 0o700, exist_ok=True)
             self._held[run] = os.open(os.path.join(folder, HELD), os.O_RDWR | os.O_CREAT, 0o600)
             fcntl.flock(self._held[run], fcntl.LOCK_SH)
 
     def leave(self, directories: NodeDirectories) -> None:
-        """Remove all that are not needed, also those that a killed reconciler has left."""
+        """Release this agent's caches, and remove all unused ones, even those of killed
+        reconcilers.
+        """
         for descriptor in self._held.values():
             os.close(descriptor)
         with suppress(OSError):
@@ -151,5 +168,5 @@ class Caches:
 
 
 def run_of(tags: dict[str, str]) -> str:
-    """The name of the cache for a node with these tags."""
+    """Return "OWNER-RUN" from a node's tags, which is the name of its run's cache."""
     return "-".join(str(tags.get(f"cluster-reconciler-{key}")) for key in ("owner", "run"))

@@ -1,4 +1,4 @@
-"""Measures what nodes use.  It looks from outside, so their keepers may be of any release."""
+"""Measures the CPU, memory and GPU usage of nodes.  Keepers take no part, so any release works."""
 
 from __future__ import annotations
 
@@ -21,9 +21,13 @@ if TYPE_CHECKING:
     Message = Dict[str, Any]
 
 WALKED_BYTES_MAX = 2 * 1024**3
-"""Of one node.  To tell shared pages from own ones, the kernel walks through them all."""
+"""How much of a node's memory is examined for shared pages.  The kernel has to walk through every
+page, which is slow.
+"""
 SMALL_BYTES = 16 * 1024**2
-"""A node with less is not worth that walk: hundreds of shells would double the cost of a round."""
+"""The memory size below which a node's shared pages are not examined.  Hundreds of small shells
+would double the cost of a measurement.
+"""
 _PSS = rb"(?m)^Pss:\s+(\d+) kB"
 _DRIVERS = "/dev/nvidiactl", "/dev/kfd"
 
@@ -32,21 +36,24 @@ class _Process(NamedTuple):
     parent: int
     ticks: int
     ticks_of_ended: int
-    """Of the children that it has collected, and theirs."""
+    """The CPU ticks of the children that the process has reaped, and of their descendants."""
     resident: int
     started: int
-    """In ticks since the boot."""
+    """The start time of the process, in clock ticks since boot."""
     is_running: bool
     loses_children: bool
-    """It ignores SIGCHLD, so the kernel adds the time of its ended children to no counter."""
+    """Whether the process ignores SIGCHLD, so that the CPU time of its exited children is lost."""
 
 
 def measure(keepers: Mapping[str, int | None], gpu_seconds: float, *, is_alone: bool) -> Message:
-    """`keepers`: by the folder of each node, the pid that its keeper had.
+    """Measure the CPU, memory and GPU usage of the given nodes.
 
-    `is_alone`: the node has all GPUs that this process may use.  `nvidia-smi` gets `gpu_seconds` to
-    answer, and with 0 it is not asked.  A node's `uuids` are None if it has all `loads`.  These are
-    left out if there may be devices that cannot be asked.
+    `keepers` maps each node's folder to the last known pid of its keeper.  `is_alone` means that
+    the node owns all GPUs that this process may use.  `gpu_seconds` is the timeout for
+    `nvidia-smi`, and 0 skips it.
+
+    In the result, a node's `uuids` is None if all devices in `loads` belong to it.  `loads` is
+    omitted if the machine may have devices that cannot be queried.
     """
     answer: Message = {"at": time.monotonic(), "nodes": _of_processes(keepers)}
     # Slurm may show a job the devices of other jobs, but names only its own.
@@ -78,7 +85,11 @@ def _is_within(limit: str | None, uuid: str, index: str) -> bool:
 
 
 def _of_processes(keepers: Mapping[str, int | None]) -> dict[str, Message]:
-    """What is below a keeper counts, and what has the node's mark, such as a command of `exec`."""
+    """Return the CPU time and memory of each node, by its folder.
+
+    A node's processes are its keeper's descendants and all processes that have its marker variable,
+    such as commands of `exec`.
+    """
     every = _all_processes()
     below: dict[int, list[int]] = {}
     for pid, process in every.items():
@@ -128,7 +139,10 @@ def _all_processes() -> dict[int, _Process]:
 
 
 def _is_in(pid: int, folder: str) -> bool:
-    """A keeper works in its node's folder.  A later process with its pid does not."""
+    """Return whether the process's working directory is `folder`.
+
+    This distinguishes a node's keeper from a later process with the same pid.
+    """
     with suppress(OSError):
         return os.path.samefile(f"/proc/{pid}/cwd", folder)
     return False
@@ -144,8 +158,11 @@ def _with_descendants(pids: Iterable[int], below: Mapping[int, list[int]]) -> se
 
 
 def _memory(resident: Mapping[int, int]) -> int:
-    """A page that several processes share counts once.  Beyond `WALKED_BYTES_MAX` the others are
-    taken to share as much as the last one that was read: such processes are mostly workers."""
+    """Return the total memory of the processes in bytes, counting shared pages once.
+
+    Processes beyond `WALKED_BYTES_MAX` are assumed to share the same fraction as the last one
+    examined, because they are usually identical workers.
+    """
     if len(resident) < 2 or sum(resident.values()) < SMALL_BYTES:
         return sum(resident.values())
     total, walked, share = 0.0, 0, 1.0

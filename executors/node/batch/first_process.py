@@ -33,13 +33,18 @@ import time
 
 PREFIX, VARIABLE = "cluster-reconciler", "CLUSTER_RECONCILER_FIRST_PROCESS"
 GIVEN_BACK, UNATTENDED, TERMINATED = 0, 75, 143
-"""Its exit codes: its command had ended, no reconciler came, or it got TERM."""
+"""The exit codes of the first process: the node's command had ended, no reconciler connected in
+time, or the process received SIGTERM.
+"""
 ALONE = "no reconciler was there"
-"""In its last words, unless it got TERM."""
+"""The text in the termination message of a first process that timed out."""
 
 
 class FirstProcess:
-    """Its connections are known by their descriptors."""
+    """Keeps a job or pod alive, and starts commands in it for the peers that connect.
+
+    Peers are identified by their file descriptors.
+    """
 
     def __init__(self, name: str, timeout: float, note: str = "") -> None:
         self.note = note
@@ -63,7 +68,7 @@ class FirstProcess:
         self.is_ending, self.result = False, 0
 
     def serve(self) -> int:
-        """Returns the exit code."""
+        """Serve peers until the machine is no longer needed, and return the exit code."""
         woken, wake = os.pipe()
         os.set_blocking(wake, False)
         _signal.set_wakeup_fd(wake)
@@ -93,11 +98,14 @@ class FirstProcess:
         return TERMINATED if self.is_ending else 0 if self.note else self.result or self.code
 
     def end(self, *_: object) -> None:
-        """Handles a signal."""
+        """Handle a termination signal by marking the machine as shutting down."""
         self.is_ending = True
 
     def time_left(self) -> float:
-        """Also tells keepers and agents when the machine ends."""
+        """Return the seconds until this process should exit.
+
+        If the machine is shutting down, first notify the connected keepers and agents.
+        """
         for peer in self.roles.keys() - self.told if self.is_ending else ():
             self.told.add(peer)
             self.send(peer, b"e")
@@ -112,7 +120,7 @@ class FirstProcess:
         return 0 if self.is_ending else until + self.more - time.monotonic()
 
     def accept(self) -> None:
-        """Only from this user."""
+        """Accept a new connection, and close it again if it comes from another user."""
         peer = _socket.socket(fileno=self.listener._accept()[0])  # type: ignore[attr-defined]
         facts = peer.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, 12)
         if memoryview(facts).cast("I")[1] == os.geteuid():
@@ -121,7 +129,7 @@ class FirstProcess:
             peer.close()
 
     def read(self, peer: int) -> None:
-        """One packet."""
+        """Read one packet from `peer` and act on it."""
         data, extra, _, _ = self.peers[peer].recvmsg(1 << 18, 64, _socket.MSG_CMSG_CLOEXEC)
         streams = [one for _, _, packed in extra for one in memoryview(packed).cast("i")]
         try:
@@ -153,7 +161,11 @@ class FirstProcess:
                 os.close(stream)
 
     def note_wait(self) -> None:
-        """In place, so that neither a kill nor a full disk leaves the file empty."""
+        """Save the current timeout, for the process that replaces this one if the container
+        restarts.
+
+        The file is overwritten in place, so that neither a kill nor a full disk leaves it empty.
+        """
         try:
             with open(os.open(self.note, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
                 file.write(b"%24.1f" % (min(self.timeout, self.most) + self.more))
@@ -161,7 +173,7 @@ class FirstProcess:
             pass
 
     def start(self, words: "list[bytes]", streams: "list[int]") -> int:
-        """Returns the pid."""
+        """Start the command `words` with the given standard streams, and return its pid."""
         if pid := os.fork():
             return pid
         try:
@@ -177,7 +189,9 @@ class FirstProcess:
             os._exit(127)
 
     def reap(self) -> None:
-        """As process 1 it also gets all orphans."""
+        """Reap exited children, including adopted orphans, and send commands' exit codes to their
+        peers.
+        """
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             pid, status = ended
             for peer in [one for one in self.commands if self.commands[one] == pid]:
@@ -185,14 +199,16 @@ class FirstProcess:
                 self.send(peer, b"%d" % (128 + status % 128 if status % 128 else status >> 8))
 
     def send(self, peer: int, data: bytes) -> None:
-        """A peer that has gone is noticed by `read`."""
+        """Send a packet without blocking.  Errors are ignored, because `read` notices a
+        lost peer."""
         try:  # noqa: SIM105 - contextlib loads slowly
             self.peers[peer].send(data, _socket.MSG_DONTWAIT)
         except OSError:
             pass
 
     def drop(self, peer: int) -> None:
-        """A command ends with the step that has brought it."""
+        """Close the connection to `peer`, and send SIGHUP to the command that it started,
+        if any."""
         self.told.discard(peer)
         if self.roles.pop(peer, None) == b"r":
             self.left_at = time.monotonic()

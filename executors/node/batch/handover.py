@@ -1,6 +1,7 @@
-"""Has the machine's first process run a command with the three streams of this process, and ends
-with that command's exit code.  `first_process.py` describes what they say.  It imports only what is
-built into Python: `os` alone would add a sixth to its start.
+"""Asks the machine's first process to run a command with the standard streams of this process.
+
+This program exits with the command's exit code.  `first_process.py` describes the protocol.  Only
+built-in modules are imported, because `os` alone would add a sixth to the startup time.
 """
 
 import _socket
@@ -9,11 +10,14 @@ import sys
 import time
 
 WAIT_S = 20.0
-"""A step can start before the batch script does."""
+"""How long to wait for the first process.  A Slurm step can start before the batch script."""
 
 
 def connect(name: str) -> "_socket.socket | None":
-    """To this user's first process with this name.  Anybody can make a socket that looks alike."""
+    """Connect to the first process called `name`, or return None if it is not listening.
+
+    The socket's owner is checked, because any user can create a socket with a matching name.
+    """
     job = posix.environ.get(b"SLURM_JOB_ID", b"")
     start = b"/".join([b"@cluster-reconciler", job, name.encode(), b""])
     with open("/proc/net/unix", "rb") as table:
@@ -31,7 +35,7 @@ def connect(name: str) -> "_socket.socket | None":
 
 
 def hand_over(name: str, words: "list[str]") -> "int | str":
-    """Returns the exit code, or why there is none."""
+    """Run the command through the first process, and return its exit code or an error message."""
     began = time.monotonic()
     while (first := connect(name)) is None:
         if (waited := time.monotonic() - began) > WAIT_S:

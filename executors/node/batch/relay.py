@@ -21,44 +21,51 @@ from enum import IntEnum
 from typing import IO, Callable, Iterator, NoReturn
 
 GREETING = b"\ncluster-reconciler relays\n"
-"""Frames follow it.  Login scripts print before it."""
+"""The marker that separates the output of login scripts from the relay's first frame."""
 HEADER = struct.Struct("!IBI")
-"""The program's number, the `Frame`, and the length of the data."""
+"""The header of a frame: the program's number, the `Frame` type, and the length of the data."""
 PIECE_BYTES = 64 * 1024
 TURN_BYTES = 16 * 1024
-"""While the connection is full, each program may send so much in its turn."""
+"""The number of bytes that each program may send per turn while the connection is congested."""
 GATHER_S = 0.002
-"""The pause after a small piece.  `srun` writes 1 kB at a time, and each frame costs CPU time."""
+"""The pause after a small read, to let output accumulate.  `srun` writes 1 kB at a time, and each
+frame costs CPU time.
+"""
 SILENCE_S, END_S = 60.0, 1.0
 
 
 class Frame(IntEnum):
-    """No data ends a stream."""
+    """The types of frame in the relay protocol.  An empty input or output frame ends that
+    stream."""
 
     PING = 0
-    """It is sent back."""
+    """A liveness check, which the relay echoes."""
     START = 1
-    """JSON with `words`, `unset` and `room`.  The answer has the errno, or no data."""
+    """Starts a program.  The data is JSON with `words`, `unset` and `room`.  The answer is empty on
+    success, and otherwise has the errno.
+    """
     INPUT = 2
     SAME_INPUT = 3
-    """Input that many programs get.  Without data: that of the last such frame."""
+    """Input that many programs receive.  An empty frame repeats the data of the previous one."""
     ROOM = 4
-    """So many more bytes of STDOUT may be sent."""
+    """Allows the relay to send the given number of further bytes of standard output."""
     KILL = 5
-    """The last frame of each program."""
+    """Kills the program and frees its resources.  It is the last frame sent for each program."""
     STDOUT = 6
     STDERR = 7
     EXIT = 8
-    """It comes behind all of STDOUT, so that a break cannot pass for the end of that."""
+    """Carries the exit code.  It follows all standard output, so that a broken connection is not
+    mistaken for the end of the output.
+    """
 
 
 def framed(number: int, kind: Frame, data: bytes = b"") -> bytes:
-    """One frame."""
+    """Encode one frame for the program with this number."""
     return HEADER.pack(number, kind, len(data)) + data
 
 
 def take_frames(unread: bytearray) -> Iterator[tuple[int, int, bytes]]:
-    """Remove those that are complete."""
+    """Remove each complete frame from the buffer, and yield its program number, type and data."""
     while len(unread) >= HEADER.size:
         number, kind, size = HEADER.unpack_from(unread)
         if len(unread) < (end := HEADER.size + size):
@@ -70,7 +77,7 @@ def take_frames(unread: bytearray) -> Iterator[tuple[int, int, bytes]]:
 
 def main() -> NoReturn:
     """Serve the reconciler on standard input and output."""
-    with suppress(OSError, ValueError):  # Each program takes three.
+    with suppress(OSError, ValueError):  # Each program needs three descriptors.
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65_536), hard))
     relay = Relay(loop := asyncio.new_event_loop())
@@ -87,7 +94,7 @@ class _Writer:
     def __init__(self, loop: asyncio.AbstractEventLoop, pipe: IO[bytes]) -> None:
         self._loop, self._pipe, self.unsent, self._closes = loop, pipe, bytearray(), False
         self.waiting: deque[Callable[[], None]] = deque()
-        """Each is called in its turn, when nothing is unsent."""
+        """Callbacks that are called in order once the send buffer is empty."""
         os.set_blocking(pipe.fileno(), False)
 
     def write(self, data: bytes = b"") -> None:
@@ -187,7 +194,9 @@ class _Program:
 
 
 class Relay:
-    """It stops the loop when the connection ends or is silent."""
+    """Runs programs for the reconciler and forwards their streams.  It stops the event loop when
+    the connection closes or times out.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop, self._up = loop, _Writer(loop, open(1, "wb", 0))  # noqa: SIM115
@@ -202,7 +211,8 @@ class Relay:
         self._up.write(GREETING)
 
     def end_all(self) -> None:
-        """They may still pass their last input on."""
+        """Close the input of all programs, give them `END_S` seconds to finish, and then
+        kill them."""
         for program in self._programs.values():
             program.input.close(at_once=True)
         until = time.monotonic() + END_S

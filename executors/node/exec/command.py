@@ -1,4 +1,4 @@
-"""The command of an `exec`, below three processes:
+"""Runs the command of an `exec` under a chain of three processes:
 
     exec process  passes input and output on, and may be blocked by a slow client
     porter        enters the keeper's namespaces, after which a process cannot have threads
@@ -38,14 +38,17 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.exec.main import Client, Order
 
 KILL_AFTER_S = 1.0
-"""From TERM to KILL.  The node's stop time is for its own command."""
+"""The seconds from SIGTERM to SIGKILL.  The node's stop time applies only to its own command."""
 REST_BYTES_MAX = 2 * 1024 * 1024
-"""More than can wait in the pipes when a command ends."""
+"""The limit on output forwarded after a command has exited.  It exceeds what the pipes can hold."""
 END_OF_FILE = b"\x04"
 
 
 def run(order: Order, client: Client) -> int:
-    """Returns the exit code.  Raises OSError, and what the client does."""
+    """Run the requested command, connect its streams to the client, and return its exit code.
+
+    Raises OSError, and Ended if the node ends or the client disconnects.
+    """
     if order["terminal"]:
         master, slave = _new_terminal()
         _resize(master, order["terminal"])
@@ -116,8 +119,11 @@ def _resize(terminal: int, size: bytes) -> None:
 
 
 def _pass_on_output(client: Client, outputs: dict[int, Kind], reaper: socket.socket) -> None:
-    """Until the reaper is done and nothing waits.  The outputs need not end, nor fall silent: what
-    the command leaves running may have them."""
+    """Forward the command's output until it has exited and no more output is pending.
+
+    This does not wait for the end of the streams, because background processes may keep them open
+    and go on writing.
+    """
     rest = REST_BYTES_MAX
     while rest > 0:
         client.wait_for([*outputs, reaper.fileno()])
@@ -137,8 +143,11 @@ def _pass_on_output(client: Client, outputs: dict[int, Kind], reaper: socket.soc
 
 
 def _enter_namespaces(keeper: int) -> None:
-    """Only with its own /proc, where the reaper looks for processes.  If the keeper has just ended,
-    the command runs outside, as between two lives."""
+    """Join the user, pid and mount namespaces of the keeper with this pid.
+
+    This is skipped unless the keeper has its own /proc, where the reaper looks for processes.  If
+    the keeper has just exited, the command runs outside, as it does between two lives.
+    """
     with suppress(OSError, ImportError):
         theirs = {
             kind: os.open(f"/proc/{keeper}/ns/{kind}", os.O_RDONLY)
@@ -157,9 +166,9 @@ class _Reaper:
     def __init__(
         self, order: Order, streams: list[int], pipes: list[int], exec_process: socket.socket
     ) -> None:
-        """Start the command with these streams.  `pipes` are the other ends of its outputs."""
+        """Start the command with these streams.  `pipes` are the read ends of its output pipes."""
         self._loop, self._record = Loop(), Record(order["folder"])
-        self._processes = Processes("")  # No mark, which would name the whole node.
+        self._processes = Processes("")  # The node's marker would match all its processes.
         self._pipes, self._exec_process, self._runs = pipes, exec_process, True
         has_begun, begins = os.pipe()
         self._pid = _fork(lambda: _become(order, streams, self._record.key))
@@ -168,7 +177,8 @@ class _Reaper:
         os.read(has_begun, 1)  # Before its exec, a signal would be lost.
 
     def guard(self) -> None:
-        """Until no process is left."""
+        """Supervise the command's processes until all have exited, and kill them if the
+        node ends."""
         loop, processes = self._loop, self._processes
         processes.on_end(self._pid, self._report)
         loop.watch(self._exec_process.fileno(), self._take_signal)
@@ -201,7 +211,11 @@ class _Reaper:
                 os.killpg(self._pid, number)
 
     def _discard(self, pipe: int) -> None:
-        """`nohup` leaves a pipe as it is, and without a reader the next line would be fatal."""
+        """Read and discard output after the client has disconnected.
+
+        `nohup` does not redirect a pipe, so without a reader the command would die at its next
+        write.
+        """
         with suppress(BlockingIOError):
             os.set_blocking(pipe, False)
             if not os.read(pipe, DATA_BYTES_MAX):

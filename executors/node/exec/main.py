@@ -29,47 +29,55 @@ from cluster_reconciler.executors.node.frames import (
 
 CONNECT_S = 10.0
 FRAME_S = 0.5
-"""After TERM, the client has so long to take the rest of a frame."""
+"""The seconds that the client has after SIGTERM to read the rest of a partly sent frame."""
 
 
 class Order(TypedDict, total=False):
-    """It has secrets, so it is never written to the disk."""
+    """The request that an exec process serves.  It has secrets, so it is never written to disk."""
 
     t: Literal["run", "connect", "read", "write", "sync"]
     folder: str
     work: str
-    """Where commands start."""
+    """The working folder in which commands start."""
     port: int
     path: bytes
     name: str
-    """Of a sync, in hex.  See `inside.Sync`, also for the next."""
+    """The name of the file or folder that a sync receives, in hex.  See `inside.Sync`, which also
+    explains `is_lenient`.
+    """
     is_lenient: bool
     words: list[bytes]
     terminal: bytes | None
-    """Its `frames.SIZE`."""
+    """The terminal's size, packed as `frames.SIZE`, or None to run without a terminal."""
     env: dict[str, str]
     is_remote: bool
-    """The exec process is a child of the agent.  The variables of its login lie beneath `env`."""
+    """Whether the exec process is a child of the agent.  The command then inherits the login's
+    environment, with `env` on top.
+    """
     open_files: int | None
     keeper: int | None
     """The pid of a keeper whose namespaces a command enters."""
     note: str
-    """For standard error."""
+    """A message to print on the client's standard error before the command starts."""
 
 
 class Ended(BaseException):
-    """The node ends, or the client has left."""
+    """Raised when the node ends or the client disconnects."""
 
 
 class Client:
-    """One thread reads `frames`, and the main thread sends."""
+    """The exec process's connection to its client.  One thread reads `frames`, and the main thread
+    sends.
+    """
 
     def __init__(self, connection: socket.socket) -> None:
         self.connection, self.frames = connection, frames_of(connection)
         self._is_between_frames, self._is_ending = True, False
 
     def input(self) -> Iterator[bytes]:
-        """Each DATA up to END.  Raises Ended."""
+        """Yield the data of each DATA frame up to the next END.  Raises Ended if the client
+        disconnects.
+        """
         for kind, data in self.frames:
             if kind == Kind.END:
                 return
@@ -78,7 +86,7 @@ class Client:
         raise Ended
 
     def send(self, kind: Kind, data: bytes) -> None:
-        """Blocks while the client reads nothing.  Raises Ended."""
+        """Send a frame to the client, blocking while the socket is full.  Raises Ended."""
         self._is_between_frames = False
         try:
             self.connection.sendall(framed(kind, data))
@@ -90,8 +98,11 @@ class Client:
             raise Ended
 
     def end(self, number: int, _frame: object) -> None:
-        """The handler of TERM.  Inside `send` nobody knows how much of the frame is out, so
-        it waits for the end of that.  Raises Ended."""
+        """Handle SIGTERM by raising Ended.
+
+        During `send`, an unknown part of the frame has been written, so the exception is delayed
+        until the frame is complete or `FRAME_S` has passed.
+        """
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The clean-up must not be cut short.
         if self._is_between_frames or number == signal.SIGALRM:
             raise Ended
@@ -100,21 +111,23 @@ class Client:
         signal.setitimer(signal.ITIMER_REAL, FRAME_S)
 
     def wait_for(self, descriptors: list[int]) -> list[int]:
-        """Those that can be read, as soon as there is one.  Raises Ended."""
+        """Wait until some descriptors are readable, and return those.  Raises Ended if the client
+        disconnects.
+        """
         while not (ready := select.select(descriptors, [], [], LOOK_S)[0]):
             if has_left(self.connection):
                 raise Ended
         return ready
 
     def fail(self, reason: str, *, waits: bool = True) -> None:
-        """Send the last frame, if that is possible."""
+        """Send the client a final FAILED frame with `reason`, if that is still possible."""
         with suppress(OSError):
             if self._is_between_frames:
                 self.connection.sendall(failed(reason), 0 if waits else socket.MSG_DONTWAIT)
 
 
 def main() -> NoReturn:
-    """Serve the order on standard input."""
+    """Serve the request that arrives on standard input, then exit."""
     client = Client(socket.socket(fileno=os.dup(0)))
     for number in (0, 1):
         os.dup2(2, number)
@@ -133,7 +146,10 @@ def main() -> NoReturn:
 
 
 def _serve(order: Order, client: Client) -> int:
-    """Each order is sent only the modules that it needs."""
+    """Carry out the request and return its exit code.
+
+    The imports are local, because each kind of request is shipped with only the modules it needs.
+    """
     if order["t"] == "connect":
         return _connect(order["port"], client)
     from cluster_reconciler.executors.node.machine import workdir_of  # noqa: PLC0415
@@ -205,5 +221,5 @@ def _server_at(port: int) -> socket.socket:
 
 
 def not_listening(port: int) -> str:
-    """The reason, for every kind of node."""
+    """Return the error message for a port on which nothing listens.  All providers use it."""
     return f"nothing listens on port {port} of its loopback; start the server, or name its port"

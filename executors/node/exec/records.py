@@ -1,4 +1,4 @@
-"""How the end of a node reaches all that `exec` has started there, and left running.
+"""Stops the processes that `exec` has started on a node when that node ends.
 
 The reaper of each command (see `command.py`) locks a file in FOLDER/visits for as long as it
 has processes, and ends them when that file is gone.  So it needs no reconciler, and any later one
@@ -23,11 +23,13 @@ EXEC_VARIABLE = "CLUSTER_RECONCILER_VISIT"
 END_S = 3.0
 """How long a stop waits for exec sessions."""
 _RECORDS, _STATE_FILE = "visits", "state.json"
-"""The second is the keeper's, whose module is not sent with an exec process."""
+"""The names of the folder of lock files, and of the keeper's state file.  The latter is repeated
+here because the keeper's module is not shipped with an exec process.
+"""
 
 
 class Record:
-    """The reaper's side."""
+    """The lock file that registers a running `exec` command.  Deleting it stops the command."""
 
     def __init__(self, folder: str) -> None:
         self.key = os.urandom(8).hex()
@@ -41,7 +43,10 @@ class Record:
             self._watched = self._path
 
     def is_over(self) -> bool:
-        """Whether the processes must end.  A keeper also stops when its reconciler stays away."""
+        """Return whether the `exec` command must end, because its node was stopped or removed.
+
+        That includes a keeper that stopped because no reconciler returned.
+        """
         try:
             os.lstat(self._watched)
         except OSError as error:
@@ -50,14 +55,17 @@ class Record:
         return state not in (None, self._earlier_end) and not _ends_by_itself(state or {})
 
     def remove(self) -> None:
-        """No process is left."""
+        """Delete the lock file.  Call this once all of the command's processes have exited."""
         with suppress(OSError):
             os.unlink(self._path)
 
 
 def end_commands(*folders: str, is_removed: bool) -> None:
-    """These nodes are stopped; return when the processes have ended.  They outlast the stop that
-    follows a crash on a machine that stays, because that is when people want to look."""
+    """Stop the `exec` commands of the nodes in these folders, and wait for them to exit.
+
+    If a node's own command ended by itself and the machine is kept, they are left running, because
+    users want to investigate after a crash.
+    """
     locks = {}
     with ExitStack() as held:
         for folder in folders:
@@ -91,7 +99,9 @@ def _is_free(lock: int, deadline: float) -> bool:
 
 
 def _last_state(folder: str) -> dict[str, Any] | None:
-    """That of a keeper that has ended or was killed.  None: one runs, or nothing is known."""
+    """Return the last state of the node's keeper if it has exited or was killed, and otherwise
+    None.
+    """
     state = read_record(folder, _STATE_FILE)
     try:
         os.kill(state["pids"]["keeper"], 0)
@@ -103,6 +113,7 @@ def _last_state(folder: str) -> dict[str, Any] | None:
 
 
 def _ends_by_itself(state: dict[str, Any]) -> bool:
-    """Only a life has an `end`."""
+    """Return whether the keeper's state shows a life that ended without being stopped from
+    outside."""
     end = state.get("end")
     return isinstance(end, dict) and end.get("cause") in ("exit", "check", "start", "time_limit")

@@ -37,14 +37,19 @@ PIECE_BYTES = 48 * 1024
 
 
 def _become_exec_process() -> None:
-    """For a new child.  Its program comes with each session, or every keeper would carry it."""
+    """Read the program of an exec process from standard input, and run it in this new child.
+
+    The program is sent with each session, because otherwise every keeper would hold it in memory.
+    """
     close_inherited()
     with open(0, "rb", 0, closefd=False) as stdin:
         exec(eval(stdin.readline()), {})  # noqa: S102, S307 - as `keeper_program.ARGUMENTS`
 
 
 def await_ends(pids: list[int]) -> None:
-    """For a child of the agent, since this blocks."""
+    """Wait up to `END_S` for the processes to exit.  This blocks, so call it in a child of the
+    agent.
+    """
     deadline = time.monotonic() + END_S
     for pid in pids:
         with suppress(OSError):
@@ -54,7 +59,7 @@ def await_ends(pids: list[int]) -> None:
 
 
 class Tunnels:
-    """Nothing here blocks."""
+    """Forwards data between the reconciler and the agent's exec processes, without blocking."""
 
     def __init__(
         self, loop: Loop, reconciler: Connection, answer: Callable[[Message, Message], None]
@@ -62,11 +67,11 @@ class Tunnels:
         self._loop, self._reconciler, self._answer = loop, reconciler, answer
         self._open: dict[str, _Tunnel] = {}
         self._exec_processes: dict[int, str] = {}
-        """The node of each child that has not been collected."""
+        """The node name of each exec process that has not been reaped, by pid."""
         loop.ticks.append(self._tick)
 
     def take(self, request: Message) -> None:
-        """Carry it out.  Raises OSError."""
+        """Handle a request to open, read, write or close a tunnel.  Raises OSError."""
         key, tunnel = request["key"], self._open.get(request["key"])
         if request["do"] == "open":
             pid, descriptor = fork(_become_exec_process)
@@ -85,18 +90,18 @@ class Tunnels:
             self._answer(request, {})
 
     def collected(self, pid: int) -> None:
-        """This child of the agent has ended."""
+        """Forget a child process that the agent has reaped."""
         self._exec_processes.pop(pid, None)
 
     def end(self, name: str) -> list[int]:
-        """Begin to end the exec sessions of this node.  Returns their pids, for `await_ends`."""
+        """Send SIGTERM to the node's exec processes, and return their pids for `await_ends`."""
         pids = [pid for pid, its in self._exec_processes.items() if its == name]
         for pid in pids:
             os.kill(pid, signal.SIGTERM)
         return pids
 
     def _has_room(self) -> bool:
-        """The reports of keepers must not wait behind a copy."""
+        """Return whether more tunnel data can be sent without delaying the reports of keepers."""
         return len(self._reconciler.unsent) < PIECE_BYTES
 
     def _tick(self, _now: float) -> float:
@@ -124,13 +129,14 @@ class Tunnels:
                 data = os.read(tunnel.descriptor, PIECE_BYTES)
             request = tunnel.reads.popleft()
             self._answer(request, {"data": base64.b64encode(data).decode()})
-            self._open[request["key"]] = self._open.pop(request["key"])  # The others come first.
+            # Move this tunnel to the back, so that the others get their turn.
+            self._open[request["key"]] = self._open.pop(request["key"])
 
     def _write(self, tunnel: _Tunnel) -> None:
         first = tunnel.writes[0]
         try:
             first["data"] = first["data"][os.write(tunnel.descriptor, first["data"]) :]
-        except ConnectionError:  # Its last words are still to be read.
+        except ConnectionError:  # The exec process has exited, but its output is still unread.
             first["data"] = b""
         if not first["data"]:
             self._answer(tunnel.writes.popleft(), {})

@@ -1,4 +1,5 @@
-"""Which node holds which GPU of this machine.  All runs and kinds of one user share this ledger.
+"""Records which node holds which GPU of this machine.  All runs of one user share this ledger,
+whatever their providers.
 
     LEDGER/UUID       the latest `Claim` on that device
     LEDGER/UUID.next  the `Reservation` of the group that gets it next; it counts while it is locked
@@ -38,19 +39,30 @@ if TYPE_CHECKING:
     )
 
 VISIBLE, GPUS_FILE, LABEL = "CUDA_VISIBLE_DEVICES", "gpus.json", "cluster-reconciler-gpus"
-"""The label of a container has its UUIDs, with commas between them."""
+"""The environment variable, file and container label that list a node's GPUs.  The label has
+comma-separated UUIDs.
+"""
 LOCK_S, ENGINE_S = 2.0, 1.0
-"""An agent answers nothing meanwhile."""
+"""The timeouts for the ledger's locks and for the container engine.  They are short, because an
+agent answers nothing while it waits.
+"""
 
 
 class Ledger:
-    """Not safe for threads, except `survey`.  Methods raise OSError."""
+    """Claims and reserves GPUs through files that all of this user's runs share.
+
+    Only `survey` is thread-safe.  Methods raise OSError.
+    """
 
     def __init__(self) -> None:
         self._held: dict[str, list[int]] = {}
 
     def survey(self, ask: Ask | None = None) -> Survey:
-        """It may block for a minute.  `ask` is for the devices of another machine."""
+        """Return the machine's GPUs with their holders and reservations.  This may block for a
+        minute.
+
+        Pass `ask` to query the devices of another machine.
+        """
         found, ledger = read(ask or ask_here), _ledger()
         found["limit"] = None if ask else os.environ.get(VISIBLE)
         for device in found["devices"]:
@@ -59,7 +71,9 @@ class Ledger:
         return found
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
-        """Claim and hold all these devices, or none.  A node may take its own again."""
+        """Claim all these GPUs or none, and return whether it succeeded.  A node may reclaim its
+        own.
+        """
         ledger = _ledger()
 
         def are_open() -> bool:
@@ -78,7 +92,10 @@ class Ledger:
         return True
 
     def queue(self, reservation: Reservation, uuids: Sequence[str]) -> None:
-        """Be next at these devices and no others, until `let_go`.  An earlier reservation stays."""
+        """Reserve the next turn on exactly these GPUs, until `let_go` is called.
+
+        An older reservation of another group is not replaced.
+        """
         ledger = _ledger()
         with _locked(ledger, uuids):
             found = {uuid: _reservation(ledger, uuid) or reservation for uuid in uuids}
@@ -86,7 +103,10 @@ class Ledger:
             self._hold(reservation, [os.path.join(ledger, f"{uuid}.next") for uuid in later])
 
     def _hold(self, entry: Claim | Reservation, paths: Sequence[str]) -> None:
-        """A file that has the entry already is not written, so that needs no room on the disk."""
+        """Write the entry to each of the files, and keep them locked.
+
+        A file that already has the entry is not rewritten, so that case works on a full disk.
+        """
         end, held = time.monotonic() + LOCK_S, []
         self.let_go(entry["key"])
         with ExitStack() as undo:
@@ -102,7 +122,8 @@ class Ledger:
         self._held[entry["key"]] = held
 
     def lend(self, key: str, uuids: Sequence[str]) -> None:
-        """Withdraw the claims of a node that runs nothing until it has them again."""
+        """Withdraw an idle node's claims on these GPUs.  It must claim them again before it
+        runs."""
         self.let_go(key)
         ledger = _ledger()
         with _locked(ledger, uuids):
@@ -117,13 +138,16 @@ class Ledger:
         self.lend(key, [uuid for uuid, one in claims.items() if one and one["key"] == key])
 
     def let_go(self, key: str) -> None:
-        """From now on the claim counts only while its node is there."""
+        """Release this process's locks for `key`.  A claim then counts only while its node
+        exists."""
         for descriptor in self._held.pop(key, ()):
             os.close(descriptor)
 
 
 def is_open_to(holder: Holder | None, claim: Claim) -> bool:
-    """Whether the device has no holder but this attempt, or an earlier one that is gone."""
+    """Return whether `claim` may take a GPU: it is free, or held by the same attempt, or by an
+    earlier attempt of the same node that is gone.
+    """
     if holder is None:
         return True
     return holder["key"] == claim["key"] and (
@@ -132,19 +156,22 @@ def is_open_to(holder: Holder | None, claim: Claim) -> bool:
 
 
 def is_before(one: Reservation, other: Reservation) -> bool:
-    """Whether the first is another group's, and has waited longer."""
+    """Return whether the first reservation belongs to another group and is older than `other`."""
     is_earlier = (one["since"], one["key"]) < (other["since"], other["key"])
     return is_earlier and one["key"] != other["key"]
 
 
 def uuids_in(folder: str) -> list[str]:
-    """The devices that the node in this folder was given."""
+    """Return the UUIDs of the GPUs that were assigned to the node in this folder."""
     found = _json_in(os.path.join(folder, GPUS_FILE))
     return [one for one in found if _is_name(one)] if isinstance(found, list) else []
 
 
 def uuids_of(labels: dict[str, str], *, runs: bool) -> list[str]:
-    """The devices that a container holds.  One with lives keeps them while it is stopped."""
+    """Return the UUIDs of the GPUs that a container holds, from its labels.
+
+    A stopped container holds none, unless it is kept between restarts.
+    """
     holds = runs or "cluster-reconciler-lives" in labels
     return [*filter(_is_name, labels.get(LABEL, "").split(","))] if holds else []
 
@@ -154,8 +181,11 @@ def _is_name(text: object) -> bool:
 
 
 def _ledger() -> str:
-    """XDG_STATE_HOME often differs between a terminal and a login without one, so it counts only
-    for a user who cannot write to the home folder."""
+    """Return the path of the ledger's folder.
+
+    XDG_STATE_HOME often differs between interactive and non-interactive logins, so it is used only
+    if the home folder is not writable.
+    """
     home, base = os.path.expanduser("~"), os.environ.get("XDG_STATE_HOME")
     if not base or os.access(home, os.W_OK):
         base = os.path.join(home, ".local", "state")
@@ -182,6 +212,8 @@ def _reservation(ledger: str, uuid: str) -> Reservation | None:
 
 
 def _holder(ledger: str, uuid: str, asking: Claim | None = None) -> Holder | None:
+    """Return the GPU's current holder, or None if the GPU is free or the claim is that of
+    `asking`."""
     path = os.path.join(ledger, uuid)
     # In this order: a process lets go only when its node is there, or never will be.
     is_held, claim = is_locked(path), _claim_on(ledger, uuid)
@@ -214,7 +246,10 @@ def _holder(ledger: str, uuid: str, asking: Claim | None = None) -> Holder | Non
 
 
 def _is_there(claim: Claim, uuid: str, *, is_held: bool = False) -> bool | None:
-    """None: its engine does not answer, which a container may outlive."""
+    """Return whether the node that claimed the GPU still exists.
+
+    Returns None if the container engine does not answer, because a container may outlive it.
+    """
     if (engine := claim["engine"]) is not None:
         is_there = _is_in_engine(engine, claim["home"], uuid)
         return is_there if claim.get("is_made") else bool(is_there)
@@ -228,7 +263,9 @@ def _is_there(claim: Claim, uuid: str, *, is_held: bool = False) -> bool | None:
 
 
 def _is_over(claim: Claim) -> bool:
-    """Whether the node's last life has ended, so that a takeover would only fetch its result."""
+    """Return whether the node's final life has ended, so that a takeover would only fetch its
+    result.
+    """
     with suppress(OSError, LookupError, TypeError):
         if "last" in claim and (life := read_life(claim["home"])) and (end := life["end"]):
             if claim["last"] == "success":

@@ -14,17 +14,25 @@ if TYPE_CHECKING:
 
 FORMAT = "--format=csv,noheader,nounits"
 ANSWER_S = 30.0
-"""Without persistence mode, a healthy machine takes a second or two for each device."""
+"""The timeout for `nvidia-smi`.  Without persistence mode, a healthy machine takes a second or two
+for each device.
+"""
 IDLE_MIB, DESKTOP_SHARE = 1024, 0.25
-"""So much memory may be used on a free device: the driver takes some, and a desktop more."""
+"""How much memory may be in use on a GPU that counts as free: a fixed amount for the driver, or a
+fraction of the total if a display is attached.
+"""
 DESKTOP_MIB = 512
-"""With a display, a program that holds no more than this draws a window, unless it is Python."""
+"""The GPU memory up to which a program other than Python counts as a desktop application, on a GPU
+with a display.
+"""
 
 _DEVICES = "--query-gpu=uuid,index,memory.total,memory.used,display_active,compute_mode,{},name"
 _PROCESSES = "--query-compute-apps=gpu_uuid,pid,used_memory,process_name"
 _LOADS = "--query-gpu=uuid,index,utilization.gpu,memory.used"
 _HELPERS = r"nvidia-cuda-mps-server|gnome-remote-desktop-daemon|Xorg|Xwayland"
-"""They are listed for as long as they run.  An MPS server's clients have rows of their own."""
+"""The background programs that do not make a GPU busy, although `nvidia-smi` always lists them.
+The clients of an MPS server are listed separately.
+"""
 _NUMBER = r"[0-9]{1,12}"
 _UUID = r"GPU-[0-9a-fA-F-]{1,64}"
 _BROKEN = r"\[(GPU is lost|GPU requires reset|Unknown Error)\]|ERR!"
@@ -33,7 +41,7 @@ _NO_FIELD = "is not a valid field to query"
 
 
 def ask_here(query: str, seconds: float | None = None) -> str:
-    """The `Ask` of this machine."""
+    """Run `nvidia-smi` on this machine and return its output.  Raises OSError or TimeoutError."""
     child = subprocess.Popen(
         ["nvidia-smi", query, FORMAT],
         stdin=subprocess.DEVNULL,
@@ -53,7 +61,9 @@ def ask_here(query: str, seconds: float | None = None) -> str:
 
 
 def read(ask: Ask) -> Survey:
-    """The devices, without their holders.  It may block for a minute."""
+    """Query the machine's GPUs, without their holders from the ledger.  This may block for a
+    minute.
+    """
     try:
         listed = ask(_DEVICES.format("mig.mode.current"))
         if _NO_FIELD in listed:  # The driver is older than MIG.  Any other column will do.
@@ -81,7 +91,10 @@ def read(ask: Ask) -> Survey:
 
 
 def loads(ask: Ask) -> list[Load]:
-    """Empty if the machine has no devices that work.  Raises TimeoutError."""
+    """Return the utilization and used memory of each GPU, or an empty list if none works.
+
+    Raises TimeoutError.
+    """
     try:
         rows = _rows(ask(_LOADS), 4)
     except TimeoutError:
@@ -100,14 +113,19 @@ def loads(ask: Ask) -> list[Load]:
 
 
 def _computes(program: str, used: str, *, has_display: bool) -> bool:
-    """Desktop programs open CUDA too.  What they hold still counts in the device's memory."""
+    """Return whether a process on a GPU is a compute job, as opposed to a desktop or helper
+    program.
+
+    Desktop programs open CUDA too.  Their memory still counts towards the device's total use.
+    """
     is_small = bool(re.fullmatch(_NUMBER, used)) and int(used) <= DESKTOP_MIB
     is_window = has_display and is_small and not program.startswith("python")
     return not (is_window or re.fullmatch(_HELPERS, program))
 
 
 def _rows(output: str, columns: int) -> list[list[str]]:
-    """Warnings stand between the rows, and only the last column may contain a comma."""
+    """Parse the CSV rows of `nvidia-smi`, skipping warnings.  Only the last column may have
+    commas."""
     rows = ([cell.strip() for cell in line.split(",", columns - 1)] for line in output.splitlines())
     return [row for row in rows if len(row) == columns and re.fullmatch(_UUID, row[0])]
 
@@ -136,5 +154,5 @@ def _device(*row: str) -> Device:
 
 
 def failed(fault: str, *, lasts: bool = True) -> Survey:
-    """The survey of a machine that shows no devices."""
+    """Return a survey that has no devices, with `fault` as the reason."""
     return {"devices": [], "fault": fault, "lasts": lasts, "limit": None, "is_plain": False}

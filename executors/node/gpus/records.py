@@ -1,62 +1,71 @@
-"""The types of what `ledger.py` and `nvidia_smi.py` tell.  A node never loads this module."""
+"""The types that `ledger.py` and `nvidia_smi.py` return.  A node never loads this module."""
 
 from __future__ import annotations
 
 from typing import Callable, Literal, Optional, Tuple, TypedDict
 
 Ask = Callable[[str], str]
-"""Runs `nvidia-smi` with this query and `FORMAT`, and returns all its output.  The exit code says
-little: one lost device makes it fail beside good rows.  Raises OSError, or TimeoutError."""
+"""A function that runs `nvidia-smi` with a query and `FORMAT`, and returns all its output.
+
+It ignores the exit code, because one lost device makes the program fail although the other rows are
+valid.  It raises OSError or TimeoutError.
+"""
 Load = Tuple[str, str, Optional[int], Optional[int]]
-"""A device's UUID, index, use in percent, and bytes in use.  None: it does not tell."""
+"""A GPU's UUID, index, utilization in percent, and used bytes.  Unreported values are None."""
 
 
 class _ClaimOptions(TypedDict, total=False):
     run: str
-    """The name that commands know its run by."""
+    """The name of the node's run, as it is given on the command line."""
     is_job: bool
     last: Literal["try", "success"]
-    """What is its last life, after which it needs no devices."""
+    """When the node stops needing its GPUs: after the current try, or after a success."""
     is_made: bool
-    """Whether its container existed when this was written."""
+    """Whether the node's container existed when the claim was written."""
     is_blocked: bool
-    """Whether its gang waits for further devices, and cannot lend these."""
+    """Whether the node's gang is waiting for more GPUs, and cannot lend these out meanwhile."""
 
 
 class Claim(_ClaimOptions):
-    """Who wants devices, and how others can tell that it still exists."""
+    """A node's claim on GPUs, with the details that others need to check that the node still
+    exists.
+    """
 
     key: str
-    """The same for all attempts of one node, so that the next one gets the same devices."""
+    """The node's identifier.  All its attempts share it, so that a restart gets the same GPUs."""
     title: str
-    """For people, such as "train-0 of run sweep"."""
+    """The node's name in messages, such as "train-0 of run sweep"."""
     home: str
     """The node's folder, or the name of its container."""
     engine: str | None
-    """For a container: the path of its engine's socket, or "" if that is on another machine."""
+    """The path of the container engine's socket.  It is "" if the engine is on another machine, and
+    None if the node is not a container.
+    """
 
 
 class Holder(TypedDict):
-    """A claim that counts."""
+    """The node that currently has a valid claim on a GPU."""
 
     key: str
     title: str
     home: str
     is_there: bool
-    """False: the device is only reserved for it."""
+    """Whether the holding node exists.  If not, the GPU is only reserved for it."""
     state: Literal["ends", "stays", "blocked", "unattended", "no engine"]
-    """Only one that "ends" frees the device without anybody's help."""
+    """The holder's status.  Only in the state "ends" will the GPU become free without user action.
+    """
     way_out: str
-    """The command that frees it in one of the last three states, if there is one."""
+    """The command that frees the GPU from a "blocked", "unattended" or "no engine" holder, if any.
+    """
 
 
 class Reservation(TypedDict):
-    """A group that has waited long for several devices, and gets them before later jobs do."""
+    """The right of a group that has waited long for several GPUs to get them before later jobs."""
 
     key: str
     title: str
     since: float
-    """When it began to wait, by its reconciler's calendar."""
+    """The time at which the group began to wait, by its reconciler's wall clock."""
 
 
 class Device(TypedDict):
@@ -66,11 +75,11 @@ class Device(TypedDict):
     index: int
     name: str
     memory: int
-    """In MiB.  0: unknown."""
+    """The GPU's total memory in MiB, or 0 if it is unknown."""
     fault: str
-    """Why nobody can have it.  It follows the word "is"."""
+    """Why the GPU is unusable, worded to follow "is", or "" if it is usable."""
     user: str
-    """What shows that somebody computes on it.  That may be its holder."""
+    """Evidence that the GPU is busy, such as "process 123".  The process may be the holder's."""
     holder: Holder | None
     turn: Reservation | None
 
@@ -80,10 +89,10 @@ class Survey(TypedDict):
 
     devices: list[Device]
     fault: str
-    """Why there are none."""
+    """Why no GPUs were found, or "" if some were."""
     lasts: bool
-    """Whether that stays so until somebody acts."""
+    """Whether the `fault` will persist until somebody fixes it."""
     limit: str | None
-    """`VISIBLE` of the reconciler, or of its login."""
+    """The value of CUDA_VISIBLE_DEVICES in the reconciler or its login session, if it is set."""
     is_plain: bool
-    """Whether CUDA, in the order of the PCI bus, gives each device the index that it has here."""
+    """Whether the listed GPU indexes match those that CUDA assigns in PCI bus order."""

@@ -1,4 +1,4 @@
-"""One shell command of a node, in a session of its own, and the words for its end."""
+"""Runs one shell command of a node in its own session, and describes how it ended."""
 
 from __future__ import annotations
 
@@ -45,11 +45,13 @@ _KILL_COUNTS = {
     "memory": "/sys/fs/cgroup/memory{}/memory.oom_control",
     "": "/sys/fs/cgroup{}/memory.events",
 }
-"""By the controllers in /proc/PID/cgroup: versions 1 and 2."""
+"""The files that count out-of-memory kills in cgroup versions 1 and 2, by the controller name in
+/proc/PID/cgroup.
+"""
 
 
 class Shell:
-    """What all commands of a node share."""
+    """The shell, working directory and environment that all commands of a node share."""
 
     def __init__(
         self, loop: Loop, processes: Processes, mask: Mask, directory: str, env: dict[str, str]
@@ -57,12 +59,12 @@ class Shell:
         self.loop, self.processes, self.mask = loop, processes, mask
         self.directory, self.env = directory, env
         self.program = ["/bin/sh"]
-        """With the arguments that come before `-c`."""
+        """The shell's path, followed by the arguments that come before `-c`."""
         self.files_hint = ""
-        """Why the node may lack a file; empty if nothing is known."""
+        """A hint that is added to "No such file" errors, or "" if there is none."""
 
     def choose(self, program: list[str]) -> bool:
-        """Use this shell; False: the node's PATH has none of that name."""
+        """Select `program` as the shell.  Return False if it is not found on the node's PATH."""
         name = program[0]
         for folder in [""] if "/" in name else os.get_exec_path(self.env):
             path = os.path.join(self.directory, folder, os.path.expanduser(name))
@@ -73,12 +75,14 @@ class Shell:
 
 
 class Command:
-    """A running, or ended, command."""
+    """A shell command that the keeper has started, with its exit code and last lines of output."""
 
     def __init__(self, shell: Shell, line: str, stdout: Lines, stderr: Lines) -> None:
-        """Start it.  Raises OSError if the machine gives no process."""
+        """Start the command.  Raises OSError if no process can be created."""
         self.code: int | None = None
-        """Once it has ended; negative: the signal that ended it."""
+        """The exit code, or None while the command runs.  A negative code is the signal that killed
+        it.
+        """
         self._line = shell.mask.text(line)
         self._directory = shell.directory
         leaves_folder = line.lstrip("( \t\n").split()[:1] == ["cd"]
@@ -112,20 +116,24 @@ class Command:
         self._has_run_out_of_memory = was_killed and _memory_kills() > self._earlier_kills
 
     def has_ended(self) -> bool:
-        """Whether its shell has ended.  Processes that it started may still run."""
+        """Return whether the command's shell has exited.  Processes that it started may
+        still run."""
         return self.code is not None
 
     def ran(self) -> float:
-        """For how many seconds its shell has run."""
+        """Return the number of seconds for which the command's shell has run."""
         return min(time.monotonic(), self._ended) - self.begun
 
     def drain(self) -> None:
-        """Read all output until now."""
+        """Read all output that the command has written so far."""
         for pipe in self._pipes:
             pipe.drain()
 
     def discard(self) -> None:
-        """Kill what is left of it, and read no more.  `timeout` makes a group of its own."""
+        """Kill the command's remaining processes, and close its pipes.
+
+        This covers other process groups in its session, such as the one that `timeout` creates.
+        """
         for pid in () if self.has_ended() else descendants(self.pid):
             with suppress(ProcessLookupError, PermissionError):
                 if os.getsid(pid) == self.pid:
@@ -135,7 +143,9 @@ class Command:
             pipe.close()
 
     def cause(self) -> str:
-        """How it ended.  Programs say in their last line why they exit."""
+        """Describe how the command ended.  For an exit, quote its last line, which usually says
+        why.
+        """
         assert self.code is not None, "it has not ended"
         how = how_it_ended(self.code)
         if self._has_run_out_of_memory:
@@ -145,8 +155,10 @@ class Command:
         return exited(self.code, self.ran(), self.last_words())
 
     def last_words(self) -> str:
-        """The last line of standard error, or else of standard output.  Paths in the node's folder
-        are relative, as the command has them."""
+        """Return the last line of standard error, or else of standard output, for an error message.
+
+        Paths inside the node's folder are made relative, as they are in the command.
+        """
         self.drain()
         lines = [as_terminal_shows(text).strip() for text in (*self._last, self._last_error)]
         line = last_words_in(lines, self._line)
@@ -155,14 +167,16 @@ class Command:
         return f"{words}; {self._files_hint}" if misses_a_file and self._files_hint else words
 
     def with_details(self, cause: str) -> str:
-        """The cause, then the command and its last output."""
+        """Return `cause`, followed by the command line and its last lines of output."""
         self.drain()
         return with_details(cause, self._line, map(as_terminal_shows, self._last))
 
 
 def _memory_kills() -> int:
-    """How many processes of our cgroup the kernel has killed for lack of memory.  A container
-    often sees its own cgroup at the root, whatever path /proc gives."""
+    """Return how many processes in our cgroup the kernel has killed for lack of memory.
+
+    A container often sees its own cgroup at the root, whatever path /proc gives.
+    """
     for line in read(os.getpid(), "cgroup").decode(errors="replace").splitlines():
         _, controllers, path = line.split(":", 2)
         if name := _KILL_COUNTS.get(controllers):
@@ -173,8 +187,11 @@ def _memory_kills() -> int:
 
 
 def _spawn(shell: Shell, line: str, out: int, err: int) -> int:
-    """Returns the pid.  `subprocess` uses vfork where it can: after a fork, this process and the
-    child would both fault on each page that they write."""
+    """Start the command line in a new session, and return its pid.
+
+    `subprocess` is used because it calls vfork where it can.  After a fork, both processes would
+    fault on each page that they write.
+    """
 
     def run(words: list[str], directory: str, env: dict[str, str]) -> int:
         child = subprocess.Popen(

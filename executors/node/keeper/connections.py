@@ -1,4 +1,4 @@
-"""The keeper's connections, and which one is attached.  `node/protocol.py` says what they carry."""
+"""Manages the keeper's connections to reconcilers.  `node/protocol.py` defines the messages."""
 
 from __future__ import annotations
 
@@ -29,24 +29,31 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Gap, Hello, State
 
 SOCKET = "sock"
-"""Relative to the node's folder, because a socket's path has at most 108 bytes."""
+"""The path of the keeper's socket.  It is relative to the node's folder, because a socket's path
+has at most 108 bytes.
+"""
 HELLO_S = 6.0
 BEAT_MIN_S = 0.01
 LOOK_S = 1.0
-"""How often a keeper that is alone looks whether its socket is still there."""
+"""The seconds between an unattached keeper's checks that its socket still exists."""
 MESSAGE_BYTES_MAX = 64 * 1024
 BACKLOG = {"t": "backlog"}
 BURST_COST = 12 * 1024 * 1024
 BURST_SPEED = 16
-"""A burst is passed on so many times faster than the steady rate.  Without this limit a flood would
-fill every buffer on the way, ahead of other nodes' reports."""
+"""The maximum rate of a burst of output, as a multiple of the steady rate.  Without this limit, a
+flood would fill every buffer on the way and delay other nodes' reports.
+"""
 FLUSH_S, BUSY_READER_S = 1.0, 10.0
-"""How long the last output waits for its reader: after a stop, and after an end by itself."""
+"""How long an exiting keeper waits for its last output to be read: after a requested stop, and
+after the command ended by itself.
+"""
 
 
 def wake_on_input(descriptor: int) -> None:
-    """Have the kernel send CONT when input comes or ends: a keeper that somebody has paused must
-    still end its node."""
+    """Make the kernel send SIGCONT to this process when the descriptor has input or is closed.
+
+    A keeper that somebody has suspended must still be able to stop its node.
+    """
     with suppress(AttributeError, OSError):  # Only Linux can.
         fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGCONT)
         fcntl.fcntl(descriptor, fcntl.F_SETOWN, os.getpid())
@@ -54,14 +61,14 @@ def wake_on_input(descriptor: int) -> None:
 
 
 class Connection:
-    """Lines of JSON in both directions.  Nothing here blocks."""
+    """A non-blocking connection that exchanges lines of JSON."""
 
     def __init__(
         self, loop: Loop, reads: int, writes: int, handle: Callable[[Connection, Any], None]
     ) -> None:
         self.is_open = True
         self.silence = HELLO_S
-        """It is closed when it says nothing for so long."""
+        """The seconds without input after which the connection is closed."""
         self.was_silent = False
         self.line_max = MESSAGE_BYTES_MAX
         self.unsent = b""
@@ -75,7 +82,8 @@ class Connection:
         loop.ticks.append(self._tick)
 
     def feed(self, data: bytes) -> None:
-        """Take bytes that came.  What is not the protocol ends the connection."""
+        """Handle each complete message in the received bytes.  Invalid input closes the
+        connection."""
         self._heard_at = time.monotonic()
         *lines, self._unread = (self._unread + data).split(b"\n")
         try:
@@ -88,7 +96,7 @@ class Connection:
             self.close()
 
     def send(self, data: bytes = b"") -> None:
-        """Write as much as is taken now, and the rest later."""
+        """Write as much data as the connection accepts now, and buffer the rest."""
         if not self.is_open:
             return
         self.unsent += data
@@ -105,7 +113,9 @@ class Connection:
             self._loop.forget(self._writes, select.POLLOUT)
 
     def beat(self, seconds: float) -> None:
-        """Send an empty line so often, to a reader that says nothing until it wants something."""
+        """Start sending an empty line every `seconds`, as a heartbeat for a reader that sends no
+        pings.
+        """
         beat = Beat(self._writes, b"\n", max(BEAT_MIN_S, seconds), self.send)
         if self._beat is None:
             self._loop.beats.append(self._offer_beat)
@@ -113,19 +123,19 @@ class Connection:
         wake_on_input(self._reads)
 
     def pause(self, is_paused: bool) -> None:
-        """Stop reading, or go on."""
+        """Pause or resume reading from the connection."""
         if is_paused:
             self._loop.forget(self._reads)
         else:
             self._loop.watch(self._reads, self._read)
 
     def refuse(self, reason: str) -> None:
-        """Say why, and close."""
+        """Send a refusal with this reason, and close the connection."""
         self.send(encoded({"t": "refused", "reason": reason}))
         self.close()
 
     def close(self) -> None:
-        """May be called again."""
+        """Close the connection, if it is still open."""
         if self.is_open:
             self.is_open, self.unsent = False, b""
             self._loop.ticks.remove(self._tick)
@@ -150,7 +160,7 @@ class Connection:
 
     def _tick(self, now: float) -> float:
         if self.is_open and now >= self._heard_at + self.silence:
-            self._read()  # It may be this process that stood still.
+            self._read()  # This process, and not the peer, may have been suspended.
             if now >= self._heard_at + self.silence:
                 self.was_silent = True
                 self.close()
@@ -161,10 +171,10 @@ class Connection:
 
 
 class Attachment:
-    """Reports to the connection that is attached, and takes its orders.
+    """Sends the node's state and output to the attached reconciler, and handles its requests.
 
-    A job's end is reported behind all its output, since a reader follows it no further.  If the
-    keeper ends before that, the reader finds both in the node's folder.
+    A job's end is reported after all its output, because the reader stops there.  If the keeper
+    exits before that, the reader finds both in the node's folder.
     """
 
     def __init__(
@@ -178,10 +188,12 @@ class Attachment:
     ) -> None:
         self.orphan_after = orphan_after
         self.hold = 0.0
-        """See `Spec.hold`."""
+        """The current value of `Spec.hold`.  If it is positive, the node runs on without a
+        reconciler.
+        """
         self.asked_to_stop = False
         self.alone_since = NEVER
-        """Since when nobody is attached."""
+        """The time since which no reconciler has been attached, or `NEVER` while one is."""
         self._loop, self._output, self._state = loop, output, state
         self._attached: Connection | None = None
         self._owner, self._epoch = "", 0
@@ -192,20 +204,22 @@ class Attachment:
         self._steady = Allowance(SPOOL_COST if is_job else BURST_COST)
         self._peak = Allowance(COST_A_SECOND, BURST_SPEED * COST_A_SECOND)
         self._is_flooded = False
-        """Lines were dropped before they were sent, and the reader has not caught up since."""
+        """Whether lines were dropped before they were sent, and the reader has not caught up since.
+        """
         loop.ticks.append(self._tick)
 
     @property
     def patience(self) -> float:
-        """How long the node goes on with nobody attached."""
+        """Return the seconds for which the node keeps running with no reconciler attached."""
         return NEVER if self.hold > 0 else self.orphan_after
 
     def connect(self, reads: int, writes: int) -> Connection:
-        """A new connection, which may attach."""
+        """Wrap the descriptors in a connection through which a reconciler can attach."""
         return Connection(self._loop, reads, writes, self._handle)
 
     def listen(self) -> None:
-        """Let others connect, once the node may outlive its first connection.  Raises OSError."""
+        """Open the keeper's socket, if the node may outlive its first connection.  Raises
+        OSError."""
         if self._listens or not self.patience:
             return
         with suppress(FileNotFoundError):
@@ -225,7 +239,8 @@ class Attachment:
         self._listens = True
 
     def is_out_of_reach(self) -> bool:
-        """Whether nobody is attached, and nobody can attach any more."""
+        """Return whether no reconciler is attached and none can attach, because the socket
+        is gone."""
         try:
             if self.alone_since < NEVER:
                 os.lstat(SOCKET)
@@ -234,8 +249,10 @@ class Attachment:
         return False
 
     def send_state(self) -> None:
-        """Report the state, behind the output that came before it.  It overtakes a flood, unless
-        that has ended with the command."""
+        """Send the keeper's state, after the output that preceded it.
+
+        If a running command floods the connection, the state is sent ahead of the pending output.
+        """
         if (attached := self._attached) is not None:
             state = self._state()
             has_exited = state["stage"] == "stopping" and state["code"] is not None
@@ -252,16 +269,18 @@ class Attachment:
             attached.send(encoded(state))
 
     def is_caught_up(self) -> bool:
-        """Whether all output so far has been sent."""
+        """Return whether all output so far has been sent."""
         return self._output.next_piece(self._position) is None
 
     def warn(self, text: str) -> None:
-        """Tell of a fault that does not end the node, unless the reader is far behind."""
+        """Send a warning to the attached reconciler, unless too much data is already waiting to be
+        sent.
+        """
         if self._attached is not None and len(self._attached.unsent) < LINE_BYTES_MAX:
             self._attached.send(encoded({"t": "warning", "text": text}))
 
     def flush(self) -> None:
-        """Wait a while for the reader to take what was sent."""
+        """Wait a limited time for the reconciler to read all pending reports."""
         if (attached := self._attached) is not None:
             self._loop.run_until(
                 lambda: self.asked_to_stop or not self._is_sending(), BUSY_READER_S
@@ -269,7 +288,9 @@ class Attachment:
             self._loop.run_until(lambda: not attached.unsent, FLUSH_S)
 
     def unread(self) -> bytes:
-        """The reports of the latest output, unless somebody is attached and so has them."""
+        """Return the latest output as encoded reports, or b"" if an attached reconciler already has
+        it.
+        """
         if self._attached is not None and self._attached.is_open and not self._owes_state:
             return b""
         self._output.shorten()
@@ -341,7 +362,11 @@ class Attachment:
         )
 
     def _next_piece(self) -> Piece | None:
-        """Memory may have lines that the spool lacks: of the quieter stream, or on a full disk."""
+        """Return the next piece of output to send, from the spool file or from memory.
+
+        Memory may have lines that the spool lacks: those of the quieter stream, or any on a full
+        disk.
+        """
         spooled = self._spool.next_piece(self._position) if self._needs_spool() else None
         return min(filter(None, (spooled, self._output.next_piece(self._position))), default=None)
 
@@ -350,14 +375,16 @@ class Attachment:
         return piece is not None and (self._is_flooded or piece.begin > self._position)
 
     def _send_all(self, connection: Connection) -> None:
-        """All that is in memory."""
+        """Send all unsent output that is in memory, ignoring the rate limits."""
         while connection.is_open:
             piece = self._output.next_piece(self._position)
             if not self._send_piece(connection, piece, time.monotonic()):
                 return
 
     def _send_piece(self, connection: Connection, piece: Piece | None, now: float) -> bool:
-        """False: there is nothing new."""
+        """Send a piece of output, and charge it to the rate limits.  Return False if `piece` is
+        None.
+        """
         if piece is None:
             self._is_flooded = False
             return False

@@ -28,26 +28,32 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
 NAME = "fork-server"
-"""The last word of its command line.  A fork writes `keeper` over it."""
+"""The last word of the fork server's command line.  Each fork overwrites it with `keeper`."""
 ROOM_VARIABLE, ROOM_BYTES = "CLUSTER_RECONCILER_ROOM", 4200
-"""Its first variable, which a fork overwrites with its mark.  A path has at most 4096 bytes."""
+"""The name and size of a padding variable at the start of the fork server's environment.
+
+Each fork overwrites it with its node's marker variable, whose path has at most 4096 bytes.
+"""
 ANSWER = struct.Struct("i")
-"""The first bytes on a keeper's connection: 0 from the keeper, or else an `errno`.  That is
-negative if it comes from a fork, which then ends."""
+"""The format of the status that opens a keeper's connection: 0 on success, or else an `errno`.
+
+The `errno` is negated if it comes from the fork, which then exits.
+"""
 DESCRIPTORS = struct.Struct("2i")
 
 NEW_MOUNTS, NEW_USERS, NEW_PIDS = 0x20000, 0x10000000, 0x20000000
 _SAME_PARENT = 0x8000
 _CLONE = {"x86_64": 56, "aarch64": 220, "riscv64": 220, "ppc64le": 120}
-"""The call's number.  `clone3` has one for all machines, but containers and old kernels lack it.
-Forks were tested on x86_64 only."""
+"""The number of the `clone` system call on each architecture.  `clone3` has the same number
+everywhere, but containers and old kernels lack it.  Forks were tested on x86_64 only.
+"""
 _ALL_AS_SLAVES = 0x4000 | 0x80000
 _NO_SUID_DEVICES_OR_PROGRAMS = 2 | 4 | 8
 _CAPABILITIES_V3 = 0x20080522
 
 
 def main() -> NoReturn:
-    """Serve the socket on standard input, until it or the reconciler ends.
+    """Fork a keeper for each request on standard input, until that closes or the reconciler exits.
 
     The arguments are the flags of the namespaces, and a pidfd of the reconciler or -1.
     """
@@ -77,7 +83,9 @@ def main() -> NoReturn:
 
 class _Forks:
     def __init__(self, namespaces: int) -> None:
-        """Raises if this Python or this machine cannot make them."""
+        """Prepare to call `clone`.  Raises an error if this Python or machine does not support
+        that.
+        """
         import ctypes  # noqa: PLC0415 - some builds of Python lack it
 
         libc = ctypes.PyDLL(None, use_errno=True)  # Its calls keep the interpreter's lock.
@@ -103,9 +111,9 @@ class _Forks:
         self._before_folder = ("keeper".ljust(len(NAME) + 1, "\0") + f"{LEASE_VARIABLE}=").encode()
 
     def start(self, folder: bytes, connection: int, log: int) -> int:
-        """Returns 0, or why there is no fork.
+        """Fork a keeper for the node in `folder`.  Return 0, or the `errno` if the fork failed.
 
-        It runs no hook of `os.register_at_fork`.  Those are for threads and for `random`, and a
+        The hooks of `os.register_at_fork` are not run.  They serve threads and `random`, and a
         keeper has neither.
         """
         pid = self._syscall(self._clone, _SAME_PARENT | self._namespaces, 0, 0, 0, 0)
@@ -139,7 +147,9 @@ class _Forks:
         keep_in_turn(self._mark)
 
     def _furnish_namespaces(self) -> None:
-        """As `unshare --map-current-user --mount-proc --propagation slave` does."""
+        """Set up the new namespaces like `unshare --map-current-user --mount-proc --propagation
+        slave`.
+        """
         if self._namespaces & NEW_USERS:
             user, group = (b"%d %d 1" % (one, one) for one in self._ids)
             for name, text in (("uid_map", user), ("setgroups", b"deny"), ("gid_map", group)):

@@ -1,4 +1,4 @@
-"""The members of a gang whose lives begin while their one job is still queued.
+"""Coordinates the members of a gang that were started while their shared Slurm job was queued.
 
 No reconciler may be there when that job runs.  So it tells them their hosts, and they do through
 their folders on the shared disk what the reconciler does for other gangs:
@@ -22,14 +22,17 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Spec
 
 FOLDERS, HOSTS = "CLUSTER_RECONCILER_GANG_FOLDERS", "CLUSTER_RECONCILER_GANG_HOSTS"
-"""Variables of the job, with a word for each rank."""
+"""The environment variables in which the job lists each rank's node directory and host."""
 AT_START, ALL_AT_START, HAS_FAILED = "at-start", "all-at-start", "gang-has-failed"
 LOOK_S = 1.0
 _ADDRESS, _PEERS = "CLUSTER_RECONCILER_ADDRESS", "CLUSTER_RECONCILER_PEERS"
 
 
 def place(spec: Spec) -> None:
-    """Add what only the job knows.  The hosts that the reconciler did not know are empty."""
+    """Fill in the gang's host addresses in the spec, which are known only once its job runs.
+
+    The reconciler leaves empty entries for the hosts that it did not know.
+    """
     env = spec["env"]
     folders, hosts = env.pop(FOLDERS, "").split(), env.pop(HOSTS, "").split()
     if not ("life" in spec and spec["life"]["in_gang"]):  # The job may outlast `together`.
@@ -45,7 +48,9 @@ def place(spec: Spec) -> None:
 
 
 class Gang:
-    """For the keeper of a member, whose loop calls `tick`."""
+    """Lets a member's keeper wait for the rest of its gang, and notice failures, through shared
+    files.
+    """
 
     def __init__(self, folder: str, names: list[str], life: int) -> None:
         self.has_failed = self._has_told = False
@@ -53,13 +58,14 @@ class Gang:
         self._late = [os.path.join(os.path.dirname(folder), name) for name in names]
 
     def tick(self, now: float) -> float:
-        """See `Loop.ticks`."""
+        """Check periodically whether the gang has failed.  Return the seconds until the
+        next check."""
         if now >= self._look_at:
             self.has_failed, self._look_at = _has(self._folder, HAS_FAILED), now + LOOK_S
         return self._look_at - now
 
     def may_start(self) -> bool:
-        """Say that this member is set up, and look whether all are."""
+        """Mark this member as set up, and return whether all members of the gang are."""
         mark = f"{AT_START}.{self._life}"
         self._has_told = self._has_told or replace_file(os.path.join(self._folder, mark), b"")
         while self._late and _has(self._late[-1], mark):

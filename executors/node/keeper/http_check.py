@@ -1,4 +1,4 @@
-"""The request of `ready.http`, with the rules of a probe in Kubernetes.
+"""Runs the `ready.http` check, with the same rules as an HTTP probe in Kubernetes.
 
 A status from 200 to 399 passes.  Redirects are followed while they stay on the same host, the
 certificate of https is not verified, and no proxy is used.
@@ -28,12 +28,15 @@ PORTS = {"http": 80, "https": 443}
 REDIRECTS = (301, 302, 303, 307, 308)
 REDIRECTS_MAX = 10
 BODY_BYTES = 10 * 1024
-"""So much of an answer is read: servers log an error for a client that leaves before that."""
+"""How much of a response body is read.  Servers log an error if a client disconnects early."""
 FAULT_MAX = 200
 
 
 def fault_of(url: str, connect: Connect) -> str | None:
-    """Ask, and return what is wrong.  It blocks until the server answers or the socket is shut."""
+    """Request the URL, and return why the check failed, or None if it passed.
+
+    This blocks until the server answers or the socket is shut down.
+    """
     from urllib.parse import urljoin, urlsplit  # noqa: PLC0415 - see `fault_in_child`
 
     first = target = urlsplit(url)
@@ -56,8 +59,11 @@ def fault_in_child(
     processes: Processes,
     wait: Callable[[Callable[[], bool], float], bool],
 ) -> str | None:
-    """`fault_of` for a keeper, whose loop goes on meanwhile, and whose memory stays free of the
-    modules for HTTP and TLS.  `wait` is like `Loop.run_until`.  Raises OSError."""
+    """Check the URL in a child process, and return why the check failed, or None if it passed.
+
+    The keeper's loop keeps running meanwhile, and the keeper need not load the HTTP and TLS
+    modules.  `wait` works like `Loop.run_until`.  Raises OSError.
+    """
     codes: list[int] = []
     answer, out = os.pipe()
     with open(answer, "rb", buffering=0) as pipe:
@@ -77,7 +83,7 @@ def fault_in_child(
 
 
 def no_answer(seconds: float) -> str:
-    """The fault of a request that was cut short."""
+    """Return the message for a request that timed out."""
     return f"no answer within {round(seconds, 1):g} s"
 
 
@@ -95,7 +101,10 @@ def _ask_and_exit(url: str, out: int) -> NoReturn:
 
 
 def connect_here(host: str, port: int) -> socket.socket:
-    """No name is looked up: /etc/hosts may give localhost only one of its addresses."""
+    """Open a TCP connection from this machine, trying both loopback addresses for "localhost".
+
+    That name is not looked up, because /etc/hosts may list only one of its addresses.
+    """
     errors = []
     for address in {"localhost": LOOPBACKS, "0.0.0.0": LOOPBACKS[:1]}.get(host, (host,)):  # noqa: S104
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
@@ -109,7 +118,10 @@ def connect_here(host: str, port: int) -> socket.socket:
 
 
 def _get(url: SplitResult, first: SplitResult, connect: Connect) -> tuple[int, str, str]:
-    """The status, its words and the location.  Only the first URL's port gets its credentials."""
+    """Send a GET request, and return the status code, reason phrase and Location header.
+
+    The credentials of the `first` URL are sent only to that URL's port.
+    """
     host, port = url.hostname or "", url.port or PORTS[url.scheme]
     with ExitStack() as stack:
         channel = stack.enter_context(connect(host, port))
@@ -145,7 +157,7 @@ def _get(url: SplitResult, first: SplitResult, connect: Connect) -> tuple[int, s
 
 
 def _with_tls(channel: socket.socket, host: str) -> socket.socket:
-    """A server's certificate is for its public name, not for localhost."""
+    """Wrap the socket in TLS.  The certificate is not verified, because it is not for localhost."""
     import ssl  # noqa: PLC0415 - some builds of Python lack it
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -165,5 +177,5 @@ def _in_words(error: Exception) -> str:
 
 
 def _printable(text: str) -> str:
-    """A server's words end up on a terminal."""
+    """Shorten a server's text and remove control characters, so that it is safe for a terminal."""
     return "".join(filter(str.isprintable, text[:FAULT_MAX])).strip()

@@ -1,7 +1,8 @@
-"""A node's life on its machine: verifying, running, ready, stopping, ended.
+"""Takes a node's command through its stages: verifying, running, ready, stopping and ended.
 
-The life is written down in order.  Each wait runs the loop, which meanwhile reads output, serves
-connections and collects processes.  Whatever ends the node raises `Over` out of the current wait.
+The stages are written as sequential code.  Each wait runs the event loop, which reads output,
+serves connections and reaps processes.  Anything that ends the node raises `Over` out of the
+current wait.
 """
 
 from __future__ import annotations
@@ -78,23 +79,27 @@ if TYPE_CHECKING:
 STATE_FILE, SET_UP_FILE = "state.json", "set-up"
 SAVE_AGAIN_S = 5.0
 SAVE_SOON_S = 2.0
-"""For the stage "running" of a service, which is mostly ready before."""
+"""The delay before a service's "running" stage is saved.  Most services are ready by then, which
+saves a write.
+"""
 BRIEF_S = 0.1
-"""Files that only onlookers need are written when a job has run for so long.  They would be a good
-part of the cost of a task that is over by then."""
+"""The seconds that a job must run before files that only observers need are written.  For a shorter
+task, they would be a large part of its cost.
+"""
 SHORT_LIFE_S = 1.0
 HOLD_AGAIN_S = 1.0
 SYNC_S = 3.0
-"""From the KILL of a command to the end of its machine at the budget's limit."""
+"""The seconds between killing a command and destroying its machine when the budget runs out."""
 GRACE_S = 5.0
-"""How long the processes that a job's command has started may outlast it."""
+"""How long a job's background processes may keep running after its command has exited."""
 LOOK_S = 0.1
 FILE_TICK_S = 0.02
-"""Files get the time of a coarse clock.  Those of the setup must be older than the command."""
+"""The pause after `setup` that makes its files older than the command, despite coarse timestamps.
+"""
 
 
 class Over(Exception):
-    """The node ends.  `reason` is None if it was asked to."""
+    """Raised inside the keeper when the node must end.  `reason` is None for a requested stop."""
 
     def __init__(self, cause: Cause, reason: str | None) -> None:
         super().__init__(reason)
@@ -102,10 +107,13 @@ class Over(Exception):
 
 
 class Keeper:
-    """Keeps one node.  The current directory is the node's folder."""
+    """Starts, supervises and stops one node's command.  The current directory is the node's
+    folder."""
 
     def __init__(self, spec: Spec, loop: Loop, processes: Processes, *, is_first: bool) -> None:
-        """`is_first`: no earlier life has run in the folder."""
+        """Prepare to run `spec`.  `is_first` means that no earlier life has run in the node's
+        folder.
+        """
         self._spec, self._loop, self._processes = spec, loop, processes
         self._life, self._is_first = spec.get("life"), is_first
         folder, mask = spec["folder"], Mask(spec["secrets"])
@@ -147,7 +155,7 @@ class Keeper:
         self._of_verify: set[int] = set()
         """The processes that `verify` has left running."""
         self._setup: Command | None = None
-        """Until it has succeeded."""
+        """The `setup` command, from its start until it has succeeded."""
         self._before_stop: Command | None = None
         self._outputs: list[Command | Tail] = []
         self._swarm: SwarmClient | None = None
@@ -175,7 +183,7 @@ class Keeper:
             self._stop(over)
 
     def was_brief(self) -> bool:
-        """Whether its life has exited so soon that the start of a keeper matters beside it."""
+        """Return whether the command exited so quickly that reusing this keeper is worthwhile."""
         end = self._end
         return end is not None and end["cause"] == "exit" and (end["ran"] or 0.0) < SHORT_LIFE_S
 
@@ -186,7 +194,7 @@ class Keeper:
         if life is not None and fenced_up_to(spec["folder"]) >= life["number"]:
             raise Over("stopped", None)
         with suppress(OSError):
-            os.unlink(UNREAD_FILE)  # That of an earlier start.
+            os.unlink(UNREAD_FILE)  # It belongs to an earlier start.
         if "workdir" not in spec:
             with suppress(OSError):
                 # The record of `delivery.deliver`.  That module is not sent with a keeper.
@@ -224,7 +232,10 @@ class Keeper:
             time.sleep(FILE_TICK_S)
 
     def _await_gang(self, gang: Gang) -> None:
-        """A command that began now would give up on a member whose setup takes longer."""
+        """Wait until all members of the gang have finished their setup.
+
+        A command that started earlier might time out while it waits for a slower member.
+        """
         while not gang.may_start():
             if not self._awaits_gang:
                 self._awaits_gang = True
@@ -247,7 +258,10 @@ class Keeper:
             self._of_verify = self._processes.living()
 
     def _verify_folder(self, line: str, limit: float) -> None:
-        """Any other failure of `srun` is left to the command, which may not need it."""
+        """Check that all hosts of the Slurm job have the working folder, and end the node if not.
+
+        Other failures of `srun` are ignored, because the command may not need it.
+        """
         check = self._run(line, self._logs.source)
         if not self._wait(check.has_ended, limit):
             check.discard()
@@ -270,7 +284,7 @@ class Keeper:
         if line := self._spec["command"]:
             self._command = self._run(line, lambda name: self._awaited(self._logs.source(name)))
         self._overdue_at = time.monotonic() + self._spec.get("time_limit", NEVER)
-        self._hold_at = 0.0  # A timer gets that time at once.
+        self._hold_at = 0.0  # Pass the new deadline to the machine's timer at once.
         self._stage = "running"
         self._save_at = time.monotonic() + (BRIEF_S if self._may_end else SAVE_SOON_S)
         self.attachment.send_state()
@@ -291,8 +305,11 @@ class Keeper:
         self._wait(lambda: False, NEVER)
 
     def _await_rest(self) -> None:
-        """What a job has left in the background may still write its results.  The end is recorded
-        and reported after that, because the outputs are fetched then."""
+        """Give a job's background processes a grace period to finish writing results.
+
+        The job's end is recorded and reported afterwards, because that triggers the fetch of
+        outputs.
+        """
 
         def rest() -> set[int]:
             return self._processes.living() - self._of_verify
@@ -313,8 +330,10 @@ class Keeper:
             self._complain(left_running(commands, min(GRACE_S, round(time.monotonic() - began, 1))))
 
     def _stop(self, over: Over) -> None:
-        """`before_stop`, TERM to every process, and KILL after the stop time.  The reason is
-        reported first, so that a node that has failed does not show as running meanwhile."""
+        """Stop the node: run `before_stop`, send SIGTERM, and send SIGKILL after the stop time.
+
+        The reason is reported first, so that a failed node does not show as running meanwhile.
+        """
         processes, seconds = self._processes, self._spec["stop_time"]
         self._reason = over.reason and self._shell.mask.text(over.reason)
         if self._life is not None:
@@ -363,8 +382,11 @@ class Keeper:
             self._complain(TOO_SLOW)
 
     def _end_life(self, number: int, over: Over) -> None:
-        """Begin the stop and record the end.  An exit counts if it comes before TERM or
-        `before_stop`, so nothing slow stands between the last look at the command and those."""
+        """Begin to stop the command, and record how the life ended.
+
+        An exit counts as the command's own only if it precedes SIGTERM and `before_stop`, so
+        nothing slow may run between the last check of the command and those.
+        """
         self._processes.collect()
         command = self._command
         code = command.code if command else None
@@ -383,7 +405,8 @@ class Keeper:
         self._end = new_end(number, cause, self._reason or STOPPED, code, ran)
         if self._wall_time.has_notice and code != 0:
             self._end["is_last"] = True
-        if command is not None:  # Not the end of the grace: a gang blames the earliest failure.
+        # Date the end to the command's exit, because a gang blames its earliest failure.
+        if command is not None:
             self._end["at"] -= time.monotonic() - command.begun - command.ran()
         finish(self._spec["folder"], self._end)
 
@@ -395,7 +418,7 @@ class Keeper:
         return command.with_details(command.cause())
 
     def _begin_stop(self) -> None:
-        """Start `before_stop` if it is due, or else send the signal."""
+        """Start the `before_stop` command if it applies, and otherwise send the stop signal."""
         before_stop, command = self._spec.get("before_stop"), self._command
         if before_stop and command and not command.has_ended() and not self._must_hurry():
             self._logs.note("running before_stop")
@@ -408,7 +431,10 @@ class Keeper:
             self._terminate()
 
     def _await_before_stop(self, before_stop: Command) -> None:
-        """Whatever it leaves running is stopped with the node's other processes."""
+        """Wait for `before_stop` to finish, and kill it at its time limit.
+
+        Processes that it leaves running are stopped with the node's other processes.
+        """
         self._outputs.append(before_stop)
         limit = self._spec["before_stop"]["seconds"]
         left = before_stop.begun + limit - time.monotonic()
@@ -437,7 +463,7 @@ class Keeper:
     def _sruns(self) -> list[int]:
         return [*filter(is_srun, self._processes.living())] if is_in_job() else []
 
-    # -- what they share --------------------------------------------------------------------------
+    # -- helpers ----------------------------------------------------------------------------------
 
     def _run(self, line: str, source: Callable[[str], Lines]) -> Command:
         self._wait(lambda: True, 0.0)  # A node that has to end starts nothing more.
@@ -471,7 +497,9 @@ class Keeper:
         raise Over(cause, self._command.with_details(why) if self._command else why)
 
     def _wait(self, holds: Callable[[], bool], seconds: float) -> bool:
-        """Wait until `holds()`; False: the time is over.  Raises Over."""
+        """Wait until `holds()` is true, or return False after `seconds`.  Raises Over if the node
+        must end.
+        """
 
         def goes_on() -> bool:
             self._raise_if_over()
@@ -511,15 +539,15 @@ class Keeper:
         return self.attachment.alone_since + self.attachment.patience
 
     def _holds_machine(self) -> bool:
-        """Whether it keeps a timer from ending its machine."""
+        """Return whether this keeper must keep postponing its machine's self-destruct timer."""
         return 0 < self.attachment.hold < FOREVER
 
     def _is_late(self) -> bool:
-        """Whether a stop must end before its `stop_time`."""
+        """Return whether a stop must be cut short, without waiting for the full `stop_time`."""
         return self._must_hurry() or time.monotonic() >= self._wall_time.kill_at
 
     def _must_hurry(self) -> bool:
-        """Whether the reconciler is gone, and the node must not outlive it."""
+        """Return whether the reconciler is gone and the node is not allowed to outlive it."""
         return self.attachment.patience == 0 and self.attachment.alone_since < NEVER
 
     def _enter(self, stage: Stage) -> None:

@@ -1,4 +1,4 @@
-"""The machine's record of its latest life, which sees to it that no life runs twice.
+"""Records the latest life (start of a command) on a machine, so that no life runs twice.
 
     FOLDER/life.json      the `Record`; only a keeper writes it, while it holds the folder's lock
     FOLDER/life.json.new  room for the record with its end, which a full disk cannot take away
@@ -39,17 +39,20 @@ if TYPE_CHECKING:
 LIFE_FILE, FENCE_FILE, UNREAD_FILE = "life.json", "fence", "unread"
 ROOM_BYTES = 4096
 SHORT_REASON = 200
-"""So many characters fit into the room, however they are escaped."""
+"""The length of a reason that always fits into the record's reserved space, even when escaped."""
 RESULTS_BYTES_MAX = 800
-"""What the room has left for `results`.  One that is left out may be taken for a summary, which
-only keeps the job's other files."""
+"""The space for `results` in the life record.  A path that does not fit may be mistaken for a
+summary, which only causes the job's other files to be kept.
+"""
 RECORD_BYTES_MAX = 1024 * 1024
 UNREAD_BYTES_MAX = 16 * 1024 * 1024
 
 
 def read_life(folder: str) -> Record | None:
-    """None if no life has begun, or the node has damaged the record.  Raises OSError if the record
-    cannot be read now."""
+    """Read the record of the node's latest life.  Return None if it is missing or damaged.
+
+    Raises OSError if the record exists but cannot be read now.
+    """
     try:
         with opened(os.path.join(folder, LIFE_FILE)) as file:
             found = json.loads(os.read(file, min(os.fstat(file).st_size, RECORD_BYTES_MAX)))
@@ -64,10 +67,11 @@ def read_life(folder: str) -> Record | None:
 def decide(
     folder: str, number: int, digest: str, *, runs: bool
 ) -> Literal["start", "attach"] | End:
-    """What to do about a request for this life: start it, attach to it, or report this end.
+    """Decide how to answer a request to run life `number`: start it, attach to it, or report an
+    end.
 
-    `runs`: whether the folder's keeper was found listening before this call.  Before a start, end
-    what is left of earlier lives.  Raises OSError.
+    `runs` says whether the folder's keeper was listening before this call.  Before a start, the
+    caller must stop any processes of earlier lives.  Raises OSError.
     """
     record, fenced = read_life(folder), fenced_up_to(folder)
     latest = record["number"] if record else 0
@@ -83,15 +87,19 @@ def decide(
 
 
 def end_of(folder: str) -> End | None:
-    """How the latest life has ended, once no keeper runs; None if there was none.  Raises
-    OSError."""
+    """Return how the latest life ended, or None if no life has begun.
+
+    Call this only when no keeper is running.  Raises OSError.
+    """
     record = read_life(folder)
     return None if record is None else _end_in(record)
 
 
 def unread_output(folder: str, position: int = 0) -> Iterator[dict[str, Any]]:
-    """The `Output` reports that the latest life has left, from this position on.  Pass them on
-    before its end."""
+    """Yield the latest life's saved output as `Output` reports, from line `position` on.
+
+    Forward these reports before reporting the life's end.
+    """
     spool, last = SpoolReader(folder), deque(_last_pieces(folder))
     while True:
         while last and last[0].end <= position:
@@ -113,7 +121,9 @@ def _last_pieces(folder: str) -> Iterator[Piece]:
 
 
 def fence(folder: str, number: int) -> None:
-    """Let no life up to this number begin.  Raises OSError, unless the folder is gone."""
+    """Prevent all lives up to this number from starting.  Raises OSError, unless the folder is
+    gone.
+    """
     record = read_life(folder)
     if number <= (record["number"] if record else 0) or number <= fenced_up_to(folder):
         return
@@ -127,7 +137,7 @@ def fence(folder: str, number: int) -> None:
 
 
 def fenced_up_to(folder: str) -> int:
-    """The highest number that `fence` has had to write down."""
+    """Return the highest life number that `fence` has blocked in the folder, or 0 if none."""
     with suppress(OSError, ValueError):
         return int(os.readlink(os.path.join(folder, FENCE_FILE)))
     return 0
@@ -136,7 +146,7 @@ def fenced_up_to(folder: str) -> int:
 def new_end(
     number: int, cause: Cause, reason: str, code: int | None = None, ran: float | None = None
 ) -> End:
-    """An end that happens now."""
+    """Build the record of a life's end, with the current time."""
     return {
         "life": number,
         "cause": cause,
@@ -149,12 +159,15 @@ def new_end(
 
 
 def aged(end: End) -> End:
-    """The end as it is reported now."""
+    """Return a copy of `end` in which `ago` is the number of seconds since it happened."""
     return {**end, "ago": max(0.0, time.time() - end["at"])}
 
 
 def begin(folder: str, life: Life) -> End | None:
-    """For the keeper: record the life, or return why it must not run."""
+    """Record that the life begins.  If it must not run, return the `End` to report instead.
+
+    Only a keeper may call this.
+    """
     number = life["number"]
     try:
         verdict = decide(folder, number, life["digest"], runs=False)
@@ -187,8 +200,10 @@ def _fitting(paths: list[str]) -> list[str]:
 
 
 def finish(folder: str, end: End) -> bool:
-    """For the keeper, or whoever has heard the end from it: add the end to the record of its life.
-    False: that is not possible now."""
+    """Add `end` to the record of its life.  Return False if the record cannot be written now.
+
+    The caller is the keeper, or a process to which the keeper has reported the end.
+    """
     for reason in (end["reason"], end["reason"][:SHORT_REASON]):
         with suppress(OSError):
             record = read_life(folder)
@@ -213,7 +228,7 @@ def _write(folder: str, record: Record) -> None:
 
 
 def _overwrite(path: str, data: bytes, *, sync: bool) -> None:
-    """In place, so that the file keeps its blocks.  Blanks fill the room."""
+    """Overwrite the file in place, padded with spaces, so that it keeps its disk blocks."""
     with opened(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW) as descriptor:
         rest = data = data.ljust(ROOM_BYTES)
         while rest:

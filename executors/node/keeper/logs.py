@@ -1,7 +1,7 @@
-"""Where a node's output goes: into a file for each stream, and into memory for whoever attaches.
-That of a job also goes into its spool.
+"""Stores a node's output in a log file for each stream, and in memory for the reconciler to read.
 
-All have a limited size.  Neither a full disk nor a slow reader makes the command wait.
+A job's output also goes into its spool.  All of these have a limited size.  Neither a full disk nor
+a slow reader makes the command wait.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
 
 STREAMS = ("stdout", "stderr")
 KEEPER_LOG = "keeper.log"
-"""The keeper's own standard error."""
+"""The file that receives the keeper's own standard error."""
 COUNTS_FILE = "lines"
-"""How many lines each stream has had in all lives so far."""
+"""The file that stores the number of lines of each stream, over all lives so far."""
 LOG_BYTES_MAX = 8 * 1024 * 1024
 """At this size a log is renamed to `.log.1`, and a new one begins."""
 
 
 def encoded(report: object) -> bytes:
-    """One line of the protocol."""
+    """Encode a message as one line of JSON."""
     return json.dumps(report).encode() + b"\n"
 
 
 def report_of(piece: Piece) -> Output:
-    """As the protocol has it."""
+    """Convert a piece of output to the protocol's `Output` message."""
     return {
         "t": "output",
         "position": piece.begin,
@@ -48,14 +48,16 @@ def report_of(piece: Piece) -> Output:
 
 
 class Logs:
-    """The output of one node."""
+    """Collects one node's output in its log files, memory buffer and spool."""
 
     def __init__(
         self, folder: str, mask: Mask, warn: Callable[[str], None], *, is_job: bool = False
     ) -> None:
         self.recent = RecentOutput()
         self.readers: list[Callable[[str], None]] = []
-        """They get the lines of later sources too; see `Lines.whole`."""
+        """Extra callbacks for complete lines of output.  They apply to sources that are created
+        later.
+        """
         self._spool = Spool(folder) if is_job else None
         self._mask = mask
         self._counts: int | None = None
@@ -63,13 +65,17 @@ class Logs:
         self._files = {name: LogFile(os.path.join(folder, f"{name}.log"), warn) for name in STREAMS}
 
     def continue_numbers(self) -> None:
-        """Number the lines on from those of earlier lives: a reader drops numbers that it knows."""
+        """Continue the line numbers of earlier lives, because a reader drops numbers that it has
+        seen.
+        """
         self._continues = True
         with suppress(ValueError):
             self.recent.counts.update(zip(STREAMS, map(int, read_file(COUNTS_FILE, 64).split())))
 
     def make_files(self) -> None:
-        """Before there is any output: for `tail -f`, and while the disk has room."""
+        """Create the empty log files early, so that `tail -f` works, and before the disk can fill
+        up.
+        """
         if not self._has_files:
             self._has_files = True
             for file in self._files.values():
@@ -87,35 +93,40 @@ class Logs:
             self._spool.add(piece)
 
     def _save_counts(self) -> None:
-        """Before anybody reads the lines, since this process may be killed.  It writes in place,
-        which works on a full disk."""
+        """Save the line counts to disk.  This writes in place, which works on a full disk.
+
+        It must happen before anybody reads the lines, because this process may be killed.
+        """
         if self._counts is not None:
             with suppress(OSError):
                 os.pwrite(self._counts, b"%20d %20d\n" % tuple(self.recent.counts.values()), 0)
 
     def source(self, stream: str) -> Lines:
-        """A new source of this stream's output."""
+        """Return a new `Lines` whose input is logged as output of `stream`."""
         lines = Lines(self._mask)
         lines.masked.append(self._files[stream].write)
         lines.whole += [partial(self._add, stream, lines), *self.readers]
         return lines
 
     def note(self, text: str) -> None:
-        """A line of the keeper's own, on standard error."""
+        """Log a message from the keeper itself as a line of the node's standard error."""
         self.source("stderr").feed(f"[keeper] {text}\n".encode("utf-8", "replace"))
 
     def note_in_file(self, text: str) -> None:
-        """The same for what readers have been told in another way."""
+        """Write a keeper's message only to `stderr.log`, when readers learn of it in
+        another way."""
         self._files["stderr"].write(f"[keeper] {text}\n".encode("utf-8", "replace"))
 
 
 class LogFile:
-    """A log of limited size.  It is opened for each piece, so others may rename or remove it."""
+    """A log file of limited size.  It is reopened for each write, so others may rename or delete
+    it.
+    """
 
     def __init__(self, path: str, warn: Callable[[str], None]) -> None:
         self._path, self._warn = path, warn
         self._missing = 0
-        """Bytes that could not be written since the last ones that could."""
+        """The number of bytes lost to write errors since the last successful write."""
 
     def write(self, data: bytes) -> None:
         """Append the data.  Warns once if that fails, and later marks the gap in the file."""
@@ -137,8 +148,10 @@ class LogFile:
 
 
 def write_file(path: str, data: bytes, mode: int, *, sync: bool = False) -> None:
-    """Write to a file that only its owner may read.  Raises OSError, and does not wait, if the
-    node's command has put a pipe in its place."""
+    """Write data to a file that only its owner may read.  `mode` has extra flags for `os.open`.
+
+    Raises OSError instead of blocking if the node's command has replaced the file with a pipe.
+    """
     with opened(path, os.O_WRONLY | os.O_CREAT | mode) as descriptor:
         while data:
             data = data[os.write(descriptor, data) :]
@@ -147,13 +160,13 @@ def write_file(path: str, data: bytes, mode: int, *, sync: bool = False) -> None
 
 
 def write_anew(path: str, data: bytes, *, sync: bool = False) -> None:
-    """Replace the file in one step.  Raises OSError."""
+    """Replace the file atomically.  Raises OSError."""
     write_file(f"{path}.new", data, os.O_TRUNC, sync=sync)
     os.replace(f"{path}.new", path)
 
 
 def replace_file(path: str, data: bytes) -> bool:
-    """The same; False if that fails, as on a full disk."""
+    """Replace the file atomically.  Return False if that fails, for example on a full disk."""
     with suppress(OSError):
         write_anew(path, data)
         return True

@@ -1,5 +1,5 @@
-"""The keeper's start: it reads the spec, claims the node's folder, and sees that nothing is left
-when the keeper itself is killed.
+"""Starts a keeper: reads the spec, locks the node's folder, and ensures that the node's processes
+are killed if the keeper is.
 
 In a pid namespace the kernel does that.  Without one there are two processes, the keeper and its
 parent, and each kills the node when the other one ends.
@@ -37,18 +37,23 @@ _IGNORED = [
     for number in set(signal.Signals) - {signal.SIGPIPE, signal.SIGXFSZ}
     if signal.getsignal(number) == signal.SIG_IGN
 ]
-"""Commands would ignore them too, unless they are caught.  `subprocess` resets those two."""
+"""The signals that this process inherited as ignored.  The keeper gives them handlers, so that
+commands do not inherit that.  `subprocess` itself resets SIGPIPE and SIGXFSZ.
+"""
 
 
 def main() -> NoReturn:
-    """Keep the node whose spec comes on standard input."""
+    """Read a node's spec from standard input, supervise the node, and exit."""
     keep(*read_spec())
     os._exit(0)
 
 
 def keep(spec: Spec, rest: bytes) -> int | None:
-    """Keep this node until it has ended.  Returns the descriptor of the first connection if this
-    process could go on to another node."""
+    """Supervise the node until it has ended.
+
+    Returns the descriptor of the first connection if this process can be reused for another node,
+    and otherwise None.  `rest` is the input that followed the spec.
+    """
     close_inherited(spec["owner_pidfd"])
     for number in _IGNORED:
         signal.signal(number, lambda _number, _frame: None)
@@ -79,15 +84,17 @@ def keep(spec: Spec, rest: bytes) -> int | None:
 
 
 def warm_up() -> None:
-    """Do once what each keeper, a fork of this process, would otherwise do for itself."""
+    """Fill caches once, so that the keepers forked from this process do not each have to."""
     find_prctl()
     boot_id()
     gc.freeze()  # A collection in a keeper would copy the pages that it shares with the others.
 
 
 def fork(work: Callable[[], object]) -> tuple[int, int]:
-    """Do the work in a child of the agent, which is much cheaper than a new Python.  Returns its
-    pid, and the socket that is its standard input and output."""
+    """Run `work` in a forked child, which is much cheaper than starting a new Python.
+
+    Returns the child's pid, and a socket that is connected to its standard input and output.
+    """
     ours, theirs = socket.socketpair()
     with ours, theirs:
         if pid := os.fork():
@@ -108,7 +115,9 @@ def fork(work: Callable[[], object]) -> tuple[int, int]:
 
 
 def read_spec() -> tuple[Spec, bytes]:
-    """The spec, and what has come behind it: the hello at least."""
+    """Read the spec from standard input.  Return it with the following bytes, which include the
+    hello message.
+    """
     data = b""
     while data.count(b"\n") < 2:
         data += os.read(0, 65536) or sys.exit("the input ended before the spec and the hello")
@@ -158,7 +167,8 @@ def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> 
 
 
 def _release_stdio() -> None:
-    """An SSH channel stays open for as long as any of the three is."""
+    """Redirect the three standard streams to files, so that they do not keep an SSH channel
+    open."""
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NONBLOCK
     for number, path in enumerate((os.devnull, os.devnull, KEEPER_LOG)):
         opened = os.open(path, flags, 0o600)
@@ -167,8 +177,11 @@ def _release_stdio() -> None:
 
 
 def _fork_and_guard(processes: Processes) -> int:
-    """Returns in the child only, with a descriptor that is readable once the parent has ended.  The
-    parent kills what the child leaves, and then ends in the same way as the child."""
+    """Fork the keeper, and leave the parent process behind as its guard.
+
+    Only the child returns, with a descriptor that becomes readable when the parent exits.  The
+    parent waits for the child, kills the processes that it leaves, and exits with its status.
+    """
     ended, alive = os.pipe()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)

@@ -21,17 +21,21 @@ if TYPE_CHECKING:
 
 SHELLS = (b"sh", b"ash", b"dash", b"bash", b"ksh", b"mksh", b"zsh", b"fish", b"csh", b"tcsh")
 SCRIPT_DESCRIPTORS = (10, 255)
-"""Where dash and bash keep the script that they run."""
+"""The file descriptors on which dash and bash keep the running script open."""
 SCRIPT_BYTES_MAX = 1 << 20
 LOOK_S = 0.02
-"""The main process need not be the keeper's child, so no signal tells of its end."""
+"""The interval for polling the main process.  It may not be the keeper's child, so no SIGCHLD
+announces its exit.
+"""
 READERS_S = 1.0
-"""How long the rest of its pipeline may take to read its last output."""
+"""How long the rest of a pipeline may take to read the main process's last output."""
 
 
 def stop_main_first(loop: Loop, command: int, name: str, then: Callable[[], None]) -> None:
-    """Send the signal, such as "QUIT", and let the loop call `then` when the process has ended.
-    The shells above it are paused, so that they do not go on to their next command."""
+    """Send a signal, such as "QUIT", to the command's main process, and call `then` after its exit.
+
+    Its parent shells are suspended, so that they do not go on to their next command.
+    """
     number = getattr(signal, f"SIG{name}", signal.SIGTERM)  # Only Linux has PWR.
     main = command
     readers: list[int] = []
@@ -66,8 +70,11 @@ def _is_shell(pid: int) -> bool:
 
 
 def _traps(shell: int, name: str, number: int) -> bool:
-    """Shells have a handler of their own for INT, and bash has one for every fatal signal if EXIT
-    has a trap.  Then only the shell's code can tell."""
+    """Return whether the shell process has a `trap` for the signal.
+
+    Shells always have a handler for INT, and bash has one for every fatal signal if EXIT has a
+    trap.  In those cases the script's text is searched.
+    """
     status = re.search(rb"SigCgt:\s*(\w+)", read(shell, "status"))
     caught = int(status[1], 16) << 1 if status else 0
     if not caught >> number & 1:
@@ -85,7 +92,10 @@ def _traps(shell: int, name: str, number: int) -> bool:
 
 
 def _pipe_of(pid: int, descriptor: int) -> object:
-    """Equal for both ends of a pipe, and for nothing else."""
+    """Return an id for the pipe on the process's descriptor, or a unique object if it is no pipe.
+
+    Both ends of a pipe have the same id.
+    """
     with suppress(OSError):
         if (target := os.readlink(f"/proc/{pid}/fd/{descriptor}")).startswith("pipe:"):
             return target
@@ -93,7 +103,8 @@ def _pipe_of(pid: int, descriptor: int) -> object:
 
 
 def _runs(pid: int) -> bool:
-    """A paused shell does not collect its children, so they stay as zombies."""
+    """Return whether the process is alive and not a zombie, as a suspended shell's children
+    become."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

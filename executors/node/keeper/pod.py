@@ -1,4 +1,4 @@
-"""What a pod lacks of a login: a home, a user's name, and a reader of the command's output."""
+"""Gives commands in a pod a writable home and a user name, and copies their output to its log."""
 
 from __future__ import annotations
 
@@ -10,14 +10,19 @@ from contextlib import suppress
 from cluster_reconciler.executors.node.loop import Loop
 
 VARIABLE = "CLUSTER_RECONCILER_POD_HOME"
-"""Only a pod has it.  It names a folder that can replace the home."""
+"""The environment variable, set only in pods, that names a folder to replace a read-only home."""
 TERMINATION_LOG, LOG = "/dev/termination-log", "/proc/1/fd/1"
 UNSENT_MAX, LAST_S = 4 * 1024 * 1024, 1.0
-"""How much may wait for the container's runtime, and for how long after the command's end."""
+"""How many bytes are buffered for the pod's log, and how long they may take to be written after the
+command has ended.
+"""
 
 
 def enter_pod() -> None:
-    """For an agent, whose keepers and commands inherit the result.  Does nothing elsewhere."""
+    """Set up USER, HOME and the pod's log if this process runs in a pod.
+
+    The agent calls this, and its keepers and commands inherit the result.
+    """
     if not (folder := os.environ.pop(VARIABLE, "")):
         return
     try:
@@ -33,7 +38,10 @@ def enter_pod() -> None:
 
 
 def _replace_home(home: str, folder: str) -> None:
-    """Links keep what the image or a volume has put there, such as `pip install --user`."""
+    """Use `folder` as HOME if `home` is not writable.
+
+    Links preserve what the image or a volume has put there, such as `pip install --user`.
+    """
     if os.access(home, os.W_OK):
         return
     os.makedirs(folder, 0o700, exist_ok=True)
@@ -53,10 +61,10 @@ def _link_entries(old: str, new: str) -> None:
 
 
 class PodLog:
-    """Copies lines to what `kubectl logs` shows.  It leaves lines out rather than wait."""
+    """Copies output to the log that `kubectl logs` shows.  It drops lines rather than block."""
 
     path = ""
-    """Empty: this is no pod."""
+    """The path of the pod's log stream, or "" outside a pod."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop, self._unsent, self._missing = loop, bytearray(), 0
@@ -66,7 +74,9 @@ class PodLog:
                 self._descriptor = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
 
     def add(self, text: str) -> None:
-        """One or more lines without secrets, and without the last line end."""
+        """Append lines to the pod's log.  `text` must have its secrets masked, and no final
+        newline.
+        """
         if self._descriptor is None:
             return
         if len(self._unsent) >= UNSENT_MAX:
@@ -76,7 +86,7 @@ class PodLog:
             self._send()
 
     def flush(self) -> None:
-        """After the end of the command."""
+        """Wait briefly for the buffered lines to be written, after the command has ended."""
         if self._unsent:
             self._loop.run_until(lambda: not self._unsent, LAST_S)
 

@@ -1,4 +1,4 @@
-"""Tells the machine's first process, if it has one, who is there and what is worth waiting for.
+"""Tells the first process of a job or pod who is using the machine, and how long to keep it.
 
 See `batch/first_process.py`.
 """
@@ -24,55 +24,77 @@ if TYPE_CHECKING:
 
 VARIABLE = "CLUSTER_RECONCILER_FIRST_PROCESS"
 MACHINE_ENDS = "its machine is being ended"
-"""The reason of a life that is lost in this way.  The scheduler's listing knows why."""
+"""The reason given for a command whose machine is shut down.  The scheduler's listing says why."""
 NOTICE_S = 0.3
-"""Slurm signals all processes of a job, so a keeper may know before the first process says so."""
+"""How long a signalled keeper waits for the first process to confirm a shutdown.  Slurm signals all
+processes of a job, so the keeper may notice first.
+"""
 PLACE = "task-"
-"""Begins the name of a task's folder; see `places.py`."""
+"""The prefix of a task directory's name on a reused machine.  See `places.py`."""
 SHARED_FILE = "shared"
-"""In a node's folder.  The login host has made it, so the folder outlasts the machine."""
+"""The marker file that the login host creates in a node's folder.  It proves that the folder is on
+a shared disk, and so outlasts the machine.
+"""
 LAST_WORDS = "its command's end: "
-"""Begins a line of JSON.  Pods outlive upgrades, so this must stay."""
+"""The prefix of the JSON line in a termination message that says how the command ended.
+
+Pods outlive upgrades, so this must not change.
+"""
 
 
 class Presence:
-    """One connection, which lasts as long as this process."""
+    """A connection to the first process of a job or pod, which controls how long the machine stays
+    up.
+
+    The connection lasts as long as this process.
+    """
 
     address = ""
-    """Of the first process.  Keepers are forks of the agent, and so have it too."""
+    """The socket address of the machine's first process, or "" if it has none.  Keepers inherit it
+    from the agent.
+    """
 
     def __init__(self) -> None:
         self._first: socket.socket | None = None
         self.has_outputs: Callable[[], bool] = bool
-        """Whether the node's folder has outputs that are not fetched.  The agent sets it."""
+        """A callback, set by the agent, that returns whether the node has unfetched outputs."""
         self.after_setup: Callable[[], object] = bool
-        """Notes that the command begins, after `Spec.setup`.  The agent sets it."""
+        """A callback, set by the agent, that records the command's start after `Spec.setup` has
+        run.
+        """
 
     def reconciler_has_come(self, loop: Loop, timeout: float, tell: Callable[[], object]) -> None:
-        """For an agent.  `tell` is called when the machine is being ended."""
+        """Tell the first process that a reconciler is connected through this agent.
+
+        `tell` is called when the machine begins to shut down.
+        """
         # Commands must not inherit it: a reconciler among them has other machines.
         Presence.address = os.environ.pop(VARIABLE, self.address)
         self.wait_for_next(timeout)
         self._on_end(loop, tell)
 
     def wait_for_next(self, timeout: float) -> None:
-        """After the end of this agent, the machine waits so many seconds for another."""
+        """Make the machine wait `timeout` seconds for another reconciler after this agent exits."""
         self._say(b"r%f" % timeout)
 
     def keeper_runs(self, loop: Loop) -> None:
-        """The machine stays until this process ends.  Its end stops the loop like TERM."""
+        """Keep the machine up until this keeper exits.  A shutdown stops the loop as
+        SIGTERM does."""
         self._say(b"k")
         self._on_end(loop, lambda: setattr(loop, "stop_signal", loop.stop_signal or signal.SIGTERM))
 
     def keep_outputs(self, seconds: float) -> None:
-        """The machine waits so much longer for a reconciler."""
+        """Make the machine wait `seconds` longer for a reconciler, because it holds outputs."""
         self._say(b"h%f" % seconds)
 
     def keeper_ends(
         self, spec: Spec, end: End | None, *, was_asked: bool, hold: float = 0.0
     ) -> None:
-        """Without a reconciler, the machine stays only for what would be lost with it.  For a job
-        that was to finish, that includes its last lines, and its place in a gang."""
+        """Tell the first process how the command ended, and how long to keep the machine now.
+
+        Without a reconciler, the machine stays up only for data that would be lost with it.  For a
+        job that may finish unattended, that includes its last output and its membership of a gang.
+        """
         if not self.address:
             return
         is_shared = os.path.exists(os.path.join(spec["folder"], SHARED_FILE))
@@ -94,23 +116,28 @@ class Presence:
             self._give_back(spec["folder"], spec["give_back"], end)
 
     def _give_back(self, folder: str, terms: GiveBack, end: End | None) -> None:
-        """A member that has succeeded waits for the others' ends.  A reconciler that finds its
-        machine gone would stop them."""
+        """Release the machine after its command has ended.
+
+        A successful gang member first waits for the others to end, because a reconciler that found
+        its machine gone would stop them.
+        """
         paths = []
         if end is not None and terms["gang"]:
             root, mark = os.path.dirname(folder), f"ended.{end['life']}"
             replace_file(os.path.join(folder, mark), b"")
             paths = [os.path.join(root, one, mark) for one in terms["gang"] if end["code"] == 0]
-        is_task = os.path.basename(folder).startswith(PLACE)  # Its machine is not its own.
+        is_task = os.path.basename(folder).startswith(PLACE)  # A task shares its machine.
         self.give_back(terms["seconds"], 0 if is_task else machine_code(end), paths)
 
     def give_back(self, seconds: float, code: int, awaited: Sequence[str] = ()) -> None:
-        """The machine ends with this exit code, so long after these paths exist and it is alone."""
+        """Make the machine exit with `code`, `seconds` after all `awaited` paths exist and no
+        keeper or reconciler is connected.
+        """
         self._say(b"z%d" % code)  # First, because it may end at once.
         self._say(b"\0".join([b"i%f" % seconds, *map(os.fsencode, awaited)]))
 
     def why_stopped(self, number: int) -> str:
-        """The reason for a keeper whose loop has this stop signal."""
+        """Return the reason to report after the keeper has received the stop signal `number`."""
         if self._first is not None:
             news = select.poll()
             news.register(self._first, select.POLLIN)
@@ -133,7 +160,8 @@ class Presence:
 
 
 def machine_code(end: End | None) -> int:
-    """The exit code of a machine that ends with its command.  0 only after a success."""
+    """Return the exit code for a job or pod whose command ended with `end`.  Only success
+    gives 0."""
     code = -signal.SIGTERM if end is None or end["code"] is None else end["code"]
     return code if code >= 0 else 128 - code
 

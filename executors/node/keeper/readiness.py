@@ -26,9 +26,11 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Ready
 
 CONNECT_S = 0.2
-"""On loopback a port answers at once, unless too many connections wait for it."""
+"""The timeout of a port check.  On loopback a port answers at once, unless its backlog is full."""
 COLOURS_BYTES = 256
-"""Room for colours inside the awaited text, where a read ends in it."""
+"""The extra bytes kept between reads, so that awaited text that spans two reads is found even if it
+contains colour codes.
+"""
 TELL_AFTER_S = 10.0
 NOT_RUN = (126, 127)
 """The shell's exit codes for a program that it cannot run or find."""
@@ -37,12 +39,12 @@ OWN_PORTS = "set ready.port_step = 1, and let the command listen on $CLUSTER_REC
 
 
 def pause_after(seconds: float) -> float:
-    """The time until the next check of something that has been awaited for so long."""
+    """Return the delay before the next check, which grows with the `seconds` waited so far."""
     return min(max(seconds / 10, PAUSE_MIN_S), PAUSE_MAX_S)
 
 
 def accepts(port: int) -> bool:
-    """Whether a program on this machine accepts connections there."""
+    """Return whether a program accepts connections on this port of localhost."""
     for family, host in ((socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")):
         with suppress(OSError), socket.socket(family) as probe:
             probe.settimeout(CONNECT_S)
@@ -53,7 +55,10 @@ def accepts(port: int) -> bool:
 
 
 def _post_name(sign: str, node: str) -> None:
-    """The file is locked until this process ends.  Other nodes cannot see its processes."""
+    """Write the node's name to the file `sign`, and lock it until this process exits.
+
+    This shows who uses a port to other nodes, which cannot see this node's processes.
+    """
     with suppress(OSError):
         descriptor = os.open(sign, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         os.write(descriptor, node.encode())
@@ -61,7 +66,9 @@ def _post_name(sign: str, node: str) -> None:
 
 
 def _neighbour_with(sign: str) -> str | None:
-    """The living node in a folder beside this one that has posted its name in the same file."""
+    """Return the name of a running node on this machine that has claimed the same port file, if
+    any.
+    """
     own, name = os.path.split(sign)
     above = os.path.dirname(own)
     for folder in names_in(above):
@@ -71,19 +78,23 @@ def _neighbour_with(sign: str) -> str | None:
 
 
 class Readiness:
-    """The `ready` of one node."""
+    """Runs the `ready` check of one node."""
 
     def __init__(
         self, ready: Ready, shell: Shell, wait: Callable[[Callable[[], bool], float], bool]
     ) -> None:
-        """`wait` is like `Loop.run_until`, and raises when the node ends."""
+        """Prepare the check.  `wait` works like `Loop.run_until`, and raises when the node ends."""
         self._ready, self._shell, self._wait = ready, shell, wait
         self._printed = False
         self._code: int | None = None
         """The exit code of the latest check."""
 
     def obstacle(self) -> str | None:
-        """Why the command must not start: another program would pass its check."""
+        """Return an error if another program already listens on the check's port, and otherwise
+        None.
+
+        That program would pass the check in place of the node's command.
+        """
         port, env = self._ready["port"], self._shell.env
         if port is None:
             return None
@@ -101,7 +112,7 @@ class Readiness:
         return f"port {port} is taken by node {node} on the same machine; {advice}"
 
     def read(self, lines: Lines) -> None:
-        """Look for the awaited text in this output."""
+        """Watch this output for the text that `ready.output` waits for."""
         wanted, before = self._ready["output"].encode(), b""
 
         def look(data: bytes) -> None:
@@ -114,8 +125,11 @@ class Readiness:
             lines.raw.append(look)
 
     def until_ready(self, note: Callable[[str], None], warn: Callable[[str], None]) -> str | None:
-        """Wait until the check passes, or return why it did not in time.  Meanwhile it says once
-        what is wrong; as a warning if the check seems to be mistyped."""
+        """Repeat the check until it passes.  Return None, or the reason if the timeout expires
+        first.
+
+        A continuing failure is logged once, as a warning if the check's command seems mistyped.
+        """
         timeout, begun = self._ready["timeout"], time.monotonic()
         fault, told = None, False
         while (left := begun + timeout - time.monotonic()) > 0 or fault is None:
@@ -132,7 +146,7 @@ class Readiness:
         return not_ready(timeout, fault)
 
     def until_failed(self, every: float, note: Callable[[str], None]) -> str:
-        """Check again and again, until it has failed too often in a row.  Returns the reason."""
+        """Repeat the check until it has failed too often in a row, and return the reason."""
         failures, limit = 0, self._ready["failures"]
         while True:
             self._wait(lambda: False, every)
@@ -144,7 +158,9 @@ class Readiness:
                 note(f"its check failed ({failures} of {limit}): {fault}")
 
     def _check(self, seconds: float) -> str | None:
-        """Check once, within this time.  Returns what is wrong."""
+        """Run the check once, with a timeout of `seconds`.  Return why it failed, or None if it
+        passed.
+        """
         port, output = self._ready["port"], self._ready["output"]
         if url := self._ready.get("http"):
             return self._request(url, min(seconds, self._ready["check_time"]))

@@ -1,4 +1,4 @@
-"""A node's latest lines in memory, and how fast they may be passed on.
+"""Buffers a node's latest lines in memory, and limits the rate at which they are sent.
 
 A burst arrives whole.  An endless flood costs the reconciler, which reads many nodes, no more than
 a steady rate.
@@ -12,62 +12,72 @@ from collections import defaultdict, deque
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
 
 KEPT_BYTES = 256 * 1024
-"""So much of each stream is kept, however short its lines are."""
+"""The number of bytes of each stream that are kept in memory, however short the lines are."""
 KEPT_COST = 1024 * 1024
-"""Of long lines more is kept, up to this cost."""
+"""The total `Piece.cost` up to which more than `KEPT_BYTES` is kept.  It benefits long lines."""
 PIECE_BYTES = 4096
 PIECES_MAX = 16 * 1024
 COST_A_LINE = 80
-"""A line costs so much more than its bytes, because a reader has work with each one."""
+"""The overhead in bytes that rate limits charge for each line, for the reader's work on it."""
 COST_A_SECOND = 256 * 1024
 
 RENUMBERED = "[the start of the log is gone, so lines may be missing or repeated here]"
-"""A line with the number 0, from a provider that cannot continue an earlier process's numbers."""
+"""The notice, sent as line 0, by which a provider says that it cannot continue the line numbers of
+an earlier process.
+"""
 REDRAWN = "\r\x1b[K"
-"""Ends a state of a progress bar, which the next line of its stream replaces."""
+"""The suffix that marks a line as a progress bar update, which the stream's next line replaces."""
 
 
 class Piece(NamedTuple):
-    """Some lines of one stream.  Positions count the lines of both streams."""
+    """Consecutive lines of one stream.  `begin` and `end` count the lines of both streams
+    together."""
 
     begin: int
     end: int
     stream: str
     number: int
-    """Of the first line in its stream, from 1."""
+    """The line number of the piece's first line within its own stream, starting at 1."""
     text: str
 
     @property
     def cost(self) -> int:
-        """What it takes of an `Allowance`."""
+        """Return the piece's weight for rate and size limits: its length plus an overhead for each
+        line.
+        """
         return len(self.text) + 1 + COST_A_LINE * (self.end - self.begin)
 
     def after(self, position: int) -> Piece:
-        """Without the lines before this position."""
+        """Return the piece without the lines that come before `position`."""
         if position <= self.begin:
             return self
         text = "\n".join(self.text.rsplit("\n", self.end - position)[1:])
         return Piece(position, self.end, self.stream, self.number + position - self.begin, text)
 
     def joined(self, later: Piece) -> Piece:
-        """With the lines that follow it at once, in the same stream."""
+        """Return this piece merged with `later`, which must directly follow it in the same
+        stream."""
         return Piece(self.begin, later.end, self.stream, self.number, f"{self.text}\n{later.text}")
 
 
 class RecentOutput:
-    """Each stream has its own room, so a flood on one does not push out an error on the other."""
+    """Buffers a node's latest output in memory.
+
+    Each stream has its own limit, so a flood on one does not push out an error on the other.
+    """
 
     def __init__(self) -> None:
         self.counts = {"stdout": 0, "stderr": 0}
-        """The lines of each stream until now."""
+        """The number of lines that each stream has had so far."""
         self.whole_from = 0
-        """No line from this position on has been dropped."""
+        """The position from which all lines are still in the buffer."""
         self._end = 0
         self._pieces: dict[str, deque[Piece]] = defaultdict(deque)
         self._bytes: dict[str, int] = defaultdict(int)
 
     def add(self, stream: str, text: str) -> Piece:
-        """Take one or more lines, without the last line end."""
+        """Append one or more lines, given without the final newline, and return them as a
+        `Piece`."""
         pieces, lines = self._pieces[stream], text.count("\n") + 1
         new = Piece(self._end, self._end + lines, stream, self.counts[stream] + 1, text)
         self._end += lines
@@ -81,7 +91,7 @@ class RecentOutput:
         return new
 
     def shorten(self) -> None:
-        """Keep only what is quick to pass on."""
+        """Drop the oldest lines until the rest can be sent quickly."""
         for stream in self._pieces:
             self._trim(stream, 0)
 
@@ -96,7 +106,7 @@ class RecentOutput:
             self._bytes[stream] = rest
 
     def next_piece(self, position: int) -> Piece | None:
-        """The oldest kept lines from this position on.  They begin later if some were dropped."""
+        """Return the oldest buffered lines at or after `position`, or None if there are none."""
         found = []
         for pieces in self._pieces.values():
             if pieces[-1].end > position:
@@ -110,9 +120,9 @@ class Allowance:
 
     def __init__(self, burst: float, rate: float = COST_A_SECOND) -> None:
         self.free_at = -float("inf")
-        """From when on more may be spent."""
+        """The time from which the rate limit allows more to be spent."""
         self._burst, self._rate = burst, rate
 
     def spend(self, cost: float, now: float) -> None:
-        """Count this cost."""
+        """Take `cost` tokens from the bucket at time `now`."""
         self.free_at = max(self.free_at, now - self._burst / self._rate) + cost / self._rate

@@ -1,4 +1,4 @@
-"""A keeper that has kept a brief task stays as a *spare* for the next one.
+"""Lets a keeper that has run a short task stay alive as a *spare* for the next task.
 
 A fork of Python, with its namespaces and the pages that it copies, costs several times as much as
 a trivial task.  Only process 1 of a namespace stays, because only it knows that no process of the
@@ -24,8 +24,10 @@ if TYPE_CHECKING:
 
 
 def keep_in_turn(mark: Callable[[bytes], None]) -> NoReturn:
-    """Keep the nodes whose specs come on standard input.  `mark` shows a folder as this process's
-    mark."""
+    """Supervise the nodes whose specs arrive on standard input, one after another.
+
+    `mark` sets this process's marker variable to the current node's folder.
+    """
     spec, rest = read_spec()
     traits = _traits() if spec.get("may_stay") and os.getpid() == 1 else None
     while (connection := keep(spec, rest)) is not None and traits:
@@ -45,14 +47,17 @@ def keep_in_turn(mark: Callable[[bytes], None]) -> NoReturn:
 
 
 def _traits() -> list[object]:
-    """What a command could change from outside, and the next command would inherit."""
+    """Return the settings of this process that one command could change and the next would
+    inherit."""
     names = "mountinfo", "cgroup", "limits", "oom_score_adj"
     scheduling = os.getpriority(os.PRIO_PROCESS, 0), os.sched_getaffinity(0)
     return [*scheduling, *(read_file(f"/proc/self/{name}") for name in names)]
 
 
 def _is_alone() -> bool:
-    """A process that has entered the namespace from outside is no child."""
+    """Return whether no other process is in this pid namespace, including any that entered from
+    outside and so are not children.
+    """
     try:
         os.kill(-1, 0)
     except OSError as error:
@@ -61,7 +66,9 @@ def _is_alone() -> bool:
 
 
 def _leave_node(connection: int, owner: int | None) -> None:
-    """Hold nothing of its folder, with the connection on standard input and output again."""
+    """Close all files of the finished node, and move the connection back to standard input and
+    output.
+    """
     signal.set_wakeup_fd(-1)
     for number in (signal.SIGCHLD, *STOP_SIGNALS):
         signal.signal(number, signal.SIG_DFL)

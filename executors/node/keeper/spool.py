@@ -1,4 +1,4 @@
-"""A job's numbered lines on its machine's disk, for a reader that is slow or away.
+"""Stores a job's numbered output lines on its machine's disk, for a slow or absent reader.
 
     FOLDER/spool.N    pieces from position N on, each as "POSITION STREAM NUMBER BYTES", a line end,
                       and its text
@@ -16,10 +16,12 @@ from cluster_reconciler.executors.node.keeper.recent_output import PIECE_BYTES, 
 from cluster_reconciler.executors.node.machine import names_in, opened
 
 PART_COST, FIRST_PARTS, LAST_PARTS = 4 * 1024 * 1024, 8, 2
-"""See `Piece.cost`.  The reconciler keeps as much of a job's output."""
+"""The size of a spool file in `Piece.cost`, and how many of the first and last files are kept.  The
+reconciler keeps the same amount of a job's output.
+"""
 SPOOL_COST = PART_COST * (FIRST_PARTS + LAST_PARTS)
 READ_BYTES = 512 * 1024
-"""More than any piece has."""
+"""The size of one read from a spool file.  It is larger than any piece."""
 _PREFIX = "spool."
 
 
@@ -33,14 +35,16 @@ def _path(folder: str, part: int) -> str:
 
 
 def remove_spool(folder: str) -> None:
-    """That of an earlier life, whose positions have also begun at 0."""
+    """Delete the spool files of an earlier life, because the next life's positions restart at 0."""
     for part in _parts(folder):
         with suppress(OSError):
             os.unlink(_path(folder, part))
 
 
 class Spool:
-    """Writes the files.  What a full disk refuses is left out, and readers see the gap."""
+    """Writes a job's output to its spool files.  On a full disk lines are dropped, and readers see
+    a gap.
+    """
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
@@ -48,7 +52,7 @@ class Spool:
         self._size = self._cost = 0
 
     def add(self, piece: Piece) -> None:
-        """Append the next lines."""
+        """Append a piece of output to the spool."""
         text = piece.text.encode()
         data = b"%d %b %d %d\n" % (piece.begin, piece.stream.encode(), piece.number, len(text))
         data += text
@@ -74,7 +78,7 @@ class Spool:
 
 
 class SpoolReader:
-    """Reads the files, also while they grow.  It only goes forward."""
+    """Reads a job's spool files in order, even while they grow.  It cannot go back."""
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
@@ -82,7 +86,7 @@ class SpoolReader:
         self._pieces: deque[Piece] = deque()
 
     def next_piece(self, position: int) -> Piece | None:
-        """See `RecentOutput.next_piece`."""
+        """Return the oldest spooled lines at or after `position`, or None if there are none."""
         while self._pieces or self._read_on(position):
             if self._pieces[0].end > position:
                 return self._pieces[0].after(position)
@@ -103,7 +107,9 @@ class SpoolReader:
         return False
 
     def _parse(self, data: bytes) -> None:
-        """Short pieces are joined, because each one becomes a report."""
+        """Queue the complete pieces in `data`.  Short pieces are merged, because each becomes a
+        report.
+        """
         pieces, at = self._pieces, 0
         while start := data.find(b"\n", at) + 1:
             begin, stream, number, size = data[at:start].decode().split()

@@ -1,4 +1,4 @@
-"""Reaches the tasks that a command in a Slurm job has started with `srun`.
+"""Sends signals to the tasks that a command in a Slurm job has started with `srun`.
 
 They are children of Slurm's daemons, perhaps on other hosts.  And `srun` passes no TERM on: it
 kills its tasks at once, so they could save nothing.
@@ -25,17 +25,20 @@ NOT_PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 END_S = 3.0
 """How long `srun` may take to kill its tasks."""
 NO_FOLDER = 73
-"""The exit code of `folder_check`."""
+"""The exit code of the `folder_check` command if a host lacks the working folder."""
 
 
 def is_in_job() -> bool:
-    """Whether this machine is a job of Slurm."""
+    """Return whether this node's machine is a Slurm job."""
     return bool(Presence.address) and "SLURM_JOB_ID" in os.environ
 
 
 def folder_check(folder: str) -> str:
-    """A command line, if the job has other hosts.  On one that lacks the working folder, Slurm runs
-    the tasks in /tmp, and their files are lost."""
+    """Return a command line that checks for `folder` on all hosts of the Slurm job, or "" if there
+    are no other hosts.
+
+    On a host that lacks the working folder, Slurm runs the tasks in /tmp, and their files are lost.
+    """
     if not is_in_job() or (hosts := os.getenv("SLURM_JOB_NUM_NODES", "1")) == "1":
         return ""
     from shlex import quote  # noqa: PLC0415 - other keepers start without it
@@ -48,18 +51,22 @@ def folder_check(folder: str) -> str:
 
 
 def is_srun(pid: int) -> bool:
-    """Each also has a child of that name, which cleans up after it."""
+    """Return whether the process is `srun` in a Slurm job.  Its cleanup child has the same name."""
     return is_in_job() and read(pid, "comm") == b"srun\n"
 
 
 def signal_tasks(sruns: Collection[int], number: int) -> None:
-    """In the background, because it needs Slurm's controller."""
+    """Send a signal to the Slurm tasks of these `srun` processes.
+
+    This runs in a background thread, because it has to contact Slurm's controller.
+    """
     if parents := [pid for pid in sruns if not is_srun(int([*stat(pid), b"0", b"0"][1]))]:
         threading.Thread(target=_signal, args=(parents, number), daemon=True).start()
 
 
 def signal_process(pid: int, number: int) -> None:
-    """Or its tasks."""
+    """Send a signal to the process, or to its tasks if it is an `srun` that would not
+    forward it."""
     if number in NOT_PASSED_ON and is_srun(pid):
         signal_tasks([pid], number)
     else:

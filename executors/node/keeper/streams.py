@@ -1,4 +1,4 @@
-"""Turns what a node prints into lines without its secrets.
+"""Splits a node's output into lines, and masks the secrets in it.
 
 Output is handled in pieces as it is read, not line by line, so that millions of lines cost little.
 """
@@ -20,19 +20,21 @@ if TYPE_CHECKING:
 LINE_BYTES_MAX = 64 * 1024
 READ_BYTES = 16 * 1024
 READS_MAX = 64
-"""So many reads in a row at most, since a process may write without end."""
+"""The maximum number of consecutive reads from a pipe, since a process may write endlessly."""
 DRAINED_MAX = READS_MAX * READ_BYTES
 UNFINISHED_S = 1.0
-"""A line without an end is shown after this time, and again when it has changed."""
+"""The seconds after which a line without a newline is shown, and shown again if it has changed."""
 TAIL_EVERY_S = 0.25
 MARK_BYTES = 64
-"""A file counts as written anew when the last so many bytes that were read are no longer there."""
+"""How many of the bytes last read from a file are compared to detect that it was rewritten."""
 
 ESCAPE = r"\x1b\[[0-?]*[ -/]*[@-~]"
 
 
 def as_terminal_shows(line: str) -> str:
-    """The line without colours.  Text behind a carriage return or backspace overwrites."""
+    """Return the line as a terminal shows it: without colours, and with carriage returns and
+    backspaces applied.
+    """
     shown, column = "", 0
     for part in re.split(f"(\r|\b+|{ESCAPE})", line):
         if part == "\r":
@@ -48,23 +50,26 @@ def as_terminal_shows(line: str) -> str:
 
 
 class Mask:
-    """The secrets of one node.  Neither they nor the output have to be UTF-8."""
+    """Hides a node's secrets in its output.  Neither the secrets nor the output have to be
+    UTF-8."""
 
     def __init__(self, secrets: list[str]) -> None:
         self._secrets = sorted(map(os.fsencode, secrets), key=len, reverse=True)
 
     def __call__(self, data: bytes) -> bytes:
-        """The data with `***` for each secret."""
+        """Return the data with each secret replaced by `***`."""
         for secret in self._secrets:
             data = data.replace(secret, b"***")
         return data
 
     def text(self, text: str) -> str:
-        """The same for a text."""
+        """Return the text with each secret replaced by `***`."""
         return self(text.encode("utf-8", "surrogateescape")).decode("utf-8", "replace")
 
     def split(self, data: bytes) -> tuple[bytes, bytes]:
-        """What can be shown now, masked, and the end of the data if a secret may begin there."""
+        """Split the data into a masked part that is safe to show, and a tail that may start a
+        secret.
+        """
         cut, line = len(data), data.rfind(b"\n") + 1
         for secret in self._secrets:
             at = data.find(secret[0], max(line, len(data) - len(secret) + 1))
@@ -78,42 +83,44 @@ class Mask:
 
 
 class Lines:
-    """The output of one pipe or file."""
+    """Splits the output of one pipe or file into masked lines, and passes them to callbacks."""
 
     def __init__(self, mask: Mask) -> None:
         self.raw: list[Callable[[bytes], None]] = []
-        """These get each piece as it was printed."""
+        """Callbacks that receive each chunk of output unchanged."""
         self.masked: list[Callable[[bytes], None]] = []
-        """These get it without secrets."""
+        """Callbacks that receive each chunk of output with its secrets masked."""
         self.whole: list[Callable[[str], None]] = []
-        """These get one or more lines without secrets, and without the last line end."""
+        """Callbacks that receive one or more masked lines, without the final newline."""
         self.is_redrawn = False
-        """Whether the line that `whole` has got last is a passing state of a progress bar."""
+        """Whether the line last passed to the `whole` callbacks is a progress bar update."""
         self._mask = mask
         self._held = self._unfinished = self._shown = b""
         self._show_at = NEVER
 
     def feed(self, data: bytes) -> None:
-        """Take the next piece."""
+        """Process the next chunk of output."""
         for call in self.raw:
             call(data)
         masked, self._held = self._mask.split(self._held + data)
         self._take(masked)
 
     def end(self) -> None:
-        """Nothing more comes: the last line needs no line end."""
+        """Flush the last line at the end of the output, even if it has no newline."""
         held, self._held = self._held, b""
         if held or self._unfinished:
             self._take(self._mask(held) + b"\n")
 
     def tick(self, now: float) -> float:
-        """Show an unfinished line when its time has come."""
+        """Show an unfinished line that has waited long enough.  Return the seconds until one is
+        due.
+        """
         if now >= self._show_at:
             self.show_unfinished(may_change=True)
         return self._show_at - now
 
     def show_unfinished(self, *, may_change: bool = False) -> None:
-        """Show the unfinished line now, unless it was shown as it is."""
+        """Show the unfinished line now, unless it has not changed since it was last shown."""
         if self._unfinished != self._shown:
             self._tell(self._unfinished, is_redrawn=may_change and b"\r" in self._unfinished)
         self._show_at, self._shown = NEVER, self._unfinished
@@ -135,7 +142,9 @@ class Lines:
             self._show_at = min(self._show_at, time.monotonic() + UNFINISHED_S)
 
     def _shortened(self, data: bytes) -> bytes:
-        """An overlong line loses what it has overwritten.  If that is little, it is split."""
+        """Shorten an overlong line by dropping text that it has overwritten.  If that saves too
+        little, emit its start as a separate line, and return the rest.
+        """
         if (end := data.rfind(b"\r", 0, LINE_BYTES_MAX)) > 0:
             shown = self._as_shown(data[:end].decode("utf-8", "replace")).encode()
             if len(shown) < end // 2:
@@ -152,8 +161,11 @@ class Lines:
             call(text)
 
     def _as_shown(self, line: str) -> str:
-        """It keeps its colours, unless it overwrites itself, or they have hidden a secret from the
-        mask, as those of `grep` do."""
+        """Prepare a line with control characters for display.
+
+        It keeps its colours, unless it overwrites itself, or colour codes inside a secret have
+        defeated the mask, as those of `grep` can.
+        """
         plain = as_terminal_shows(line)
         masked = self._mask.text(plain)
         return masked if "\r" in line or "\b" in line or masked != plain else line
@@ -171,7 +183,7 @@ class Pipe:
         loop.ticks.append(lines.tick)
 
     def _read(self) -> bool:
-        """Read once.  True if there may be more."""
+        """Read from the pipe once, and return whether more data may be available."""
         if self._descriptor is None:
             return False
         try:
@@ -185,7 +197,8 @@ class Pipe:
         return bool(data)
 
     def drain(self) -> None:
-        """Read what is there now, with a last line that has no end."""
+        """Read the data that is in the pipe now, and show the last line even if it is
+        unfinished."""
         for _ in range(READS_MAX):
             if not self._read():
                 break
@@ -202,7 +215,9 @@ class Pipe:
 
 
 class Tail:
-    """Reads a file that grows.  The file may be missing at first, cut or replaced."""
+    """Follows a growing file, like `tail -F`.  The file may be missing at first, truncated or
+    replaced.
+    """
 
     def __init__(
         self,
@@ -213,13 +228,16 @@ class Tail:
         from_end: bool = False,
         drained_max: int = DRAINED_MAX,
     ) -> None:
-        """Reads what the file has already, unless `from_end`.  `drained_max`: see `drain`."""
+        """Start following the file, and read its existing content unless `from_end` is set.
+
+        `drained_max` limits the bytes that one call of `drain` reads.
+        """
         self._path, self._drained_max = path, drained_max
         self._lines = lines
         self._descriptor: int | None = None
         self._position, self._mark = 0, b""
         self._older_ns: int | None = None
-        """When the file was changed, as long as it has only what it had at the start."""
+        """The file's mtime when following began, or None once new data has been read."""
         loop.ticks += [lines.tick, self._tick]
         if from_end:
             with suppress(OSError):
@@ -231,7 +249,9 @@ class Tail:
             self._older_ns = os.stat(path).st_mtime_ns
 
     def drain(self) -> None:
-        """Read what is there now; of too many bytes only the end, which says why a node failed."""
+        """Read the file's new data.  If there is too much, read only the end, which shows why a
+        node failed.
+        """
         with suppress(OSError):
             descriptor = self._follow()
             begin = os.fstat(descriptor).st_size - self._drained_max
@@ -245,14 +265,15 @@ class Tail:
         self._lines.show_unfinished()
 
     def _tick(self, _now: float) -> float:
-        """One read at a time, so that a file that grows fast delays no heartbeat."""
+        """Read at most one chunk, so that a fast-growing file does not delay heartbeats."""
         with suppress(OSError):  # Missing or not readable now; the next tick tries again.
             if self._read(self._follow()):
                 return 0.0
         return TAIL_EVERY_S
 
     def _follow(self) -> int:
-        """The descriptor to read next.  A file that was replaced is first read to its end."""
+        """Return the descriptor to read next.  A file that was replaced is first read to
+        its end."""
         if (old := self._descriptor) is not None:
             known = os.fstat(old)
             if stat.S_ISREG(known.st_mode) and self._is_written_anew(old, known):
@@ -266,7 +287,9 @@ class Tail:
         return self._descriptor
 
     def _is_written_anew(self, descriptor: int, known: os.stat_result) -> bool:
-        """A node's next life may write the very same text again."""
+        """Return whether the file was rewritten, even with identical text, as a restarted node may
+        do.
+        """
         if known.st_size == self._position and self._older_ns not in (None, known.st_mtime_ns):
             # An append sets the time before the size.  This seek waits for a write in progress.
             with suppress(OSError):

@@ -24,34 +24,41 @@ RETRY_FIRST_S = 0.1
 RETRY_MAX_S = 2.0
 CONNECT_S = 5.0
 LEAVE_REASON_MAX = 5_000
-"""Characters.  Each may take twelve bytes in JSON, and all must fit into a frame."""
+"""The maximum length of the reason in a leave message.  A character may take twelve bytes in JSON,
+and the message must fit into a frame.
+"""
 HEARTBEAT_MIN_S, HEARTBEAT_MAX_S = 0.001, 86_400.0
 
 _FAULTS = OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError
-"""Whatever answers at the address may send anything.  That ends the connection, not the node."""
+"""The errors that a broken connection or invalid reply can cause.  They end only the connection,
+not the node.
+"""
 
 
 class SwarmClient:
-    """One node's membership."""
+    """Keeps one node connected to the swarm, and sends its heartbeats."""
 
     def __init__(self, loop: Loop, swarm: dict[str, Any], note: Callable[[str], None]) -> None:
-        """`swarm` has the address and the hello.  `note` gets messages for people."""
+        """Prepare to connect.  `swarm` has the address and the hello, and `note` receives log
+        messages.
+        """
         host, _, port = swarm["address"].rpartition(":")
         self._address = (host.strip("[]"), int(port))
         self._hello = {"type": "hello", "version": VERSION, **swarm["hello"]}
         self._loop, self._note = loop, note
         self._socket: socket.socket | None = None
         self._beat: Beat | None = None
-        """Once the swarm has welcomed it."""
+        """The heartbeat to send, or None until the swarm has welcomed the node."""
         self._outgoing = self._incoming = b""
         self._next_at = 0.0
-        """When the next connection is due, or an unanswered hello is given up."""
+        """The time of the next connection attempt, or the deadline for an answer to the hello."""
         self._retry_s = RETRY_FIRST_S
         loop.ticks.append(self.tick)
         loop.beats.append(lambda: None if self._outgoing else self._beat)
 
     def tick(self, now: float) -> float:
-        """See `Loop.ticks`."""
+        """Connect, or drop an unanswered connection, if that is due.  Return the seconds to
+        wait."""
         if now >= self._next_at:
             if self._socket is None:
                 self._connect(now)

@@ -43,7 +43,9 @@ NO_LIMIT = 999_999_999
 
 
 def find_timer(last: int | None) -> int | None:
-    """The pid of the timer, which is probably the last one.  None: none runs."""
+    """Return the pid of the self-destruct timer, or None if none runs.  The pid `last` is tried
+    first.
+    """
     if last is not None and _is_timer(last):
         return last
     pids = (int(name) for name in os.listdir("/proc") if name.isdecimal())
@@ -51,8 +53,11 @@ def find_timer(last: int | None) -> int | None:
 
 
 def renew(seconds: float, limit: float | None, spare: float) -> None:
-    """For the reconciler: end the machine in `seconds`, and in `limit` at the latest.  Raises
-    OSError."""
+    """Set the machine to destroy itself in `seconds`, on behalf of the reconciler.
+
+    Keepers may postpone that to at most `limit` seconds from now.  `spare` is the minimum time that
+    the machine gets after a reboot.  Raises OSError.
+    """
     with _orders() as orders:
         now = _uptime()
         latest = NO_LIMIT if limit is None else int(min(now + limit, NO_LIMIT))
@@ -60,8 +65,11 @@ def renew(seconds: float, limit: float | None, spare: float) -> None:
 
 
 def extend(seconds: float, *, needs_limit: bool = False) -> float:
-    """For a keeper: keep the machine so long, within the reconciler's limit, if that works now.
-    `needs_limit`: nothing else would end its bill.  Returns the seconds until that limit."""
+    """Try to keep the machine for another `seconds`, within the limit that the reconciler has set.
+
+    Returns the seconds until that limit, or infinity if nothing was extended.  With `needs_limit`,
+    a machine without a limit is not extended, because nothing else would stop its billing.
+    """
     with suppress(OSError, ValueError), _orders() as orders:
         *numbers, check = os.read(orders, LINE_BYTES).split()
         end, latest, spare = map(int, numbers)
@@ -74,15 +82,18 @@ def extend(seconds: float, *, needs_limit: bool = False) -> float:
 
 
 def note_job(seconds: float) -> None:
-    """For a keeper: its job may run for so long.  See `JOB`."""
+    """Tell the self-destruct timer that this keeper's job may run for another `seconds`."""
     if 0 < seconds < math.inf:
         with suppress(OSError), opened(JOB, os.O_WRONLY | os.O_NOFOLLOW) as job:
             _put(job, int(os.readlink("/proc/self")), int(_uptime() + seconds), 0)
 
 
 def owe(seconds: float | None) -> None:
-    """The machine holds a result, and waits so long for a reconciler before it stops.  None: it
-    holds none.  A timer that cannot stop it is left alone.  Raises OSError."""
+    """Record that the machine holds a result, so that its timer stops it instead of destroying it.
+
+    The machine first waits `seconds` for a reconciler.  None clears the record.  This does nothing
+    if the timer cannot stop the machine.  Raises OSError.
+    """
     with suppress(FileNotFoundError), opened(OWED, os.O_WRONLY | os.O_NOFOLLOW) as mark:
         if seconds is None:
             os.ftruncate(mark, 0)
@@ -92,14 +103,16 @@ def owe(seconds: float | None) -> None:
 
 
 def seconds_off() -> int | None:
-    """For how long the machine has been stopped in all.  None: its timer cannot stop it."""
+    """Return the total seconds that the machine has been stopped, or None if its timer cannot stop
+    it.
+    """
     if not os.path.exists(OWED):
         return None
     return sum(int(word) for word in read_file(OFF).split() if word.isdigit())
 
 
 def last_failure() -> str | None:
-    """The last words of a try to end the machine that has failed."""
+    """Return the error message of the timer's last attempt to end the machine, if that failed."""
     lines = read_file(TRY).decode("utf-8", "replace").strip().splitlines()
     if lines[-1:] != [FAILED]:
         return None
@@ -134,6 +147,6 @@ def _put(file: int, first: int, second: int, third: int) -> None:
 
 
 def _uptime() -> float:
-    """As the timer reads it.  In a container that may be another clock than CLOCK_BOOTTIME."""
+    """Return /proc/uptime, the timer's clock.  In a container it may differ from CLOCK_BOOTTIME."""
     with open("/proc/uptime") as file:
         return float(file.read().split()[0])

@@ -19,17 +19,21 @@ REASON = "was stopped before its machine's wall time"
 NOTICE = "/run/cluster-reconciler-notice"
 TAKEN_BACK = "its machine is being taken back by its cloud"
 NOTICE_STOP_S = 60.0
-"""The most time for a stop after a notice.  The other half of its two minutes is for the fetch."""
+"""The time that a command gets to stop after a spot interruption notice.  The other half of the two
+minutes' notice is for fetching outputs.
+"""
 TOO_SLOW = f"killed {NOTICE_STOP_S:g} s after the notice of its cloud; make it stop sooner"
 LOOK_S, BEAT_S = 1.0, 10.0
 FETCH_SHARE, FETCH_MIN_S, FETCH_MAX_S = 0.05, 10.0, 15 * 60.0
-"""The part of a machine's time that is kept for the fetch of its outputs."""
+"""The fraction of a machine's wall time that is reserved for fetching outputs, and its bounds."""
 THAW_S = 15.0
-"""After a longer pause, as of a suspended job, a reconciler gets so long to move the stop."""
+"""The time that a reconciler gets to postpone the planned stop after the keeper was frozen for at
+least this long, as in a suspended job.
+"""
 
 
 class WallTime:
-    """For the keeper, whose loop calls `tick`."""
+    """Watches for the end of the machine's wall time and for a spot interruption notice."""
 
     def __init__(self, folder: str) -> None:
         self.is_near = self.has_notice = False
@@ -38,7 +42,7 @@ class WallTime:
         self._look_at = self._beat_at = time.monotonic()
 
     def tick(self, now: float) -> float:
-        """See `Loop.ticks`."""
+        """Touch the heartbeat file and check whether a stop is due.  Return the seconds to wait."""
         if now >= self._beat_at:
             self._beat_at = now + BEAT_S
             beat(self._folder)
@@ -55,25 +59,32 @@ class WallTime:
 
 
 def last_stop(length: float, stop_time: float) -> float:
-    """How many of a machine's seconds its command gets.  That is at least half of them."""
+    """Return how long a command may run on a machine whose wall time is `length` seconds.
+
+    Time to stop and to fetch outputs is subtracted, but the command gets at least half.
+    """
     fetch = min(max(FETCH_SHARE * length, FETCH_MIN_S), FETCH_MAX_S)
     return length - min(stop_time + fetch, length / 2)
 
 
 def stop_in(folder: str) -> float | None:
-    """The seconds until the stop, or since it if negative.  None: none is planned."""
+    """Return the seconds until the planned stop (negative if it is past), or None if none is
+    planned.
+    """
     with suppress(ValueError):
         return float(read_file(os.path.join(folder, STOP_FILE), 64)) - time.time()
     return None
 
 
 def plan_stop(folder: str, seconds: float | None) -> bool:
-    """Stop in so many seconds, or with None not at all.  False: it cannot be written."""
+    """Schedule the command's stop in `seconds`, or cancel it with None.  Return whether that was
+    saved.
+    """
     text = "" if seconds is None else repr(time.time() + seconds)
     return replace_file(os.path.join(folder, STOP_FILE), text.encode())
 
 
 def beat(folder: str) -> None:
-    """Show that the node is in use."""
+    """Touch the node's heartbeat file, to show other hosts that the node is in use."""
     with suppress(OSError):
         write_file(os.path.join(folder, BEAT_FILE), b"", os.O_TRUNC)

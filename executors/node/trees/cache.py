@@ -1,4 +1,4 @@
-"""The files that have arrived on a machine, each under its key, from which nodes get their trees.
+"""Caches the files uploaded to a machine by content key, so that its nodes can share an upload.
 
     CACHE/lock         locked by whoever receives, delivers or removes
     CACHE/BOOT/KEY     a file, or its beginning.  Nothing is synced, so only this boot's count.
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.trees.stream import Progress
 
 BYTES_MAX = 200 * 10**9
-"""A cache holds at most so much, and at most half of the room that its disk has for it."""
+"""The maximum size of a cache.  It also uses at most half of the disk space available to it."""
 LOCK = "lock"
 _MODE, _TIME_NS = stat.S_IFREG | 0o400, 10**18
 _NO_CONTENT = Entry("", _MODE)
@@ -37,7 +37,9 @@ _BOOT_OF_MACOS = "/usr/sbin/sysctl", "-n", "kern.bootsessionuuid"
 
 
 class _Sources(dict):  # type: ignore[type-arg]
-    """Made on demand, since all of them would take as much memory as the entries."""
+    """Maps keys to cached files on demand.  Storing them all would take as much memory as the
+    entries.
+    """
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
@@ -47,13 +49,17 @@ class _Sources(dict):  # type: ignore[type-arg]
 
 
 class Cache:
-    """For one delivery, during which the caller holds `locked`."""
+    """Gives one upload access to a machine's file cache.  The caller must hold `locked`
+    meanwhile."""
 
     def __init__(
         self, folder: str, entries: Sequence[Entry], present: Collection[Entry], *, is_shared: bool
     ) -> None:
-        """`present`: the entries that the node has already.  Unless `is_shared`, no other node will
-        ask, so the files are moved out and take room only once."""
+        """Open the cache for a delivery of `entries`, of which the node already has those in
+        `present`.
+
+        Unless `is_shared`, no other node needs the files, so they are moved out to save disk space.
+        """
         self._files = os.path.join(folder, boot_id() or _boot_without_proc())
         self._keeps = is_shared
         self._needed = [_NO_CONTENT if entry in present else entry for entry in entries]
@@ -64,7 +70,9 @@ class Cache:
             os.mkdir(self._files, 0o700)
 
     def receiver(self, progress: Progress) -> Receiver:
-        """For what is lacking.  The files that were used least recently make room for it."""
+        """Return a `Receiver` for the files that the cache lacks, after evicting the least recently
+        used files to make room.
+        """
         receiver = Receiver(self._files, self._needed, progress, _stored)
         copies, free = room_for(self._needed), free_bytes(self._files)
         if receiver.wanted or copies > free:
@@ -79,7 +87,9 @@ class Cache:
         return receiver
 
     def _others(self) -> tuple[list[tuple[float, int, str]], int]:
-        """The files of other trees, the latest first; and the bytes of this tree's."""
+        """Return the cached files that this upload does not need, most recently used first, and the
+        total size of those that it does need.
+        """
         others, held = [], 0
         for found in os.scandir(self._files):
             about = found.stat(follow_symlinks=False)
@@ -92,7 +102,9 @@ class Cache:
         return sorted(others, reverse=True), held
 
     def make(self, entry: Entry, source: Source, full: str) -> None:
-        """For `deliver`."""
+        """Create the file `full` from the cache: by a copy, or by a move if the cache no longer
+        needs it.
+        """
         if self._keeps or self._uses[entry.key] > 1:
             copy_file(entry, source, full)
         elif os.path.lexists(full):
@@ -108,7 +120,7 @@ class Cache:
 
 
 def is_stored(path: str, entry: Entry) -> bool:
-    """Whether this file of a cache is whole, and nothing has written to it since."""
+    """Return whether the cached file is complete and has not been modified since."""
     with suppress(OSError):
         about = os.lstat(path)
         return (about.st_size, about.st_mtime_ns) == (entry.size, _TIME_NS)
@@ -121,7 +133,7 @@ def _stored(entry: Entry) -> Entry:
 
 @lru_cache(maxsize=None)
 def _boot_without_proc() -> str:
-    """A boot that is not known counts as a new one in each process."""
+    """Return the boot id on macOS, or else a random id, so that each process assumes a new boot."""
     with suppress(OSError, subprocess.SubprocessError):
         said = subprocess.run(_BOOT_OF_MACOS, input=b"", capture_output=True, check=True, timeout=5)
         if boot := said.stdout.strip():
@@ -131,7 +143,7 @@ def _boot_without_proc() -> str:
 
 @contextmanager
 def locked(folder: str, *, waits: bool = True) -> Iterator[None]:
-    """Make the folder of a cache unless it exists, and have it alone."""
+    """Create the cache folder if necessary, and lock it exclusively for the `with` block."""
     path = os.path.join(folder, LOCK)
     while True:
         os.makedirs(folder, 0o700, exist_ok=True)

@@ -44,17 +44,18 @@ _NO_LINKS = errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EXDEV, errno.EMLINK
 
 
 def delivered(folder: str, kind: str = CODE) -> str:
-    """The `name` of the latest complete delivery; empty if there is none."""
+    """Return the name of the latest completely delivered tree of this kind, or "" if there
+    is none."""
     return os.fsdecode(read_file(os.path.join(folder, f"{kind}.name")))
 
 
 def brought(folder: str, kind: str) -> list[str]:
-    """The paths that trees of this kind have brought."""
+    """Return the paths in the working folder that were delivered as `kind` ("code" or "inputs")."""
     return os.fsdecode(read_file(os.path.join(folder, f"{kind}.list"))).split("\0")[:-1]
 
 
 def in_place(folder: str, work: str, kind: str) -> set[Entry]:
-    """The files of the latest delivery that nothing has changed since."""
+    """Return the entries of the latest delivery whose files in `work` are still unchanged."""
     found, folders = set(), {""}
     with suppress(BadStream):
         for entry in unpacked([read_file(os.path.join(folder, f"{kind}.entries"))]):
@@ -71,8 +72,7 @@ def in_place(folder: str, work: str, kind: str) -> set[Entry]:
 
 
 def copy_file(entry: Entry, source: Source, full: str) -> None:
-    """Make a new file.  Where the disk can, it shares the blocks of its source until either is
-    written."""
+    """Copy `source` to the new file `full`, as a copy-on-write clone if the file system can."""
     descriptor = os.open(full, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         if entry.size > PIECE_BYTES and _clone(entry, source, descriptor):
@@ -84,7 +84,7 @@ def copy_file(entry: Entry, source: Source, full: str) -> None:
 
 
 def write_file(entry: Entry, pieces: Iterable[tuple[int, bytes]], full: str) -> None:
-    """Make a new file from pieces and their offsets.  What lies between them is a hole."""
+    """Create a new file from pairs of offset and data.  Gaps between the pieces become holes."""
     descriptor = os.open(full, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         _fill(descriptor, entry, pieces)
@@ -125,8 +125,11 @@ def deliver(
     *,
     make: Callable[[Entry, Source, str], None] = copy_file,
 ) -> None:
-    """Build the tree in `work`, and remove what only an earlier one of this kind has brought.
-    After a kill or an error, call it again.  The files that are `in_place` need no source."""
+    """Build the tree in `work`, and remove files of the previous delivery that it no longer has.
+
+    After a crash or an error, call this again.  Files that are unchanged since the previous
+    delivery need no source.
+    """
     os.makedirs(work, 0o700, exist_ok=True)
     work, record = os.path.realpath(work), os.path.join(folder, kind)
     earlier, same = set(brought(folder, kind)), in_place(folder, work, kind)
@@ -157,7 +160,10 @@ def deliver(
 
 
 def _folders_of_others(folders: list[Entry], work: str, earlier: set[str]) -> set[str]:
-    """Folders, and links to folders, that no tree has brought.  They stay as they are."""
+    """Return those of the folders that already exist in `work` but were not created by a delivery.
+
+    They may be links to folders, and are left unchanged.
+    """
     others, staying = set(), {""}
     for path in (entry.path for entry in folders):
         if os.path.dirname(path) in staying and os.path.isdir(full := f"{work}/{path}"):
@@ -176,8 +182,10 @@ def _make(tree: Tree, entry: Entry, work: str, make: Callable[[Entry, Source, st
 
 
 def make_bare(entry: Entry, full: str, first: str) -> None:
-    """Make a link or an empty file, or raise FileExistsError.  `first`: where the file is that a
-    hard link names."""
+    """Create the link or empty file `full`.  For a hard link, `first` is the file to link to.
+
+    Raises FileExistsError if the path exists.
+    """
     if stat.S_ISLNK(entry.mode):
         os.symlink(entry.link, full)
         with suppress(OSError, OverflowError, NotImplementedError):
@@ -189,7 +197,7 @@ def make_bare(entry: Entry, full: str, first: str) -> None:
 
 
 def hard_link(first: str, full: str) -> bool:
-    """False: the disk has no hard links, or no more for this file."""
+    """Create a hard link to `first` at `full`.  Return False if the file system cannot do that."""
     try:
         os.link(first, full)
     except OSError as error:
@@ -209,7 +217,8 @@ def _make_folder(full: str) -> None:
 
 
 def _take_back(work: str, paths: set[str]) -> None:
-    """A folder stays while it has other files.  Nothing is removed through a link."""
+    """Delete these paths from `work`, except non-empty folders and anything behind a
+    symbolic link."""
     for path in sorted(paths, reverse=True):
         full = os.path.join(work, path)
         if os.path.realpath(above := os.path.dirname(full)) == above:
@@ -220,5 +229,5 @@ def _take_back(work: str, paths: set[str]) -> None:
 
 
 def is_folder(path: str) -> bool:
-    """And no link to one."""
+    """Return whether the path is a real folder, and not a symbolic link to one."""
     return os.path.isdir(path) and not os.path.islink(path)

@@ -1,4 +1,4 @@
-"""A tree as a list of entries, where their content is read, and which lists are accepted.
+"""Lists a tree of files, reads their content, and encodes and validates such listings.
 
 A list has each folder before what is in it.  Owners, devices, sockets, pipes and the setuid and
 setgid bits are no part of a tree.
@@ -20,27 +20,33 @@ if TYPE_CHECKING:
     from typing import Iterable, Iterator, MutableMapping, Sequence
 
 ENTRIES_MAX, NAMES_BYTES_MAX = 2_000_000, 200 * 10**6
-"""A list is held in memory.  The names are all its paths, targets of links and keys."""
+"""The limits of a listing, which is held in memory: its number of entries, and the total size of
+its paths, link targets and keys.
+"""
 NAME_BYTES_MAX, PATH_BYTES_MAX, DEPTH_MAX = 255, 3072, 128
-"""A path leaves room for the folder that it arrives in, within the 4096 bytes of Linux."""
+"""The limits on a file name, a path and its depth.  The path limit leaves room for the destination
+folder within Linux's 4096 bytes.
+"""
 SIZE_MAX = 2**50
 PIECE_BYTES = 256 * 1024
 PERMISSIONS = 0o1777
 _FIELDS = struct.Struct("!IQqQHHB")
 _TIME_MAX = 2**63 - 1
 _CODEC, _ERRORS = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
-"""Those of `os.fsencode`, which takes three times as long as the method that it calls."""
+"""The codec settings of `os.fsencode`.  Calling `str.encode` directly is three times as fast."""
 ZEROS = bytes(PIECE_BYTES)
 ZEROS_IN_A_ROW_MAX = 1024
-"""A piece is given after so many, or the other side would take the silence for a break."""
+"""How many all-zero pieces may be skipped in a row before one is sent, so that the receiver does
+not time out.
+"""
 
 
 class BadStream(Exception):
-    """What has arrived is cut short, damaged, or beyond a limit."""
+    """Raised when received data is truncated, damaged, or exceeds a limit."""
 
 
 class TooLarge(BadStream):
-    """The list as a whole is beyond a limit."""
+    """Raised when a listing as a whole exceeds a size limit."""
 
 
 class Entry(NamedTuple):
@@ -48,59 +54,63 @@ class Entry(NamedTuple):
 
     path: str
     mode: int
-    """With the bits of its type."""
+    """The permission and file type bits, as in `st_mode`."""
     size: int = 0
     mtime_ns: int = 0
     holes: int = 0
-    """About so many bytes of `size` take no room on a disk."""
+    """The approximate number of bytes of a sparse file that take no disk space."""
     link: str = ""
-    """The target of a symbolic link.  For a file: the earlier entry that it is a hard link to."""
+    """The target of a symbolic link, or for a hard link the path of the earlier entry that it
+    shares.
+    """
     key: str = ""
-    """Names the content of a file that has any.  Equal keys mean equal bytes."""
+    """The identifier of a non-empty file's content.  Files with equal keys have equal bytes."""
 
     @property
     def mtime(self) -> float:
-        """In seconds."""
+        """Return the modification time in seconds."""
         return self.mtime_ns / 10**9
 
 
 class Source(NamedTuple):
-    """Where the content of a key is read."""
+    """The local file from which an entry's content is read."""
 
     path: str
     version: tuple[int, ...] = ()
-    """How the file's `version_of` must begin.  Empty: it is read as it is."""
+    """The expected prefix of the file's `version_of`.  If it is empty, changes are not detected."""
 
     def check(self, descriptor: int) -> None:
-        """Call it after a read.  Raises Changed."""
+        """Raise Changed if the open file no longer has the expected version.  Call this after each
+        read.
+        """
         if self.version and version_of(os.fstat(descriptor))[: len(self.version)] != self.version:
             raise Changed(f"{self.path} has changed while it was read")
 
 
 class Tree(NamedTuple):
-    """Entries, and the source of each key."""
+    """A listing of files and folders, with the local source file for each content key."""
 
     entries: list[Entry]
     sources: MutableMapping[str, Source]
 
     @property
     def size(self) -> int:
-        """The bytes of all files."""
+        """Return the total size of all files in bytes."""
         return sum(entry.size for entry in self.entries)
 
 
 class Changed(OSError):
-    """A file is no longer what its entry says.  Listing the tree again may help."""
+    """Raised when a file has changed since it was listed.  Listing the tree again may help."""
 
 
 @lru_cache(maxsize=256)
 def _shared(mode: int) -> int:
-    """One object for all entries of a mode, which saves a twelfth of a list's memory."""
+    """Intern the integer `mode`, which saves a twelfth of a listing's memory."""
     return mode
 
 
 def version_of(about: os.stat_result) -> tuple[int, ...]:
-    """What changes with the content of a file."""
+    """Return the file's inode, size, mtime and ctime, which together reveal a change of content."""
     return about.st_ino, about.st_size, about.st_mtime_ns, about.st_ctime_ns
 
 
@@ -108,14 +118,18 @@ class Lister:
     """Builds a `Tree` from files on this disk.  Methods raise OSError."""
 
     def __init__(self, *, checks_ctime: bool = True) -> None:
-        """Without `checks_ctime`, a file may gain or lose a hard link until it is read."""
+        """Start an empty tree.  Without `checks_ctime`, a file that gains or loses a hard link
+        before it is read does not count as changed.
+        """
         from hashlib import sha256  # noqa: PLC0415 - each keeper would carry it
 
         self.tree, self._hash, self._checks_ctime = Tree([], {}), sha256, checks_ctime
         self._first_names: dict[tuple[int, int], str] = {}
 
     def add(self, path: str, full: str, about: os.stat_result) -> None:
-        """List the file `full` under this path.  With a `stat` as `about`, a link is followed."""
+        """Add the file `full` to the tree as `path`.  Pass its `stat` instead of `lstat` to follow
+        a link.
+        """
         kind, size, holes, link, key = stat.S_IFMT(about.st_mode), 0, 0, "", ""
         if kind == stat.S_IFREG:
             if about.st_nlink > 1:
@@ -139,9 +153,10 @@ class Lister:
 
 
 def content_of(entry: Entry, source: Source, start: int = 0) -> Iterator[tuple[int, bytes]]:
-    """Small pieces with their offsets, without long runs of zeros.  Raises OSError.
+    """Yield the file's content as pairs of offset and data, skipping long runs of zeros.
 
-    The version is compared after each read, so no piece is of other content than the key names.
+    The file's version is checked after each read, so no piece comes from changed content.  Raises
+    OSError.
     """
     descriptor, skipped = os.open(source.path, os.O_RDONLY | os.O_NONBLOCK), 0
     try:
@@ -171,7 +186,8 @@ def _next_data(descriptor: int, start: int, entry: Entry) -> tuple[int, int]:
 
 
 def packed(entries: Iterable[Entry]) -> Iterator[bytes]:
-    """One record for each.  Raises OSError for a path beyond the limits."""
+    """Yield one binary record for each entry.  Raises OSError for a path that exceeds the
+    limits."""
     for name, mode, size, mtime_ns, holes, target, key in entries:
         path, link = name.encode(_CODEC, _ERRORS), target.encode(_CODEC, _ERRORS)
         if why := why_too_long(path):
@@ -181,7 +197,7 @@ def packed(entries: Iterable[Entry]) -> Iterator[bytes]:
 
 
 def name_of(entries: Iterable[Entry]) -> str:
-    """A hash of the whole list."""
+    """Return a hash of the whole listing."""
     from hashlib import sha256  # noqa: PLC0415 - as above
 
     total = sha256()
@@ -191,7 +207,8 @@ def name_of(entries: Iterable[Entry]) -> str:
 
 
 def unpacked(blocks: Iterable[bytes]) -> list[Entry]:
-    """From blocks of whole records, which need not be trusted.  Raises BadStream."""
+    """Decode and validate an untrusted listing, from blocks of complete records.  Raises
+    BadStream."""
     entries, checker = [], Checker()
     for block in blocks:
         at = 0
@@ -214,17 +231,19 @@ def unpacked(blocks: Iterable[bytes]) -> list[Entry]:
 
 
 class Checker:
-    """Accepts only a list that, built in its order in an empty folder, stays in that folder.
+    """Validates a listing, so that creating its entries in an empty folder cannot write outside it.
 
-    Each entry lies in a folder of the list and has a path of its own, so none is reached through a
-    link.  A disk may take two names for one, so each must still be created exclusively.
+    Each entry must have a unique path inside a listed folder, so none is reached through a link.  A
+    file system may treat two names as equal, so each file must still be created exclusively.
     """
 
     def __init__(self) -> None:
         self._modes, self._bytes = {"": stat.S_IFDIR}, 0
 
     def add(self, entry: Entry) -> None:
-        """Raises BadStream."""
+        """Validate the next entry of the listing, and raise BadStream if it is unsafe or exceeds a
+        limit.
+        """
         path = entry.path.encode(_CODEC, _ERRORS)
         self._bytes += len(path) + len(entry.link.encode(_CODEC, _ERRORS)) + len(entry.key)
         if len(self._modes) > ENTRIES_MAX or self._bytes > NAMES_BYTES_MAX:
@@ -257,7 +276,7 @@ class Checker:
 
 
 def why_too_long(path: bytes) -> str | None:
-    """The limit that it is beyond, in words that follow the path."""
+    """Return a phrase that says which limit the path exceeds, or None if it exceeds none."""
     if len(path) < DEPTH_MAX:  # The least of the limits.
         return None
     if len(path) > PATH_BYTES_MAX:
@@ -270,5 +289,5 @@ def why_too_long(path: bytes) -> str | None:
 
 
 def room_for(entries: Sequence[Entry]) -> int:
-    """About how many bytes of a disk they take."""
+    """Return the approximate disk space that the entries need, in bytes."""
     return sum(entry.size - entry.holes for entry in entries)

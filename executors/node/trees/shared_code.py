@@ -1,4 +1,4 @@
-"""The code of one run on a disk that several hosts share, from which its nodes get their trees.
+"""Keeps one copy of a run's code on a shared disk, from which all its nodes get their files.
 
     ROOT/code/RUN/KEY   a whole file, synced before it got that name, and never changed
     NODE/code.due       a tree that a queued node builds from these files when its turn has come
@@ -37,11 +37,13 @@ if TYPE_CHECKING:
 
 FOLDER, DUE_FILE = "code", "code.due"
 FORGOTTEN_S = 7 * 24 * 3600
-"""Another run may have no node for so long, as in a queue."""
+"""The age at which another run's unused shared code is removed.  It is long, because a run in a
+queue may have no node for days.
+"""
 
 
 class SharedCode:
-    """For one delivery."""
+    """Gives one upload access to the copy of its run's code on a shared disk."""
 
     def __init__(self, root: str, run: str, entries: Sequence[Entry]) -> None:
         self.folder = os.path.join(root, FOLDER, run)
@@ -56,11 +58,13 @@ class SharedCode:
             self.is_used = room_for(lacking) + room_for(entries) <= free_bytes(self.folder) // 2
 
     def path_of(self, entry: Entry) -> str:
-        """Where its content is."""
+        """Return the path of the entry's content in the shared folder."""
         return f"{self.folder}/{entry.key}"
 
     def take(self, entry: Entry, received: str) -> None:
-        """Unless it has that content."""
+        """Move the file `received` into the shared folder, unless that already has the entry's
+        content.
+        """
         if entry.key not in self._keys and not is_stored(self.path_of(entry), entry):
             with opened(received) as file:
                 os.fsync(file)
@@ -68,7 +72,11 @@ class SharedCode:
         self._keys.add(entry.key)
 
     def defer(self, tree: Tree, folder: str, version: str) -> None:
-        """In place of a delivery, so that a long queue takes no room for each of its jobs."""
+        """Store the tree in the shared folder, and leave the node a listing to build it from at its
+        start.
+
+        A long queue then takes no disk space for each of its jobs.
+        """
         for entry in (one for one in tree.entries if one.size):
             self.take(entry, tree.sources[entry.key].path)
         head = os.fsencode(f"{self.folder}\0{version}\0")
@@ -76,7 +84,7 @@ class SharedCode:
 
 
 def deliver_deferred(folder: str, work: str) -> None:
-    """See `SharedCode.defer`."""
+    """Build the node's code in `work`, if `SharedCode.defer` has postponed its delivery."""
     if os.path.exists(path := os.path.join(folder, DUE_FILE)) and not delivered(folder):
         try:
             files, version, listed = read_file(path).split(b"\0", 2)
@@ -90,14 +98,14 @@ def deliver_deferred(folder: str, work: str) -> None:
 
 
 def share(root: str, run: str) -> None:
-    """From now on the nodes of this run use it."""
+    """Create the run's shared code folder, which its nodes use from then on."""
     os.makedirs(root, 0o700, exist_ok=True)
     os.makedirs(folder := os.path.join(root, FOLDER, run), 0o700, exist_ok=True)
     os.utime(folder)
 
 
 def drop(root: str, ended: str, runs_with_nodes: Container[str]) -> None:
-    """Remove that of this run, and what killed reconcilers have left long ago."""
+    """Remove the shared code of the run `ended`, and old code that killed reconcilers have left."""
     for run in names_in(above := os.path.join(root, FOLDER)):
         with suppress(OSError):
             is_forgotten = os.stat(folder := f"{above}/{run}").st_mtime < time.time() - FORGOTTEN_S

@@ -1,4 +1,5 @@
-"""A tree on a connection.  Each step is one section, and a section is a row of blocks:
+"""Transfers a tree of files over a connection.  Each step is a section, which is a series of
+blocks:
 
     sender                            receiver
     `section(packed(entries))`   ->   `unpacked(reader.section())`
@@ -36,26 +37,32 @@ if TYPE_CHECKING:
 
 BLOCK_BYTES_MAX = 4 * PIECE_BYTES
 RESERVE_BYTES = 100 * 10**6
-"""A transfer leaves so much of a disk free, or a hundredth of a small disk."""
+"""The disk space that a transfer leaves free.  On a small disk it leaves 1 % instead."""
 CHECK_BYTES = 16 * 1024 * 1024
 REASON_BYTES_MAX = 500
 _BLOCK, _WANT, _RECORD = struct.Struct("!BI"), struct.Struct("!IQ"), struct.Struct("!BIQI")
 _PLAIN, _COMPRESSED, _END = range(3)
 _DATA, _UNREADABLE, _CHANGED = range(3)
-"""The last record of a file is the one that reaches its size.  After a hole, that has no data."""
+"""The types of content record.  A file ends with the record that reaches its size, which has no
+data if the file ends in a hole.
+"""
 BEAT = _BLOCK.pack(_PLAIN, 0)
-"""May stand between any two blocks, to show that a busy side is still there."""
+"""An empty block that may be sent between any two blocks as a heartbeat."""
 END = _BLOCK.pack(_END, 0)
 _IF_POSSIBLE = suppress(OSError, OverflowError)
 
 
 def plain(data: bytes) -> bytes:
-    """One block, for a section that must not wait until it has more."""
+    """Encode the data as one uncompressed block, for a section that must be sent without
+    buffering."""
     return _BLOCK.pack(_PLAIN, len(data)) + data
 
 
 def section(records: Iterable[bytes]) -> Iterator[bytes]:
-    """Blocks of whole records, and the mark of the end.  Write each before asking for the next."""
+    """Group the records into blocks, and yield those followed by the end marker.
+
+    Write each block before requesting the next, because that time decides whether to compress.
+    """
     compressor, held, size = _Compressor(), [], 0
     for record in records:
         held.append(record)
@@ -68,14 +75,16 @@ def section(records: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class _Compressor:
-    """Compresses while that takes less time than the saved bytes would on this connection."""
+    """Compresses blocks for as long as that is faster than sending the saved bytes would be."""
 
     def __init__(self) -> None:
         self._seconds, self._bytes = 0.1, 1e6  # Until more is known, the connection is slow.
         self._rests = self._pause = 0
 
     def block(self, records: list[bytes]) -> Iterator[bytes]:
-        """Yields once.  The time until it goes on is that of the connection."""
+        """Yield the records as one block.  The time until the caller resumes measures the
+        connection.
+        """
         begun, size = time.monotonic(), sum(map(len, records))
         kind, self._rests = _PLAIN, self._rests - 1
         if self._rests < 0:
@@ -92,13 +101,15 @@ class _Compressor:
 
 
 class Reader:
-    """Raises BadStream, and what `pieces` do."""
+    """Parses a stream of bytes into sections of blocks.  Methods raise BadStream, and pass on the
+    errors of `pieces`.
+    """
 
     def __init__(self, pieces: Iterable[bytes]) -> None:
         self._pieces, self._rest = iter(pieces), memoryview(b"")
 
     def section(self) -> Iterator[bytes]:
-        """The blocks of the next section."""
+        """Yield the decompressed blocks of the next section."""
         while True:
             kind, size = _BLOCK.unpack(self._take(_BLOCK.size))
             if kind not in {_PLAIN, _COMPRESSED, _END} or size > BLOCK_BYTES_MAX:
@@ -131,7 +142,10 @@ def _decompressed(data: bytes) -> bytes:
 
 
 def wanted_in(blocks: Iterable[bytes], entries: Sequence[Entry]) -> dict[int, int]:
-    """By the index of an entry, the offset from which it is wanted.  Raises BadStream."""
+    """Decode a receiver's request into the start offset of each wanted file, by entry index.
+
+    Raises BadStream.
+    """
     wanted: dict[int, int] = {}
     for block in blocks:
         if len(block) % _WANT.size:
@@ -144,12 +158,14 @@ def wanted_in(blocks: Iterable[bytes], entries: Sequence[Entry]) -> dict[int, in
 
 
 def naming(indexes: Iterable[int]) -> Iterator[bytes]:
-    """A section that names files of the list, for `wanted_in`."""
+    """Encode entry indexes as a section that `wanted_in` can decode."""
     return section(_WANT.pack(index, 0) for index in indexes)
 
 
 class Digest:
-    """Of the pieces that `content_of` gives.  Equal files with other holes may differ in it."""
+    """A running hash of a file's pieces from `content_of`.  Equal files with different holes may
+    get different hashes.
+    """
 
     def __init__(self) -> None:
         from hashlib import sha256  # noqa: PLC0415 - each agent would load it
@@ -158,13 +174,13 @@ class Digest:
         self.value = self._hash.digest
 
     def add(self, offset: int, piece: bytes) -> None:
-        """In the order of the file."""
+        """Add the file's next piece to the hash.  Pieces must be added in order."""
         self._hash.update(struct.pack("!QI", offset, len(piece)))
         self._hash.update(piece)
 
 
 def digest_of(pieces: Iterable[tuple[int, bytes]]) -> bytes | None:
-    """None: they cannot be read."""
+    """Return the hash of a file's pieces, or None if they cannot be read."""
     digest = Digest()
     try:
         for offset, piece in pieces:
@@ -175,21 +191,29 @@ def digest_of(pieces: Iterable[tuple[int, bytes]]) -> bytes | None:
 
 
 def digests(tree: Tree, indexes: Iterable[int], read: Read = content_of) -> Iterator[bytes]:
-    """A section with a block for each.  A file that cannot be read matches none, so it is asked
-    for next, and the error is told then."""
+    """Yield a section with the hash of each of these files.
+
+    An unreadable file gets a hash that matches nothing, so the receiver requests it, and the error
+    is reported then.
+    """
     for entry in (tree.entries[index] for index in indexes):
         yield plain(digest_of(read(entry, tree.sources[entry.key], 0)) or b"?")
     yield END
 
 
 class Progress:
-    """Of the files that the receiver lacked.  Holes count as bytes.  Any thread may read it."""
+    """Counts the transferred files and bytes, out of those that the receiver lacked.
+
+    Holes count as bytes.  Any thread may read the counters.
+    """
 
     def __init__(self) -> None:
         self.files = self.files_total = self.size = self.size_total = 0
 
     def begin(self, entries: Sequence[Entry], wanted: dict[int, int]) -> None:
-        """After a break the totals stay, so that the figures go on from where they were."""
+        """Set the counters for a transfer of the `wanted` files.  A resumed transfer keeps its
+        totals.
+        """
         size = sum(entries[index].size - offset for index, offset in wanted.items())
         self.files_total = max(self.files_total, len(wanted))
         self.size_total = max(self.size_total, size)
@@ -199,7 +223,9 @@ class Progress:
 def content(
     tree: Tree, wanted: dict[int, int], progress: Progress, read: Read = content_of
 ) -> Iterator[bytes]:
-    """The section with these files.  It names one that cannot be read, and goes on."""
+    """Return the section with the content of the `wanted` files.  An unreadable file gets an error
+    record, and the rest are still sent.
+    """
 
     records = _records_of(tree, wanted, progress, read)
     progress.begin(tree.entries, wanted)
@@ -224,11 +250,12 @@ def _records_of(
 
 
 class Receiver:
-    """Writes the entries that have content into a folder.  Methods raise OSError and BadStream.
+    """Receives the non-empty files of a listing into a folder, and resumes partial files.
 
-    The caller makes all else: first the folders, and last the links.  A file grows from its start,
-    and gets its time when it is whole.  So whatever has an entry's path must be of that entry's
-    key, and from this boot.  Two receivers may write the same file, as both write the same bytes.
+    The caller creates the folders before, and the links after.  A file grows from its start, and
+    gets its mtime once it is complete.  So an existing file at an entry's path must have that
+    entry's content, and date from this boot.  Two receivers may write the same file, because they
+    write the same bytes.  Methods raise OSError and BadStream.
     """
 
     def __init__(
@@ -238,12 +265,16 @@ class Receiver:
         progress: Progress,
         stored: Callable[[Entry], Entry] = lambda entry: entry,
     ) -> None:
-        """`stored` gives an entry the path, mode and time that its file gets."""
+        """Work out which files are missing.  `stored` maps an entry to the path, mode and mtime
+        with which its file is saved.
+        """
         self._stored = stored
         self._folder, self._entries, self._progress = os.path.join(folder, ""), entries, progress
         self.wanted: dict[int, int] = {}
         self.failed: dict[int, OSError] = {}
-        """By index: why the sender could not read a file.  It may be `Changed`."""
+        """The error for each file that the sender could not read, by entry index.  It may be
+        `Changed`.
+        """
         self._unchecked = 0
         paths, names = set(), set(os.listdir(folder))  # That saves a look for each new file.
         for index, entry in enumerate(map(stored, entries)):
@@ -256,26 +287,32 @@ class Receiver:
 
     @property
     def needs(self) -> int:
-        """About how many bytes of the disk the rest takes."""
+        """Return the approximate disk space that the missing data needs, in bytes."""
         rests = ((self._entries[index], offset) for index, offset in self.wanted.items())
         return sum(max(0, entry.size - entry.holes - offset) for entry, offset in rests)
 
     def lacking(self) -> list[int]:
-        """The indexes of the files that are not whole yet."""
+        """Return the indexes of the files that are not complete yet."""
         files = ((index, self._stored(self._entries[index])) for index in self.wanted)
         return [index for index, entry in files if self._present(entry) < entry.size]
 
     def request(self) -> Iterator[bytes]:
-        """The section that asks for the rest.  It raises at once if that cannot fit."""
+        """Return the section that requests the missing data.  Raises OSError if the disk has no
+        room for it.
+        """
         check_room(self._folder, self.needs, len(self.wanted))
         return section(_WANT.pack(*one) for one in self.wanted.items())
 
     def receive(self, blocks: Iterable[bytes]) -> None:
-        """When it returns, each file is whole or in `failed`."""
+        """Write the content in the blocks to disk.  Afterwards each file is complete or in
+        `failed`.
+        """
         self._take(_records(blocks))
 
     def copy(self, tree: Tree, go_on: Callable[[], None]) -> None:
-        """The same from sources on this machine.  `go_on` may raise to end it."""
+        """Copy the missing files from local sources.  `go_on` is called often, and may raise to
+        abort.
+        """
 
         def records() -> Iterator[_Record]:
             for record in _records_of(tree, self.wanted, Progress(), content_of):
@@ -361,14 +398,14 @@ def _records(blocks: Iterable[bytes]) -> Iterator[_Record]:
 
 
 def write_at(descriptor: int, offset: int, data: bytes | memoryview) -> None:
-    """All of it."""
+    """Write all of the data at `offset`, continuing after partial writes."""
     done = os.pwrite(descriptor, data, offset)
     while done < len(data):
         done += os.pwrite(descriptor, data[done:], offset + done)
 
 
 def stamp(file: int | str, entry: Entry) -> None:
-    """Give a file or folder its mode and time, as far as its disk has them."""
+    """Set the mode and mtime of a file or folder from `entry`, if the file system supports that."""
     with _IF_POSSIBLE:
         os.chmod(file, entry.mode & PERMISSIONS)
     with _IF_POSSIBLE:
@@ -376,7 +413,7 @@ def stamp(file: int | str, entry: Entry) -> None:
 
 
 def free_bytes(folder: str) -> int:
-    """What a transfer may take of its disk."""
+    """Return the disk space in `folder` that a transfer may use, after subtracting the reserve."""
     disk = os.statvfs(folder)
     if not disk.f_blocks:  # Some network disks do not tell.
         return 2**63
@@ -384,13 +421,17 @@ def free_bytes(folder: str) -> int:
 
 
 class Room:
-    """Checks the room for files that come unannounced, without asking the disk for each."""
+    """Checks disk space for files that arrive without a listing, querying the disk only now and
+    then.
+    """
 
     def __init__(self) -> None:
         self._bytes = self._files = 0
 
     def take(self, path: str, size: int) -> None:
-        """Call it before a file or folder is made.  Raises as `check_room`."""
+        """Account for a file or folder that is about to be created.  Raises OSError if it does not
+        fit.
+        """
         size = max(size, 4096)
         if size > self._bytes or not self._files:
             check_room(folder := os.path.dirname(path) or ".", size, 1)
@@ -399,7 +440,9 @@ class Room:
 
 
 def check_room(folder: str, size: int, files: int) -> None:
-    """Raises OSError with ENOSPC unless they fit."""
+    """Raise OSError with ENOSPC unless the folder's disk has room for `size` bytes and `files`
+    files.
+    """
     disk = os.statvfs(folder)
     if disk.f_files and 0 <= disk.f_favail < files:  # CephFS says -1.
         raise OSError(errno.ENOSPC, f"the disk has room for {disk.f_favail} of {files} files")

@@ -1,4 +1,4 @@
-"""Entries as a tar stream, and back: for `cp`, for container engines and for plug-ins.
+"""Writes and reads tar streams, for `cp`, container engines and plug-ins.
 
 Holes travel as zeros, because the readers of earlier releases refuse sparse members.
 """
@@ -25,14 +25,17 @@ HEADER_BYTES_MAX, HEADERS_MAX = 1024 * 1024, 8
 HOLE_BYTES_MIN = 4096
 _LONG = {tarfile.GNUTYPE_LONGNAME: "path", tarfile.GNUTYPE_LONGLINK: "linkpath"}
 _HEADER = struct.Struct("100s8s16s12s12s8sc100s88sc166x")
-"""Name, mode, owners, size, time, checksum, type, link, format and more, and the start of a prefix.
-Usual headers are coded here, because `tarfile` would take half the time of a small file."""
+"""The layout of a tar header: name, mode, owners, size, time, checksum, type, link, format and
+more, and the start of a prefix.
+
+Common headers are coded here, because `tarfile` would take half the time of a small file.
+"""
 _NAME_BYTES_MAX, _NUMBERS = 100, range(8**11)
 _OWNERS, _BLANKS, _GNU, _POSIX = b"0000000\0" * 2, b" " * 8, tarfile.GNU_MAGIC, tarfile.POSIX_MAGIC
 
 
 def member_of(entry: Entry, pieces: Iterable[tuple[int, bytes]] = ()) -> Iterator[bytes]:
-    """Its headers, and its content from pieces with offsets."""
+    """Yield the tar headers and content of one entry.  `pieces` are pairs of offset and data."""
     (seconds, fraction), kind = divmod(entry.mtime_ns, 10**9), tarfile.REGTYPE
     if stat.S_ISDIR(entry.mode):
         kind = tarfile.DIRTYPE
@@ -67,7 +70,7 @@ def _header(entry: Entry, kind: bytes, seconds: int) -> bytes:
 
 
 def _member_in(block: bytes) -> tarfile.TarInfo:
-    """Raises HeaderError and ValueError."""
+    """Parse one tar header block.  Raises HeaderError and ValueError."""
     name, mode, _, size, seconds, checksum, kind, link, _, prefix = _HEADER.unpack(block)
     with suppress(ValueError):
         is_right = int(checksum.rstrip(b"\0 "), 8) == sum(block) - sum(checksum) + sum(_BLANKS)
@@ -90,8 +93,10 @@ def _zeros(size: int) -> Iterator[bytes]:
 
 
 def entry_of(member: tarfile.TarInfo, path: str, first: str) -> Entry | None:
-    """Under this path, and without a key.  `first`: the path that a hard link names.  None for a
-    pipe or a device."""
+    """Convert a tar member to an `Entry` at `path`, or return None for a pipe or device.
+
+    `first` is the target path if the member is a hard link.  The entry has no key.
+    """
     exact = member.pax_headers.get("mtime")
     mtime_ns = _nanoseconds(exact) if exact else int(member.mtime) * 10**9
     mode = member.mode & PERMISSIONS
@@ -112,7 +117,7 @@ def _nanoseconds(text: str) -> int:
 
 
 class TarStream:
-    """Reads a stream from a machine that is not trusted.  Raises BadStream, and what `pieces` do.
+    """Reads an untrusted tar stream.  Methods raise BadStream, and pass on the errors of `pieces`.
 
     `tarfile` keeps every member in memory, reads headers of any size, and takes a stream that is
     cut between two members for a complete one.  This reader does none of that.
@@ -122,7 +127,7 @@ class TarStream:
         self._pieces, self._rest, self._unread = iter(pieces), memoryview(b""), 0
 
     def members(self) -> Iterator[tarfile.TarInfo]:
-        """Each member, up to the mark of the end."""
+        """Yield each member of the archive, up to the end marker."""
         extended: dict[str, str] = {}
         headers = 0
         while any(block := self._joined(BLOCK)):
@@ -148,13 +153,17 @@ class TarStream:
                 pass
 
     def content(self) -> Iterator[memoryview]:
-        """Of the latest member."""
+        """Yield the unread content of the current member."""
         for piece in self._take(self._unread):
             self._unread -= len(piece)
             yield piece
 
     def data(self, progress: Callable[[int], object]) -> Iterator[tuple[int, bytes]]:
-        """That content with offsets, without long runs of zeros.  `progress` gets each step."""
+        """Yield the current member's content as pairs of offset and data, skipping long runs of
+        zeros.
+
+        `progress` is called with the size of each piece that is read.
+        """
         offset = 0
         while piece := self.read(PIECE_BYTES):
             if len(piece) < HOLE_BYTES_MIN or not ZEROS.startswith(piece):
@@ -163,7 +172,7 @@ class TarStream:
             progress(len(piece))
 
     def read(self, size: int = -1, /) -> bytes:
-        """So many bytes of that content, as from a file."""
+        """Read up to `size` bytes of the current member's content, like a file object."""
         size = size if 0 <= size < self._unread else self._unread
         self._unread -= size
         return self._joined(size)
