@@ -17,14 +17,14 @@ BENCH_NODES = (1_000, 10_000, 100_000)
 BENCH_NODES_MAX = 1_000_000
 MEASURES = ("pass", "plan", "event", "converge", "actors", "repairs", "memory", "trace")
 NAMED_ONLY = ("local",)
-"""They start real processes."""
+"""The benchmarks that run only if `--only` names them, because they start real processes."""
 
 _AddVerb = Callable[..., Parser]
-"""Adds a verb with its help, its example and its common options."""
+"""A function that adds a subcommand with its help, example and common options."""
 
 
 class Options(argparse.Namespace):
-    """The parsed command line.  Only the options of the chosen verb are set."""
+    """The parsed command line.  Only the options of the chosen subcommand are set."""
 
     verb: str | None
     version: bool
@@ -58,7 +58,7 @@ class Options(argparse.Namespace):
     outputs_to: str | None
     name: str | None
     controller: str | None
-    """Also of `ps`."""
+    """The SSH host that was given to `run` or `ps` with -H."""
 
     job: bool  # init
 
@@ -82,18 +82,18 @@ class Options(argparse.Namespace):
     """The pipe on which the reconciler of `up -d` reports its start."""
     only_takes_over: bool
     handed_over: bool
-    """That reconciler gets the secrets of a laptop on standard input."""
+    """Whether this background reconciler reads a laptop's secrets from standard input."""
     finish: Path | None
     """The folder of a run that `down` has found without a reconciler."""
 
-    run: str | None  # the verbs for a running cluster
+    run: str | None  # the subcommands for a running cluster
     names: list[str]
     tail: int | None
     previous: bool
     all: bool
     timestamps: bool
     yes: bool
-    """Rent without asking.  For `apply` and `gc`: ask nothing at all."""
+    """Whether to rent without asking.  For `apply` and `gc`, it confirms the whole change."""
     dry_run: bool
     no_wait: bool
     abandon_outputs: bool
@@ -109,7 +109,7 @@ class Options(argparse.Namespace):
     open: bool
 
     tty: bool | None  # exec
-    """None: if there is a terminal."""
+    """Whether `exec` allocates a terminal.  None means only if it is run from one."""
     stdin: bool
 
     files: list[str]  # validate and origin
@@ -148,11 +148,11 @@ class Options(argparse.Namespace):
 
 
 Verb = Callable[[Options, Output], int]
-"""Runs a verb, and returns its exit code."""
+"""A function that runs a subcommand, and returns its exit code."""
 
 
 def make_parser() -> Parser:
-    """Make the parser.  In its result, `verb` is the chosen verb."""
+    """Build the argument parser.  The parsed options name the chosen subcommand in `verb`."""
     about = "Run jobs and services on your own, shared or rented machines."
     parser = Parser(prog=PROGRAM, description=about, allow_abbrev=False)
     parser.add_argument("--version", action="store_true", help="print the version")
@@ -258,7 +258,7 @@ def _add_trace_verbs(verb: _AddVerb, data: Parser) -> None:
 
 
 def _add_questions(verb: _AddVerb, data: Parser) -> None:
-    """The verbs that ask the providers of a file, and rent nothing."""
+    """Add the `offers` and `doctor` subcommands, which query the providers of a file."""
     asks = Parser(add_help=False)
     waits = "how long a provider may take to answer; default: 1m"
     asks.add_argument("--timeout", type=duration, metavar="TIME", help=waits)
@@ -374,7 +374,7 @@ def _add_gc(parser: Parser) -> None:
 
 
 def _add_run(parser: Parser) -> None:
-    """Most options are the keys of a group with the same names."""
+    """Add the options of `run`.  Most correspond to the group keys with the same names."""
     add = parser.add_argument
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="a program and its arguments")
     add("-n", "--count", type=count, default=1, metavar="N", help="how many nodes; default: 1")
@@ -523,14 +523,14 @@ def host(text: str) -> str:
 
 
 def count(text: str) -> int:
-    """Parse a number from 0 on."""
+    """Parse a non-negative integer."""
     if not text.isdecimal():
         raise ValueError
     return int(text)
 
 
 def positive(text: str) -> int:
-    """Parse a number from 1 on."""
+    """Parse a positive integer."""
     if not text.isdecimal() or not int(text):
         raise ValueError
     return int(text)

@@ -30,7 +30,7 @@ from cluster_reconciler.actors.system.text import counted, joined_lines
 from cluster_reconciler.executors.provider import ProviderError
 
 PEER_NODES_MAX = 10_000
-"""The largest cluster to compare: a peer takes minutes for a larger one."""
+"""The largest cluster on which other tools are measured, since they take minutes beyond that."""
 
 Found: TypeAlias = Value | ProfileLine | Compared | Missing
 
@@ -83,14 +83,14 @@ def bench(options: Options, output: Output) -> int:
 
 
 def compare(nodes: int, progress: Progress) -> Iterator[Compared | Missing]:
-    """Compare with each peer, for clusters of `nodes` nodes."""
+    """Benchmark each of the other tools against this one, on a cluster of `nodes` nodes."""
     from cluster_reconciler.actors.bench import peers  # noqa: PLC0415  # slow to import
 
     return (peers.measure_peer(peer, nodes, progress) for peer in peers.PEERS)
 
 
 def show_report(report: BenchReport, json: bool, output: Output) -> None:
-    """As one JSON document, or as tables with a column for each number of nodes."""
+    """Print the report as JSON, or as tables with a column for each cluster size."""
     if json:
         output.data(as_json(report))
         return

@@ -1,4 +1,4 @@
-"""`doctor --conformance`: runs the laws of a provider on real machines, within an amount."""
+"""`doctor --conformance`: checks a provider's laws on real machines, within a spending limit."""
 
 import shlex
 import signal
@@ -34,7 +34,11 @@ from cluster_reconciler.messages.money import dollars, expected_dollars
 
 
 def conformance(options: Options, output: Output) -> int:
-    """Returns 1 for a broken law or a machine that is left, and 6 if the amount has ended it."""
+    """Run `doctor --conformance`.
+
+    Returns 1 for a broken law or a leftover machine, and 6 if the spending limit stopped the
+    checks.
+    """
     with logging_to(output), ExitStack() as lasting:
         report = _report(options, output, lasting)
         if options.json:
@@ -70,7 +74,11 @@ def _report(options: Options, output: Output, lasting: ExitStack) -> Conformance
 def _run(
     prepared: Prepared, laws: Sequence[str], options: Options, output: Output, lasting: ExitStack
 ) -> ConformanceReport:
-    """Signals are handled until `lasting` ends, so that none costs the list of what is left."""
+    """Check the laws, print each verdict, and return the report.
+
+    Signals stay handled until `lasting` closes, so that the list of leftover machines is always
+    printed.
+    """
     run, file = prepared.run, ReportFile(f"kind {prepared.kind}", *prepared.quote.lines[:2])
     verdicts: list[Verdict] = []
     signals: list[int] = []

@@ -1,4 +1,4 @@
-"""The report of `doctor --conformance` that is fit for strangers: no secret, and no address."""
+"""Writes a shareable report of `doctor --conformance`, without secrets or addresses."""
 
 import re
 from contextlib import suppress
@@ -21,12 +21,12 @@ _PRIVATE = {
     "path": r"(?<![\w\]])~?/[^\s'\":,;)]+/[^\s'\":,;)]+",
     "key": r"(?=[A-Za-z+/]*\d)[A-Za-z0-9+/]{32,}=*",
 }
-"""A service may say anything, so this hides too much rather than too little."""
+"""The patterns to redact, by label.  They are broad, since a service's errors may hold anything."""
 _PATTERN = re.compile("|".join(f"(?P<{name}>{form})" for name, form in _PRIVATE.items()))
 
 
 def anonymous(line: str) -> str:
-    """The line with a word such as [address] in place of all that names a person or a host."""
+    """Replace secrets, addresses, accounts and paths in the line with labels such as [address]."""
     line = _IPV6.sub(_without_ipv6, without_secrets(printable(line)))
     return _PATTERN.sub(lambda found: f"[{found.lastgroup}]", line)
 
@@ -39,10 +39,10 @@ def _without_ipv6(found: re.Match[str]) -> str:
 
 
 class ReportFile:
-    """It grows with each verdict, so that a kill loses none that was paid for."""
+    """Appends each verdict to the report file at once, so that a kill loses no paid result."""
 
     def __init__(self, *about: str) -> None:
-        """A file that cannot be written stops nothing: see `fault`."""
+        """Create the file with a header.  Write errors are stored in `fault`, not raised."""
         now = datetime.now(UTC)
         self.path: Path = default_state_dir() / "conformance" / f"{now:%Y-%m-%dT%H%M%S}.txt"
         self.fault = ""

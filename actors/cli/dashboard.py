@@ -38,27 +38,27 @@ _Listen = Callable[[int, str | None], _Server]
 
 
 class DashboardReport(Struct, frozen=True, tag_field="type", tag="dashboard"):
-    """What `dashboard --json` prints once it listens."""
+    """The report that `dashboard --json` prints once it listens."""
 
     url: str
-    """With the token."""
+    """The dashboard's address, including the access token."""
     port: int
 
 
 @reported
 def dashboard(options: Options, output: Output) -> int:
-    """It is only a client of the runs, so its end leaves them as they are."""
+    """Serve the dashboard until Ctrl-C.  Stopping it does not affect the runs."""
     return serve_with(of_this_machine, options, output)
 
 
 def serve_with(listen: _Listen, options: Options, output: Output) -> int:
-    """`listen` gets the port and the run.  Raises ControlError."""
+    """Serve the dashboard that `listen(port, run)` creates, until Ctrl-C.  Raises ControlError."""
     asyncio.run(_serve(_listening(listen, options), options, output))
     return DONE
 
 
 def of_this_machine(port: int, run: str | None) -> _Server:
-    """Raises OSError and ControlError."""
+    """Create the dashboard server for this machine's runs.  Raises OSError and ControlError."""
     from cluster_reconciler.actors.web.server import Dashboard  # noqa: PLC0415  # needs the extra
 
     if run is not None:
@@ -103,7 +103,10 @@ async def _serve(server: _Server, options: Options, output: Output) -> None:
 
 
 def _redirect_page(address: str, stack: ExitStack) -> Path:
-    """A private file for the browser, whose command line all users can read."""
+    """Write a private HTML file that redirects to the dashboard, and return its path.
+
+    This keeps the token off the browser's command line, which all users can read.
+    """
     folder = stack.enter_context(TemporaryDirectory(prefix="dashboard-"))
     page, target = Path(folder, "open.html"), html.escape(address)
     page.touch(0o600)
@@ -115,7 +118,7 @@ def _redirect_page(address: str, stack: ExitStack) -> Path:
 
 
 def _open(page: Path, output: Output) -> None:
-    """A browser for terminals could not show the page, and would take this one over."""
+    """Open the page in a graphical browser.  A text browser would only take over the terminal."""
     has_screen = any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")))
     if not ((has_screen or sys.platform == "darwin") and webbrowser.open(page.as_uri())):
         output.say("no browser can be opened here; open the address yourself")

@@ -1,4 +1,4 @@
-"""The exit codes of all verbs.  Their docstrings make the table in docs/reference/cli.md."""
+"""The exit codes of all subcommands.  Their docstrings make the table in docs/reference/cli.md."""
 
 DONE = 0
 """Success.  All jobs have succeeded, or after `down`, no known machine remains."""

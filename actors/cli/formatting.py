@@ -70,6 +70,7 @@ def _state(node: NodeStatus) -> str:
 
 
 def _calmness(node: NodeStatus) -> int:
+    """Return a sort key that puts failing nodes first, and finished nodes last."""
     if (node.last_error is not None or node.result == "failed") and node.desired:
         return 0
     if node.result or node.phase == "queued":

@@ -1,4 +1,4 @@
-"""The verb `init`: writes a first shape file."""
+"""The subcommand `init`: writes a first shape file."""
 
 import json
 import re
@@ -79,7 +79,7 @@ def init(options: Options, output: Output) -> int:
 
 
 def _project_name() -> str:
-    """The directory's name, with a number if a run of another directory has that name."""
+    """Return a run name based on the directory's name, with a number added if it is taken."""
     here = Path.cwd()
     name = re.sub(r"[^\w.-]+", "-", here.name).strip(".-")[:60] or "cluster"
     origins = (folder.origin() for folder in (*run_folders(), *ended_runs()))

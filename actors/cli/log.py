@@ -23,7 +23,7 @@ KEPT_MAX = 1024 * 1024
 _LEVELS = ("WARNING", "INFO", "DEBUG", "TRACE")
 _EVENTS = "cluster_reconciler.actors.runtime.host"
 _TRACEBACK = re.compile(r"(?ms):?\s*Traceback \(most recent call last\):.*^ .*?\n")
-"""A traceback, up to the line with the error."""
+"""Matches a traceback, up to the line with the error message."""
 _FORMAT = "<dim>{time:HH:mm:ss}</dim> <level>{level: <8}</level> {message}"
 _FILE_FORMAT = "{time:YYYY-MM-DDTHH:mm:ss.SSSZ} {level: <8} {name}: {message}"
 
@@ -53,7 +53,7 @@ def configure_log(options: Options, output: Output, say: Callable[[str], None]) 
 
 @contextmanager
 def logging_to(output: Output, *, quiet: bool = True) -> Iterator[None]:
-    """The log of a verb that has no options for it."""
+    """Log errors, and warnings unless `quiet`, to stderr during the block."""
     configure_log(Options(verbose=0, quiet=quiet, log_file=None), output, output.say)
     try:
         yield
@@ -62,7 +62,7 @@ def logging_to(output: Output, *, quiet: bool = True) -> Iterator[None]:
 
 
 def keep_log(path: Path, options: Options) -> None:
-    """Also log to this file and one older one, each of a bounded size."""
+    """Add a log file at this path, rotated at `KEPT_MAX` bytes with one older file kept."""
 
     def append(text: str, _is_last: bool) -> None:
         with suppress(OSError):  # There may be room again later.
@@ -77,8 +77,10 @@ def keep_log(path: Path, options: Options) -> None:
 
 
 def note_provider_warnings(note: Callable[[str], None]) -> None:
-    """Also pass on the warnings of providers.  Nobody reads the stderr of a background run, and
-    they say where files were kept and which were deleted."""
+    """Pass the warnings that providers log to `note` as well.
+
+    They say which files were kept or deleted, and nobody reads the stderr of a background run.
+    """
     logger.add(
         lambda message: note(message.record["message"]),
         level="WARNING",
@@ -87,8 +89,11 @@ def note_provider_warnings(note: Callable[[str], None]) -> None:
 
 
 def restore_log() -> None:
-    """Log to stderr again, for a process that continues after the command.  Its own stderr, because
-    `sys.stderr` may be redirected for this command alone, and closed after it."""
+    """Reset logging to the process's original stderr, after a subcommand has finished.
+
+    `sys.stderr` is not used, because it may be redirected for this subcommand and closed
+    afterwards.
+    """
     ours.complete()
     logger.remove()
     # A call that outlasts the command may still log its details.
@@ -98,8 +103,10 @@ def restore_log() -> None:
 
 
 def _log_file(path: str, say: Callable[[str], None]) -> Writer:
-    """Return a sink that appends to the file of this name, also after logrotate has renamed it.
-    The first failed write is the last one."""
+    """Return a log sink that appends to this path, and reopens it after logrotate.
+
+    The sink stops after its first failed write.
+    """
     file: TextIO = open(path, "a", encoding="utf-8")  # noqa: SIM115  # closed below
 
     def append(text: str, is_last: bool) -> None:
@@ -118,7 +125,7 @@ def _log_file(path: str, say: Callable[[str], None]) -> Writer:
 
 
 def _reopened(path: str, file: TextIO) -> TextIO:
-    """Return the file that has this name now.  While there can be none, the old one serves."""
+    """Reopen the path if the file was rotated away.  If that fails, return the old file."""
     with suppress(OSError):
         if os.path.samestat(os.fstat(file.fileno()), Path(path).stat()):
             return file

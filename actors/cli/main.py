@@ -1,4 +1,4 @@
-"""The entry point: parses the command line, runs a verb, and reports errors in one line."""
+"""The entry point: parses the command line, runs a subcommand, and reports errors in one line."""
 
 import signal
 import sys
@@ -24,8 +24,10 @@ _MODULES = {
     "cp": "exec.files",
     "port-forward": "exec.ports",
 }
-"""The modules that do not have the name of their verb, as each function has.  Only the module of
-the chosen verb is imported, so that the program starts quickly."""
+"""Maps subcommands to their modules, where the names differ.
+
+Only the chosen subcommand's module is imported, so that the program starts quickly.
+"""
 
 
 def main(
@@ -35,9 +37,11 @@ def main(
     imported: Callable[[], object] = bool,
     choose: Callable[[Options], Verb | None] | None = None,
 ) -> int:
-    """Run the command line and return the exit code.  `exit_now` is called with that code if a kill
-    during Python's slow shutdown would do harm, and `imported` when the verb's module is loaded.
-    `choose` may give what runs in place of the verb; by default, what forwards it to a controller.
+    """Run the command line, and return the exit code.
+
+    `exit_now` is called with that code if a kill during Python's slow shutdown would do harm.
+    `imported` is called once the subcommand's module is loaded.  `choose` may return a function to
+    run in place of the subcommand; the default forwards it to a controller where one applies.
     """
     words = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()

@@ -1,4 +1,4 @@
-"""The verb `origin`: what has made a folder of fetched outputs."""
+"""The subcommand `origin`: shows which run, command and code produced a folder of outputs."""
 
 import os
 import shlex
@@ -15,7 +15,7 @@ from cluster_reconciler.messages.matrix import row_text
 
 
 def origin(options: Options, output: Output) -> int:
-    """Print the record of each folder.  It needs no run."""
+    """Print the origin record of each output folder.  The run need not exist any more."""
     code, gap = DONE, ""
     for folder in options.files:
         if (found := origins.read(os.path.realpath(folder))) is None:

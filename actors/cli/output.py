@@ -19,7 +19,7 @@ import msgspec
 from cluster_reconciler.actors.system.text import printable
 
 _SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|\(B)")
-"""Colours, moves of the cursor, titles and links.  Escaped, they would bury the text."""
+"""Matches terminal escape sequences for colours, cursor moves, titles and links."""
 
 
 class Output:
@@ -27,27 +27,28 @@ class Output:
 
     def __init__(self, *, colour: bool) -> None:
         self.failure: OSError | None = None
-        """Why stdout can no longer be written."""
+        """The error that made stdout unwritable, or None while it works."""
         self.colour = colour and not os.environ.get("NO_COLOR")
         """Whether a terminal may get coloured text."""
         self.last_step: Callable[[], None] | None = None
-        """What a verb leaves for the moment before the process exits."""
+        """A callback that a subcommand sets to run just before the process exits."""
         self.passes_code_on = False
-        """The exit code is another program's, so 130 does not mean that this one got Ctrl-C."""
+        """Whether the exit code comes from a remote command, so that 130 does not mean Ctrl-C here.
+        """
 
     @property
     def stdout_is_terminal(self) -> bool:
-        """Whether stdout is a terminal that can show more than plain lines."""
+        """Return whether stdout is a terminal that can show more than plain lines."""
         return _is_terminal(sys.stdout)
 
     @property
     def colours_data(self) -> bool:
-        """Whether text on stdout may be coloured."""
+        """Return whether text on stdout may be coloured."""
         return self.colour and self.stdout_is_terminal
 
     @property
     def colours_messages(self) -> bool:
-        """Whether text on stderr may be coloured."""
+        """Return whether text on stderr may be coloured."""
         return self.colour and _is_terminal(sys.stderr)
 
     def data(self, text: str, end: str = "\n") -> None:
@@ -66,17 +67,18 @@ class Output:
             write_all(sys.stderr, (fitted(text, sys.stderr) if fit else text) + end)
 
     def tell(self, *texts: str) -> None:
-        """`say` each as one line, with control characters escaped.  They may quote a node."""
+        """Print each text as one line on stderr, escaping control characters from untrusted
+        nodes.
+        """
         if texts:
             self.say("\n".join(map(printable, texts)))
 
     def tell_lines(self, text: str) -> None:
-        """`tell`, for a message whose line breaks are meant."""
+        """Print a message on stderr, escaping all control characters except its line breaks."""
         self.tell(*text.split("\n"))
 
     def look_for_reader(self) -> None:
-        """Check whether the other end of a pipe, socket or terminal is closed, for times when
-        nothing is written."""
+        """Set `failure` if the reader of stdout has gone, without writing anything."""
         if not hasattr(select, "poll"):  # Some builds for macOS.  The next write finds it out.
             return
         watch = select.poll()
@@ -92,8 +94,10 @@ def _is_terminal(stream: TextIO) -> bool:
 
 
 def is_in_background(descriptor: int) -> bool:
-    """Whether a shell has this terminal, as after `&` or under `timeout`.  Reading it would stop
-    this process."""
+    """Return whether this process is a background job of the terminal, as after `&`.
+
+    Reading from the terminal would then stop the process.
+    """
     try:
         return os.tcgetpgrp(descriptor) != os.getpgrp()
     except OSError:
@@ -133,8 +137,10 @@ def prepare_streams() -> None:
 
 
 def write_all(stream: TextIO, text: str) -> None:
-    """Write the whole text past the stream's buffer.  A thread that is stuck in the buffer would
-    make Python abort at exit.  Characters that the stream cannot encode are escaped."""
+    """Write the whole text unbuffered, escaping characters that the stream cannot encode.
+
+    A thread that is stuck in the stream's buffer would make Python abort at exit.
+    """
     try:
         descriptor = stream.fileno()
     except (OSError, ValueError):  # The stream is in memory.
@@ -146,7 +152,7 @@ def write_all(stream: TextIO, text: str) -> None:
 
 
 def write_bytes(descriptor: int, data: bytes) -> None:
-    """All of it.  Raises OSError."""
+    """Write all the data, even to a non-blocking descriptor.  Raises OSError."""
     left = memoryview(data)
     while left:
         try:
@@ -156,7 +162,10 @@ def write_bytes(descriptor: int, data: bytes) -> None:
 
 
 def harmless(text: str) -> str:
-    """Tabs stay, and of a progress bar its last state."""
+    """Make a node's line safe to print: strip escape sequences, and escape control characters.
+
+    Tabs are kept.  A progress bar is reduced to its last state.
+    """
     last = _SEQUENCE.sub("", text).rstrip("\r\n").rpartition("\r")[2]
     return "\t".join(map(printable, last.split("\t")))
 

@@ -1,4 +1,4 @@
-"""The verb `plan`: compares two shape files and prints what would change.  Starts nothing."""
+"""The subcommand `plan`: compares two shape files and prints what would change.  Starts nothing."""
 
 # ruff: noqa: PLC0415  # the driver and the folders of runs are slow to import
 
@@ -47,7 +47,7 @@ def plan(options: Options, output: Output) -> int:
 
 
 def _tell_if_up(loaded: shape_file.LoadedShape, output: Output) -> None:
-    """The plan starts from nothing, which is misleading beside a run of the same file."""
+    """Suggest `apply --dry-run` if the file's run is up, since this plan assumes that none is."""
     from cluster_reconciler.actors.control.client.selection import hint
     from cluster_reconciler.actors.control.run_dir.folder import folders_with_id
     from cluster_reconciler.actors.control.run_dir.projects import full_name
@@ -60,7 +60,7 @@ def _tell_if_up(loaded: shape_file.LoadedShape, output: Output) -> None:
 
 
 def _tell_if_begun(loaded: shape_file.LoadedShape, output: Output) -> None:
-    """The same for a sweep of which an ended run has done a part."""
+    """Mention how many jobs `up --failed` would run, if an earlier run has done some of them."""
     from cluster_reconciler.actors.control.api.jobs import rerun_command
     from cluster_reconciler.actors.control.run_dir.projects import full_name
     from cluster_reconciler.actors.service.resume.earlier_run import jobs_in, left_to_run

@@ -39,7 +39,7 @@ _LEFT_OUT = (
 
 
 def doctor(options: Options, output: Output) -> int:
-    """Returns 1 if a check has found an error, and 2 for a file with faults."""
+    """Check the file's providers.  Return 1 if a check fails, and 2 if the file is invalid."""
     if options.conformance or options.spend or options.group or options.laws or options.first_law:
         from cluster_reconciler.actors.cli.conformance import conformance  # noqa: PLC0415  # slow
 
@@ -62,7 +62,7 @@ def doctor(options: Options, output: Output) -> int:
 
 @contextmanager
 def _asking(output: Output) -> Iterator[None]:
-    """Tells of a long wait.  What providers log is left out, because the report has it."""
+    """Print a notice if the block takes long, and hide provider warnings, which the report has."""
     note = Timer(_QUIET_S, output.say, ["waiting for the providers to answer; Ctrl-C is safe"])
     try:
         with logging_to(output):
@@ -73,7 +73,7 @@ def _asking(output: Output) -> Iterator[None]:
 
 
 def _finding_lines(findings: Sequence[Finding], *, colours: bool) -> Iterator[str]:
-    """A line for each, and below it what to do."""
+    """Yield a line for each finding, followed by a line with its advice."""
     for one in findings:
         level = f"{_COLOURS[one.level]}{one.level:<7}\x1b[m" if colours else f"{one.level:<7}"
         yield f"  {level}  {printable(one.topic)}: {printable(one.text)}"
@@ -96,7 +96,10 @@ def _doctor_lines(report: DoctorReport, *, colours: bool) -> Iterator[str]:
 
 
 def offers(options: Options, output: Output) -> int:
-    """Returns 1 if a group could not be rented, and 2 for a file with faults."""
+    """List the matching offers.
+
+    Return 1 if a group cannot be rented, and 2 for an invalid file.
+    """
     first = options.names[0] if options.names else ""
     is_file = first.lower().endswith(SUFFIXES) or os.sep in first
     loading = load(first if is_file else PROJECT_FILE)
@@ -176,5 +179,5 @@ def _group_lines(group: GroupOffers) -> Iterator[str]:
     cells = [[printable(row.get(name, "")) for name in columns] for row in rows]
     yield from (f"  {line}" for line in aligned([*map(printable, columns)], cells).split("\n"))
     if more := group.found - len(rows):
-        # A service that counts the offers it tells is not asked for all.
+        # A provider with a quota on returned offers is not asked for all of them.
         yield f"  and at least {more} more; --limit 0 shows all"

@@ -41,13 +41,16 @@ def run() -> int:
 
 
 def resume_collecting() -> None:
-    """Call it when the imports are done."""
+    """Turn garbage collection back on, once the imports are done."""
     gc.freeze()  # Modules live until the end, so collections need not visit them again.
     gc.enable()
 
 
 def _leave_process_one() -> None:
-    """If this is process 1, return in a child of it.  Call it before any thread is started."""
+    """If this is PID 1, fork: the parent acts as init, and only the child returns.
+
+    Call it before any thread is started.
+    """
     if os.getpid() != 1:
         return
     # While it is ignored, the kernel throws exit codes away.
@@ -55,7 +58,7 @@ def _leave_process_one() -> None:
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {*_PASSED_ON, signal.SIGCHLD})
     try:
         program = os.fork()
-    except OSError:  # A limit of processes.  Verbs that start none still work.
+    except OSError:  # A limit of processes.  Subcommands that start none still work.
         program = 0
     if program:
         _serve(program)
@@ -63,7 +66,7 @@ def _leave_process_one() -> None:
 
 
 def _serve(program: int) -> NoReturn:
-    """Collect children and pass signals on, then end with the program's exit code."""
+    """Act as init: reap children and forward signals, then exit with the program's code."""
     while True:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == program:
@@ -72,7 +75,7 @@ def _serve(program: int) -> NoReturn:
             os._exit(code if code >= 0 else 128 - code)
         if pid == 0:
             came = signal.sigwaitinfo({*_PASSED_ON, signal.SIGCHLD})
-            # The terminal sends a key to both.  Passed on, one Ctrl-C might count as two.
+            # The terminal signals both processes, so a forwarded Ctrl-C might count twice.
             is_key = came.si_signo in _KEYS and came.si_code == _SI_KERNEL
             if came.si_signo in _PASSED_ON and not is_key:
                 os.kill(program, came.si_signo)

@@ -19,9 +19,9 @@ from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.matrix import row_text
 
 ROWS_MAX = 20
-"""With more jobs than this, the nodes of a group that have ended alike share a row."""
+"""The number of jobs above which those with the same group and state share a table row."""
 FAILED_MAX = 10
-"""So many failed nodes keep a row of their own then."""
+"""The number of failed jobs that keep their own row in a condensed table."""
 
 NAMED_MAX = 10
 
@@ -29,7 +29,7 @@ _COLUMNS = ("NODE", "STATE", "EXIT CODE", "DURATION", "OUTPUTS")
 
 
 def result_lines(status: RunStatus, *, condensed: bool = True) -> Iterator[str]:
-    """A table of the jobs, with the cause below each that has failed."""
+    """Yield the lines of a table of the jobs, with the cause below each failed job."""
     jobs = jobs_of(status)
     rows = _alike(jobs) if condensed and len(jobs) > ROWS_MAX else [[node] for node in jobs]
     cells = [[*map(printable, _cells(row))] for row in rows]
@@ -56,7 +56,7 @@ def result_lines(status: RunStatus, *, condensed: bool = True) -> Iterator[str]:
 
 
 def result_text(status: RunStatus) -> str:
-    """The table, and a line that counts its jobs."""
+    """Return the table of jobs, followed by a line that counts them by state."""
     return "\n".join([*result_lines(status), tally(node.state for node in jobs_of(status))])
 
 
@@ -86,12 +86,12 @@ def _cells(row: Sequence[NodeView]) -> tuple[str, ...]:
 
 
 def duration_text(seconds: float) -> str:
-    """To a tenth of a second for a short job, and else to a second."""
+    """Format a job's duration: to a tenth of a second below ten seconds, or else to a second."""
     return f"{seconds:.1f}s" if seconds < 10 else format_duration(timedelta(seconds=round(seconds)))
 
 
 def comparison_hints(status: RunStatus) -> list[str]:
-    """What follows the table of a sweep."""
+    """Return a hint about the `results` subcommand if the jobs have something to compare."""
     has_numbers = any(group.summary for group in status.groups)
     if not (status.run.succeeded and (has_numbers or any(node.values for node in status.nodes))):
         return []
@@ -100,12 +100,12 @@ def comparison_hints(status: RunStatus) -> list[str]:
 
 
 def rerun_hint(command: str) -> str:
-    """What follows the cause of a failure."""
+    """Return the hint that this command reruns only the unsuccessful jobs."""
     return f"{command} runs only the jobs that have not succeeded"
 
 
 def exit_code_of(status: RunStatus) -> int:
-    """For a run whose jobs have ended, or that has ended."""
+    """Return the exit code for a run that has ended, or whose jobs have."""
     if status.refusal is not None:
         return exit_codes.INVALID
     if why_out_of_budget(status):

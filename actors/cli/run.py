@@ -1,6 +1,6 @@
-"""The verb `run`: writes a shape file with one job into the state directory, and brings it up.
+"""The subcommand `run`: generates a shape file with one job group, and starts it.
 
-Each run has a name and a file of its own, so it meets neither another `run` nor a project's run.
+Each run has its own name and file in the state directory, so it conflicts with no other run.
 """
 
 import json
@@ -35,7 +35,7 @@ _RUNS_CODE = re.compile(
 
 @reported
 def run(options: Options, output: Output) -> int:
-    """Returns what `up` does."""
+    """Run a command as a job, and return the same exit code as `up`."""
     with declared(options, output) as (loading, name):
         options.file = loading.file
         if options.detach:
@@ -46,14 +46,17 @@ def run(options: Options, output: Output) -> int:
 
 
 def _rerun_text(options: Options, name: str) -> str:
-    """How to run the failed jobs again."""
+    """Describe how to rerun the failed jobs of this `run`."""
     flags = shlex.join([*(() if options.name else ("--name", name)), "--failed"])
     return "the same command" if options.failed else f"the same command with `{flags}`"
 
 
 @contextmanager
 def declared(options: Options, output: Output) -> Iterator[tuple[Loading, str]]:
-    """The file for these options, without faults, and the run's name.  Raises RequestRefused."""
+    """Generate and validate the shape file for these options; yield it with the run's name.
+
+    Raises RequestRefused.
+    """
     if (here := current_directory()) is None:
         raise RequestRefused("the current directory was removed; change to another one")
     if options.failed and not options.name:
@@ -67,7 +70,8 @@ def declared(options: Options, output: Output) -> Iterator[tuple[Loading, str]]:
         if loading.faults:
             raise RequestRefused("\n".join(map(_of_option, loading.faults)))
         for caution in loading.cautions:
-            if ".args" not in caution.path:  # The user's shell has expanded what was meant to be.
+            # Skip warnings about arguments: the user's shell has already expanded them.
+            if ".args" not in caution.path:
                 output.say(_of_option(caution))
         for unnamed in _unnamed(options):
             output.say(
@@ -78,12 +82,12 @@ def declared(options: Options, output: Output) -> Iterator[tuple[Loading, str]]:
 
 
 def in_folder(here: Path) -> str:
-    """Begins a command of `--notify`, which would else run beside the file."""
+    """Return a shell prefix that makes a `--notify` command run in the user's directory."""
     return f"cd {shlex.quote(str(here))} || exit\n"
 
 
 def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
-    """The content of the file.  Its paths are absolute, because it lies elsewhere."""
+    """Build the shape file's content, with absolute paths because the file is stored elsewhere."""
     words = options.command[options.command[:1] == ["--"] :]
     if not words:
         raise RequestRefused("a command is missing, as in `run -n 4 -- python train.py`")
@@ -133,13 +137,13 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         else one.strip() and in_folder(here) + one
         for one in options.notify
     ]
-    # The user has no file in which to ask for it.
+    # Detached jobs always finish unattended, since the user has no file to set that in.
     top = {"name": name, "unattended": FINISH} if options.detach else {"name": name}
     return {**top, "notify": notify, "providers": providers, "groups": {GROUP: group}}
 
 
 def _tasks(options: Options, words: list[str]) -> dict[str, object]:
-    """The keys that say what runs, and how often."""
+    """Return the group keys for the command and its `count` or `matrix`."""
     if not options.matrix:
         return {
             "count": options.count,
@@ -158,7 +162,11 @@ def _tasks(options: Options, words: list[str]) -> dict[str, object]:
     variable = re.compile(rf"(\$(?:{names})(?!\w)|\$\{{(?:{names})\}})")
 
     def quoted(number: int, word: str) -> str:
-        """The code of `sh -c` reads the variables itself.  Put into it, a value would be run."""
+        """Quote an argument for the shell, leaving matrix variables to be expanded.
+
+        The script of `sh -c` or `python -c` is quoted whole, because a substituted value would be
+        run as code.
+        """
         is_code = _RUNS_CODE.search(" ".join(words[:number]))
         parts = [word] if is_code else variable.split(word)
         return (
@@ -170,19 +178,22 @@ def _tasks(options: Options, words: list[str]) -> dict[str, object]:
 
 
 def _unnamed(options: Options) -> list[str]:
-    """The variables of `--matrix` that the command does not name."""
+    """Return the `--matrix` variables that neither the command nor the setup mentions."""
     line = " ".join([*options.command, options.setup or ""])
     names = dict.fromkeys(text.partition("=")[0] for text in options.matrix)
     return [name for name in names if not re.search(rf"\$\{{?{name}\b|['\"]{name}['\"]", line)]
 
 
 def _exactly(span: timedelta) -> str:
-    """Neither rounded nor with an exponent, and readable in a fault."""
+    """Format a duration in seconds, without rounding or an exponent."""
     return f"{span.total_seconds():f}".rstrip("0").removesuffix(".") + "s"
 
 
 def _inputs(given: list[str], here: Path) -> dict[str, str]:
-    """Without a name, a path below `here` stays as it is, and any other gives its last part."""
+    """Parse the `--inputs` options into a map from name to absolute path.
+
+    The default name is the relative path for a path under `here`, or else its last component.
+    """
     found: dict[str, str] = {}
     for text in given:
         name, has_name, source = text.partition("=")
@@ -208,7 +219,7 @@ def _variables(options: Options) -> dict[str, str]:
 
 
 def _of_option(told: Fault | Caution) -> str:
-    """The user has not written the file, so an option stands for the place in it."""
+    """Reword an error or warning about the generated file in terms of the option that caused it."""
     key = told.path.removeprefix(f"groups.{GROUP}").removeprefix("providers.hosts").lstrip(".")
     key = key.partition("[")[0].partition(".")[0].replace("_", "-")
     option = "COMMAND" if key in {"command", "args"} else f"--{key}" if key else "run"

@@ -1,4 +1,4 @@
-"""The verb `schema`."""
+"""The subcommand `schema`."""
 
 import json
 

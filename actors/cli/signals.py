@@ -43,7 +43,7 @@ def told_of_signals(came: Callable[[signal.Signals, int], object]) -> Iterator[N
 
 @contextmanager
 def handling(number: int, handle: Callable[[int], object]) -> Iterator[None]:
-    """A signal that is ignored, as under nohup, stays so."""
+    """Install a signal handler during the block, unless the signal is ignored, as under nohup."""
     if (before := signal.getsignal(number)) == signal.SIG_IGN:
         yield
         return

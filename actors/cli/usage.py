@@ -49,7 +49,7 @@ VERBS_ELSEWHERE = {
     **dict.fromkeys(("drain", "cordon", "uncordon"), "`hosts drain HOST` empties a host"),
     "prune": "`gc` finds machines that no run knows",
 }
-"""Verbs of other tools, and what to use here."""
+"""Maps the subcommand names of other tools to a hint about the equivalent here."""
 
 # Completes the names of runs, groups and nodes.  The reconciler keeps them in the file `names` of
 # its folder, so no Tab has to start Python.
@@ -104,14 +104,14 @@ complete -o bashdefault -o default -F _cluster_reconciler_names cluster-reconcil
 
 
 class UsageFault(Struct, frozen=True, tag_field="type", tag="usage"):
-    """What --json prints for a wrong command line.  Programs rely on the existing fields."""
+    """The report that `--json` prints for a usage error.  Programs rely on the existing fields."""
 
     error: str
     help: str
     """The command that prints the help."""
     verb: str | None = None
     nearest: str | None = None
-    """The verb, option or choice that was probably meant."""
+    """The subcommand, option or choice that was probably meant."""
     exit_code: int = INVALID
 
     def __str__(self) -> str:
@@ -123,17 +123,23 @@ class WrongUsage(Exception):
 
 
 class Parser(argparse.ArgumentParser):
-    """The parser of the program or of a verb.  Raises WrongUsage where argparse would exit."""
+    """The parser of the program or of a subcommand.
+
+    Raises WrongUsage where argparse would exit.
+    """
 
     verbs: "Mapping[str, Parser]"
-    """Set only for the program's parser."""
+    """The parser of each subcommand, by name.  Only the top-level parser has it."""
     color: bool
-    """Read by argparse from Python 3.14 on."""
+    """Whether the help is coloured.  argparse reads it from Python 3.14 on."""
     takes_command = False
-    """All words after the first `--` are `command`.  argparse would drop further ones."""
+    """Whether everything after the first `--` goes into `command`, including any further `--`."""
 
     def list_verbs_by_task(self) -> None:
-        """Put the verbs into sections of the help.  argparse can only make one list of them."""
+        """Put the subcommands into sections of the help.
+
+        argparse can only make one list of them.
+        """
         sections = [
             f"{task}:" + "".join(f"\n    {name:14}{self.verbs[name].description}" for name in names)
             for task, names in VERBS_BY_TASK.items()
@@ -145,7 +151,7 @@ class Parser(argparse.ArgumentParser):
     def parse_known_args(  # type: ignore[override]  # what is unknown is refused here
         self, args: Sequence[str] | None = None, namespace: argparse.Namespace | None = None
     ) -> tuple[argparse.Namespace, list[str]]:
-        """Refuse unknown arguments here, so that a verb's parser suggests its own options."""
+        """Refuse unknown arguments here, so that a subcommand's parser suggests its own options."""
         command: Sequence[str] = ()
         if self.takes_command and args and "--" in args:
             args, command = args[: args.index("--")], args[args.index("--") + 1 :]
@@ -175,7 +181,7 @@ class Parser(argparse.ArgumentParser):
         """Return the completion script for one of `SHELLS`.  It is static, because running this
         program at each Tab would be too slow."""
         try:
-            import shtab  # noqa: PLC0415  # optional, no verb needs it
+            import shtab  # noqa: PLC0415  # optional, no subcommand needs it
         except ModuleNotFoundError:
             from cluster_reconciler.executors.providers import extras  # noqa: PLC0415  # slow
 

@@ -1,4 +1,4 @@
-"""The verb `validate`: prints all faults of shape files.  Starts nothing."""
+"""The subcommand `validate`: prints all faults of shape files.  Starts nothing."""
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -12,7 +12,7 @@ from cluster_reconciler.actors.system.text import counted, printable
 
 
 class FileReport(Struct, frozen=True, kw_only=True):
-    """What was found in one file."""
+    """The result of validating one shape file."""
 
     file: str
     valid: bool
@@ -26,7 +26,7 @@ class FileReport(Struct, frozen=True, kw_only=True):
 
 
 class ValidateReport(Struct, frozen=True):
-    """What `validate --json` prints.  Programs rely on the existing fields."""
+    """The report that `validate --json` prints.  Programs rely on the existing fields."""
 
     valid: bool
     exit_code: int
@@ -57,7 +57,7 @@ def validate(options: Options, output: Output) -> int:
 
 
 def _report(new: Loading, old: Loading | None = None, *, strict: bool = False) -> FileReport:
-    """Check one file.  `old`: the file it would replace.  `strict`: warnings make it invalid."""
+    """Validate one file, also as a successor of `old`.  With `strict`, warnings make it invalid."""
     loaded, faults = new.loaded, new.faults
     if loaded and old and old.loaded:
         from cluster_reconciler.actors.shapes import comparison  # noqa: PLC0415  # slow

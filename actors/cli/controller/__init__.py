@@ -7,7 +7,8 @@ both     link.py has many streams on one connection, requests.py what begins eac
 laptop   route.py decides whether a subcommand is forwarded, and commands.py forwards it; dial.py
          and login.py connect, package.py lists the release, project.py what a file needs, relay.py
          prints, and sessions.py serves `exec`, `cp`, `port-forward` and `dashboard`
-host     installer.py installs the release, host.py answers requests, and hosted.py runs a verb
+host     installer.py installs the release, host.py answers requests, and hosted.py runs a
+         subcommand
 
 What `status` needs on the laptop imports little, because that time is added to the login.
 """

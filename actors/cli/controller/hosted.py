@@ -1,6 +1,6 @@
 """Runs a subcommand on the controller, with the laptop's paths and terminal settings."""
 
-# ruff: noqa: PLC0415  # a command pays only for its own verb
+# ruff: noqa: PLC0415  # a command pays only for its own subcommand
 
 import io
 import json

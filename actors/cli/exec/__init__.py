@@ -1,1 +1,1 @@
-"""The verbs that look into a node: `exec`, `cp` and `port-forward`."""
+"""The subcommands that reach into a node: `exec`, `cp` and `port-forward`."""

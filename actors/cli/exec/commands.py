@@ -1,4 +1,4 @@
-"""The verb `exec`: a command or a shell in one node, or a command in each node of a group."""
+"""The subcommand `exec`: a command or a shell in one node, or a command in each node of a group."""
 
 import os
 import re
@@ -25,19 +25,19 @@ from cluster_reconciler.actors.control.run_dir.folder import run_folders
 from cluster_reconciler.actors.system.text import counted, printable
 
 LINE_BYTES_MAX = 1024 * 1024
-"""In a group, a longer line is broken."""
+"""The length at which a line of output is split when a command runs on a group."""
 NAMED_MAX = 20
 NOT_FOUND = 127
 _OF_A_SHELL = re.compile(r"[\s|&;<>$*`]")
 
 
 class _NotWritten(Exception):
-    """Stdout takes no more.  The cause is the OSError."""
+    """The command's output cannot be written.  The OSError is in `__cause__`."""
 
 
 @tidy
-def exec(options: Options, output: Output) -> int:  # noqa: A001 - the name of the verb
-    """Returns the command's exit code, or 125 if that is not known."""
+def exec(options: Options, output: Output) -> int:  # noqa: A001 - the name of the subcommand
+    """Run a command or a shell in nodes.  Return its exit code, or 125 if that is unknown."""
     try:
         run, name = _run_and_node(options)
         sessions = exec_sessions_of(run, options.timeout)
@@ -74,7 +74,9 @@ def exec(options: Options, output: Output) -> int:  # noqa: A001 - the name of t
 
 
 def _is_a_line(command: Sequence[str]) -> bool:
-    """Whether it was typed as for ssh, in one word that a shell must read."""
+    """Return whether the command is a single string that needs a shell, as one would give
+    to ssh.
+    """
     return len(command) == 1 and bool(_OF_A_SHELL.search(command[0]))
 
 
@@ -96,7 +98,10 @@ def _run_and_node(options: Options) -> tuple[str | None, str]:
 
 
 def _is_for_one(name: str, members: Members, options: Options) -> bool:
-    """A command for a group has its prefixes also while the group has only one node."""
+    """Return whether to attach directly to a single node, without prefixing the output.
+
+    A command for a group gets prefixes even if the group has only one node.
+    """
     first, *others = members.nodes
     needs_one = bool(options.tty) or not options.command
     if others and needs_one:
@@ -141,14 +146,14 @@ def _on_all(sessions: ExecSessions, nodes: Sequence[str], options: Options) -> l
 
 
 class _Lines:
-    """Writes whole lines of one node, each behind its name."""
+    """Writes one node's output in whole lines, each prefixed with the node's name."""
 
     def __init__(self, prefix: bytes, writing: threading.Lock) -> None:
         self._prefix, self._writing = prefix, writing
         self._begun = {False: b"", True: b""}
 
     def close(self) -> None:
-        """The last line of a command need not be finished."""
+        """Write out any last line that lacks its newline."""
         for is_error, begun in self._begun.items():
             if begun:
                 self.write(is_error, b"\n")
@@ -172,7 +177,7 @@ def _write(is_error: bool, data: bytes) -> None:
 
 @contextmanager
 def _passing_interrupts(sessions: ExecSessions) -> Iterator[None]:
-    """The first SIGINT goes to the commands.  The second hangs up on them."""
+    """During the block, forward the first Ctrl-C to the commands, and disconnect on the second."""
 
     def handle(_: int) -> None:
         if sessions.is_interrupted or not sessions.interrupt():
@@ -183,7 +188,7 @@ def _passing_interrupts(sessions: ExecSessions) -> Iterator[None]:
 
 
 def _tell_failures(results: Sequence[ExecResult], output: Output) -> None:
-    """One line for each exit code, and for each node without one."""
+    """Print which nodes failed: a line for each nonzero exit code, and for each other error."""
     by_code: dict[int, list[str]] = {}
     for result in results:
         if result.exit_code:

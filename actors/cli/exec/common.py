@@ -1,4 +1,4 @@
-"""What the three verbs share: the way to the run, signals, and the nodes that are left out."""
+"""Helpers shared by `exec`, `cp` and `port-forward`."""
 
 import signal
 from collections import Counter
@@ -17,15 +17,18 @@ from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.system.text import counted
 
 WAY_TO_RUN: ContextVar[Callable[[str | None], Connection]] = ContextVar("way")
-"""Set for a run on a controller."""
+"""Overrides the function that connects to a run by name, for runs on a controller."""
 
 
 class _Signalled(BaseException):
-    """Like KeyboardInterrupt, for the signal in its argument."""
+    """Raised on SIGTERM or SIGHUP, with the signal's number as its argument."""
 
 
 def tidy(verb: Verb) -> Verb:
-    """Let SIGTERM and SIGHUP unwind the verb: it restores the terminal, or removes a part file."""
+    """Decorate a subcommand so that its cleanup also runs on SIGTERM and SIGHUP.
+
+    That restores the terminal, and removes partly copied files.
+    """
 
     def unwind(number: int) -> None:
         raise _Signalled(number)
@@ -42,13 +45,13 @@ def tidy(verb: Verb) -> Verb:
 
 
 def exec_sessions_of(run: str | None, timeout: timedelta | None = None) -> ExecSessions:
-    """For the run of this name, or that of the current directory.  Raises RequestRefused."""
+    """Prepare exec sessions for the named run, or this directory's.  Raises RequestRefused."""
     way = WAY_TO_RUN.get(lambda name: Connection(find_run(name, results=True), None))
     return ExecSessions(way(run), timeout)
 
 
 def tell_idle(idle: Mapping[str, str], options: Options, output: Output) -> None:
-    """Say which nodes of a group are left out."""
+    """Print how many nodes of a group are skipped because they have no machine."""
     if idle and not options.quiet:
         states = ", ".join(f"{count} {state}" for state, count in Counter(idle.values()).items())
         output.tell(f"left out {counted(len(idle), 'node')} without a machine: {states}")

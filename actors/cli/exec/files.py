@@ -1,4 +1,4 @@
-"""The verb `cp`: copies files and folders between this machine and a node or group."""
+"""The subcommand `cp`: copies files and folders between this machine and a node or group."""
 
 import os
 import shlex
@@ -33,12 +33,12 @@ PROGRESS_S = 0.5
 
 class _Place(NamedTuple):
     name: str
-    """Of a node or group.  Empty: this machine."""
+    """The name of a node or group, or empty for a path on this machine."""
     path: str
 
 
 def _place(word: str) -> _Place:
-    """As for scp, a colon counts only before the first slash."""
+    """Parse NODE:PATH or a local path.  As in scp, a colon counts only before the first slash."""
     name, colon, path = word.partition(":")
     return _Place(name, path) if colon and name and "/" not in name else _Place("", word)
 
@@ -46,7 +46,7 @@ def _place(word: str) -> _Place:
 @tidy
 @reported
 def cp(options: Options, output: Output) -> int:
-    """Returns 1 if a copy has failed.  The others are made all the same."""
+    """Copy files to or from nodes.  If one copy fails, carry out the others and return 1."""
     try:
         sources, target = _places(options.names)
     except RequestRefused as refused:
@@ -85,7 +85,7 @@ def cp(options: Options, output: Output) -> int:
 
 
 def _places(words: Sequence[str]) -> tuple[list[_Place], _Place]:
-    """Raises RequestRefused."""
+    """Parse and check the sources and the target of `cp`.  Raises RequestRefused."""
     if len(words) < 2 or not all(words):
         raise RequestRefused("a source or the target is missing; `cp --help` has an example")
     if "-" in words:
@@ -102,7 +102,7 @@ def _places(words: Sequence[str]) -> tuple[list[_Place], _Place]:
 
 
 def _run_advice(words: Sequence[str]) -> str:
-    """All other verbs take the run with `-r`."""
+    """Suggest `--run` if the first argument is a run's name, because `cp` ignores `-r`."""
     if words[2:] and any(is_called(folder, words[0]) for folder in run_folders()):
         return f"; to name a run, write {shlex.quote(f'--run={words[0]}')}"
     return ""
@@ -126,7 +126,7 @@ def _copy(
 
 @contextmanager
 def _progress_line(options: Options, output: Output) -> Iterator[dict[object, int]]:
-    """Gives a dict for the bytes of each copy so far.  A terminal shows their sum until the end."""
+    """Show the total progress on a terminal, and yield a dict for each copy's bytes so far."""
     sizes, ended, began = dict[object, int](), threading.Event(), monotonic()
 
     def draw() -> None:

@@ -1,4 +1,4 @@
-"""The verb `port-forward`: makes ports of a node reachable on this machine's loopback."""
+"""The subcommand `port-forward`: makes ports of a node reachable on this machine's loopback."""
 
 import re
 import time
@@ -21,7 +21,7 @@ _PORTS = re.compile(r"(?:([0-9]{0,9}):)?([0-9]{1,9})")
 @tidy
 @reported
 def port_forward(options: Options, output: Output) -> int:
-    """Goes on until Ctrl-C, or until the run has ended."""
+    """Forward local ports to a node until Ctrl-C, or until the run has ended."""
     run, name, ports = _parsed(options)
     sessions = exec_sessions_of(run)
     node = sessions.only_node(name)
@@ -48,7 +48,7 @@ def port_forward(options: Options, output: Output) -> int:
 
 
 def _parsed(options: Options) -> tuple[str | None, str, list[tuple[int, int]]]:
-    """The run, the node, and each local port with the node's."""
+    """Parse the arguments into the run's name, the node, and (local port, node port) pairs."""
     run, words = options.run, list(options.names)
     if run is None and words[2:] and not _PORTS.fullmatch(words[1]) and ":" not in words[1]:
         run = words.pop(0)

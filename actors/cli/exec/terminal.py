@@ -1,4 +1,4 @@
-"""The user's terminal and standard streams, while a command in a node has them."""
+"""Connects the user's terminal and standard streams to a command in a node."""
 
 import os
 import select
@@ -19,16 +19,16 @@ STDIN, STDOUT, STDERR = 0, 1, 2
 
 
 class HungUp(Exception):
-    """The user has typed `~.` at the start of a line."""
+    """The user has asked to disconnect, by typing `~.` at the start of a line."""
 
 
 def is_interactive() -> bool:
-    """Whether all three streams are a terminal, so that nothing is lost by merging them."""
+    """Return whether stdin, stdout and stderr are all a terminal with us in the foreground."""
     return all(map(os.isatty, (STDIN, STDOUT, STDERR))) and not is_in_background(STDIN)
 
 
 def description() -> Terminal:
-    """Of the terminal that any of the streams is, or else a usual one."""
+    """Return the size and type of the user's terminal, with defaults if there is none."""
     name = os.environ.get("TERM", "")
     name = name if name and name.isprintable() else Terminal().name
     for descriptor in STDOUT, STDIN, STDERR:
@@ -40,7 +40,10 @@ def description() -> Terminal:
 
 @contextmanager
 def attached(session: Visit, *, raw: bool) -> Iterator[None]:
-    """Tell the session of each change of size.  `raw`: keys such as Ctrl-C become plain input."""
+    """Forward terminal resizes to the session during the block.
+
+    With `raw`, the terminal is put in raw mode, so keys such as Ctrl-C become plain input.
+    """
 
     def resize() -> None:
         with latest:
@@ -63,7 +66,7 @@ def _restore(mode: list[object]) -> None:
 
 
 def read_input() -> bytes:
-    """The next piece, also if another program has made the stream non-blocking."""
+    """Read the next chunk of stdin, waiting even if another program has made it non-blocking."""
     while True:
         try:
             return os.read(STDIN, PIECE_BYTES)
@@ -72,8 +75,10 @@ def read_input() -> bytes:
 
 
 def with_escape(keys: Iterable[bytes]) -> Iterator[bytes]:
-    """The way out of a node that hangs, as in ssh: `~.` at the start of a line raises HungUp, and
-    `~~` there is one tilde."""
+    """Pass keystrokes through, handling ssh's escape sequence for leaving a hung node.
+
+    At the start of a line, `~.` raises HungUp, and `~~` sends one tilde.
+    """
     is_at_start, holds_tilde = True, False
     for piece in keys:
         passed = bytearray()
@@ -107,7 +112,9 @@ class SharedInput:
             yield piece
 
     def _grow(self, at: int) -> bool:
-        """Whether there is input behind this place."""
+        """Read more of stdin if needed, and return whether there is input beyond the offset
+        `at`.
+        """
         from tempfile import TemporaryFile  # noqa: PLC0415 - one node needs none
 
         with self._reading:
@@ -119,6 +126,6 @@ class SharedInput:
             return at < self._size
 
     def close(self) -> None:
-        """Remove the file."""
+        """Delete the temporary file that buffers the input."""
         if self._spool is not None:
             self._spool.close()

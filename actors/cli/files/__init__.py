@@ -1,1 +1,1 @@
-"""The path of `actors.shapes` in version 0.2.0."""
+"""Keeps the import path that `actors.shapes` had in version 0.2.0 working."""

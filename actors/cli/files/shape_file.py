@@ -1,4 +1,4 @@
-"""The path of `actors.shapes.shape_file` in version 0.2.0."""
+"""Re-exports `actors.shapes.shape_file` under the import path that it had in version 0.2.0."""
 
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, load
 

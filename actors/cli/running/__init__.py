@@ -1,1 +1,1 @@
-"""The verbs for a run that another process keeps."""
+"""The subcommands for a run that another process manages."""

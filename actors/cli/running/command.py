@@ -1,4 +1,4 @@
-"""The verbs for a running cluster.  Each is a call of the client, and prints its result."""
+"""The subcommands for a running cluster.  Each calls the client, and prints its result."""
 
 # ruff: noqa: PLC0415  # most commands need none of these slow modules
 
@@ -67,7 +67,7 @@ def ps(options: Options, output: Output) -> int:
 
 @reported
 def status(options: Options, output: Output) -> int:
-    """Show the run or one node.  Returns 1 if it needs a reconciler and has none."""
+    """Show the run or one node.  Return 1 if the run has not ended but has no reconciler."""
     run, words = _run_and_words(options, output, most=1, results=True, kind=RunWithEnds)
     redraws = options.watch and output.stdout_is_terminal and not options.json
     found, shown = run.status(*words), None
@@ -79,7 +79,7 @@ def status(options: Options, output: Output) -> int:
             replace(n, until=None, started_at=None, last_failure_at=None, usage=None)
             for n in found.nodes
         ]
-        # The spend is news once for each dollar, and not twice a second.
+        # Reprint for the spend only once per dollar, not on every poll.
         spend = (s := found.run.spend) and replace(s, total=s.total // 1, stops_in=0, ends_in=0)
         news = found.run.state, nodes, found.differences, len(found.warnings), found.output, spend
         if redraws:
@@ -109,7 +109,7 @@ def status(options: Options, output: Output) -> int:
 
 @reported
 def logs(options: Options, output: Output) -> int:
-    """Print each line behind its node's name, unless one node is asked for."""
+    """Print the nodes' output, prefixed with their names unless a single node was requested."""
     run, names = _run_and_words(options, output, ended=True)
     lines = run.logs(
         *names,
@@ -150,7 +150,7 @@ def events(options: Options, output: Output) -> int:
 
 @reported
 def results(options: Options, output: Output) -> int:
-    """Print the table of the jobs.  What they have achieved does not affect the exit code."""
+    """Print the table of job results.  Failed jobs do not affect the exit code."""
     from cluster_reconciler.actors.cli.running.result_table import as_csv, as_text
 
     if options.csv and options.json:
@@ -267,7 +267,7 @@ def wait(options: Options, output: Output) -> int:
 
 @reported
 def fetch(options: Options, output: Output) -> int:
-    """Without a controller the reconciler fetches by itself, so this only names the folders."""
+    """List the output folders of a local run, whose reconciler fetches them by itself."""
     run, _ = _run_and_words(options, output, most=0, ended=True, kind=RunWithEnds)
     found = run._run.readable().last_status() if run.has_ended() else run.status(details=False)
     is_alone = found.run.pid is None and found.run.state != "ended"
@@ -283,7 +283,7 @@ def fetch(options: Options, output: Output) -> int:
 def tell_fetched(
     name: str, folders: list[str], errors: list[str], options: Options, output: Output
 ) -> int:
-    """Print the end of `fetch`, and return its exit code."""
+    """Print the fetched folders and any errors, and return the exit code of `fetch`."""
     code = LEFT_OR_DIED if errors else DONE
     output.tell(*errors)
     if options.json:
@@ -296,7 +296,10 @@ def tell_fetched(
 
 
 def _tell_rate(run: Run, output: Output) -> None:
-    """From the run's files, so that a reconciler which does not answer delays nothing."""
+    """Print the run's costs and any warning about a name collision.
+
+    Both are read from the run's files, so an unresponsive reconciler causes no delay.
+    """
     if (spend := run._run.folder.stored_spend()) and spend.machines:
         output.say(cost_line(spend))
     with suppress(ControlError):
@@ -306,8 +309,10 @@ def _tell_rate(run: Run, output: Output) -> None:
 
 @reported
 def down(options: Options, output: Output) -> int:
-    """End the run.  Returns 1 if machines may be left, or outputs are lost that were not given up.
-    Without a run there is nothing to do."""
+    """End the run, if there is one.
+
+    Returns 1 if machines may be left, or if outputs were lost without `--abandon-outputs`.
+    """
     try:
         run, _ = _run_and_words(options, output, most=0)
     except NotUp as not_up:
@@ -372,9 +377,11 @@ def _run_and_words(
     results: bool = False,
     kind: type[Run] = Run,
 ) -> tuple[Run, list[str]]:
-    """The run, and the other words.  The first word is the run if there is one word too many, or
-    if a run has this name and the current project has no such node or group.  See `find_run` for
-    `ended` and `results`."""
+    """Return the run that the arguments select, and the remaining positional arguments.
+
+    The first argument names the run if there are more than `most`, or if a run has that name and
+    the current project has no such node or group.  See `find_run` for `ended` and `results`.
+    """
     name, words = options.run, list(options.names)
     if name is None and len(words) > least:
         changes, past = least > 0 or options.verb == "restart", ended or results
@@ -416,7 +423,7 @@ def _starts_with_run(options: Options, *, changes: bool, ended: bool) -> bool:
 
 
 def _declared_groups() -> set[str] | None:
-    """Those of the current project.  None: its file cannot be read."""
+    """Return the group names in the current project's file, or None if it cannot be read."""
     from cluster_reconciler.actors.shapes.shape_file import load
 
     if (project := selection.current_project()) is None:

@@ -1,4 +1,4 @@
-"""The verb `gc`: lists and removes machines that no run knows."""
+"""The subcommand `gc`: lists and removes machines that no run knows."""
 
 import shlex
 
@@ -16,7 +16,7 @@ _FOREIGN = ", another owner"
 
 @reported
 def gc(options: Options, output: Output) -> int:
-    """Returns 1 if something could not be listed or removed."""
+    """List or remove orphaned machines.  Return 1 if any could not be listed or removed."""
     if options.forget:
         output.tell(*forget_hosts(options.forget))
     with logging_to(output):

@@ -1,4 +1,4 @@
-"""The verb `hosts`: shows the hosts of a run, and takes them out of use."""
+"""The subcommand `hosts`: shows the hosts of a run, and takes them out of use."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -27,14 +27,14 @@ _ELSEWHERE = {
     **dict.fromkeys(("uncordon", "undrain", "enable", "up"), "resume"),
     **dict.fromkeys(("down", "dead", "rm", "remove"), "gone"),
 }
-"""Words of other tools, and what to use here."""
+"""Maps the action names of other tools to the `hosts` action to suggest."""
 
 Request = protocol.Hosts | protocol.MarkHosts
 
 
 @reported
 def hosts(options: Options, output: Output) -> int:
-    """Works also without a reconciler, and for a project that is not up."""
+    """List hosts or change their state.  This works even without a reconciler or a run."""
     name, request = _parsed(options)
     folder, found = _folder(name), HostList(())
     try:
@@ -57,7 +57,7 @@ def hosts(options: Options, output: Output) -> int:
 
 
 def _parsed(options: Options) -> tuple[str | None, Request]:
-    """The run's name, and the request."""
+    """Parse the arguments into the run's name and the request to send."""
     name, words = options.run, list(options.names)
     is_action = bool(words) and words[0] in control.ACTIONS
     if name is None and words and not is_action and {*words[1:2]} <= control.ACTIONS.keys():
@@ -77,7 +77,7 @@ def _parsed(options: Options) -> tuple[str | None, Request]:
 
 
 def _folder(name: str | None) -> RunFolder | None:
-    """None: the current project has no run, present or past."""
+    """Return the run's folder, or None if the current project has no current or ended run."""
     try:
         return find_run(name, ended=True)
     except NotUp:
@@ -135,7 +135,10 @@ def _outcome(host: HostView, folder: RunFolder | None) -> str:
 
 
 def _what_is_left(folder: RunFolder, request: protocol.MarkHosts) -> Iterator[str]:
-    """After `resume` the waiting nodes have not asked again yet."""
+    """Yield a warning if the run has no reconciler, or if services now lack a host.
+
+    The latter is skipped after `resume`, because waiting nodes have not retried yet.
+    """
     run = Connection(folder, None)
     if run.has_ended():
         return
@@ -147,7 +150,7 @@ def _what_is_left(folder: RunFolder, request: protocol.MarkHosts) -> Iterator[st
 
 
 def host_lines(found: Sequence[HostView]) -> Iterator[str]:
-    """A table, without the columns that no host fills.  A cause follows its host."""
+    """Yield a table of the hosts without empty columns, with each host's error below its row."""
     several = len({host.provider for host in found}) > 1
     cells: dict[str, list[str | None]] = {
         "HOST": [host.name for host in found],
@@ -170,7 +173,7 @@ def host_lines(found: Sequence[HostView]) -> Iterator[str]:
 
 
 def _slots(host: HostView) -> str:
-    """Nodes that only GPUs limit take no slot, and are counted beside them."""
+    """Format the used and total slots, counting nodes limited only by GPUs separately."""
     if host.cause:
         return f"?/{host.slots}"
     beside = len({*host.nodes, *host.kept_for}) + host.others - host.slots_taken
@@ -179,7 +182,7 @@ def _slots(host: HostView) -> str:
 
 
 def _gpus(gpus: Sequence[HostGpu]) -> str | None:
-    """Such as `4 x A100 (1 free)`."""
+    """Summarize a host's GPUs by model, such as `4 x A100 (1 free)`."""
     free = Counter(gpu.model for gpu in gpus if not gpu.used_by)
     models = Counter(gpu.model for gpu in gpus).items()
     return ", ".join(f"{count} x {model} ({free[model]} free)" for model, count in models) or None

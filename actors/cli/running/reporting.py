@@ -1,4 +1,4 @@
-"""What the verbs for a running cluster print while they wait, and at their end."""
+"""Prints the progress, results and errors of the subcommands for a running cluster."""
 
 from collections.abc import Callable
 from functools import wraps
@@ -34,7 +34,10 @@ NAMED_MAX, QUEUED_MAX = 20, 5
 
 
 def reported(verb: Verb, *, only: int | None = None) -> Verb:
-    """Turn a ControlError into a message and an exit code.  `only`: the code for all errors."""
+    """Decorate a subcommand so that a ControlError becomes a message and an exit code.
+
+    If `only` is given, it is the exit code for every error.
+    """
 
     @wraps(verb)
     def run(options: Options, output: Output) -> int:
@@ -49,12 +52,12 @@ def reported(verb: Verb, *, only: int | None = None) -> Verb:
 
 
 def code_of(error: Exception) -> int:
-    """The exit code for a ControlError."""
+    """Return the exit code for a ControlError."""
     return _CODES.get(type(error), exit_codes.LEFT_OR_DIED)
 
 
 def tell_error(error: Exception, options: Options, output: Output, only: int | None) -> int:
-    """See `reported`."""
+    """Print the error with advice, and return its exit code, or `only` if that is given."""
     code = only or code_of(error)
     status = error.status if isinstance(error, errors.NotReady) else None
     if isinstance(error, errors.RunFailed) and not options.json:
@@ -101,7 +104,7 @@ def _tell_late(status: RunStatus, output: Output) -> None:
 
 
 def progress(options: Options, output: Output) -> Callable[[RunEvent], None]:
-    """Prints the events of a wait on stderr."""
+    """Return a callback that prints notable events on stderr while a subcommand waits."""
     has_told_way_out = False
 
     def tell(event: RunEvent) -> None:
@@ -117,7 +120,7 @@ def progress(options: Options, output: Output) -> Callable[[RunEvent], None]:
 
 
 def tell_result(status: RunStatus, options: Options, output: Output) -> int:
-    """Print the end of a change or a wait."""
+    """Print the run's summary after a successful change or wait, and return 0."""
     output.tell(*tables.warning_lines(status))
     if options.json:
         output.data(as_json(status))

@@ -13,7 +13,7 @@ _FORMULA_STARTS = ("=", "+", "-", "@")
 
 
 def as_text(table: ResultTable) -> str:
-    """With rounded numbers, and without a cost or a note if no job has one."""
+    """Format the table for a terminal, with rounded numbers and no empty cost or note column."""
     unused = {name for name in ("cost", "note") if all(row.get(name) is None for row in table.rows)}
     columns = [name for name in table.columns if name not in unused]
     cells = [[_shown(name, row[name]) for name in columns] for row in table.rows]
@@ -33,7 +33,7 @@ def _plain(cell: Cell) -> str:
 
 
 def as_csv(table: ResultTable) -> str:
-    """With all columns and digits.  It lacks the last line's end."""
+    """Format the table as CSV, at full precision and without a final newline."""
     text = io.StringIO()
     lines = table.columns, *(row.values() for row in table.rows)
     csv.writer(text, lineterminator="\n").writerows(map(_field, line) for line in lines)
@@ -41,7 +41,7 @@ def as_csv(table: ResultTable) -> str:
 
 
 def _field(cell: Cell) -> str:
-    """A spreadsheet takes what follows an apostrophe for text."""
+    """Format a CSV cell, adding an apostrophe if a spreadsheet would take it for a formula."""
     text = "" if cell is None else _plain(cell)
     is_formula = isinstance(cell, str) and text.lstrip().startswith(_FORMULA_STARTS)
     return f"'{text}" if is_formula and not is_number(text) else text

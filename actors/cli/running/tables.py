@@ -40,11 +40,11 @@ from cluster_reconciler.messages.uncoded import devices_in
 
 _PROGRAM = "(Python program)"
 _PLACES = ("gpus", "time_left", "directory", "container")
-"""The details that say where to look.  The others are a provider's internals."""
+"""The provider details that `status NODE` shows without `--verbose`."""
 
 
 def runs_table(runs: Sequence[RunInfo]) -> str:
-    """The output of `ps`."""
+    """Format the table that `ps` prints."""
     names, now = [run.name for run in runs], datetime.now(UTC)
     money = 2 * any(run.spend and costs.is_priced(run.spend) for run in runs)
     rows = [
@@ -65,7 +65,10 @@ def runs_table(runs: Sequence[RunInfo]) -> str:
 
 
 def history_table(runs: Sequence[RunInfo]) -> str:
-    """The output of `ps --all`.  Its first column names each run to the other subcommands."""
+    """Format the table of `ps --all`.
+
+    Other subcommands accept its first column as a run's name.
+    """
     names = [run.name for run in runs if not run.ended_at]
     is_priced = any(run.spend and costs.is_priced(run.spend) for run in runs)
     rows = [
@@ -83,7 +86,7 @@ def history_table(runs: Sequence[RunInfo]) -> str:
 
 
 def run_notes(runs: Sequence[RunInfo]) -> Iterator[str]:
-    """What `ps` says about machines that bill for nothing, and counts that may be too low."""
+    """Yield the warnings of `ps` about machines that still bill, and outdated job counts."""
     for run in runs:
         if run.succeeded + run.failed < run.jobs:
             yield from behind_lines(run, "count of jobs")
@@ -94,7 +97,7 @@ def run_notes(runs: Sequence[RunInfo]) -> Iterator[str]:
 
 
 def behind_lines(run: RunInfo, what: str) -> Iterator[str]:
-    """Empty unless jobs go on while no reconciler records what they do."""
+    """Yield a warning that the named data may be outdated, if jobs run without a reconciler."""
     if run.state == "unattended" and run.finishes_jobs and run.file:
         folder = RunFolder(Path(run.folder))
         way = hint(folder, "down" if folder.is_ending() else "wait")
@@ -113,12 +116,12 @@ def _money(spend: SpendView | None) -> tuple[str | None, str | None]:
 
 
 def cost_lines(run: RunInfo) -> list[str]:
-    """Empty if it has no prices."""
+    """Return the run's cost line in a list, which is empty if the run has no prices."""
     return [costs.cost_line(run.spend)] if run.spend and costs.is_priced(run.spend) else []
 
 
 def warm_lines(status: RunStatus) -> list[str]:
-    """Empty unless idle machines keep the run up."""
+    """Return a line about the idle machines that keep the run up, if there are any."""
     down = hint(RunFolder(Path(status.run.folder)), "down") if status.is_warm else ""
     return [printable(text)] if (text := costs.warm_text(status, down)) else []
 
@@ -135,7 +138,7 @@ def _nodes_of(run: RunInfo) -> str:
 
 
 def headline(status: RunStatus) -> str:
-    """Such as `run training: 2 of 3 nodes are running`."""
+    """Return a one-line summary, such as `run training: 2 of 3 nodes are running`."""
     run = status.run
     if jobs := jobs_of(status):
         services = [node.state == "running" for node in status.nodes if node.is_service]
@@ -158,7 +161,7 @@ def headline(status: RunStatus) -> str:
 
 
 def status_lines(status: RunStatus) -> Iterator[str]:
-    """The run, its groups and its nodes."""
+    """Yield the output of `status`: the run's summary, its groups and its nodes."""
     run = status.run
     yield headline(status)
     yield from cost_lines(run)
@@ -199,7 +202,7 @@ def status_lines(status: RunStatus) -> Iterator[str]:
 
 
 def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
-    """A table.  Failing nodes come first and then idle ones, each with a line below it."""
+    """Yield a table of the nodes.  Failing and then idle nodes come first, with an explanation."""
     nodes = sorted(nodes, key=lambda node: (node.error is None, not node.is_idle))
     optional = [
         _usage_cells(n)
@@ -224,7 +227,7 @@ def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
 
 
 def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
-    """All about the only node of the status."""
+    """Yield the output of `status NODE`, for a status that holds a single node."""
     node, now = status.nodes[0], status.at
     usage, cells = node.usage or UsageView(), _usage_cells(node)
     failure = node.last_failure and f"{_age(node.last_failure_at, now)} ago: {node.last_failure}"
@@ -268,7 +271,10 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
 
 
 def _output_lines(output: Sequence[LogLine], attempt: int | None) -> Iterator[str]:
-    """Starts that have printed the same are shown once.  The first may lack its beginning."""
+    """Yield a node's last output under a heading for each start, merging identical starts.
+
+    The first start may lack its beginning, so only its end is compared.
+    """
     by_start = groupby(output, lambda line: (line.attempt, line.life))
     starts = [(start, [line.text for line in lines]) for start, lines in by_start]
     repeats = 0
@@ -291,19 +297,19 @@ def _output_lines(output: Sequence[LogLine], attempt: int | None) -> Iterator[st
 
 
 def event_line(event: RunEvent, *, dated: bool = False, verbose: bool = False) -> str:
-    """In local time.  `verbose` adds the command and its output to a failure."""
+    """Format an event with its local time.  `verbose` adds a failure's command and output."""
     text = event.text + event.details * verbose
     at = event.at.astimezone().strftime("%F %T" if dated else "%T")
     return printable(f"{at} {event.node or 'cluster'} {text}")
 
 
 def warning_lines(status: RunStatus) -> Iterator[str]:
-    """One for each warning."""
+    """Yield a printable line for each warning in the status."""
     return (printable(f"warning: {text}") for text in status.warnings)
 
 
 def table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """None is shown as a dash."""
+    """Format the rows as an aligned table, showing None as a dash."""
     cells = [["-" if cell is None else printable(str(cell)) for cell in row] for row in rows]
     return aligned(columns, cells)
 
@@ -344,7 +350,7 @@ def _span(seconds: float) -> str:
 
 
 def _usage_cells(node: NodeView) -> dict[str, str | None]:
-    """By the titles of their columns.  One core is 100%, as in `top`."""
+    """Return the node's resource usage by column title.  One core is 100%, as in `top`."""
     usage = node.usage or UsageView()
     devices = devices_in(node.details.get("gpus", ""))  # Their model would fill the line.
     return {
@@ -356,13 +362,13 @@ def _usage_cells(node: NodeView) -> dict[str, str | None]:
 
 
 def _silence(usage: UsageView) -> str | None:
-    """None for a pause of a few minutes, which is usual."""
+    """Format how long the node has printed nothing, or return None below five minutes."""
     minutes = (usage.silent_for or 0) // 60
     return format_duration(timedelta(minutes=minutes)) if minutes >= 5 else None
 
 
 def _idle_text(node: NodeView) -> str:
-    """Such as `GPU idle for 12m, at $0.40 per hour`."""
+    """Describe an idle node, such as `GPU idle for 12m, at $0.40 per hour`."""
     usage = node.usage or UsageView()
     span = format_duration(timedelta(minutes=(usage.idle_for or 0) // 60))
     price = "" if node.price is None else f", at {dollars(node.price)} per hour"
@@ -371,7 +377,7 @@ def _idle_text(node: NodeView) -> str:
 
 
 def _idle_lines(nodes: Sequence[NodeView]) -> Iterator[str]:
-    """One line about all idle nodes, if there are any."""
+    """Yield one line about all idle nodes, if there are any."""
     if not (idle := [node for node in nodes if node.is_idle]):
         return
     prices = [node.price for node in idle if node.price is not None]

@@ -8,7 +8,10 @@ from cluster_reconciler.messages import WaitKind
 
 
 class RunWithEnds(Run):
-    """Its status and results show them.  That may take a login, so `Run` does without."""
+    """A `Run` whose status also shows the jobs that have ended while no reconciler ran.
+
+    Finding them may need a login, which is why `Run` itself does not.
+    """
 
     def _status_alone(self) -> RunStatus:
         folder = self._run.folder
@@ -37,6 +40,6 @@ class RunWithEnds(Run):
 
 
 def uncollected(status: RunStatus) -> list[NodeView]:
-    """Without a reconciler, any other job that has no result is `unknown` or `stopped`."""
+    """Return the jobs that ended without a reconciler, and whose results are not collected yet."""
     nodes = status.nodes if status.run.state == "unattended" else ()
     return [one for one in nodes if not one.result and one.state in {"finishing", "failed"}]

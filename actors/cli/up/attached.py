@@ -35,7 +35,7 @@ POLL_S = 0.05
 
 
 class AttachedSession:
-    """One call of `up`."""
+    """Runs a foreground `up` by starting a background reconciler and showing its progress."""
 
     def __init__(self, options: Options, output: Output, rerun: str) -> None:
         self._options, self._output, self._rerun = options, output, rerun
@@ -44,11 +44,11 @@ class AttachedSession:
         self._reporter = Reporter(options.file, self._screen)
         self._signals: list[signal.Signals] = []
         self._nodes: set[str] = set()
-        """Those that have had an event since the start."""
+        """The nodes that have had an event since this `up` began."""
         self._began, self._code = datetime.now(UTC), exit_codes.DONE
 
     def run(self, loading: Loading, loaded: LoadedShape) -> int:
-        """Returns the exit code."""
+        """Start the run, show it until its jobs have ended, and return the exit code."""
         screen, reporter = self._screen, self._reporter
         screen.loaded(loading)
         screen.flush()
@@ -92,7 +92,10 @@ class AttachedSession:
         agree(quote, self._options, self._output, self._is_over)
 
     def _follow(self, run: Connection) -> RunStatus:
-        """Until its jobs have ended.  Raises ControlError."""
+        """Show events until the jobs have ended, and return the final status.
+
+        Raises ControlError.
+        """
         ended: Future[RunStatus] = Future()
 
         def await_end() -> None:
@@ -115,7 +118,7 @@ class AttachedSession:
                 self._stop_if_due(run)
 
     def _stop_if_due(self, run: Connection) -> None:
-        """For the reasons for which a reconciler in the foreground would."""
+        """End the run after a signal, a closed stdout or a timeout, as a foreground `up` would."""
         limit = self._options.timeout
         if self._signals:
             first = self._signals[0]
@@ -131,7 +134,8 @@ class AttachedSession:
         if is_unasked and run.folder.info().finishes_jobs:
             raise ControlError(f"{why}; the jobs go on, and {run.hint('wait')} gives their results")
         self._screen.warn(f"{why}: stopping, and fetching the outputs")
-        with suppress(ControlError):  # The wait tells that, and the mark outlasts the reconciler.
+        # The wait reports any error, and the marker survives a dead reconciler.
+        with suppress(ControlError):
             run.folder.mark_ending()
             run.ask(protocol.Down(), protocol.Done)
 

@@ -1,4 +1,4 @@
-"""The verb `up`: gives the options and signals to a supervisor, and prints how its run ends."""
+"""The subcommand `up`: passes options and signals to a supervisor, and prints the outcome."""
 
 import os
 import signal
@@ -41,8 +41,10 @@ _CODES = {
 
 
 def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
-    """Run `up` and return the exit code.  `rerun`: the command that runs the failed jobs again, if
-    that is not `up --failed`."""
+    """Run `up`, and return the exit code.
+
+    `rerun` is the command to suggest for failed jobs, in place of `up --failed`.
+    """
     if options.handed_over:
         take_secrets()
     rerun = rerun or rerun_command(options.file)
@@ -59,8 +61,9 @@ def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
 
 
 def _with_idle_timeout(options: Options) -> Loading | None:
-    """The file, if its machines are to outlast this process."""
-    is_once = options.once and options.verb == "up"  # `run` only prints in that way.
+    """Return the loaded file if its `idle_timeout` needs a background reconciler, or else None."""
+    # `run` sets `once` only to get its style of output.
+    is_once = options.once and options.verb == "up"
     if options.service or is_once or options.watch or options.keep or options.finish:
         return None
     with suppress(OSError, ValueError, RequestRefused):  # The session reports these.
@@ -105,7 +108,7 @@ def _check_options(options: Options) -> None:
 
 
 class UpSession:
-    """One call of `up`, and the supervisor's `Caller`."""
+    """Runs a supervisor in this process for `up`, and implements its `Caller` callbacks."""
 
     def __init__(self, options: Options, output: Output, rerun: str | None = None) -> None:
         self._options, self._output = options, output
@@ -118,11 +121,11 @@ class UpSession:
         self._port = ExitStack()
         self._start_report = StartReport(options.report_to)
         self._signal: signal.Signals | None = None
-        """The first signal."""
+        """The first signal that was received, if any."""
         lost.add_done_callback(lambda done: self._reader_gone(done.result()))
 
     def run(self) -> int:
-        """Returns the exit code."""
+        """Supervise the run until it ends, print the report, and return the exit code."""
         try:
             _check_options(self._options)
             log.configure_log(self._options, self._output, self._screen.warn)
@@ -138,27 +141,28 @@ class UpSession:
         is_read = self._print_report(code)
         self._supervisor.release()
         if status is not None and status.finished and not self._options.finish:
-            # Until then, a start after a kill tells these results and runs nothing.
+            # Mark the results as reported last of all.  If this process is killed earlier, the next
+            # start shows them instead of rerunning the jobs.
             self._output.last_step = partial(mark_told, status)
         # A report that was not read is not a success.
         return code if is_read or code != exit_codes.DONE else exit_codes.READER_GONE
 
     def _code_of(self, ending: RunEnd) -> int:
-        # A closed terminal causes both.
+        # A closed terminal causes both a write error and SIGHUP.
         is_hangup = ending is RunEnd.UNREAD and self._signal is signal.SIGHUP
         if self._signal is not None and (ending is RunEnd.INTERRUPTED or is_hangup):
             return exit_codes.after_signal(self._signal)
         return _CODES[ending]
 
     def _print_report(self, code: int) -> bool:
-        """Returns whether it was read."""
+        """Print the final report, and return whether the reader of stdout has received it."""
         report = replace(self._supervisor.report(), exit_code=code)
         return self._screen.end(report, self._supervisor.way_out())
 
     # -- the steps of the run ---------------------------------------------------------------------
 
     def starting(self, folder: RunFolder | None) -> None:
-        """Open the run's log, and take the port of the metrics."""
+        """Open the run's log file, and start the metrics server."""
         if folder is not None and self._options.service:
             log.keep_log(folder.log, self._options)
             log.note_provider_warnings(self._service.note_warning)
@@ -177,7 +181,7 @@ class UpSession:
             raise RequestRefused(DECLINED)
 
     def started(self, desired: DesiredShape) -> None:
-        """Begin to show the cluster."""
+        """Report the successful start, and connect the metrics and the screen to the cluster."""
         if self._metrics is not None:
             name = printable(desired.file.name) or None
             self._metrics._add(desired.cluster, name, desired.provisioning.why_stalled)
@@ -185,13 +189,13 @@ class UpSession:
         self._screen.follow(desired.cluster.status, self._service.hint)
 
     def stopped(self) -> None:
-        """Leave the port of the metrics to the next reconciler."""
+        """Close the metrics server, so that the next reconciler can use its port."""
         self._port.close()
 
     # -- interruptions ----------------------------------------------------------------------------
 
     def _reader_gone(self, error: OSError) -> None:
-        """Stdout can no longer be written.  A service needs no reader."""
+        """Stop the run because stdout can no longer be written, unless `--service` was given."""
         if self._options.service:
             return
         if not isinstance(error, BrokenPipeError):

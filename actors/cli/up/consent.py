@@ -14,14 +14,17 @@ DECLINED = "nothing was rented, and nothing has changed"
 
 
 def quote_lines(quote: Quote) -> list[str]:
-    """With its warnings."""
+    """Return the lines of the price quote, followed by its warnings."""
     return [*quote.lines, *(f"warning: {text}" for text in quote.warnings)]
 
 
 def agree(
     quote: Quote, options: Options, output: Output, is_over: Callable[[], bool] = lambda: False
 ) -> None:
-    """Raises RequestRefused unless it is to be paid.  `is_over` ends the question."""
+    """Show the price quote, and ask for confirmation on a terminal unless `--yes` was given.
+
+    Raises RequestRefused if the user declines, or if `is_over()` becomes true before an answer.
+    """
     is_managed, has_agreed = getattr(options, "service", False), getattr(options, "yes", False)
     asks = not (has_agreed or is_managed) and bool(quote.machines or quote.repeats)
     # A question that nobody sees, or that stops a job of the shell's background, would hang.

@@ -30,13 +30,17 @@ from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH
 
 @reporting.reported
 def up(options: Options, output: Output) -> int:
-    """Returns 0 when all nodes run and jobs have begun, 4 if they do not in time, and 2 if nothing
-    was started.  If it only completes the end of an earlier run, it returns what `wait` would."""
+    """Start the run in the background, and wait until its nodes run and its jobs have begun.
+
+    Returns 0 on success, 4 on a timeout, and 2 if nothing was started.  If it only finishes the
+    teardown of an earlier run, it returns what `wait` would.
+    """
     if options.logs and options.verb == "up":
         raise RequestRefused("--logs with -d: expected one of the two; `logs -f` shows the output")
     metrics_address(options)
     loading = load(options.file, starts=True)
-    for caution in () if options.verb == "run" else loading.cautions:  # `run` has told them.
+    # `run` has already printed the warnings.
+    for caution in () if options.verb == "run" else loading.cautions:
         output.say(str(caution))
     if (loaded := loading.loaded) is None:
         raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
@@ -57,7 +61,7 @@ def up(options: Options, output: Output) -> int:
             return DONE
         code = reporting.tell_result(status, options, output)
     except KeyboardInterrupt:
-        if folder.pid() is not None:  # At the question it has ended the start.
+        if folder.pid() is not None:  # Ctrl-C at the price prompt has cancelled the start instead.
             output.say(f"Ctrl-C ends only the wait; {_next_steps(folder)}")
         raise
     if status.run.jobs and not options.quiet:
@@ -80,8 +84,11 @@ def launch(
     ask: Callable[[Quote], None],
     is_over: Callable[[], bool],
 ) -> Connection | RunStatus:
-    """Start the jobs, and do not wait.  A status is that of an earlier run, whose end was only
-    completed.  Raises ControlError, also if jobs of the run are at work."""
+    """Start the jobs under a background reconciler, and return a connection without waiting.
+
+    If an earlier run has unreported results, return those instead.  Raises ControlError, also if
+    the run's jobs are still running.
+    """
     caller = _Caller(loaded, options, output)
     if ended := caller.settle_last_run(ask):
         return ended
@@ -99,8 +106,11 @@ def launch(
 
 
 def take_over_to_wait(folder: RunFolder, options: Options, output: Output) -> None:
-    """Give a run whose jobs were left to finish a reconciler, which collects their results.  An
-    edited file could replace them, so that takes an `up`.  Raises ControlError."""
+    """Start a reconciler to collect the results of an unattended run, for `wait`.
+
+    None is started if the shape file was edited, because that could replace the jobs.  Raises
+    ControlError.
+    """
     if (record := folder.record()) is None or not record.file:
         return
     file = record.first_file
@@ -125,7 +135,7 @@ def _next_steps(folder: RunFolder) -> str:
 
 
 def _arguments(options: Options) -> list[str]:
-    """Those that the new reconciler needs."""
+    """Return the command-line arguments to pass on to the background reconciler."""
     drain = None if options.drain_timeout is DRAIN_TIMEOUT else options.drain_timeout
     times = {"unattended": options.unattended, "drain-timeout": drain}
     texts = {"trace": options.trace, "log": options.log_file, "run": options.run}
@@ -152,7 +162,7 @@ class _Caller:
         """Whether the jobs of an idle run have been started again."""
 
     def settle_last_run(self, ask: Callable[[Quote], None]) -> RunStatus | None:
-        """Use or end a run that is idle.  Returns what `complete_ending` does."""
+        """Reuse or end the file's previous run, and return its unreported results, if any."""
         loaded, options, failed = self._loaded, self._options, self._options.failed
         if idle := idle_run.idle_run(loaded, options.run):
             say = (lambda _: None) if options.quiet else self.say

@@ -20,11 +20,16 @@ from cluster_reconciler.actors.service.status_view import summary
 
 
 class LiveView:
-    """Drawn by the thread that writes to stdout.  Create it on the main thread, which handles
-    Ctrl-Z."""
+    """Keeps a table of the nodes at the bottom of the terminal.
+
+    Create it on the main thread, which handles Ctrl-Z, and draw it on the thread that writes to
+    stdout.
+    """
 
     def __init__(self, output: Output, ask: Callable[[], ClusterStatus]) -> None:
-        """`ask` returns the status.  It has a thread of its own, because a busy driver is slow."""
+        """Start polling `ask` for the status on a separate thread, because a busy driver is
+        slow.
+        """
         self._output = output
         self._ask = ask
         self._status: tuple[ClusterStatus, float] | None = None
@@ -37,7 +42,7 @@ class LiveView:
         Thread(target=self._ask_on, name="live status", daemon=True).start()
 
     def draw(self, lines: str, *, is_last: bool) -> None:
-        """Write the lines above the table, and the table as it is now.  The last time it goes."""
+        """Print the lines, and redraw the table below them.  With `is_last`, remove the table."""
         width = self.console.width
         # If the terminal has become narrower, it has wrapped the lines.
         rows = sum(max(1, -(-cells // width)) for cells in self._shown)

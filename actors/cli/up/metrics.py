@@ -12,7 +12,7 @@ from cluster_reconciler.actors.service.report import RunListener
 
 
 def metrics_address(options: Options) -> MetricsAddress | None:
-    """None: no metrics are asked for.  Raises RequestRefused."""
+    """Parse and check `--metrics`.  Return None if it was not given.  Raises RequestRefused."""
     if options.metrics is None:
         return None
     try:
@@ -28,7 +28,7 @@ def metrics_address(options: Options) -> MetricsAddress | None:
 def tell_address(
     address: MetricsAddress, say: Callable[[str], None] | None, warn: Callable[[str], None]
 ) -> None:
-    """`say` is None with --quiet."""
+    """Print the metrics URL, unless `say` is None, and any warning about the address."""
     if say is not None:
         say(f"metrics are at {address.url}")
     if address.caution:
@@ -38,8 +38,11 @@ def tell_address(
 def serve_metrics(
     address: MetricsAddress, screen: RunListener, held: ExitStack, *, is_ending: bool
 ) -> MetricsCollector | None:
-    """Call it with the run's lock, when an earlier reconciler has let go of the port.  Raises
-    ClusterError, unless the run `is_ending`: then its machines matter more."""
+    """Start the metrics server, and return its collector.
+
+    Call it with the run locked, when an earlier reconciler has released the port.  Raises
+    ClusterError, but only warns if the run `is_ending`, because removing the machines matters more.
+    """
     from cluster_reconciler.actors.metrics.server import MetricsServer  # noqa: PLC0415
 
     collector = MetricsCollector()

@@ -53,7 +53,7 @@ NEWS = {*TROUBLE, EventKind.READY, EventKind.REAPED, EventKind.PROGRESS}
 NEWS |= {EventKind.SUCCEEDED, EventKind.FETCHED, EventKind.FINISHED}
 DETAILS = {EventKind.OUTPUT, EventKind.REFUSED}
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
-"""No red, which stands for failures."""
+"""The ANSI colours for node names.  Red is left out, because it stands for failures."""
 
 
 class EventLine(Struct, frozen=True, tag_field="type", tag="event"):
@@ -63,7 +63,7 @@ class EventLine(Struct, frozen=True, tag_field="type", tag="event"):
 
 
 class NodeOutput:
-    """`up --logs`: puts each line of output behind its node's name.  Used by one thread."""
+    """Prefixes each line of output with its node's name, for `up --logs`.  Not thread-safe."""
 
     def __init__(self, *, is_coloured: bool) -> None:
         self._is_coloured = is_coloured
@@ -71,7 +71,7 @@ class NodeOutput:
         self._width = 0
 
     def meet(self, node: str) -> None:
-        """Make room for the node's name, and give it a colour that it keeps."""
+        """Register a node: assign it a colour, and widen the name column to fit it."""
         if node not in self._colours:
             self._colours[node] = _COLOURS[len(self._colours) % len(_COLOURS)]
             self._width = max(self._width, cell_len(printable(node)))
@@ -88,13 +88,13 @@ class NodeOutput:
 
 
 class UpScreen(RunListener):
-    """Prints the output of `up`.  Any thread may use it, and none waits, except for `end`."""
+    """Prints the output of `up`.  It is thread-safe, and only `flush`, `follow` and `end` block."""
 
     timeout_s = 10.0
     """How long `end` waits for a reader of stdout that does not read."""
 
     def __init__(self, options: Options, output: Output, lost: Callable[[OSError], None]) -> None:
-        """`lost` is called when stdout can no longer be written."""
+        """Start the writers for both streams.  `lost` is called when stdout becomes unwritable."""
         self._options = options
         told = (NEWS, {*NEWS, EventKind.OUTPUT}, set(EventKind))[min(options.verbose, 2)]
         if options.json:
@@ -122,13 +122,18 @@ class UpScreen(RunListener):
         self._prose = self._new_prose()
 
     def flush(self) -> None:
-        """Wait for the messages so far, so that a question comes after them.  Before `follow`."""
+        """Wait until pending messages are printed, as before a prompt.  Call it only before
+        `follow`.
+        """
         before, self._prose = self._prose, self._new_prose()
         before.end(1.0)
 
     def follow(self, status: Callable[..., ClusterStatus], hint: Callable[[str], str]) -> None:
-        """Start the live view if stdout is a terminal.  Call this once, on the main thread, before
-        the news of the cluster.  `hint` gives the command for a verb."""
+        """Start the live view if stdout is a terminal.
+
+        Call it once, on the main thread, before any cluster event.  `hint` formats a subcommand for
+        this run.
+        """
         self._status, self._hint = status, hint
         options, output = self._options, self._output
         if options.json or options.quiet or self._is_command or not output.stdout_is_terminal:
@@ -142,11 +147,11 @@ class UpScreen(RunListener):
         self._view = LiveView(output, partial(status, details=False))
 
     def shows(self, kind: EventKind) -> bool:
-        """Whether such events are printed."""
+        """Return whether events of this kind are printed."""
         return kind in self._told
 
     def event(self, event: ClusterEvent) -> None:
-        """Print an event if its kind is to be shown, and advice at the first of some troubles."""
+        """Print an event if its kind is shown, with advice after the first failed node or fetch."""
         self._print_event(event)
         if event.kind is EventKind.FAILED and self._status and not self._has_told_logs:
             self._has_told_logs = True
@@ -194,7 +199,7 @@ class UpScreen(RunListener):
             writer.write(event_line(replace(event, text=text)))
 
     def running(self, status: ClusterStatus) -> None:
-        """Say so, and how to stop the nodes."""
+        """Print that all nodes are running, and how to stop them."""
         self.say(f"converged: {summary(status)}; {self._how_to_end()} stops them")
 
     def kept(self, status: RunStatus) -> None:
@@ -232,7 +237,7 @@ class UpScreen(RunListener):
                 self.say(line)
 
     def loaded(self, loading: Loading) -> None:
-        """Print the faults of the file, or its run.  `run` has told the warnings of its file."""
+        """Print the file's errors and warnings, and if it is valid, the run's name and size."""
         self.faults(loading.faults, () if self._is_command else loading.cautions)
         if (loaded := loading.loaded) is not None:
             file = "" if self._is_command else f"{printable(self._options.file)}: "
@@ -254,8 +259,10 @@ class UpScreen(RunListener):
         self._prose.write(fitted(text, sys.stderr))
 
     def end(self, report: UpReport, way_out: str | None = None) -> bool:
-        """Print the final report, and nothing after it.  Returns whether the reader of stdout has
-        taken everything in time.  `way_out`: what to do about the machines that are left."""
+        """Print the final report and close the output.  Return whether stdout took it all in time.
+
+        `way_out` is advice on what to do about leftover machines.
+        """
         if report.left:
             lines = (f"  {joined_lines(str(lease))}" for lease in report.left)
             head = f"{counted(len(report.left), 'machine')} left, or perhaps left:"
@@ -277,7 +284,10 @@ class UpScreen(RunListener):
         return is_read
 
     def _write_data(self, text: str, is_last: bool) -> None:
-        """Called by the thread that writes to stdout."""
+        """Write text to stdout, through the live view if there is one.
+
+        Runs on the writer thread.
+        """
         output = self._output
         if self._view is not None:
             self._view.draw(text, is_last=is_last)
@@ -289,7 +299,7 @@ class UpScreen(RunListener):
 
 
 def tell_results(status: RunStatus, reporter: Reporter, screen: UpScreen, rerun: str) -> None:
-    """Print how the jobs have ended, and which outputs are lost.  `rerun`: see `up`."""
+    """Print how the jobs ended and which outputs were lost, suggesting `rerun` after a failure."""
     jobs = tuple(jobs_of(status))
     reporter.note(finished=status.finished, failure=status.failure, results=jobs)
     reporter.note(unfetched=status.unfetched, spend=status.run.spend)
@@ -298,7 +308,7 @@ def tell_results(status: RunStatus, reporter: Reporter, screen: UpScreen, rerun:
     for text in status.unfetched:
         reporter.failed(printable(text))
     if status.refusal is not None:
-        return  # It was told before the drain.
+        return  # The refusal was reported before the drain.
     if why := why_out_of_budget(status):
         reporter.failed(printable(why))
         screen.warn(printable(way_on(rerun if jobs else None)))
