@@ -1,10 +1,17 @@
 """A secret that a shape writes out is shown in nothing that is printed or kept about its node."""
 
+import json
+import os
+import signal
+import subprocess
+import sys
+
 import pytest
 
 from cluster_reconciler.executors.redaction.secret_words import literal_secrets
 from cluster_reconciler.messages import BootSpec
-from tests.kits.cli.process_kit import command
+from tests.kits.cli.process_kit import MODULE, command
+from tests.kits.waiting import until
 
 __all__ = ["command"]
 
@@ -49,18 +56,31 @@ def test_a_secret_written_in_the_shape_file_appears_in_no_output_log_or_state_fi
 ):
     # given nodes that fail, when all that there is about them is printed
     (tmp_path / "shape.toml").write_text(SHAPE)
-    up = ["up", "shape.toml", "--once", "--timeout", "2s", "-vvv", "--log", "log.txt"]
-    told = {}
-    for words in (
-        [*up, "--trace", "run.jsonl"],
-        ["trace", "run.jsonl"],
-        ["trace", "run.jsonl", "--summary"],
-    ):
+    up = command("up", "shape.toml", "-vvv", "--log", "log.txt", "--trace", "run.jsonl", *form)
+
+    def ask(*words):
+        env = os.environ | {"XDG_STATE_HOME": str(up.state)}
+        line = [sys.executable, *MODULE, *words]
+        return subprocess.run(
+            line, cwd=tmp_path, env=env, capture_output=True, text=True, check=False
+        )
+
+    def failed_nodes():
+        nodes = json.loads(ask("status", "--json").stdout or "{}").get("nodes", [])
+        return {node["node"] for node in nodes if node["last_failure"]}
+
+    until(lambda: failed_nodes() == {f"{group}-0" for group in BOOTS}, lambda: up.errors)
+    timed_out = ask("wait", "--timeout", "1ms", *form)
+    up.send(signal.SIGINT)
+    up.wait()
+    told = {"up": up.out + up.errors, "wait": timed_out.stdout + timed_out.stderr}
+    for words in ["trace", "run.jsonl"], ["trace", "run.jsonl", "--summary"]:
         run = command(*words, *form)
         run.wait()
         told[" ".join(words)] = run.out + run.errors
     kept = [tmp_path / "log.txt", *(tmp_path / "state").rglob("*")]
     told |= {str(path): path.read_text() for path in kept if path.is_file()}
     # then each node has failed, and no secret is shown
-    assert all(f"{group}-0" in next(iter(told.values())) for group in BOOTS)
+    assert all(f"{group}-0" in told["up"] for group in BOOTS)
+    assert timed_out.returncode == 4
     assert [(where, each) for where, text in told.items() for each in SECRETS if each in text] == []

@@ -140,7 +140,7 @@ def test_a_stream_in_a_file(terminal, scene, tmp_path, stream):
 
 
 @pytest.mark.proof
-def test_stopped_and_continued_by_another_process(terminal, scene):
+def test_the_live_view_is_hidden_in_the_background_and_redrawn_after_fg(terminal, scene):
     scene.set(groups={"web": 3})
     shell = terminal(80, 24)
     shell.type(f"{UP} & pid=$!; fg")
@@ -149,6 +149,7 @@ def test_stopped_and_continued_by_another_process(terminal, scene):
     shell.wait_for("Stopped")
     shell.type("kill -CONT $pid; sleep 1; clear; echo bet''ween")
     behind = shell.wait_for("between")
-    shell.type("kill -STOP $pid; clear; fg")
+    # `fg` sends SIGCONT only if the shell has already noticed the stop.
+    shell.type('kill -STOP $pid; until [ "$(jobs -s)" ]; do sleep 0.05; done; clear; fg')
     again = shell.wait_for("3 of 3 nodes are running", "web-2")
     assert (count(behind, "NODE"), count(again, "web-2")) == (0, 1)
