@@ -245,6 +245,18 @@ def command_and_output(details: str, cause: str = "") -> tuple[str, list[str]]:
     return command.removesuffix("; it printed nothing"), lines
 
 
+_OWN_NOTE = re.compile(
+    r"\[(keeper\] |cluster-reconciler\] |\d+ lines are not shown; "
+    r"|lines that were not kept: |output that was not kept: "
+    r"|the start of the log is gone, |any output after the reconciler's end )"
+)
+
+
+def is_own_note(line: str) -> bool:
+    """Return whether this program, rather than the node's command, wrote this line of output."""
+    return _OWN_NOTE.match(line) is not None
+
+
 def is_stored_gap_note(text: str) -> bool:
     """For a record of output in a journal of version 0.2.0."""
     return text.startswith("[lines that were not kept: ")

@@ -21,17 +21,19 @@ class Writer:
         self,
         write: Callable[[str, bool], None],
         lost: Callable[[OSError], None],
-        missing: Callable[[int], str] = missing,
+        missing: Callable[[int], str | None] = missing,
     ) -> None:
         """`write` gets the new lines, or an empty text after a quarter of a second, and whether
         these are the last.  `lost` gets its OSError, after which nothing more is written."""
         self._write = write
         self._lost = lost
+        self._missing = missing
+        """Returns the line that stands for a number of dropped lines, or None to write nothing."""
         self._has_ended = False
         self._is_over = False
         """Nothing more is written."""
-        self._lines: Backlog[str | None] = Backlog(
-            "writer", self._handle, LINES_MAX, missing, tick_s=0.25
+        self._lines: Backlog[str | int | None] = Backlog(
+            "writer", self._handle, LINES_MAX, missing=int, tick_s=0.25
         )
         self._lines.start()
 
@@ -53,15 +55,17 @@ class Writer:
     stop = end
     """Called by loguru when it removes the sink."""
 
-    def _handle(self, lines: list[str | None]) -> None:
+    def _handle(self, lines: list[str | int | None]) -> None:
         """None comes after the last line."""
         if self._is_over:
             return
         if None in lines:
             self._is_over = True
             lines = lines[: lines.index(None)]
+        # A number counts the lines that were dropped at its position.
+        texts = (self._missing(line) if isinstance(line, int) else line for line in lines)
         try:
-            self._write("".join(f"{line}\n" for line in lines), self._is_over)
+            self._write("".join(f"{text}\n" for text in texts if text is not None), self._is_over)
         except OSError as error:
             self._is_over = True
             self._lost(error)

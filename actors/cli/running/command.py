@@ -42,7 +42,7 @@ from cluster_reconciler.actors.control.run_dir.folder import run_folders
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.matrix import row_text
-from cluster_reconciler.messages.uncoded import is_kept_for_outputs
+from cluster_reconciler.messages.uncoded import is_kept_for_outputs, is_own_note
 
 WATCH_S = 0.5
 
@@ -128,7 +128,11 @@ def logs(options: Options, output: Output) -> int:
         width = max(width, len(line.node))
         head = "" if names == [line.node] else f"{printable(line.node):<{width}} | "
         at = f"{line.at.astimezone():%F %T} " if options.timestamps else ""
-        output.data(as_json(line) if options.json else f"{head}{at}{harmless(line.text)}")
+        text = as_json(line) if options.json else f"{head}{at}{harmless(line.text)}"
+        if is_own_note(line.text) and not options.json:
+            output.say(text, fit=False)
+        else:
+            output.data(text)
     return DONE
 
 

@@ -42,6 +42,7 @@ from cluster_reconciler.actors.system.text import counted, joined_lines, printab
 from cluster_reconciler.actors.system.writer import Writer, missing
 from cluster_reconciler.executors.providers.process.leases import SLUG_MAX
 from cluster_reconciler.messages import Step
+from cluster_reconciler.messages.uncoded import is_own_note
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.cli.up.live_view import LiveView
@@ -117,7 +118,7 @@ class UpScreen(RunListener):
         self._hint: Callable[[str], str] = "`{}`".format
         self._has_told_logs = self._is_command  # `run` shows the output anyway.
         self._has_told_way_out = False
-        self._data = Writer(self._write_data, lost, _missing_event if options.json else missing)
+        self._data = Writer(self._write_data, lost, self._note_dropped_lines)
         self._new_prose = partial(Writer, lambda text, _: output.say(text, end="", fit=False), lost)
         self._prose = self._new_prose()
 
@@ -186,6 +187,8 @@ class UpScreen(RunListener):
             text = as_json(EventLine(event))
         elif logs is not None and event.kind is EventKind.OUTPUT:
             text = logs.line(event)  # Not broken between words: people copy it.
+            if is_own_note(event.line or ""):
+                writer = self._prose
         else:
             text = fitted(event_line(event, verbose=options.verbose > 0), stream)
         writer.write(text, is_bulk=is_bulk)
@@ -282,6 +285,15 @@ class UpScreen(RunListener):
         is_read = self._data.end(timeout) and self._output.failure is None
         self._prose.end(timeout / 5)
         return is_read
+
+    def _note_dropped_lines(self, count: int) -> str | None:
+        """Return the line that marks a gap in stdout.  `run` prints it on stderr instead."""
+        if self._options.json:
+            return _missing_event(count)
+        if self._is_command:
+            self.warn(missing(count))
+            return None
+        return missing(count)
 
     def _write_data(self, text: str, is_last: bool) -> None:
         """Write text to stdout, through the live view if there is one.
