@@ -508,10 +508,10 @@ def unattended(text: str) -> Unattended:
 
 def operation(text: str) -> str:
     """Parse `op(3,1)` or `3,1`, and return the first form.  Raises ValueError."""
-    found = re.fullmatch(r"(?:op)?\(?(\d{1,20}),\s*(\d{1,20})\)?", text.strip())
-    if found is None:
+    match = re.fullmatch(r"(?:op)?\(?(\d{1,20}),\s*(\d{1,20})\)?", text.strip())
+    if match is None:
         raise ValueError
-    return f"op({int(found[1])},{int(found[2])})"
+    return f"op({int(match[1])},{int(match[2])})"
 
 
 def host(text: str) -> str:

@@ -47,14 +47,14 @@ PROFILE_COLUMNS = ("FUNCTION", "PLACE", "CALLS", "OWN", "WITH CALLED")
 def bench(options: Options, output: Output) -> int:
     """Measure and print the report; return 0, 2 if real nodes fail, or the exit code for Ctrl-C."""
     logger.remove()  # Writing a log would add to the measured times.
-    machine, found, interrupted = this_machine(), list[Found](), False
+    machine, measurements, interrupted = this_machine(), list[Found](), False
     measures = frozenset(map(Measure, options.only))
     wanted = Wanted(tuple(options.nodes), measures, options.quick, options.profile)
     try:
         # `extend` keeps what was measured before an interruption.
-        found.extend(measure(wanted, output.say))
+        measurements.extend(measure(wanted, output.say))
         if options.peers:
-            found.extend(compare(min(PEER_NODES_MAX, max(options.nodes)), output.say))
+            measurements.extend(compare(min(PEER_NODES_MAX, max(options.nodes)), output.say))
     except KeyboardInterrupt:
         interrupted = True
     except (ProviderError, ClusterError, ChildProcessError, TimeoutError) as error:
@@ -68,15 +68,15 @@ def bench(options: Options, output: Output) -> int:
     report = BenchReport(
         machine,
         options.quick,
-        tuple(one for one in found if isinstance(one, Value)),
-        tuple(one for one in found if isinstance(one, Compared)),
-        tuple(one for one in found if isinstance(one, Missing)),
-        tuple(one for one in found if isinstance(one, ProfileLine)),
+        tuple(entry for entry in measurements if isinstance(entry, Value)),
+        tuple(entry for entry in measurements if isinstance(entry, Compared)),
+        tuple(entry for entry in measurements if isinstance(entry, Missing)),
+        tuple(entry for entry in measurements if isinstance(entry, ProfileLine)),
     )
     if not interrupted:
         show_report(report, options.json, output)
         return report.exit_code
-    if found and not options.json:
+    if measurements and not options.json:
         show_report(report, False, output)
         output.say("interrupted: what was not measured yet is left out")
     return after_signal(signal.SIGINT)
@@ -96,9 +96,9 @@ def show_report(report: BenchReport, json: bool, output: Output) -> None:
         return
     output.data(_machine(report.machine))
     sizes = sorted({value.nodes for value in report.values})
-    found = {(value.figure, value.nodes): _shown(value.value) for value in report.values}
-    shown = [figure for figure in FIGURES if any((figure.name, n) in found for n in sizes)]
-    rows = [(f.words, f.unit, *(found.get((f.name, n), "-") for n in sizes)) for f in shown]
+    cells = {(value.figure, value.nodes): _shown(value.value) for value in report.values}
+    shown = [figure for figure in FIGURES if any((figure.name, n) in cells for n in sizes)]
+    rows = [(f.words, f.unit, *(cells.get((f.name, n), "-") for n in sizes)) for f in shown]
     if rows:
         columns = "FIGURE", "UNIT", *(counted(n, "node").upper() for n in sizes)
         output.data(aligned(columns, rows))

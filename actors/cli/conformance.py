@@ -102,7 +102,7 @@ def _run(
             if output.failure is not None:
                 run.stop("its output cannot be written")
     is_running, report = False, prepared.report(options.file, laws, verdicts)
-    if report.left or report.error or any(one.result == "broken" for one in verdicts):
+    if report.left or report.error or any(verdict.result == "broken" for verdict in verdicts):
         code = exit_codes.LEFT_OR_DIED
     elif signals:
         code = exit_codes.after_signal(signals[0])
@@ -124,11 +124,11 @@ def _lines(verdict: Verdict) -> Iterator[str]:
 
 
 def _summary(report: ConformanceReport) -> Iterator[str]:
-    rest = [one.law for one in report.laws if one.result == "not run"]
+    rest = [verdict.law for verdict in report.laws if verdict.result == "not run"]
     yield from (f"  not run  {law}" for law in rest)
     if rest:
         yield f"stopped: {report.stopped}; to go on, add --from {rest[0]}"
-    counts = Counter(one.result for one in report.laws)
+    counts = Counter(verdict.result for verdict in report.laws)
     results = ", ".join(f"{number} {result}" for result, number in counts.items())
     yield f"{results}; {counted(report.machines, 'machine')} for about {dollars(report.spent)}"
     if report.error:

@@ -28,14 +28,14 @@ _PATTERN = re.compile("|".join(f"(?P<{name}>{form})" for name, form in _PRIVATE.
 def anonymous(line: str) -> str:
     """Replace secrets, addresses, accounts and paths in the line with labels such as [address]."""
     line = _IPV6.sub(_without_ipv6, without_secrets(printable(line)))
-    return _PATTERN.sub(lambda found: f"[{found.lastgroup}]", line)
+    return _PATTERN.sub(lambda match: f"[{match.lastgroup}]", line)
 
 
-def _without_ipv6(found: re.Match[str]) -> str:
+def _without_ipv6(match: re.Match[str]) -> str:
     with suppress(ValueError):  # A time of day looks alike.
-        IPv6Address(found[0])
+        IPv6Address(match[0])
         return "[address]"
-    return found[0]
+    return match[0]
 
 
 class ReportFile:
@@ -46,7 +46,7 @@ class ReportFile:
         now = datetime.now(UTC)
         self.path: Path = default_state_dir() / "conformance" / f"{now:%Y-%m-%dT%H%M%S}.txt"
         self.fault = ""
-        versions = ", ".join(f"{name} {found}" for name, found in program_versions().items())
+        versions = ", ".join(f"{name} {version}" for name, version in program_versions().items())
         self.add(f"doctor --conformance, {now:%Y-%m-%d %H:%M} UTC", versions, *about, "")
 
     def add(self, *lines: str) -> None:

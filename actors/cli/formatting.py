@@ -32,13 +32,13 @@ def drain_waits(status: ClusterStatus, left: timedelta) -> str:
     for node in status.nodes:
         alike.setdefault(events.waits_for(node) or "its turn", []).append(node)
     lines = []
-    for what, nodes in alike.items():
+    for reason, nodes in alike.items():
         names = some([node.node for node in nodes])
         longest = max(node.until - status.at if node.until else left for node in nodes)
         # A turn depends on other nodes, so it has no limit of its own.
         is_turn = nodes[0].wait_kind in {None, WaitKind.TURN, WaitKind.PARALLEL}
         limit = "" if is_turn else f", at most {_seconds(min(longest, left))}"
-        lines.append(joined_lines(f"waiting for {names}: {what}{limit}"))
+        lines.append(joined_lines(f"waiting for {names}: {reason}{limit}"))
     return "\n".join(lines)
 
 
@@ -52,16 +52,16 @@ def node_lines(
     """
     shown = sorted(nodes, key=_calmness)[:height]
     heading, *rows = aligned(COLUMNS, [_cells(node, now) for node in shown]).splitlines()
-    lines, told = [(heading, "dim")], 0
+    lines, shown_count = [(heading, "dim")], 0
     for node, row in zip(shown, rows, strict=True):
         if height is not None and len(lines) + 3 > height:
             break
-        told += 1
+        shown_count += 1
         lines.append((row, STYLES.get(_state(node), "yellow")))
         if (cause := node.verdict or node.last_error) is not None and node.desired:
             lines.append((f"    {joined_lines(events.cause_of(cause))}", "red"))
-    if told < len(nodes):
-        lines.append((f"and {counted(len(nodes) - told, 'more node')}", "dim"))
+    if shown_count < len(nodes):
+        lines.append((f"and {counted(len(nodes) - shown_count, 'more node')}", "dim"))
     return lines
 
 

@@ -85,4 +85,4 @@ def _project_name() -> str:
     origins = (folder.origin() for folder in (*run_folders(), *ended_runs()))
     taken = {origin.name for origin in origins if here not in origin.directories}
     names = chain([name], (f"{name}-{number}" for number in count(2)))
-    return next(each for each in names if each not in taken)
+    return next(candidate for candidate in names if candidate not in taken)

@@ -81,8 +81,8 @@ def _run(
     choose: Callable[[Options], Verb | None],
 ) -> int:
     parser = make_parser()
-    for each in (parser, *parser.verbs.values()):
-        each.color = "--no-color" not in words
+    for subparser in (parser, *parser.verbs.values()):
+        subparser.color = "--no-color" not in words
     options = parser.parse_args(words, Options())
     if options.version:
         from importlib.metadata import version  # noqa: PLC0415  # slow, and only needed here
@@ -102,7 +102,7 @@ def _run(
 
 
 def _own_verb(name: str, options: Options) -> Verb:
-    module = "up.detached" if name == "up" and options.detach else _MODULES.get(name, name)
-    found = import_module(f"cluster_reconciler.actors.cli.{module}")
-    verb: Verb = getattr(found, name.replace("-", "_"))
+    module_name = "up.detached" if name == "up" and options.detach else _MODULES.get(name, name)
+    module = import_module(f"cluster_reconciler.actors.cli.{module_name}")
+    verb: Verb = getattr(module, name.replace("-", "_"))
     return verb

@@ -18,35 +18,35 @@ def origin(options: Options, output: Output) -> int:
     """Print the origin record of each output folder.  The run need not exist any more."""
     code, gap = DONE, ""
     for folder in options.files:
-        if (found := origins.read(os.path.realpath(folder))) is None:
+        if (record := origins.read(os.path.realpath(folder))) is None:
             why = "has no record of its origin" if os.path.isdir(folder) else "is no folder"
             output.tell(f"{folder} {why}; name a node's folder as it was fetched: outputs/NODE")
             code = INVALID
         elif options.json:
-            named = msgspec.to_builtins(found) | {"folder": printable(folder)}
+            named = msgspec.to_builtins(record) | {"folder": printable(folder)}
             output.data(msgspec.json.encode(named).decode())
         else:
-            facts = [("folder", folder), *_facts(found)]
+            facts = [("folder", folder), *_facts(record)]
             output.data(gap + "\n".join(printable(f"{k:<10} {text}") for k, text in facts if text))
             gap = "\n"
     return code
 
 
-def _facts(found: origins.Origin) -> Iterator[tuple[str, str]]:
-    yield "run", found.run
-    yield "file", found.file
-    yield "node", f"{found.node} of {found.count}, attempt {found.attempt}, on {found.provider}"
-    yield "values", row_text(found.values)
-    for name, at in (("began", found.began_at), ("fetched", found.fetched_at)):
+def _facts(record: origins.Origin) -> Iterator[tuple[str, str]]:
+    yield "run", record.run
+    yield "file", record.file
+    yield "node", f"{record.node} of {record.count}, attempt {record.attempt}, on {record.provider}"
+    yield "values", row_text(record.values)
+    for name, at in (("began", record.began_at), ("fetched", record.fetched_at)):
         yield name, f"{at.astimezone():%Y-%m-%d %H:%M:%S}" if at else ""
-    yield "exit code", "" if found.exit_code is None else str(found.exit_code)
-    yield "image", found.image
-    yield "setup", found.setup
-    yield "command", f"{found.command} {shlex.join(found.args)}".strip()
-    yield from (("env", f"{name}={value}") for name, value in found.env.items())
-    yield from (("env file", path) for path in found.env_file)
-    yield from (("input", f"{name}={path}") for name, path in found.inputs.items())
-    yield "source", found.source
-    yield "code", found.code
-    if commit := found.commit:
+    yield "exit code", "" if record.exit_code is None else str(record.exit_code)
+    yield "image", record.image
+    yield "setup", record.setup
+    yield "command", f"{record.command} {shlex.join(record.args)}".strip()
+    yield from (("env", f"{name}={value}") for name, value in record.env.items())
+    yield from (("env file", path) for path in record.env_file)
+    yield from (("input", f"{name}={path}") for name, path in record.inputs.items())
+    yield "source", record.source
+    yield "code", record.code
+    if commit := record.commit:
         yield "commit", commit.id + (", with uncommitted changes" if commit.is_dirty else "")

@@ -85,7 +85,7 @@ class Output:
         with suppress(OSError, ValueError):  # The stream has no descriptor.
             watch.register(sys.stdout.fileno(), 0)  # POLLERR and POLLHUP are always reported.
             # macOS answers POLLNVAL for a terminal that is in order.
-            if any(found & (select.POLLERR | select.POLLHUP) for _, found in watch.poll(0)):
+            if any(flags & (select.POLLERR | select.POLLHUP) for _, flags in watch.poll(0)):
                 self.failure = BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
 
 

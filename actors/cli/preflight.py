@@ -74,11 +74,15 @@ def _asking(output: Output) -> Iterator[None]:
 
 def _finding_lines(findings: Sequence[Finding], *, colours: bool) -> Iterator[str]:
     """Yield a line for each finding, followed by a line with its advice."""
-    for one in findings:
-        level = f"{_COLOURS[one.level]}{one.level:<7}\x1b[m" if colours else f"{one.level:<7}"
-        yield f"  {level}  {printable(one.topic)}: {printable(one.text)}"
-        if one.advice:
-            yield f"           -> {printable(one.advice)}"
+    for finding in findings:
+        level = (
+            f"{_COLOURS[finding.level]}{finding.level:<7}\x1b[m"
+            if colours
+            else f"{finding.level:<7}"
+        )
+        yield f"  {level}  {printable(finding.topic)}: {printable(finding.text)}"
+        if finding.advice:
+            yield f"           -> {printable(finding.advice)}"
 
 
 def _doctor_lines(report: DoctorReport, *, colours: bool) -> Iterator[str]:
@@ -90,7 +94,9 @@ def _doctor_lines(report: DoctorReport, *, colours: bool) -> Iterator[str]:
         if findings:
             yield printable(title)
             yield from _finding_lines(findings, colours=colours)
-    levels = Counter(one.level for each in (*parts.values(), report.findings) for one in each)
+    levels = Counter(
+        finding.level for section in (*parts.values(), report.findings) for finding in section
+    )
     counts = [counted(levels[level], level) for level in ("error", "warning") if levels[level]]
     yield f"{', '.join(counts) or 'all checks passed'}; nothing was rented or started"
 
@@ -115,7 +121,7 @@ def offers(options: Options, output: Output) -> int:
         except ShapeError as error:
             usage = UsageFault(printable(error.reason), f"{PROGRAM} offers --help", "offers")
             raise WrongUsage(usage) from None
-        is_refused = any(one.level == "error" for one in report.findings)
+        is_refused = any(finding.level == "error" for finding in report.findings)
         fails = is_refused or any(group.error for group in report.groups)
         report = replace(report, exit_code=LEFT_OR_DIED if fails else DONE)
     if options.json:

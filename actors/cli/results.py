@@ -36,8 +36,8 @@ def result_lines(status: RunStatus, *, condensed: bool = True) -> Iterator[str]:
     columns = [*_COLUMNS]
     if any(len(row) == 1 and row[0].values for row in rows):
         columns.insert(1, "VALUES")
-        for row, own in zip(rows, cells, strict=True):
-            own.insert(1, printable(row_text(row[0].values if len(row) == 1 else {})) or "-")
+        for row, row_cells in zip(rows, cells, strict=True):
+            row_cells.insert(1, printable(row_text(row[0].values if len(row) == 1 else {})) or "-")
     heading, *lines = aligned(columns, cells).split("\n")
     yield heading
     for row, line in zip(rows, lines, strict=True):
@@ -47,12 +47,12 @@ def result_lines(status: RunStatus, *, condensed: bool = True) -> Iterator[str]:
         if missing := Counter(name for node in row for name in node.missing_outputs):
             yield printable(f"    missing outputs: {', '.join(missing)}")
     successes = [node for node in jobs if node.result == "succeeded"]
-    for what, names in (
+    for difference, names in (
         ("older code", [node.node for node in successes if node.has_old_code]),
         ("an older command or env", [node.node for node in successes if node.has_old_command]),
     ):
         if names:
-            yield printable(f"{len(names)} succeeded with {what}: {some(names, NAMED_MAX)}")
+            yield printable(f"{len(names)} succeeded with {difference}: {some(names, NAMED_MAX)}")
 
 
 def result_text(status: RunStatus) -> str:
@@ -95,8 +95,8 @@ def comparison_hints(status: RunStatus) -> list[str]:
     has_numbers = any(group.summary for group in status.groups)
     if not (status.run.succeeded and (has_numbers or any(node.values for node in status.nodes))):
         return []
-    what = "their numbers; add --sort COLUMN to rank them" if has_numbers else "their settings"
-    return [printable(f"{hint(RunFolder(Path(status.run.folder)), 'results')} shows {what}")]
+    content = "their numbers; add --sort COLUMN to rank them" if has_numbers else "their settings"
+    return [printable(f"{hint(RunFolder(Path(status.run.folder)), 'results')} shows {content}")]
 
 
 def rerun_hint(command: str) -> str:

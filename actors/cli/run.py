@@ -132,10 +132,10 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
     group = {key: value for key, value in keys.items() if value is not None}
     providers = {"hosts": {"kind": "ssh", "hosts": hosts}} if hosts else {}
     notify = [
-        full_reference(str(here / GROUP), one)
-        if is_webhook(one)
-        else one.strip() and in_folder(here) + one
-        for one in options.notify
+        full_reference(str(here / GROUP), target)
+        if is_webhook(target)
+        else target.strip() and in_folder(here) + target
+        for target in options.notify
     ]
     # Detached jobs always finish unattended, since the user has no file to set that in.
     top = {"name": name, "unattended": FINISH} if options.detach else {"name": name}
@@ -194,7 +194,7 @@ def _inputs(given: list[str], here: Path) -> dict[str, str]:
 
     The default name is the relative path for a path under `here`, or else its last component.
     """
-    found: dict[str, str] = {}
+    inputs: dict[str, str] = {}
     for text in given:
         name, has_name, source = text.partition("=")
         if not has_name or os.path.lexists(here / text):  # Such as `year=2024`.
@@ -203,26 +203,28 @@ def _inputs(given: list[str], here: Path) -> dict[str, str]:
             raise RequestRefused("--inputs: a path is missing, as in --inputs data=~/sets/cifar")
         full = Path(os.path.normpath(here / os.path.expanduser(source)))
         name = name or (str(full.relative_to(here)) if full.is_relative_to(here) else full.name)
-        if found.setdefault(name, str(full)) != str(full):
+        if inputs.setdefault(name, str(full)) != str(full):
             raise RequestRefused(f"--inputs: two have the name {name!r}; give each its own NAME=")
-    return found
+    return inputs
 
 
 def _variables(options: Options) -> dict[str, str]:
     settings = (text.partition("=") for text in options.env)
-    found = {n: f"literal:{text}" if is_set else f"plain-env:{n}" for n, is_set, text in settings}
+    variables = {
+        n: f"literal:{text}" if is_set else f"plain-env:{n}" for n, is_set, text in settings
+    }
     for name in (*options.secret, *(text for text in options.env if "=" not in text)):
         if name not in os.environ:  # The name may be followed by a secret.
             shown = name.partition("=")[0]
             raise RequestRefused(f"{shown} cannot be passed on: export it, and give only its name")
-    return found | {name: f"env:{name}" for name in options.secret}
+    return variables | {name: f"env:{name}" for name in options.secret}
 
 
-def _of_option(told: Fault | Caution) -> str:
+def _of_option(problem: Fault | Caution) -> str:
     """Reword an error or warning about the generated file in terms of the option that caused it."""
-    key = told.path.removeprefix(f"groups.{GROUP}").removeprefix("providers.hosts").lstrip(".")
+    key = problem.path.removeprefix(f"groups.{GROUP}").removeprefix("providers.hosts").lstrip(".")
     key = key.partition("[")[0].partition(".")[0].replace("_", "-")
     option = "COMMAND" if key in {"command", "args"} else f"--{key}" if key else "run"
-    if isinstance(told, Caution):
-        return f"warning: {option}: {told.text}"
-    return f"{option}: {told.text}"
+    if isinstance(problem, Caution):
+        return f"warning: {option}: {problem.text}"
+    return f"{option}: {problem.text}"

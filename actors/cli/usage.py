@@ -155,16 +155,16 @@ class Parser(argparse.ArgumentParser):
         command: Sequence[str] = ()
         if self.takes_command and args and "--" in args:
             args, command = args[: args.index("--")], args[args.index("--") + 1 :]
-        found, unknown = super().parse_known_args(args, namespace)
+        options, unknown = super().parse_known_args(args, namespace)
         if self.takes_command:
-            found.command = list(command)
-        if hasattr(found, "names"):  # argparse takes no names after an option between them.
-            found.names = [*found.names, *(word for word in unknown if word[:1] != "-")]
+            options.command = list(command)
+        if hasattr(options, "names"):  # argparse takes no names after an option between them.
+            options.names = [*options.names, *(word for word in unknown if word[:1] != "-")]
             unknown = [word for word in unknown if word[:1] == "-"]
         if unknown:
             advice = "; put `--` before the command" if self.takes_command and not command else ""
             self.error(f"unrecognized arguments: {' '.join(unknown)}{advice}")
-        return found, unknown
+        return options, unknown
 
     def error(self, message: str) -> NoReturn:
         """Raise WrongUsage, with the most similar option or choice."""

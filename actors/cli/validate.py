@@ -48,10 +48,10 @@ def validate(options: Options, output: Output) -> int:
         lines = told((*report.faults, *report.warnings), sources=output.stdout_is_terminal)
         if not report.faults:
             run = printable(report.name or str(report.run_id))
-            said = f"valid: run {run}, {counted(report.nodes, 'node')}"
+            verdict = f"valid: run {run}, {counted(report.nodes, 'node')}"
             if not report.valid:
-                said = "not valid with --strict, because of its warnings"
-            lines.append(f"{printable(report.file)}: {said}")
+                verdict = "not valid with --strict, because of its warnings"
+            lines.append(f"{printable(report.file)}: {verdict}")
         output.data("\n".join(lines))
     return code
 
@@ -63,11 +63,11 @@ def _report(new: Loading, old: Loading | None = None, *, strict: bool = False) -
         from cluster_reconciler.actors.shapes import comparison  # noqa: PLC0415  # slow
 
         faults = comparison.succession_faults(old.loaded, loaded)
-    has_warnings = not all(isinstance(each, Notice) for each in new.cautions)
+    has_warnings = not all(isinstance(caution, Notice) for caution in new.cautions)
     valid = not faults and not (strict and has_warnings)
     report = FileReport(file=new.file, valid=valid, faults=faults, warnings=new.cautions)
     if loaded is None:
         return report
     shape, nodes = loaded.shape, sum(group.count for group in loaded.shape.groups)
-    found = {"run_id": loaded.run_id, "generation": shape.generation, "groups": len(shape.groups)}
-    return replace(report, name=loaded.name, nodes=nodes, **found)
+    fields = {"run_id": loaded.run_id, "generation": shape.generation, "groups": len(shape.groups)}
+    return replace(report, name=loaded.name, nodes=nodes, **fields)

@@ -28,8 +28,8 @@ def command_file(name: str, here: Path, content: str) -> Iterator[Path]:
     """
     try:
         folder = commands_dir() / sha256(ascii((name, str(here))).encode()).hexdigest()[:16]
-        for each in (folder.parent.parent, folder.parent, folder):
-            each.mkdir(0o700, parents=True, exist_ok=True)
+        for directory in (folder.parent.parent, folder.parent, folder):
+            directory.mkdir(0o700, parents=True, exist_ok=True)
         lock = os.open(folder, os.O_RDONLY)
     except (OSError, ProviderError) as error:
         advice = "set XDG_STATE_HOME to another folder"
@@ -50,12 +50,12 @@ def command_file(name: str, here: Path, content: str) -> Iterator[Path]:
         os.close(lock)
 
 
-def _remove_unused(own: Path) -> None:
+def _remove_unused(own_folder: Path) -> None:
     """Delete the generated shape files that no stored run uses any more."""
     used = {file.parent for stored in run_folders() for file in stored.origin().files}
     with suppress(OSError):
-        for folder in {*own.parent.iterdir()} - used:
-            if folder == own or time.time() - folder.stat().st_mtime > START_S:
+        for folder in {*own_folder.parent.iterdir()} - used:
+            if folder == own_folder or time.time() - folder.stat().st_mtime > START_S:
                 shutil.rmtree(folder, ignore_errors=True)
 
 

@@ -77,7 +77,9 @@ class Prepared(Struct, frozen=True):
             machines=self.meter.rented,
             spent=spent,
             stopped=stopped if rest else None,
-            left=tuple(f"{name or 'a machine'} of run {one.run_id}" for one, name in machines),
+            left=tuple(
+                f"{name or 'a machine'} of run {identity.run_id}" for identity, name in machines
+            ),
             error=self.run.cleanup_fault or None,
         )
 
@@ -90,9 +92,9 @@ def prepare(
     Raises RequestRefused, ShapeError or ProviderError.
     """
     row = _row(loaded, name)
-    [group] = [one for one in loaded.shape.groups if one.group_id == row.group]
-    offers = sorted(row.offers, key=lambda one: one.rank)[:AT_ONCE]
-    prices = [one.price for one in offers if one.price is not None]
+    [group] = [group for group in loaded.shape.groups if group.group_id == row.group]
+    offers = sorted(row.offers, key=lambda offer: offer.rank)[:AT_ONCE]
+    prices = [offer.price for offer in offers if offer.price is not None]
     if row.prices == "unknown" or not prices or len(prices) < len(offers):
         raise RequestRefused(
             f"provider {row.provider} does not tell what the machines of {row.group} cost, so "
@@ -151,7 +153,7 @@ def prepare(
 
 def _row(loaded: LoadedShape, name: str | None) -> GroupOffers:
     rows = [
-        one for one in offers_for(loaded, [name] if name else ()).groups if one.prices != "free"
+        row for row in offers_for(loaded, [name] if name else ()).groups if row.prices != "free"
     ]
     if not rows:
         raise RequestRefused(
@@ -159,7 +161,7 @@ def _row(loaded: LoadedShape, name: str | None) -> GroupOffers:
             "for other providers, run the conformance kit with pytest"
         )
     if len(rows) > 1:
-        names = ", ".join(one.group for one in rows)
+        names = ", ".join(row.group for row in rows)
         raise RequestRefused(f"several groups rent machines; choose one with --group: {names}")
     if rows[0].error:
         raise RequestRefused(f"{rows[0].group}: {rows[0].error}")

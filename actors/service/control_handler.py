@@ -443,17 +443,17 @@ class _QueueEvents:
     def news(self, status: RunStatus) -> list[RunEvent]:
         """Return events for the jobs that have entered the queue, or left it without starting."""
         before, self._queued = self._queued, {n.node for n in status.nodes if n.state == "queued"}
-        found: dict[tuple[Step, str], list[str]] = defaultdict(list)
+        changes: dict[tuple[Step, str], list[str]] = defaultdict(list)
         for node in status.nodes:
             if node.state == "queued" and node.node not in before:
-                found[Step.QUEUED, queued_text(node.waits_for or "its turn")].append(node.node)
+                changes[Step.QUEUED, queued_text(node.waits_for or "its turn")].append(node.node)
             elif node.state in {"skipped", "stopped"} and node.node in before:
                 text = f"no longer queued: {node.error or node.state}"
-                found[Step.UNQUEUED, text].append(node.node)
+                changes[Step.UNQUEUED, text].append(node.node)
         if removed := before and before.difference(node.node for node in status.nodes):
-            found[Step.UNQUEUED, "no longer queued: removed"] = sorted(removed)
+            changes[Step.UNQUEUED, "no longer queued: removed"] = sorted(removed)
         events = []
-        for (step, text), names in found.items():
+        for (step, text), names in changes.items():
             event = RunEvent(status.at, EventKind.STAGE, None, None, text, step=step)
             for at in range(0, len(names), QUEUED_NODES_MAX):
                 part = tuple(names[at : at + QUEUED_NODES_MAX])

@@ -78,40 +78,49 @@ def diagnose(
     groups: dict[str, list[RunNodeGroupSpec]] = {name: [] for name in loaded.providers}
     for group in loaded.shape.groups:
         groups[group.provider].append(group)
-    found: dict[str, list[Finding]] = {
+    by_provider: dict[str, list[Finding]] = {
         name: [*_extras(entry), *_secrets("secrets", loaded.file, _of_provider(entry), secrets)]
         for name, entry in loaded.providers.items()
     }
-    with providers_of(loaded, _sound(found), timeout) as (made, errors):
+    with providers_of(loaded, _sound(by_provider), timeout) as (made, errors):
         for name, error in errors.items():
-            found[name].append(_finding("provider", "error", error, "correct its table"))
+            by_provider[name].append(_finding("provider", "error", error, "correct its table"))
         for name, findings in _diagnoses(made, groups, timeout):
-            found[name] += findings
-        usable = {name: made[name] for name in _sound(found)}
+            by_provider[name] += findings
+        usable = {name: made[name] for name in _sound(by_provider)}
         rented = [group.group_id for name in usable for group in groups[name]]
         prices = offers_for(loaded, rented, providers=usable, timeout=timeout) if rented else None
-    for name, own in groups.items():
-        found[name] += _offers(prices, name, found[name])
-        found[name] += _secrets("env", loaded.file, _of_groups(own), secrets)
+    for name, provider_groups in groups.items():
+        by_provider[name] += _offers(prices, name, by_provider[name])
+        by_provider[name] += _secrets("env", loaded.file, _of_groups(provider_groups), secrets)
     is_whole = len(rented) == len(loaded.shape.groups)
-    general = [*_warnings(loaded, found), *(_money(prices, is_whole=is_whole) if prices else ())]
+    general = [
+        *_warnings(loaded, by_provider),
+        *(_money(prices, is_whole=is_whole) if prices else ()),
+    ]
     general += _try_targets(loaded, sends=notify)
     checks = tuple(
-        ProviderCheck(name, entry.kind, _masked(found[name], secrets))
+        ProviderCheck(name, entry.kind, _masked(by_provider[name], secrets))
         for name, entry in loaded.providers.items()
     )
-    is_ok = len(_sound(found)) == len(found) and all(one.level != "error" for one in general)
+    is_ok = len(_sound(by_provider)) == len(by_provider) and all(
+        finding.level != "error" for finding in general
+    )
     return DoctorReport(loaded.file, is_ok, checks, _masked(general, secrets))
 
 
-def _sound(found: Mapping[str, Sequence[Finding]]) -> list[str]:
+def _sound(by_provider: Mapping[str, Sequence[Finding]]) -> list[str]:
     """Return the names of the providers that have no error among their findings."""
-    return [name for name in found if all(one.level != "error" for one in found[name])]
+    return [
+        name
+        for name in by_provider
+        if all(finding.level != "error" for finding in by_provider[name])
+    ]
 
 
-def _finding(topic: str, level: Literal["warning", "error"], said: str, advice: str) -> Finding:
+def _finding(topic: str, level: Literal["warning", "error"], message: str, advice: str) -> Finding:
     """Build a finding from a "cause; remedy" message, using `advice` if it has no remedy."""
-    cause, remedy = split_cause(said)
+    cause, remedy = split_cause(message)
     return Finding(topic, level, cause, remedy or advice)
 
 
@@ -155,24 +164,26 @@ def _texts(value: object, path: Path) -> Iterator[tuple[Path, str]]:
 
 def _secrets(topic: str, file: str, texts: Mapping[Path, str], secrets: list[str]) -> list[Finding]:
     """Check that each secret reference can be read, and add the values to mask to `secrets`."""
-    found, readable = [], 0
+    findings, readable = [], 0
     for path, text in texts.items():
         try:
             value = secret_references.resolve(full_reference(file, text))
         except ReferenceUnresolved as unresolved:
-            said = f"{format_path(path)} = {unresolved.reason}"
-            found.append(_finding(topic, "error", said, "provide it, or correct the reference"))
+            message = f"{format_path(path)} = {unresolved.reason}"
+            findings.append(
+                _finding(topic, "error", message, "provide it, or correct the reference")
+            )
             continue
         is_secret = secret_references.is_reference(text)
         if is_secret or without_secrets(text, str(path[-1])) != text:
             secrets += value, repr(value)[1:-1]
         if is_secret and not value.strip():
-            said = f"{format_path(path)} = {text} is empty"
-            found.append(Finding(topic, "warning", said, "give it its value"))
+            message = f"{format_path(path)} = {text} is empty"
+            findings.append(Finding(topic, "warning", message, "give it its value"))
         readable += secret_references.is_read(text)
-    if readable and not found:
+    if readable and not findings:
         return [Finding(topic, "ok", f"{counted(readable, 'reference')} can be read")]
-    return found
+    return findings
 
 
 def _diagnoses(
@@ -181,8 +192,10 @@ def _diagnoses(
     timeout: timedelta,
 ) -> Iterator[tuple[str, Sequence[Finding]]]:
     answers = {
-        name: begin_call(timeout, f"provider {name}", "answer", partial(_ask, one, groups[name]))
-        for name, one in providers.items()
+        name: begin_call(
+            timeout, f"provider {name}", "answer", partial(_ask, provider, groups[name])
+        )
+        for name, provider in providers.items()
     }
     for name, answer in answers.items():
         try:
@@ -193,35 +206,43 @@ def _diagnoses(
 
 def _ask(provider: Provider, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
     diagnosis = Capabilities.of(provider).diagnosis
-    said = [] if diagnosis is None else [*diagnosis.diagnose(groups)]
+    answer = [] if diagnosis is None else [*diagnosis.diagnose(groups)]
     try:
-        found = msgspec.convert(msgspec.to_builtins(said), list[Finding])
+        findings = msgspec.convert(msgspec.to_builtins(answer), list[Finding])
     except (msgspec.ValidationError, TypeError) as error:
         raise ProviderError(f"its diagnose gave no findings: {error}; mend the plug-in") from None
-    found = [replace(f, advice=f.advice or _ADVICE) if f.level != "ok" else f for f in found]
-    return found or [Finding("provider", "ok", "it loads, and has no checks of its own")]
+    findings = [replace(f, advice=f.advice or _ADVICE) if f.level != "ok" else f for f in findings]
+    return findings or [Finding("provider", "ok", "it loads, and has no checks of its own")]
 
 
-def _offers(prices: OffersReport | None, provider: str, own: Sequence[Finding]) -> list[Finding]:
+def _offers(
+    prices: OffersReport | None, provider: str, earlier: Sequence[Finding]
+) -> list[Finding]:
     """Return findings about the provider's offers, or only errors if it has reported them
     itself.
     """
-    found, has_told = [], any(is_about_offers(one.topic) for one in own)
+    findings, is_reported = [], any(is_about_offers(finding.topic) for finding in earlier)
     for row in prices.groups if prices else ():
         if row.provider == provider and row.error:
-            said, advice = f"{row.group}: {row.error}", "ask for less, or try again later"
-            found.append(_finding("offers", "error" if row.machines else "warning", said, advice))
-        elif row.provider == provider and row.offers and not has_told:
+            message, advice = f"{row.group}: {row.error}", "ask for less, or try again later"
+            findings.append(
+                _finding("offers", "error" if row.machines else "warning", message, advice)
+            )
+        elif row.provider == provider and row.offers and not is_reported:
             cheapest = row.offers[0].price
             price = "" if cheapest is None else f", from {dollars(cheapest)} an hour"
-            said = f"{row.group}: {counted(row.found, 'offer')}{price}"
-            found.append(Finding("offers", "ok", said))
-    return found
+            message = f"{row.group}: {counted(row.found, 'offer')}{price}"
+            findings.append(Finding("offers", "ok", message))
+    return findings
 
 
 def _money(prices: OffersReport, *, is_whole: bool) -> Iterator[Finding]:
     yield from prices.findings
-    if is_whole and prices.per_hour and all(one.level != "error" for one in prices.findings):
+    if (
+        is_whole
+        and prices.per_hour
+        and all(finding.level != "error" for finding in prices.findings)
+    ):
         text = f"the machines would cost {dollars(prices.per_hour)} an hour"
         if prices.lasts is not None:
             text += f"; the budget lasts {rounded(prices.lasts)}"
@@ -233,13 +254,21 @@ def rounded(seconds: float) -> str:
     return format_duration(timedelta(seconds=seconds if seconds < 600 else seconds // 60 * 60))
 
 
-def _warnings(loaded: LoadedShape, found: Mapping[str, Sequence[Finding]]) -> Iterator[Finding]:
+def _warnings(
+    loaded: LoadedShape, by_provider: Mapping[str, Sequence[Finding]]
+) -> Iterator[Finding]:
     """Yield the shape file's warnings, except those that a provider check has already reported."""
-    told = {f"{one.text}; {one.advice}" for findings in found.values() for one in findings}
+    reported = {
+        f"{finding.text}; {finding.advice}"
+        for findings in by_provider.values()
+        for finding in findings
+    }
     for caution in loaded.warnings:
-        if caution.text not in told and not isinstance(caution, Unresolved):
-            place = filter(None, [f"line {caution.line}" if caution.line else "", caution.path])
-            yield _finding("file", "warning", ": ".join([*place, caution.text]), "correct it there")
+        if caution.text not in reported and not isinstance(caution, Unresolved):
+            position = filter(None, [f"line {caution.line}" if caution.line else "", caution.path])
+            yield _finding(
+                "file", "warning", ": ".join([*position, caution.text]), "correct it there"
+            )
 
 
 def _try_targets(file: LoadedShape, *, sends: bool) -> list[Finding]:

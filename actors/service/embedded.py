@@ -171,7 +171,7 @@ def _guarded(
     run_id: RunId,
     providers: Sequence[Provider],
     store: Path | None,
-    own: RunFolder | None = None,
+    own_folder: RunFolder | None = None,
 ) -> C:
     """Call `start`, or raise RunLocked if the providers have machines of another stored run.
 
@@ -180,25 +180,25 @@ def _guarded(
     stored = folders_with_id(run_id)
     # A start with the store of a run is that run, and its service has checked the others.
     path = os.path.realpath(store) if store else None
-    own = own or next((f for f in stored if os.path.realpath(f.store) == path), None)
-    others = [folder for folder in stored if own is None or folder.path != own.path]
-    for folder in others if own is None else ():
+    own_folder = own_folder or next((f for f in stored if os.path.realpath(f.store) == path), None)
+    others = [folder for folder in stored if own_folder is None or folder.path != own_folder.path]
+    for folder in others if own_folder is None else ():
         if folder.pid() is None and _has_machines_of(folder, run_id, providers):
             raise RunLocked(id_taken(folder, OWN_ID))
     try:
         return start()
     except RunLocked as locked:
-        held = locked.__cause__
-        if not isinstance(held, RunHeld) or held.pid is None:
+        cause = locked.__cause__
+        if not isinstance(cause, RunHeld) or cause.pid is None:
             raise
-        if holder := next((folder for folder in others if folder.pid() == held.pid), None):
-            raise RunLocked(id_taken(holder, OWN_ID)) from held
-        if held.pid == os.getpid():
+        if holder := next((folder for folder in others if folder.pid() == cause.pid), None):
+            raise RunLocked(id_taken(holder, OWN_ID)) from cause
+        if cause.pid == os.getpid():
             raise
         raise RunLocked(
-            f"process {held.pid} keeps this run already (run id {run_id}) and does not serve it, "
+            f"process {cause.pid} keeps this run already (run id {run_id}) and does not serve it, "
             f"so `ps` and `down` do not see it; end that process, or {OWN_ID}"
-        ) from held
+        ) from cause
 
 
 def _has_machines_of(folder: RunFolder, run_id: RunId, providers: Sequence[Provider]) -> bool:
@@ -212,8 +212,8 @@ def _has_machines_of(folder: RunFolder, run_id: RunId, providers: Sequence[Provi
         who = f"provider {provider.kind}"
         if nodes and not any(kind == provider.kind for kind, _ in nodes):
             continue
-        for one in begin_call(LISTING_TIMEOUT, who, "list its machines", listing)():
-            is_its = not nodes or (provider.kind, one.identity.node) in nodes
-            if is_its and one.state is LeaseState.LIVE:
+        for lease in begin_call(LISTING_TIMEOUT, who, "list its machines", listing)():
+            is_of_run = not nodes or (provider.kind, lease.identity.node) in nodes
+            if is_of_run and lease.state is LeaseState.LIVE:
                 return True
     return False

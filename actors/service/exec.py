@@ -66,9 +66,9 @@ class ExecRouter:
         return protocol.Members(tuple(n.node for n in members if n.node not in idle), idle)
 
     def _open(self, name: str, request: Request | Sync) -> socket.socket:
-        if (found := self._find(name)) is None:
+        if (target := self._find(name)) is None:
             raise self._refusal(name)
-        provider, identity = found
+        provider, identity = target
         if not isinstance(request, Sync):
             begin = partial(provider.open_node, identity, request)
         elif syncs := Capabilities.of(provider).syncs:
@@ -111,7 +111,7 @@ class ExecRouter:
                 f"{name} has {word}, and its {'turn is over' if has_pool else 'machine is gone'}; "
                 f"{self._hint('logs', name)} shows what it printed{outputs}{hold}"
             )
-        waits = f": it waits for {what}" if (what := waits_for(node)) else ""
+        waits = f": it waits for {reason}" if (reason := waits_for(node)) else ""
         error = f" (last error: {cause_of(node.last_error)})" if node.last_error else ""
         return (
             f"{name} is {word} and has no machine{waits}{error}; "

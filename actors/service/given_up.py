@@ -41,10 +41,10 @@ def check_given_up(folder: RunFolder, listed: Iterable[HostView] = ()) -> list[s
     if (record := folder.record()) is None or not (nodes := given_up(record.run_id)):
         return []
     silent = {host.name for host in listed if host.cause and host.state != "gone"}
-    untried = [one for one in nodes if one.login.host not in silent and folder.pid() is None]
+    untried = [node for node in nodes if node.login.host not in silent and folder.pid() is None]
     kept = try_hosts(untried)
     left = may_still_run(given_up(record.run_id))
-    return [*kept_lines(kept), *(f"not checked: {one}" for one in left)]
+    return [*kept_lines(kept), *(f"not checked: {text}" for text in left)]
 
 
 class Search:
@@ -75,12 +75,12 @@ class Search:
         Unnamed runs share their id, so in such a run these nodes may belong to another project.
         """
         nodes = given_up(self._run_id)
-        others = (one for one in nodes if not any(p.owns(one) for p in self._providers))
+        others = (node for node in nodes if not any(p.owns(node) for p in self._providers))
         return [Unchecked(text, self._is_named) for text in may_still_run(others)]
 
     def _untried(self) -> list[GivenUp]:
         nodes = given_up(self._run_id)
-        return [one for one in nodes if not any(p.tries(one.login) for p in self._providers)]
+        return [node for node in nodes if not any(p.tries(node.login) for p in self._providers)]
 
     def _run(self) -> None:
         while not self._stop.is_set():

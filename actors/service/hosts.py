@@ -56,7 +56,7 @@ def _resume(request: protocol.MarkHosts, cluster: Cluster) -> HostList:
         for kind in inner.providers_that_avoid(host)
         if kind not in fleets
     ]
-    names = [one.name for one in unlisted]
+    names = [host.name for host in unlisted]
     others = tuple(host for host in request.hosts if host not in names)
     if others and not fleets:
         raise RequestRefused(
@@ -66,8 +66,8 @@ def _resume(request: protocol.MarkHosts, cluster: Cluster) -> HostList:
         names += _mark(fleets, run_id, replace(request, hosts=others))
     if any(map(inner.providers_that_avoid, names)) and not cluster.is_draining:
         cluster.resume_hosts(names)
-    found = _listed(fleets, run_id, names, inner.hosts.staying)
-    return replace(found, hosts=(*found.hosts, *unlisted))
+    listing = _listed(fleets, run_id, names, inner.hosts.staying)
+    return replace(listing, hosts=(*listing.hosts, *unlisted))
 
 
 def answer_alone(request: HostRequest, folder: RunFolder | None) -> HostList:
@@ -86,17 +86,19 @@ def answer_alone(request: HostRequest, folder: RunFolder | None) -> HostList:
     return _ask_providers(request, loading.loaded)
 
 
-def _with_stored_nodes(found: HostList, folder: RunFolder) -> HostList:
+def _with_stored_nodes(listing: HostList, folder: RunFolder) -> HostList:
     """Fill in the nodes of unreachable hosts from the run's last stored status."""
     nodes = folder.last_status().nodes
 
     def completed(host: HostView) -> HostView:
-        own = tuple(n.node for n in nodes if (n.machine or "").rpartition("/")[0] == host.name)
-        if not (own and host.cause) or host.state == "gone":
+        names = tuple(n.node for n in nodes if (n.machine or "").rpartition("/")[0] == host.name)
+        if not (names and host.cause) or host.state == "gone":
             return host
-        return replace(host, nodes=own, state="draining" if host.state == "drained" else host.state)
+        return replace(
+            host, nodes=names, state="draining" if host.state == "drained" else host.state
+        )
 
-    return replace(found, hosts=tuple(map(completed, found.hosts)))
+    return replace(listing, hosts=tuple(map(completed, listing.hosts)))
 
 
 def _ask_providers(request: HostRequest, loaded: LoadedShape) -> HostList:
@@ -112,9 +114,9 @@ def _ask_providers(request: HostRequest, loaded: LoadedShape) -> HostList:
 
 
 def _fleets(providers: Sequence[Provider]) -> dict[str, HasHosts]:
-    if not (found := by_kind(providers, lambda can: can.hosts)):
+    if not (fleets := by_kind(providers, lambda can: can.hosts)):
         raise RequestRefused('this run has no hosts: only a provider of the kind "ssh" has some')
-    return found
+    return fleets
 
 
 def _mark(fleets: dict[str, HasHosts], run_id: RunId, request: protocol.MarkHosts) -> Sequence[str]:
@@ -143,9 +145,9 @@ def _listed(
         listed = fleet.list_hosts(run_id)
         outages = Capabilities.of(fleet).outages
         kept = {} if outages is None else outages.kept_outputs()
-        placed = {one.node for host in listed if host.state == "up" for one in host.nodes}
+        placed = {identity.node for host in listed if host.state == "up" for identity in host.nodes}
         for host in listed:
-            nodes = tuple(sorted({one.node for one in host.nodes}))
+            nodes = tuple(sorted({identity.node for identity in host.nodes}))
             # Hide the reserved slots of nodes that have already moved to another host.
             kept_for = tuple(node for node in host.kept_for if node in nodes or node not in placed)
             view = HostView(

@@ -112,11 +112,13 @@ def offers_for(
         prices = {name: Capabilities.of(provider).prices for name, provider in known.items()}
         paid = {name for name, price in prices.items() if price != "free"}
         for group in asked:
-            if any(one.price_limit for one in offers.get(group.group_id, ())):
+            if any(offer.price_limit for offer in offers.get(group.group_id, ())):
                 spec = first_node(group)
                 alone = ends_after(known[group.provider], spec)
                 share = price_share(loaded.shape, spec, paid, alone, spent)
-                offers[group.group_id] = [one.with_limit(share) for one in offers[group.group_id]]
+                offers[group.group_id] = [
+                    offer.with_limit(share) for offer in offers[group.group_id]
+                ]
     rows = []
     for group in asked:
         error = errors.get(group.provider) or refusals.get(group.group_id)
@@ -171,7 +173,9 @@ def _ask(
             if key not in calls:
                 search = partial(can.renting.list_offers, group.shape)
                 if can.first_offers and shown is not None:  # Groups may compete for an offer.
-                    needed = sum(one.at_once for one in groups if one.provider == group.provider)
+                    needed = sum(
+                        other.at_once for other in groups if other.provider == group.provider
+                    )
                     search = partial(can.first_offers, group.shape, max(needed, shown) + FEW_OFFERS)
                 ask = partial(_checked_offers, search, timeout)
                 calls[key] = begin_call(timeout, f"provider {key[0]}", "list its offers", ask)
@@ -210,18 +214,18 @@ def _row(
     error: str | None,
     limit: int | None,
 ) -> GroupOffers:
-    machines, own = group.at_once, offers.get(group.group_id, ())
-    taken = {offer.id: number for offer, number in estimates.chosen(own, machines)}
+    machines, group_offers = group.at_once, offers.get(group.group_id, ())
+    taken = {offer.id: number for offer, number in estimates.chosen(group_offers, machines)}
     ranked = (
-        ListedOffer(**asdict(one), machines=taken.get(one.id, 0), rank=rank)
-        for rank, one in enumerate(own)
+        ListedOffer(**asdict(offer), machines=taken.get(offer.id, 0), rank=rank)
+        for rank, offer in enumerate(group_offers)
     )
     # The limit must not hide a dearer offer that would be rented.
-    shown = sorted(ranked, key=lambda one: (not one.machines, _price_of(one)))[:limit]
+    shown = sorted(ranked, key=lambda offer: (not offer.machines, _price_of(offer)))[:limit]
     listed = tuple(sorted(shown, key=_price_of))
     per_hour = estimates.per_hour_of([(group, machines)], offers)
     return GroupOffers(
-        group.group_id, group.provider, machines, prices, listed, len(own), per_hour, error
+        group.group_id, group.provider, machines, prices, listed, len(group_offers), per_hour, error
     )
 
 

@@ -68,11 +68,11 @@ def forget_hosts(hosts: Collection[str]) -> list[str]:
 
 def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
     """Yield each shape whose providers to search, with the environment variables that they need."""
-    own = run_identity.engine_variables()
+    variables = run_identity.engine_variables()
     for loading in map(load, files):
         if loading.loaded is None:
             raise RequestRefused("\n".join(map(str, loading.faults)))
-        yield loading.loaded, own
+        yield loading.loaded, variables
     for record in filter(None, (folder.record() for folder in run_folders())):
         if loaded := run_identity.as_started(record):
             yield loaded, record.environment
@@ -82,7 +82,7 @@ def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
     for name, kind in built_in().items():
         with suppress(ProviderError):  # Without a state directory there is nothing in it.
             providers = dict.fromkeys(kind.known_providers(), ProviderEntry(name))
-            yield replace(empty, providers=providers), own
+            yield replace(empty, providers=providers), variables
 
 
 def _is_known(run_id: RunId, place: str) -> bool:
@@ -136,11 +136,11 @@ class _Search(NoNotices):
             thread.start()
         for thread in threads:
             thread.join()
-        unnamed = (one for one in abandoned.given_up() if one not in self._named_places)
+        unnamed = (node for node in abandoned.given_up() if node not in self._named_places)
         self._errors += (f"not checked: {text}" for text in abandoned.may_still_run(unnamed))
         machines = tuple(self._found[key] for key in sorted(self._found))
         foreign = tuple(self._foreign[key] for key in sorted(self._foreign))
-        for unknown in sorted({*self._named} - {one.machine for one in foreign}):
+        for unknown in sorted({*self._named} - {orphan.machine for orphan in foreign}):
             self._errors.append(f"no other owner has a machine {unknown}; `gc FILE` lists them")
         return GcReport(machines, tuple(dict.fromkeys(self._errors)), foreign)
 
@@ -160,7 +160,7 @@ class _Search(NoNotices):
             if can.outages is not None:  # A host may be silent without any error so far.
                 for run_id in asked | run_ids:
                     unchecked = can.outages.unchecked(run_id)
-                    self._errors += (f"not checked: {one.text}" for one in unchecked)
+                    self._errors += (f"not checked: {entry.text}" for entry in unchecked)
                     self._named_places += filter(can.outages.owns, abandoned.given_up(run_id))
             if shape is not None and can.name_collisions is not None:
                 self._collect_foreign(can.name_collisions, place, shape)
@@ -175,43 +175,47 @@ class _Search(NoNotices):
         Raises RunHeld if a Python program manages the run without serving it.
         """
         who, listing = f"provider {provider.kind}", partial(checked_listing, provider, run_id)
-        with ExitStack() as held:
+        with ExitStack() as cleanup:
             if (locks := Capabilities.of(provider).locks) is not None:
-                held.enter_context(closing(locks.lock_run(run_id)))
+                cleanup.enter_context(closing(locks.lock_run(run_id)))
             leases = begin_call(LISTING_TIMEOUT, who, "list its machines", listing)()
             # After the listing, because a run has its folder before its first machine.
             if _is_known(run_id, place):
                 return
-            for one in leases:
-                machine, alive = one.lease.lease_id, one.state is LeaseState.LIVE
-                orphan = Orphan(provider.kind, run_id, one.identity.node, machine, alive)
+            for listed in leases:
+                machine, alive = listed.lease.lease_id, listed.state is LeaseState.LIVE
+                orphan = Orphan(provider.kind, run_id, listed.identity.node, machine, alive)
                 self._found[place, machine] = orphan
             for first in range(0, len(leases) if self._removes else 0, AT_ONCE):
                 end = partial(self._remove, provider, place)
                 for answer in [
-                    begin_call(DRAIN_TIMEOUT, who, f"end {one.lease.lease_id}", partial(end, one))
-                    for one in leases[first : first + AT_ONCE]
+                    begin_call(
+                        DRAIN_TIMEOUT, who, f"end {listed.lease.lease_id}", partial(end, listed)
+                    )
+                    for listed in leases[first : first + AT_ONCE]
                 ]:
                     try:
                         answer()
                     except StartFailed as error:
                         self._errors.append(str(error))
 
-    def _remove(self, provider: Provider, place: str, one: ListedLease) -> None:
-        _until_gone(partial(provider.destroy_lease, one.identity, one.lease.handle))
-        key = place, one.lease.lease_id
+    def _remove(self, provider: Provider, place: str, listed: ListedLease) -> None:
+        _until_gone(partial(provider.destroy_lease, listed.identity, listed.lease.handle))
+        key = place, listed.lease.lease_id
         self._found[key] = replace(self._found[key], removed=True)
 
     def _collect_foreign(self, provider: FindsNamesakes, place: str, shape: ClusterShape) -> None:
         who, listing = f"provider {provider.kind}", partial(provider.list_namesakes, shape)
-        for one in begin_call(LISTING_TIMEOUT, who, "list other owners' machines", listing)():
-            orphan = Orphan(provider.kind, one.run_id, one.node, one.machine, one.alive)
-            self._foreign[place, one.machine] = orphan
-            if one.machine in self._named:
-                end = partial(_until_gone, partial(provider.destroy_namesake, one.machine))
+        for namesake in begin_call(LISTING_TIMEOUT, who, "list other owners' machines", listing)():
+            orphan = Orphan(
+                provider.kind, namesake.run_id, namesake.node, namesake.machine, namesake.alive
+            )
+            self._foreign[place, namesake.machine] = orphan
+            if namesake.machine in self._named:
+                end = partial(_until_gone, partial(provider.destroy_namesake, namesake.machine))
                 try:
-                    begin_call(DRAIN_TIMEOUT, who, f"end {one.machine}", end)()
-                    self._foreign[place, one.machine] = replace(orphan, removed=True)
+                    begin_call(DRAIN_TIMEOUT, who, f"end {namesake.machine}", end)()
+                    self._foreign[place, namesake.machine] = replace(orphan, removed=True)
                 except StartFailed as error:
                     self._errors.append(str(error))
 

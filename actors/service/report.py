@@ -74,7 +74,7 @@ class RunListener:
     def faults(self, faults: tuple[Fault, ...], cautions: tuple[Caution, ...]) -> None:
         """Report the errors and warnings in an edited shape file."""
 
-    def line(self, said: Struct) -> None:
+    def line(self, report: Struct) -> None:
         """Report the outcome of a file edit as structured data."""
 
     def event(self, event: ClusterEvent) -> None:

@@ -37,13 +37,13 @@ def has_nothing_to_run(shape: ClusterShape) -> bool:
     """Return whether the shape has job groups, but every group's count is 0."""
     lifecycles = (group.boot.lifecycle for group in shape.groups)
     is_empty = not any(group.count for group in shape.groups)
-    return is_empty and any(one.is_job for one in lifecycles if one)
+    return is_empty and any(lifecycle.is_job for lifecycle in lifecycles if lifecycle)
 
 
 def has_results(shape: ClusterShape) -> bool:
     """Return whether the shape has jobs or outputs to report when the run ends."""
     lifecycles = (group.boot.lifecycle for group in shape.groups)
-    return any(one.is_job or one.outputs for one in lifecycles if one)
+    return any(lifecycle.is_job or lifecycle.outputs for lifecycle in lifecycles if lifecycle)
 
 
 def at_the_end(status: RunStatus, before: BeforeDrain | None) -> RunStatus:
@@ -114,14 +114,18 @@ def _with_fetched_folders(status: RunStatus) -> RunStatus:
 
     A folder counts if its origin record matches, or if it has none and is newer than the attempt.
     """
-    places = {group.group: group.outputs_to for group in status.groups}
+    destinations = {group.group: group.outputs_to for group in status.groups}
     outdated = set(status.outdated)
 
     def fetched(view: NodeView) -> NodeView:
         if view.node in outdated:
             return view
-        if (place := places.get(view.group)) and view.started_at and view.state != view.result:
-            folder = f"{place}/{folder_name(view.node)}"
+        if (
+            (destination := destinations.get(view.group))
+            and view.started_at
+            and view.state != view.result
+        ):
+            folder = f"{destination}/{folder_name(view.node)}"
             for origin in filter(None, map(origins.read, origins.places(folder))):
                 is_own = (origin.run_id, origin.node) == (status.run.run_id, view.node)
                 if is_own and origin.fetched_at > view.started_at:
@@ -173,7 +177,7 @@ class RunResults:
 
     def recover(self, folder: RunFolder) -> RunStatus | None:
         """Rebuild the results of a run whose reconciler was killed, from the run's folder."""
-        found, status = folder.results(), folder.last_status()
+        saved_results, status = folder.results(), folder.last_status()
         stored, now = stored_in(folder), datetime.now(UTC)
         spend = view_of(stored.spend(now)) if stored else None
         if not (jobs_of(status) or any(group.outputs_to for group in status.groups) or spend):
@@ -184,9 +188,9 @@ class RunResults:
             nodes = stored.nodes_with_lives(now)
             self._stored = BeforeDrain(expand_shape(stored.shape), nodes, began)
         if stored is None or stored.draining or not stored.shape.groups:
-            status = _with_fetched_folders(status if found else at_the_end(status, None))
+            status = _with_fetched_folders(status if saved_results else at_the_end(status, None))
             return _with_losses(status, stored.lost_outputs if stored else {})
-        resting = {one.node for one in stored.resting}
+        resting = {attempt.node for attempt in stored.resting}
         views = (
             view if view.result == "skipped" or view.node in resting else replace(view, result=None)
             for view in status.nodes

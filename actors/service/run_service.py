@@ -155,24 +155,29 @@ class RunService:
                 earlier_run.forget_spent(run.record)
         if cluster.found:
             self._say(str(cluster.found))
-        for one in cluster.leftovers:
-            is_read = one.lease.provider in self._late_readers and one.state is LeaseState.DEAD
-            if is_read or (self._is_sealed and one.lease.provider in self._readers):
-                handler.unread.add(one.identity)
-            elif one.state is LeaseState.DEAD or self._is_sealed:
-                handler.note_unread(one.identity)
-            if one.state is LeaseState.DEAD:
-                why = one.detail or f"its machine with the id {one.lease.lease_id} no longer runs"
-                handler.note(f"{one.identity.node} had ended: {why}")
+        for leftover in cluster.leftovers:
+            is_read = (
+                leftover.lease.provider in self._late_readers and leftover.state is LeaseState.DEAD
+            )
+            if is_read or (self._is_sealed and leftover.lease.provider in self._readers):
+                handler.unread.add(leftover.identity)
+            elif leftover.state is LeaseState.DEAD or self._is_sealed:
+                handler.note_unread(leftover.identity)
+            if leftover.state is LeaseState.DEAD:
+                why = (
+                    leftover.detail
+                    or f"its machine with the id {leftover.lease.lease_id} no longer runs"
+                )
+                handler.note(f"{leftover.identity.node} had ended: {why}")
         return self.desired
 
     def _warn_of_stopping_jobs(self) -> None:
         """Warn about each plug-in provider that does not support `unattended = "finish"`."""
         if (desired := self.desired) and desired.finishes_jobs and not self._is_sealed:
-            for one in desired.cluster.internals.providers:
-                if Capabilities.of(one).finishing is None:
+            for provider in desired.cluster.internals.providers:
+                if Capabilities.of(provider).finishing is None:
                     self._say(
-                        f'provider {one.kind} ignores unattended = "finish"; its jobs may stop'
+                        f'provider {provider.kind} ignores unattended = "finish"; its jobs may stop'
                     )
 
     def start_unstored(self, cluster: Cluster, loaded: LoadedShape) -> DesiredShape:
@@ -352,9 +357,9 @@ class RunService:
     def seal(self, desired: DesiredShape) -> None:
         """Refuse changes, and store the results, which the drain is about to forget."""
         cluster, providers = desired.cluster, desired.cluster.internals.providers
-        has_prices = any(Capabilities.of(one).prices == "known" for one in providers)
-        is_told = has_results(cluster.shape) or has_prices or desired.provisioning.refusal
-        if self._is_sealed or not (is_told or desired.is_spent):
+        has_prices = any(Capabilities.of(provider).prices == "known" for provider in providers)
+        needs_report = has_results(cluster.shape) or has_prices or desired.provisioning.refusal
+        if self._is_sealed or not (needs_report or desired.is_spent):
             return
         with desired.lock:
             if not self.phase.advance(Phase.SEALED):

@@ -464,9 +464,9 @@ class Supervisor:
             return None
         return self._late("services are running" if limit.is_default else "jobs have ended", status)
 
-    def _late(self, what: str, status: ClusterStatus) -> RunEnd:
+    def _late(self, goal: str, status: ClusterStatus) -> RunEnd:
         self.reporter.observe(status)
-        self.reporter.failed(f"not all {what} in time: {summary(status)}")
+        self.reporter.failed(f"not all {goal} in time: {summary(status)}")
         return RunEnd.NOT_CONVERGED
 
     def _give_up(self, name: str, why: str) -> RunEnd:
@@ -521,12 +521,12 @@ class Supervisor:
                 reporter.failed(text)
             ending = RunEnd.FAILED
         unchecked, kept = service.remains(self._cluster)
-        reporter.note(unchecked=tuple(one.text for one in unchecked), kept_outputs=kept)
-        self._has_doubts = any(one.is_doubtful for one in unchecked)
+        reporter.note(unchecked=tuple(entry.text for entry in unchecked), kept_outputs=kept)
+        self._has_doubts = any(entry.is_doubtful for entry in unchecked)
         # Unchecked hosts fail only a foreground run without results.  Results decide their own exit
         # code, and a service manager would restart a failed background run.
-        is_doubtful = self._has_doubts and self.results is None and not self._settings.background
-        return RunEnd.FAILED if is_doubtful and ending is RunEnd.COMPLETED else ending
+        is_unconfirmed = self._has_doubts and self.results is None and not self._settings.background
+        return RunEnd.FAILED if is_unconfirmed and ending is RunEnd.COMPLETED else ending
 
     def _drain(self) -> bool:
         """Remove all nodes, and leave the cluster open.  Return False after an unexpected error."""
@@ -561,24 +561,28 @@ class Supervisor:
 
         Nobody waits for such a run, so it can sit out an outage of the provider.
         """
-        told: list[errors.LeftLease] = []
+        reported: list[errors.LeftLease] = []
         while (left := self._billing()) and self.reporter.signal is None:
-            if not told:
+            if not reported:
                 machines = counted(len(left), "machine")
                 self.service.warn(f"{machines} not removed in time; the reconciler keeps trying")
-            if left != told:
-                self.service.keep_trying(told := left, errors.why_left(left))
+            if left != reported:
+                self.service.keep_trying(reported := left, errors.why_left(left))
             sleep(RETRY_POLL_S)
             self._cluster.status(details=False)  # It raises if the driver has died.
-        if told and not left:
+        if reported and not left:
             with suppress(errors.DrainIncomplete):
                 self._cluster.drain()  # For its last listing.
 
     def _billing(self) -> list[errors.LeftLease]:
         """Return the machines that may cost money, and that the cluster still tries to remove."""
         providers, left = self._cluster.internals.providers, self._cluster.possibly_left()
-        paid = {one.kind for one in providers if Capabilities.of(one).is_paid}
-        return [one for one in left if one.provider in paid and type(one) is not errors.StrayLease]
+        paid = {provider.kind for provider in providers if Capabilities.of(provider).is_paid}
+        return [
+            lease
+            for lease in left
+            if lease.provider in paid and type(lease) is not errors.StrayLease
+        ]
 
     def fetches(self) -> bool:
         """Return whether a drain would fetch outputs."""
@@ -587,7 +591,7 @@ class Supervisor:
         if (status := self.service.outcome.status) is not None:
             return any(group.outputs_to for group in status.groups)
         lifecycles = (group.boot.lifecycle for group in desired.file.shape.groups)
-        return any(one and one.outputs for one in lifecycles)
+        return any(lifecycle and lifecycle.outputs for lifecycle in lifecycles)
 
     def way_out(self) -> str | None:
         """Return advice on leftover machines that bill or hold outputs, or None if there
@@ -632,4 +636,4 @@ class Supervisor:
 
 def _is_job(node: str, shape: ClusterShape) -> bool:
     lifecycles = (g.boot.lifecycle for g in shape.with_pools() if g.group_id == group_of(node))
-    return any(one and one.is_job for one in lifecycles)
+    return any(lifecycle and lifecycle.is_job for lifecycle in lifecycles)

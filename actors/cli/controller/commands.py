@@ -52,25 +52,25 @@ def _link_to(run: Controlled, output: Output) -> Iterator[Link]:
 
 def of_runs(words: list[str], runs: list[Controlled], options: Options, output: Output) -> int:
     """Forward a subcommand for a running or ended run to its controller; return the exit code."""
-    run, verb, given = runs[0], str(options.verb), dict[str, Any]()
+    run, verb, overrides = runs[0], str(options.verb), dict[str, Any]()
     names, is_own = getattr(options, "names", []), run.file == str(whereabouts()[1])
     is_named = bool(options.run) or (verb != "cp" and any(map(run.is_called, names[:1])))
     # Inside the run's project, the controller selects the run by itself, and its hints then need no
     # `-r`.
     if run.name and not (is_named or runs[1:] or run.names[1:] or is_own):
-        options.run = given["run"] = run.name
+        options.run = overrides["run"] = run.name
     if verb in _SESSIONS or verb == "dashboard":
         return _with_sessions(run, options, output)
     project, paths, files = None, dict[str, str | list[str]](), list[str]()
     name = options.run or (names[0] if is_named else None)
     if verb == "apply" and (files := names[is_named and not options.run :]):
-        given["run"], paths["names"] = name, [*map(full_name, files)]
+        overrides["run"], paths["names"] = name, [*map(full_name, files)]
     if files or (verb in _READS_FILE and run.file):
         project = _to_change((files or [run.file])[0], run, options)
     with _link_to(project.run if project else run, output) as link:
-        lacks = ""
+        fetch_error = ""
         if not run.saved_at and verb in {*_READS_FILE, "wait", "down", "fetch"}:
-            runs[0], lacks = _without_record(link, run, name, options)
+            runs[0], fetch_error = _without_record(link, run, name, options)
         if verb in _READS_FILE and run.file and not files:
             file = requests.ask(link, requests.Ask(name), requests.Chosen).file
             project = project if file == run.file else _applied_since(file, run, options)
@@ -81,16 +81,16 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
             if run.is_open:
                 with _recording():
                     project.run.save()
-        for one in runs if verb in {*_READS_FILE, "wait", "down"} else ():
-            _hand_over(link, one)
+        for record in runs if verb in {*_READS_FILE, "wait", "down"} else ():
+            _hand_over(link, record)
         if verb == "fetch":
-            return _bring_home(link, runs, options, output, lacks=lacks)
+            return _bring_home(link, runs, options, output, lacks=fetch_error)
         if verb in {"status", "events"} and not options.json:
             home = "; `fetch` brings home the outputs that are named here"
             output.tell(f"on the controller {run.host}{home * bool(run.is_open and run.outputs)}")
-        code = forward(link, requests.Verb(words, given, paths), output)
+        code = forward(link, requests.Verb(words, overrides, paths), output)
         if verb in {"wait", "down"} and code != _INTERRUPTED:
-            code = _bring_home(link, runs, options, output, code, lacks=lacks)
+            code = _bring_home(link, runs, options, output, code, lacks=fetch_error)
         return code
 
 
@@ -215,7 +215,7 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
     from cluster_reconciler.actors.cli.controller.outputs import awaits_fetch, look
 
     starts, run = options.verb in {"up", "run"}, project.run
-    with _link_to(run, output) as link, ExitStack() as held:
+    with _link_to(run, output) as link, ExitStack() as start_lock:
         _hold(link, project, output)
         is_named = starts and getattr(options, "run", None)
         if run.file and not is_named and look(link, replace(run, names=(), outputs=())).is_up:
@@ -231,9 +231,9 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
         _hand_over(link, run)
         with _recording():
             if starts:
-                held.enter_context(run.starting(link.host_id))
+                start_lock.enter_context(run.starting(link.host_id))
         code = forward(link, verb, output)
-        held.close()
+        start_lock.close()
         if not starts or code == _INTERRUPTED or (options.detach and look(link, run).is_up):
             return code
         return _bring_home(link, [run], options, output, code)
@@ -244,7 +244,10 @@ def _refuse_unless_own(run: Controlled) -> None:
 
     Two machines may have different projects at the same path, which would then share a mirror.
     """
-    if not any(one.is_open and run.file in {one.file, *one.applied} for one in controlled_runs()):
+    if not any(
+        record.is_open and run.file in {record.file, *record.applied}
+        for record in controlled_runs()
+    ):
         raise RequestRefused(
             f"{run.host} has a run of {run.file} that was started from another machine or state "
             f"directory, see `ps -H {run.host}`; if it is yours, `up -d --run NAME` takes it over, "
@@ -379,33 +382,35 @@ def ps(runs: list[Controlled], options: Options, output: Output) -> int:
     notes: list[str] = []
 
     def runs_at(host: str) -> list[RunInfo]:
-        own = [run for run in runs if run.host == host and run.is_open]
+        records = [run for run in runs if run.host == host and run.is_open]
         try:
-            known = next((run for run in (*own, *runs) if run.host == host), Controlled(host))
+            known = next((run for run in (*records, *runs) if run.host == host), Controlled(host))
             with _link_to(known, output) as link:
-                found = requests.ask(link, requests.Runs(options.all), list[RunInfo])
+                host_runs = requests.ask(link, requests.Runs(options.all), list[RunInfo])
         except ControlError as error:
             if options.controller:
                 raise
             notes.extend(str(error).split("\n"))
-            found = [RunInfo(r.name, r.name, "", "not answering", None, file=r.file) for r in own]
-        up = {one.name for one in found if not one.ended_at}
-        for run in (run for run in own if up.isdisjoint(run.names)):
+            host_runs = [
+                RunInfo(r.name, r.name, "", "not answering", None, file=r.file) for r in records
+            ]
+        up = {info.name for info in host_runs if not info.ended_at}
+        for run in (run for run in records if up.isdisjoint(run.names)):
             fetch = shlex.join(["fetch", "-r", run.name])
             notes.append(f"run {run.name} has ended on {host}; `{fetch}` brings its outputs home")
-        names = {name for run in own for name in run.names}
-        shown = (one for one in found if options.controller or one.name in names)
-        return [replace(one, other_host=one.other_host or host) for one in shown]
+        names = {name for run in records for name in run.names}
+        shown = (info for info in host_runs if options.controller or info.name in names)
+        return [replace(info, other_host=info.other_host or host) for info in shown]
 
     hosts = [options.controller] if options.controller else {r.host for r in runs if r.is_open}
     with ThreadPoolExecutor(8) as threads:
-        far = threads.map(runs_at, hosts)
+        runs_by_host = threads.map(runs_at, hosts)
         local = () if options.controller else list_runs(ended=options.all)
-        found = [*local, *(one for its in far for one in its)]
-    found.sort(key=lambda run: (-run.ended_at.timestamp() if run.ended_at else -inf, run.name))
+        all_runs = [*local, *(info for infos in runs_by_host for info in infos)]
+    all_runs.sort(key=lambda run: (-run.ended_at.timestamp() if run.ended_at else -inf, run.name))
     table = tables.history_table if options.all else tables.runs_table
-    output.data(as_json(RunList(tuple(found))) if options.json else table(found))
-    output.tell(*notes, *(() if options.json else tables.run_notes(found)))
+    output.data(as_json(RunList(tuple(all_runs))) if options.json else table(all_runs))
+    output.tell(*notes, *(() if options.json else tables.run_notes(all_runs)))
     return exit_codes.DONE
 
 

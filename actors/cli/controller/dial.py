@@ -47,11 +47,11 @@ def files_in(folder: str, name: str) -> Iterator[tuple[str, str]]:
     """Yield each file under `folder` as a pair: its relative path prefixed with `name`, and its
     full path.  Hidden folders and `__pycache__` are skipped.
     """
-    for found in os.scandir(folder):
-        if not found.is_dir():
-            yield f"{name}/{found.name}", found.path
-        elif found.name != "__pycache__" and not found.name.startswith("."):
-            yield from files_in(found.path, f"{name}/{found.name}")
+    for entry in os.scandir(folder):
+        if not entry.is_dir():
+            yield f"{name}/{entry.name}", entry.path
+        elif entry.name != "__pycache__" and not entry.name.startswith("."):
+            yield from files_in(entry.path, f"{name}/{entry.name}")
 
 
 def own_files(plug_ins: Sequence[str]) -> Iterator[tuple[str, str]]:
@@ -90,7 +90,9 @@ def _script(run: Controlled) -> bytes:
     The script tries this machine's Python version first, because that needs no downloads.
     """
     versions = dict.fromkeys([f"3.{sys.version_info[1]}", "3", *(f"3.{n}" for n in range(11, 20))])
-    pythons = " ".join(f'python{one} "$HOME/.local/bin/python{one}"' for one in versions)
+    pythons = " ".join(
+        f'python{version} "$HOME/.local/bin/python{version}"' for version in versions
+    )
     if run.python:
         home = '"$HOME"/' * run.python.startswith("~/")
         pythons = home + shlex.quote(run.python.removeprefix("~/"))
@@ -109,14 +111,14 @@ def connected(run: Controlled, say: Callable[[str], None]) -> Iterator[Link]:
     script = cache(partial(_script, run))
     try:
         with ExitStack() as opened:
-            peer, word = _greeted(run, script, opened)
-            if word == "install":
+            peer, greeting = _greeted(run, script, opened)
+            if greeting == "install":
                 _install(run, peer, say)
                 opened.close()
-                peer, word = _greeted(run, script, opened)
-            state, _, host_id = word.partition(":")
+                peer, greeting = _greeted(run, script, opened)
+            state, _, host_id = greeting.partition(":")
             if state != "ready":
-                raise _failure(run, _no_python(run) if word == "no-python" else word)
+                raise _failure(run, _no_python(run) if greeting == "no-python" else greeting)
             _refuse_other_host(run.host, host_id)
             link = Link(peer.fileno(), peer.fileno(), is_host=False, broken=partial(_hang_up, peer))
             link.host_id = host_id
@@ -170,25 +172,27 @@ def _greeted(
     with suppress(OSError, ValueError, NotImplementedError, Broken), ExitStack() as trial:
         peer = repeated(run.host, trial)
         peer.sendall(script())
-        word = _word_from(peer, QUICK_S, [])
+        greeting = _word_from(peer, QUICK_S, [])
         opened.push(trial.pop_all())
-        return peer, word
+        return peer, greeting
     with suppress(OSError):
         login_file(run.host).unlink()
-    peer, said = _through_transport(run, opened), list[str]()
+    peer, login_output = _through_transport(run, opened), list[str]()
     with suppress(OSError, Broken):
         peer.sendall(script())
-        return peer, _word_from(peer, ANSWER_S, said)
-    cause = f"its last words are {said[-1][:300]!r}" if said else "it does not answer"
+        return peer, _word_from(peer, ANSWER_S, login_output)
+    cause = (
+        f"its last words are {login_output[-1][:300]!r}" if login_output else "it does not answer"
+    )
     advice = "see whether a login script reads input, and whether this user may run `sh`"
     return peer, f"{cause}; {advice}"
 
 
-def _word_from(peer: socket.socket, seconds: float, said: list[str]) -> str:
+def _word_from(peer: socket.socket, seconds: float, login_output: list[str]) -> str:
     """Read up to the controller's greeting and return it, adding earlier lines to the list."""
     deadline = time.monotonic() + seconds
     while MARK not in (line := _line_from(peer, deadline)):
-        said += filter(None, [line])
+        login_output += filter(None, [line])
     return line.partition(MARK)[2]
 
 

@@ -108,7 +108,7 @@ class _Host:
         The parents are locked because projects may be nested.  All commands lock in sorted order,
         so they cannot deadlock.
         """
-        above = {str(one) for path in paths for one in Path(path).parents}
+        above = {str(parent) for path in paths for parent in Path(path).parents}
         for path in sorted({*above, *paths}):
             file, mode = Path(self._records("locks", path)), LOCK_EX if path in paths else LOCK_SH
             try:
@@ -145,12 +145,12 @@ class _Host:
             return origin.name in request.names or self.mirror.of(request.file) in files
 
         is_up, results = any(map(is_meant, run_folders())), []
-        for folder in (one for top in request.outputs for one in folders_in(self.mirror.of(top))):
+        for folder in (path for top in request.outputs for path in folders_in(self.mirror.of(top))):
             key, origin = key_of(folder), self._shown(origins.read(folder))
             record = origin if isinstance(origin, dict) else None
             results.append(requests.Result(folder[len(self.mirror.root) :], key, record))
         ended = filter(is_meant, ended_runs())
-        ends = (ended_at(one) for one in ended if (last := one.results()) and last.run.succeeded)
+        ends = (ended_at(run) for run in ended if (last := run.results()) and last.run.succeeded)
         return requests.Found(is_up, results, time.time() - max(ends, default=0))
 
     def _ask(self, ask: requests.Ask, stream: Stream) -> None:

@@ -60,7 +60,7 @@ def folders_in(outputs: str, *, is_top: bool = True) -> Iterator[str]:
         if name == CHECKPOINTS and is_top:
             for home in (f"{path}/{node}" for node in _names_in(path)):
                 older = _copies_in(home)[:-1]
-                yield from (f"{home}/{one}" for one in _names_in(home) if one not in older)
+                yield from (f"{home}/{copy}" for copy in _names_in(home) if copy not in older)
         elif name in _HOLDERS:
             yield from folders_in(path, is_top=False)
         elif not is_top or re.search(r"-\d+$", name) or origins.read(path):
@@ -69,8 +69,8 @@ def folders_in(outputs: str, *, is_top: bool = True) -> Iterator[str]:
 
 def _names_in(folder: str) -> list[str]:
     with suppress(FileNotFoundError, NotADirectoryError):
-        found = (one for one in os.scandir(folder) if one.is_dir(follow_symlinks=False))
-        return sorted(one.name for one in found if not _is_hidden(one.name))
+        folders = (entry for entry in os.scandir(folder) if entry.is_dir(follow_symlinks=False))
+        return sorted(entry.name for entry in folders if not _is_hidden(entry.name))
     return []
 
 
@@ -107,7 +107,7 @@ def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None
             if not (about and is_same and abs(about.st_mtime - entry.mtime) <= 2):  # As FAT rounds.
                 advice = "`fetch` brings that home; to use yours, copy it to another folder"
                 raise OSError(f"{entry.path} is part of a result that differs there ({advice})")
-    tree.entries[:] = [one for one in tree.entries if not is_in_result(f"{work}/{one.path}")]
+    tree.entries[:] = [entry for entry in tree.entries if not is_in_result(f"{work}/{entry.path}")]
     kept = (path for path in brought(records, CODE) if not is_in_result(f"{work}/{path}"))
     write_anew(f"{records}/{CODE}.list", os.fsencode("".join(f"{path}\0" for path in kept)))
 
@@ -140,15 +140,17 @@ def look(link: Link, run: Controlled) -> Found:
     A folder that has no origin record and also exists locally is left out: it was uploaded from
     here, as an input or with the code.  Raises ControlError and Broken.
     """
-    found = requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
-    results = [one for one in found.results if one.origin or not os.path.lexists(one.folder)]
-    return msgspec.structs.replace(found, results=results)
+    remote = requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
+    results = [
+        result for result in remote.results if result.origin or not os.path.lexists(result.folder)
+    ]
+    return msgspec.structs.replace(remote, results=results)
 
 
 def is_over(link: Link, run: Controlled) -> bool:
     """Return whether the run has ended and all its results have been downloaded."""
-    found = look(link, run)
-    return not found.is_up and all(_note_of(one).exists() for one in found.results)
+    remote = look(link, run)
+    return not remote.is_up and all(_note_of(result).exists() for result in remote.results)
 
 
 def awaits_fetch(link: Link, run: Controlled) -> bool:
@@ -160,10 +162,10 @@ def awaits_fetch(link: Link, run: Controlled) -> bool:
     """
     for last in controlled_runs():
         if last.is_open and (last.path, last.name) == (run.path, run.name):
-            found = look(link, last)
-            has_worked = found.worked_ago < time.time() - last.saved_at
-            owed = (one for one in found.results if not _note_of(one).exists())
-            return not found.is_up and (has_worked or any(map(_is_success, owed)))
+            remote = look(link, last)
+            has_worked = remote.worked_ago < time.time() - last.saved_at
+            owed = (result for result in remote.results if not _note_of(result).exists())
+            return not remote.is_up and (has_worked or any(map(_is_success, owed)))
     return False
 
 
@@ -190,9 +192,13 @@ def bring_home(
     Raises ControlError and Broken.
     """
     results = look(link, run).results
-    wanted = [one for one in results if not _note_of(one).exists() or (again and _is_gone(one))]
+    wanted = [
+        result
+        for result in results
+        if not _note_of(result).exists() or (again and _is_gone(result))
+    ]
     for result in wanted:
-        is_inside = any(result.folder.startswith(f"{one}/") for one in run.outputs)
+        is_inside = any(result.folder.startswith(f"{root}/") for root in run.outputs)
         if not is_inside or os.path.normpath(result.folder) != result.folder:
             raise ControlError(f"{run.host} names {result.folder!r}, which is no folder of outputs")
     if wanted:
@@ -200,7 +206,7 @@ def bring_home(
     transfers: list[Transfer] = []
     with ThreadPoolExecutor(AT_ONCE) as threads:
         try:
-            errors = [*threads.map(lambda one: _bring(link, one, transfers), wanted)]
+            errors = [*threads.map(lambda result: _bring(link, result, transfers), wanted)]
         except BaseException:
             threads.shutdown(wait=False, cancel_futures=True)
             link.close_streams()
@@ -209,8 +215,8 @@ def bring_home(
             raise
     for result in () if any(errors) else wanted:
         with suppress(OSError):
-            _remove_older_copies(result, {one.key for one in results})
-    return {one.folder: error for one, error in zip(wanted, errors, strict=True)}
+            _remove_older_copies(result, {remote.key for remote in results})
+    return {result.folder: error for result, error in zip(wanted, errors, strict=True)}
 
 
 def _remove_older_copies(result: Result, kept: set[str]) -> None:

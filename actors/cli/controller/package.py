@@ -46,13 +46,13 @@ def release_tree(
     owners = metadata.packages_distributions() if plug_ins else {}
     roots = [f"{PROGRAM}[{','.join(extras)}]", *(n for m in plug_ins for n in owners.get(m, ()))]
     roots += _offering(plug_ins)
-    for name, found in _closure(roots, host).items():
-        if found is None:
+    for name, distribution in _closure(roots, host).items():
+        if distribution is None:
             lacking.append(name)
-        elif name == PROGRAM or (found.files and _can_load(found, host)):
-            files = dict(_files_of(found, is_own=name == PROGRAM)) | files
+        elif name == PROGRAM or (distribution.files and _can_load(distribution, host)):
+            files = dict(_files_of(distribution, is_own=name == PROGRAM)) | files
         else:
-            lacking.append(f"{name}=={found.version}")
+            lacking.append(f"{name}=={distribution.version}")
     if lacking:
         say(f"downloading {', '.join(lacking)} for Python {host['python']} on {host['machine']}")
         _download(lacking, host, scratch)
@@ -80,7 +80,7 @@ def _closure(roots: Sequence[str], host: Facts) -> dict[str, metadata.Distributi
     The value is None for a package that is not installed here, but that the controller's older
     Python needs.
     """
-    found: dict[str, metadata.Distribution | None] = {}
+    distributions: dict[str, metadata.Distribution | None] = {}
     waiting, seen = [*roots], {*roots}
     while waiting:
         if (parts := _REQUIREMENT.match(waiting.pop())) is None:
@@ -88,17 +88,17 @@ def _closure(roots: Sequence[str], host: Facts) -> dict[str, metadata.Distributi
         name = re.sub(r"[-_.]+", "-", parts[1]).lower()
         extras = re.split(r"\W*,\W*", parts[2] or "")
         try:
-            found[name] = distribution = metadata.distribution(name)
+            distributions[name] = distribution = metadata.distribution(name)
         except metadata.PackageNotFoundError:
             before = _BEFORE.search(parts[4])
             if before and _numbers(host["python"])[1] < int(before[1]):
-                found[name] = None
+                distributions[name] = None
             continue
         for text in {*(distribution.requires or ())} - seen:
-            if not (of := _EXTRA.findall(text)) or {*of} & {*extras}:
+            if not (needed_for := _EXTRA.findall(text)) or {*needed_for} & {*extras}:
                 seen.add(text)
                 waiting.append(text)
-    return found
+    return distributions
 
 
 def _files_of(distribution: metadata.Distribution, *, is_own: bool) -> Iterator[tuple[str, str]]:
@@ -111,9 +111,9 @@ def _files_of(distribution: metadata.Distribution, *, is_own: bool) -> Iterator[
 
 def _can_load(distribution: metadata.Distribution, host: Facts) -> bool:
     tags = re.findall(r"(?m)^Tag: \S+-(\S+)", distribution.read_text("WHEEL") or "")
-    own = facts()
-    is_alike = all(host[key] == own[key] for key in ("abi", "machine"))
-    is_alike &= _numbers(host["glibc"]) >= _numbers(own["glibc"])
+    local = facts()
+    is_alike = all(host[key] == local[key] for key in ("abi", "machine"))
+    is_alike &= _numbers(host["glibc"]) >= _numbers(local["glibc"])
     # A plain `linux` wheel was built on this machine, and may need its libraries.
     return "any" in tags or (is_alike and any(not tag.startswith("linux") for tag in tags))
 
@@ -126,33 +126,39 @@ def _download(wanted: Sequence[str], host: Facts, folder: str) -> None:
     machine, common = host["machine"], ["--no-deps", "--only-binary=:all:", f"--target={folder}"]
     common += [f"--python-version={host['python']}", *wanted]
     if host["system"] == "darwin":
-        of_pip = [f"macosx_13_0_{machine}"]
-        of_uv = f"{machine.replace('arm', 'aarch')}-apple-darwin"
+        pip_platforms = [f"macosx_13_0_{machine}"]
+        uv_platform = f"{machine.replace('arm', 'aarch')}-apple-darwin"
     elif host["glibc"]:
         minor = _numbers(host["glibc"])[1]
-        of_pip = [f"manylinux_2_{n}_{machine}" for n in range(minor, 16, -1)]
-        of_pip.append(f"manylinux2014_{machine}")
-        of_uv = f"{machine}-manylinux_2_{28 if minor >= 28 else 17}"
+        pip_platforms = [f"manylinux_2_{n}_{machine}" for n in range(minor, 16, -1)]
+        pip_platforms.append(f"manylinux2014_{machine}")
+        uv_platform = f"{machine}-manylinux_2_{28 if minor >= 28 else 17}"
     else:
-        of_pip, of_uv = [f"musllinux_1_2_{machine}"], f"{machine}-unknown-linux-musl"
-    pip = ["install", "--no-compile", "--no-user", *(f"--platform={one}" for one in of_pip)]
+        pip_platforms, uv_platform = [f"musllinux_1_2_{machine}"], f"{machine}-unknown-linux-musl"
+    pip = ["install", "--no-compile", "--no-user", *(f"--platform={tag}" for tag in pip_platforms)]
     # `uv tool` and pipx make environments without pip.  Python itself may have one in a wheel.
     bundled = glob(f"{escape(sysconfig.get_path('stdlib'))}/ensurepip/_bundled/pip-*.whl")
     if find_spec("pip"):
         words = [sys.executable, "-P", "-m", "pip", *pip]
     elif uv := shutil.which("uv"):
-        words = [uv, "pip", "install", f"--python={sys.executable}", f"--python-platform={of_uv}"]
+        words = [
+            uv,
+            "pip",
+            "install",
+            f"--python={sys.executable}",
+            f"--python-platform={uv_platform}",
+        ]
     else:
         words = [sys.executable, f"{bundled[0]}/pip", *pip] if bundled else ["pip3", *pip]
-    said = "neither pip nor uv is installed"
+    cause = "neither pip nor uv is installed"
     with suppress(FileNotFoundError):
         done = subprocess.run([*words, *common], input=b"", capture_output=True, check=False)
         if not done.returncode:
             return
         lines = done.stderr.decode(errors="replace").strip().splitlines() or ["it has failed"]
-        said = next((line for line in reversed(lines) if "error" in line.lower()), lines[-1])
+        cause = next((line for line in reversed(lines) if "error" in line.lower()), lines[-1])
     raise RequestRefused(
         f"the controller's Python {host['python']} on {machine} needs its own build of "
-        f"{', '.join(wanted)}, which cannot be downloaded: {said.strip()}; let pip or uv reach a "
+        f"{', '.join(wanted)}, which cannot be downloaded: {cause.strip()}; let pip or uv reach a "
         "package index from this machine, or set controller_python to a Python like this one"
     )

@@ -65,7 +65,9 @@ class Project(Struct, frozen=True):
             lister, name, folders = Lister(checks_ctime=False), os.path.basename(top), {""}
             is_code = top not in self.data and os.path.isdir(top)
             paths = self._code_in(top) if is_code else [p for p, _ in named_inputs.content_of(top)]
-            for path in ["", *(f"/{one}" for one in paths)] if os.path.exists(top) else ():
+            for path in (
+                ["", *(f"/{relative}" for relative in paths)] if os.path.exists(top) else ()
+            ):
                 about = os.lstat(top + path) if path else os.stat(top)
                 if about[1:3] not in barred and os.path.dirname(name + path) in folders:
                     folders.add(name + path)
@@ -81,9 +83,9 @@ class Project(Struct, frozen=True):
         parts would be written through them.
         """
         others = {*self.data, *self.run.outputs, *self.run.secret_files}
-        below = [os.path.relpath(one, top) for one in others if one.startswith(f"{top}/")]
-        inner = [os.path.relpath(one, top) for one in self.code if one.startswith(f"{top}/")]
-        above = (path for one in below + inner for path in (*named_inputs.above(one), one))
+        below = [os.path.relpath(path, top) for path in others if path.startswith(f"{top}/")]
+        inner = [os.path.relpath(path, top) for path in self.code if path.startswith(f"{top}/")]
+        above = (path for part in below + inner for path in (*named_inputs.above(part), part))
         links = [path for path in above if os.path.islink(f"{top}/{path}")]
         return copied_files.paths_in(top, [*map(escape, below + links)])
 
@@ -118,15 +120,15 @@ def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> 
         return os.path.normpath(full_path(file, path))
 
     referred = [text[5:] for text in texts if text[:5] == "file:" and is_read(text)]
-    written = {full(one): one for one in referred + texts * bool(run.file) if is_rooted(one)}
+    written = {full(path): path for path in referred + texts * bool(run.file) if is_rooted(path)}
     rooted = [text for _, text in paths_of_controller(tree) if run.file]
-    of_host = {full(one) for text in rooted for one in (text, text.partition(":")[0])}  # A mount.
+    of_host = {full(path) for text in rooted for path in (text, text.partition(":")[0])}  # A mount.
     code, data = {run.directory} if _runs_a_command(loaded) and not run.file else set(), {*files}
     secret_files = {*map(full, referred)}
     outputs, extras, plug_ins = set[str](), {*run.extras}, set[str]()
     for group in loaded.shape.groups:
         code.add(group.shape.options.get("copy", ""))
-        for mount in (one for one in group.boot.mounts if one.host_path[:1] == "/"):
+        for mount in (mount for mount in group.boot.mounts if mount.host_path[:1] == "/"):
             data.add(mount.host_path)
             if not (mount.readonly or full(mount.host_path) in of_host):
                 raise RequestRefused(
@@ -157,7 +159,7 @@ def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> 
     if run.file:
         data.add(file)
         code |= {os.path.dirname(file)} if _runs_a_command(loaded) else set()
-    accounts = {os.path.expanduser(f"~/{one}") for one in _ACCOUNTS} | {str(default_state_dir())}
+    accounts = {os.path.expanduser(f"~/{name}") for name in _ACCOUNTS} | {str(default_state_dir())}
     variables = {text.partition(":")[2] for text in texts if is_read(text) and text[:5] != "file:"}
     used = {entry.kind for entry in loaded.providers.values()}
 

@@ -31,8 +31,8 @@ def forward(link: Link, verb: requests.Verb, output: Output) -> int:
     ids = (path.name.partition("-")[0] for path in default_state_dir().glob("runs/[0-9]*-*"))
     with suppress(OSError):
         environment["COLUMNS"], environment["LINES"] = map(str, os.get_terminal_size(1))
-    own = [int(one) for one in ids if one.isdecimal()]
-    verb = replace(verb, terminals=terminals, environment=environment, local_runs=own)
+    local_ids = [int(run_id) for run_id in ids if run_id.isdecimal()]
+    verb = replace(verb, terminals=terminals, environment=environment, local_runs=local_ids)
     stream = requests.begin(link, replace(verb, encoding=sys.stdout.encoding or "utf-8"))
 
     def interrupt(number: int) -> None:
@@ -44,10 +44,10 @@ def forward(link: Link, verb: requests.Verb, output: Output) -> int:
 
 
 def _relay(stream: Stream, output: Output) -> int:
-    is_told = False
+    has_sent_reader_gone = False
     while True:
-        if output.failure and not is_told:  # The subcommand decides whether to stop.
-            is_told = True
+        if output.failure and not has_sent_reader_gone:  # The subcommand decides whether to stop.
+            has_sent_reader_gone = True
             in_background(stream.write, requests.READER_GONE)
         try:
             number, text = json.loads(stream.read(LOOK_S))

@@ -190,7 +190,9 @@ def reply_in(stream: Stream, kind: type[T]) -> T:
     reply = msgspec.convert(json.loads(stream.read()), Reply)
     if reply.error:
         known = errors.NotUp, errors.RequestRefused, errors.NoAnswer, errors.NodeError
-        raise {one.__name__: one for one in known}.get(reply.kind, errors.ControlError)(reply.error)
+        raise {error.__name__: error for error in known}.get(reply.kind, errors.ControlError)(
+            reply.error
+        )
     return msgspec.convert(reply.value, kind)
 
 

@@ -64,8 +64,8 @@ def _later(name: str, *arguments: object) -> Verb:
 
 def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | None:
     if options.verb == "ps":
-        is_far = options.controller or any(run.is_open for run in runs)
-        return _later("ps", runs) if is_far else None
+        is_remote = options.controller or any(run.is_open for run in runs)
+        return _later("ps", runs) if is_remote else None
     if options.verb == "run":
         if options.name and (why := why_not_at(options.controller or "", "", options.name)):
             raise RequestRefused(why)
@@ -78,8 +78,8 @@ def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | 
         chosen, names = _chosen(options, runs), options.names if options.verb == "apply" else []
         files = [word for word in names if word.lower().endswith(_SUFFIXES)]
         if files and not options.run and len(options.names) == 1:
-            own = [run for run in runs if run.file == full_name(files[0]) and run.is_open]
-            chosen = own or chosen
+            runs_of_file = [run for run in runs if run.file == full_name(files[0]) and run.is_open]
+            chosen = runs_of_file or chosen
         if not chosen and files and _keys_in(files[0])[0]:
             raise RequestRefused(
                 f"{files[0]} names a controller, where this machine has started no such run; "
@@ -122,7 +122,7 @@ def _refuse_if_moved(file: str, name: str, runs: list[Controlled]) -> None:
     The controller knows the project by its old path, and would treat the new path as another
     project.
     """
-    for run in (one for one in runs if one.is_open and one.file and name in one.names):
+    for run in (run for run in runs if run.is_open and run.file and name in run.names):
         if file not in run.applied and not any(map(os.path.exists, (run.file, *run.applied))):
             raise RequestRefused(
                 f"run {name} was started on {run.host} as {run.file}, which is gone; move the "
@@ -143,7 +143,7 @@ def _keys_in(file: str, *, reads_all: bool = False) -> tuple[str, str, str]:
 
             if isinstance(tree := read_document(file).tree, dict):
                 keys = map(tree.get, ("controller", "controller_python", "name"))
-                host, python, name = (one if isinstance(one, str) else "" for one in keys)
+                host, python, name = (value if isinstance(value, str) else "" for value in keys)
                 return host, python, name
     return "", "", ""
 
@@ -166,20 +166,22 @@ def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
     if name and not options.run and _is_of_local_group(name, options):
         name = None
     here, project = whereabouts()
-    found = (
+    matches = (
         [run for run in runs if run.is_called(name)] if name else _of_folder(runs, here, project)
     )
-    found = [run for run in found if run.is_open] or found[:1]
-    if project and not (found and found[0].is_open) and not (name and found):
-        host, python, own = _keys_in(str(project))
+    matches = [run for run in matches if run.is_open] or matches[:1]
+    if project and not (matches and matches[0].is_open) and not (name and matches):
+        host, python, declared_name = _keys_in(str(project))
         if host and not name and options.verb != "apply":
-            _refuse_if_moved(str(project), own, runs)
-        if host and name in {None, own} and not (found and found[0].host == host):
-            found = [Controlled(host, python, str(project), names=(own,) * bool(own))]
-    if len({run.host for run in found}) > 1:
-        raise _several(found)
+            _refuse_if_moved(str(project), declared_name, runs)
+        if host and name in {None, declared_name} and not (matches and matches[0].host == host):
+            matches = [
+                Controlled(host, python, str(project), names=(declared_name,) * bool(declared_name))
+            ]
+    if len({run.host for run in matches}) > 1:
+        raise _several(matches)
     first = name or "".join(words[:1])
-    return found if found and not _is_local(first, name, found, project) else []
+    return matches if matches and not _is_local(first, name, matches, project) else []
 
 
 def _is_of_local_group(word: str, options: Options) -> bool:
@@ -191,7 +193,9 @@ def _is_of_local_group(word: str, options: Options) -> bool:
     from cluster_reconciler.actors.control.client.selection import candidates
     from cluster_reconciler.actors.control.run_dir.folder import run_folders
 
-    nodes = (node for one in candidates(run_folders(), None) for node in one.last_status().nodes)
+    nodes = (
+        node for folder in candidates(run_folders(), None) for node in folder.last_status().nodes
+    )
     return any(word in {node.node, node.group} for node in nodes)
 
 
@@ -211,9 +215,9 @@ def _of_folder(runs: list[Controlled], here: Path | None, project: Path | None) 
     return next(filter(None, ([*filter(rule, runs)] for rule in rules)), [])
 
 
-def _is_local(first: str, name: str | None, found: list[Controlled], project: Path | None) -> bool:
+def _is_local(first: str, name: str | None, remote: list[Controlled], project: Path | None) -> bool:
     """Return whether a local run takes precedence over the matching runs on a controller."""
-    run = found[0]
+    run = remote[0]
     folders = run.directory, os.path.dirname(run.file)
     is_stray = not (name or project) and os.getcwd() not in folders
     is_exact = name is not None and name not in run.names
@@ -239,9 +243,9 @@ def _is_local(first: str, name: str | None, found: list[Controlled], project: Pa
         return False
     if project and any(project in folder.origin().files for folder in local):
         return True
-    raise _several(found, *map(selection.unique_name, local))
+    raise _several(remote, *map(selection.unique_name, local))
 
 
-def _several(found: list[Controlled], *local: str) -> RequestRefused:
-    names = ", ".join([*(run.name for run in found), *local])
+def _several(remote: list[Controlled], *local: str) -> RequestRefused:
+    names = ", ".join([*(run.name for run in remote), *local])
     return RequestRefused(f"there are several runs; name one with `-r`: {names}")

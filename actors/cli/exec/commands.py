@@ -82,7 +82,7 @@ def _is_a_line(command: Sequence[str]) -> bool:
 
 def _run_and_node(options: Options) -> tuple[str | None, str]:
     run, words = options.run, list(options.names)
-    if run is None and words[1:] and any(is_called(one, words[0]) for one in run_folders()):
+    if run is None and words[1:] and any(is_called(folder, words[0]) for folder in run_folders()):
         run = words.pop(0)
     if not words:
         raise RequestRefused("a node or group is missing; `exec --help` has an example")
@@ -123,7 +123,9 @@ def _on_one(sessions: ExecSessions, node: str, options: Options) -> ExecResult:
             request,
             terminal.with_escape(source) if is_raw else source,
             _write,
-            lambda one: terminal.attached(one, raw=is_raw) if has_terminal else nullcontext(),
+            lambda session: (
+                terminal.attached(session, raw=is_raw) if has_terminal else nullcontext()
+            ),
         )
 
 

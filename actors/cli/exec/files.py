@@ -75,9 +75,9 @@ def cp(options: Options, output: Output) -> int:
     if options.json:
         output.data(as_json(CopyReport(tuple(results), code, idle)))
     elif (done := [result for result in results if not result.error]) and not options.quiet:
-        files, size = sum(one.files for one in done), sum(one.size for one in done)
-        way, names = "to" if target.name else "from", [*dict.fromkeys(one.node for one in done)]
-        same = f" ({count} unchanged)" if (count := sum(one.unchanged for one in done)) else ""
+        files, size = sum(copy.files for copy in done), sum(copy.size for copy in done)
+        way, names = "to" if target.name else "from", [*dict.fromkeys(copy.node for copy in done)]
+        same = f" ({count} unchanged)" if (count := sum(copy.unchanged for copy in done)) else ""
         output.tell_lines(
             f"copied {counted(files, 'file')}, {_amount(size)}, {way} {listed(names)}{same}"
         )

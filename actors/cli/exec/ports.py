@@ -31,13 +31,13 @@ def port_forward(options: Options, output: Output) -> int:
             try:
                 forward = Forward(sessions.run, node, port, local, output.tell_lines)
             except PortRefused as refused:
-                words = (f"{0 if one == local else one}:{its}" for one, its in ports)
+                words = (f"{0 if wanted == local else wanted}:{remote}" for wanted, remote in ports)
                 again = sessions.run.hint("port-forward", node, *words)
                 raise RequestRefused(f"{refused}: {again}") from None
             forwards.append(stack.enter_context(forward))
-        for one in forwards:
-            report = ForwardReport(node, one.port, one.local_host, one.local_port)
-            text = f"{one.url} -> {printable(node)}:{one.port}"
+        for listener in forwards:
+            report = ForwardReport(node, listener.port, listener.local_host, listener.local_port)
+            text = f"{listener.url} -> {printable(node)}:{listener.port}"
             output.data(as_json(report) if options.json else text)
         if not options.quiet:
             output.say("forwarding until Ctrl-C")
@@ -56,7 +56,7 @@ def _parsed(options: Options) -> tuple[str | None, str, list[tuple[int, int]]]:
         raise RequestRefused("a node or a port is missing; `port-forward --help` has an example")
     ports = []
     for word in words[1:]:
-        if (found := _PORTS.fullmatch(word)) is None:
+        if (match := _PORTS.fullmatch(word)) is None:
             raise RequestRefused(f"expected [LOCAL:]PORT, such as 8888 or 9999:8888, found {word}")
-        ports.append((int(found[2] if found[1] is None else found[1] or 0), int(found[2])))
+        ports.append((int(match[2] if match[1] is None else match[1] or 0), int(match[2])))
     return run, words[0], ports

@@ -70,18 +70,25 @@ def status(options: Options, output: Output) -> int:
     """Show the run or one node.  Return 1 if the run has not ended but has no reconciler."""
     run, words = _run_and_words(options, output, most=1, results=True, kind=RunWithEnds)
     redraws = options.watch and output.stdout_is_terminal and not options.json
-    found, shown = run.status(*words), None
+    current, shown = run.status(*words), None
     while True:
-        is_node = bool(words) and [node.node for node in found.nodes] == words
+        is_node = bool(words) and [node.node for node in current.nodes] == words
         of_node = partial(tables.node_lines, verbose=options.verbose > 0)
-        text = "\n".join(of_node(found) if is_node else tables.status_lines(found))
+        text = "\n".join(of_node(current) if is_node else tables.status_lines(current))
         nodes = [
             replace(n, until=None, started_at=None, last_failure_at=None, usage=None)
-            for n in found.nodes
+            for n in current.nodes
         ]
         # Reprint for the spend only once per dollar, not on every poll.
-        spend = (s := found.run.spend) and replace(s, total=s.total // 1, stops_in=0, ends_in=0)
-        news = found.run.state, nodes, found.differences, len(found.warnings), found.output, spend
+        spend = (s := current.run.spend) and replace(s, total=s.total // 1, stops_in=0, ends_in=0)
+        news = (
+            current.run.state,
+            nodes,
+            current.differences,
+            len(current.warnings),
+            current.output,
+            spend,
+        )
         if redraws:
             width, height = shutil.get_terminal_size()
             lines = [part for line in text.split("\n") for part in wrap(line, width) or [""]]
@@ -90,18 +97,18 @@ def status(options: Options, output: Output) -> int:
             output.data("\x1b[H\x1b[J" + "\n".join(lines))
         elif news != shown:
             gap = "\n" if options.watch else ""
-            output.data(as_json(found) if options.json else text + gap)
-        if found.run.state == "ended":
-            way = selection.way_to_continue(run._run.readable(), background=found.run.background)
+            output.data(as_json(current) if options.json else text + gap)
+        if current.run.state == "ended":
+            way = selection.way_to_continue(run._run.readable(), background=current.run.background)
             if way and not options.json:
-                output.tell(f"raise budget.total; {way}" if is_spent(found) else way)
+                output.tell(f"raise budget.total; {way}" if is_spent(current) else way)
             return DONE
         if not options.watch:
-            return LEFT_OR_DIED if found.run.pid is None else DONE
+            return LEFT_OR_DIED if current.run.pid is None else DONE
         _check_reader(output)
         time.sleep(WATCH_S)
         try:
-            found, shown = run.status(*words), news
+            current, shown = run.status(*words), news
         except RequestRefused as ended:
             output.tell(str(ended))
             return DONE
@@ -163,7 +170,7 @@ def results(options: Options, output: Output) -> int:
         raise RequestRefused("--descending needs a column; add --sort COLUMN")
     run, names = _run_and_words(options, output, results=True, kind=RunWithEnds)
     columns, over = (
-        [name for one in given or () for name in one.split(",")]
+        [name for text in given or () for name in text.split(",")]
         for given in (options.columns, options.mean_over)
     )
     table = run.results(
@@ -238,10 +245,10 @@ def restart(options: Options, output: Output) -> int:
     if not options.failed:
         return _of_nodes(options, output)
     run, names = _run_and_words(options, output, results=True)
-    found = run.status(details=False)
-    is_told = not options.quiet and found.run.state != "ended"  # An ended run refuses.
-    among = (n for n in found.nodes if not names or {n.node, n.group} & {*names})
-    if not any(node.result == "failed" for node in among) and is_told:
+    current = run.status(details=False)
+    may_report = not options.quiet and current.run.state != "ended"  # An ended run refuses.
+    among = (n for n in current.nodes if not names or {n.node, n.group} & {*names})
+    if not any(node.result == "failed" for node in among) and may_report:
         output.say("no job has failed among these" if names else "no job has failed")
     return _change(run, partial(run.rerun_failed, *names), options, output)
 
@@ -265,22 +272,22 @@ def wait(options: Options, output: Output) -> int:
         from cluster_reconciler.actors.cli.up.detached import take_over_to_wait
 
         take_over_to_wait(folder, options, output)
-    found = run.wait(options.timeout)
-    return (tell_end if found.run.jobs else tell_result)(found, options, output)
+    final = run.wait(options.timeout)
+    return (tell_end if final.run.jobs else tell_result)(final, options, output)
 
 
 @reported
 def fetch(options: Options, output: Output) -> int:
     """List the output folders of a local run, whose reconciler fetches them by itself."""
     run, _ = _run_and_words(options, output, most=0, ended=True, kind=RunWithEnds)
-    found = run._run.readable().last_status() if run.has_ended() else run.status(details=False)
-    is_alone = found.run.pid is None and found.run.state != "ended"
-    errors = [*found.unfetched, *(found.warnings if is_alone else ())]
+    current = run._run.readable().last_status() if run.has_ended() else run.status(details=False)
+    is_alone = current.run.pid is None and current.run.state != "ended"
+    errors = [*current.unfetched, *(current.warnings if is_alone else ())]
     if not (options.quiet or is_alone):
         output.tell(
             f"run {run.name} has no controller, so outputs arrive here when their node ends"
         )
-    folders = [node.outputs for node in found.nodes if node.outputs]
+    folders = [node.outputs for node in current.nodes if node.outputs]
     return tell_fetched(run.name, folders, errors, options, output)
 
 
@@ -336,10 +343,10 @@ def _down_without_run(not_up: NotUp, options: Options, output: Output) -> DownRe
     from cluster_reconciler.actors.service.given_up import check_given_up
     from cluster_reconciler.actors.service.resume.run_identity import may_be_up_here
 
-    said = "\n".join([str(not_up), *selection.still_up_here()])
+    message = "\n".join([str(not_up), *selection.still_up_here()])
     if may_be_up_here():  # A script must not conclude that its machines are gone.
-        raise NotUp(said) from None
-    output.tell_lines(f"{said}\nnothing was changed; `gc FILE` looks for machines without a run")
+        raise NotUp(message) from None
+    output.tell_lines(f"{message}\nnothing was changed; `gc FILE` looks for machines without a run")
     name = options.run or "".join(options.names[:1])
     with suppress(RequestRefused):
         output.tell(*check_given_up(selection.find_run(name or None, ended=True)))
@@ -408,10 +415,14 @@ def _starts_with_run(options: Options, *, changes: bool, ended: bool) -> bool:
     folders = *run_folders(), *(ended_runs() if ended else ())
     if not any(selection.is_called(folder, first) for folder in folders):
         return False
-    own = None
+    project_run = None
     with suppress(RequestRefused):
-        own = selection.find_run(None, ended=ended)
-    groups = {each.group for each in own.last_status().groups} if own else _declared_groups()
+        project_run = selection.find_run(None, ended=ended)
+    groups = (
+        {group.group for group in project_run.last_status().groups}
+        if project_run
+        else _declared_groups()
+    )
     if groups is None and changes and options.verb != "scale":
         raise RequestRefused(
             f"{selection.current_project()} cannot be read, so {first} may be a run or one of its "
@@ -423,7 +434,7 @@ def _starts_with_run(options: Options, *, changes: bool, ended: bool) -> bool:
         return True
     if changes:
         raise RequestRefused(f"{first} is both a run and a node or group; name the run with --run")
-    return own is None or (bool(others) and selection.is_called(own, first))
+    return project_run is None or (bool(others) and selection.is_called(project_run, first))
 
 
 def _declared_groups() -> set[str] | None:

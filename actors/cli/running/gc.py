@@ -30,7 +30,7 @@ def gc(options: Options, output: Output) -> int:
         if report.machines and not options.yes:
             which = "those without another owner" if report.of_other_owners else "these"
             output.say(f"no run knows {which}; add --yes to remove them")
-        if left := [one.machine for one in report.of_other_owners if not one.removed]:
+        if left := [orphan.machine for orphan in report.of_other_owners if not orphan.removed]:
             words = shlex.join(["gc", *options.files, "--machine", *left])
             cause = "a machine of another owner is a colleague's, or from a lost state directory"
             output.tell(f"{cause}; if they are yours, `{words}` removes them")
@@ -40,6 +40,6 @@ def gc(options: Options, output: Output) -> int:
     return LEFT_OR_DIED if report.errors else DONE
 
 
-def _row(one: Orphan, more: str = "") -> tuple[object, ...]:
-    state = "removed" if one.removed else "alive" if one.alive else "ended"
-    return one.provider, one.run_id, one.node, state + more, one.machine
+def _row(orphan: Orphan, more: str = "") -> tuple[object, ...]:
+    state = "removed" if orphan.removed else "alive" if orphan.alive else "ended"
+    return orphan.provider, orphan.run_id, orphan.node, state + more, orphan.machine

@@ -36,21 +36,25 @@ Request = protocol.Hosts | protocol.MarkHosts
 def hosts(options: Options, output: Output) -> int:
     """List hosts or change their state.  This works even without a reconciler or a run."""
     name, request = _parsed(options)
-    folder, found = _folder(name), HostList(())
+    folder, listing = _folder(name), HostList(())
     try:
         if folder is None or folder.pid() is None:
-            found = _alone(request, folder, options, output)
+            listing = _alone(request, folder, options, output)
         else:
-            found = _of_reconciler(request, Connection(folder, progress(options, output)), options)
+            listing = _of_reconciler(
+                request, Connection(folder, progress(options, output)), options
+            )
         if options.json:
-            output.data(as_json(found))
+            output.data(as_json(listing))
         elif isinstance(request, protocol.Hosts):
-            output.data("\n".join(host_lines(found.hosts)))
+            output.data("\n".join(host_lines(listing.hosts)))
         elif not options.quiet:
-            output.data("\n".join(printable(_outcome(host, folder)) for host in found.of_marked()))
+            output.data(
+                "\n".join(printable(_outcome(host, folder)) for host in listing.of_marked())
+            )
     finally:  # Also if the run has no hosts any more.
         if folder is not None and isinstance(request, protocol.Hosts):
-            output.tell(*check_given_up(folder, found.hosts))
+            output.tell(*check_given_up(folder, listing.hosts))
     if isinstance(request, protocol.MarkHosts) and not options.quiet and folder is not None:
         output.tell(*_what_is_left(folder, request))
     return DONE
@@ -105,15 +109,15 @@ def _alone(
 
     is_up = folder is not None and not is_archived(folder)
     with logging_to(output, quiet=False):
-        found = answer_alone(request, folder)
+        listing = answer_alone(request, folder)
     if folder is None or not is_up or isinstance(request, protocol.Hosts):
-        return found
+        return listing
     run = Connection(folder, progress(options, output))
     if folder.pid() is not None:  # It has just started, perhaps before the mark was stored.
         return _of_reconciler(request, run, options)
-    if request.mark == "drained" and not options.no_wait and (left := control.not_empty(found)):
+    if request.mark == "drained" and not options.no_wait and (left := control.not_empty(listing)):
         raise NoAnswer(f"{left}, which only a reconciler moves; {run.why_alone()}")
-    return found
+    return listing
 
 
 def _outcome(host: HostView, folder: RunFolder | None) -> str:
@@ -149,22 +153,22 @@ def _what_is_left(folder: RunFolder, request: protocol.MarkHosts) -> Iterator[st
         yield f"no host has room for {some(nodes)} now; {run.hint('status')} tells more"
 
 
-def host_lines(found: Sequence[HostView]) -> Iterator[str]:
+def host_lines(views: Sequence[HostView]) -> Iterator[str]:
     """Yield a table of the hosts without empty columns, with each host's error below its row."""
-    several = len({host.provider for host in found}) > 1
+    several = len({host.provider for host in views}) > 1
     cells: dict[str, list[str | None]] = {
-        "HOST": [host.name for host in found],
-        "PROVIDER": [host.provider if several else None for host in found],
-        "STATE": [host.state for host in found],
-        "SLOTS": [_slots(host) for host in found],
-        "GPUS": [_gpus(host.gpus) for host in found],
-        "LABELS": [",".join(host.labels) or None for host in found],
-        "NODES": [_nodes(host) for host in found],
+        "HOST": [host.name for host in views],
+        "PROVIDER": [host.provider if several else None for host in views],
+        "STATE": [host.state for host in views],
+        "SLOTS": [_slots(host) for host in views],
+        "GPUS": [_gpus(host.gpus) for host in views],
+        "LABELS": [",".join(host.labels) or None for host in views],
+        "NODES": [_nodes(host) for host in views],
     }
     shown = {key: column for key, column in cells.items() if any(column) or key == "NODES"}
     heading, *rows = table([*shown], [*zip(*shown.values(), strict=True)]).split("\n")
     yield heading
-    for host, row in zip(found, rows, strict=True):
+    for host, row in zip(views, rows, strict=True):
         yield row
         if host.cause:
             yield f"    {printable(host.cause)}"

@@ -78,7 +78,7 @@ def history_table(runs: Sequence[RunInfo]) -> str:
             _nodes_of(run),
             *_money(run.spend)[1:] * is_priced,
             some([*map(short_path, run.outputs)], 1) or None,
-            some([shortened(one, 100) for one in run.commands], 2, "; ") or None,
+            some([shortened(command, 100) for command in run.commands], 2, "; ") or None,
         )
         for run in runs
     ]
@@ -96,12 +96,12 @@ def run_notes(runs: Sequence[RunInfo]) -> Iterator[str]:
             yield f"run {run.name}: {_keeps_trying(run)}"
 
 
-def behind_lines(run: RunInfo, what: str) -> Iterator[str]:
+def behind_lines(run: RunInfo, subject: str) -> Iterator[str]:
     """Yield a warning that the named data may be outdated, if jobs run without a reconciler."""
     if run.state == "unattended" and run.finishes_jobs and run.file:
         folder = RunFolder(Path(run.folder))
         way = hint(folder, "down" if folder.is_ending() else "wait")
-        yield f"run {run.name} has no reconciler, so its {what} may be behind; {way} updates it"
+        yield f"run {run.name} has no reconciler, so its {subject} may be behind; {way} updates it"
 
 
 def _keeps_trying(run: RunInfo) -> str:

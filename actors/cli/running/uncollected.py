@@ -23,18 +23,18 @@ class RunWithEnds(Run):
         )
 
         status = with_waiting_results(folder, replace(status, warnings=()))
-        who = self.hint("down" if folder.is_ending() else "wait")
-        what = f"{who if status.run.file else 'a reconciler'} to collect its result"
+        command = self.hint("down" if folder.is_ending() else "wait")
+        reason = f"{command if status.run.file else 'a reconciler'} to collect its result"
         # Outputs that are here already are those of an earlier try.
         ended = {
-            one.node: replace(
-                one, waits_for=what, wait_kind=WaitKind.OTHER, outputs=None, origin=None
+            node.node: replace(
+                node, waits_for=reason, wait_kind=WaitKind.OTHER, outputs=None, origin=None
             )
-            for one in uncollected(status)
+            for node in uncollected(status)
         }
         return replace(
             status,
-            nodes=tuple(ended.get(one.node, one) for one in status.nodes),
+            nodes=tuple(ended.get(node.node, node) for node in status.nodes),
             warnings=(self._run.why_alone(ended), *status.warnings),
         )
 
@@ -42,4 +42,4 @@ class RunWithEnds(Run):
 def uncollected(status: RunStatus) -> list[NodeView]:
     """Return the jobs that ended without a reconciler, and whose results are not collected yet."""
     nodes = status.nodes if status.run.state == "unattended" else ()
-    return [one for one in nodes if not one.result and one.state in {"finishing", "failed"}]
+    return [node for node in nodes if not node.result and node.state in {"finishing", "failed"}]

@@ -110,7 +110,7 @@ class AttachedSession:
         events, lines = EventReader(run.folder.path), OutputReader(run.folder.path)
         while True:
             is_last = bool(wait([ended], POLL_S).done)
-            for event in sorted(self._news(run, events, lines), key=lambda one: one.at):
+            for event in sorted(self._news(run, events, lines), key=lambda event: event.at):
                 self._screen.event(event)
             if is_last:
                 return ended.result()
@@ -144,12 +144,12 @@ class AttachedSession:
     ) -> Iterator[ClusterEvent]:
         folder = run.readable()
         events.folder = lines.folder = folder.path
-        for one in events.read():
-            if one.at >= self._began:
-                self._nodes |= {one.node} if one.node else set()
-                yield convert({**asdict(one), "text": one.text + one.details}, ClusterEvent)
+        for event in events.read():
+            if event.at >= self._began:
+                self._nodes |= {event.node} if event.node else set()
+                yield convert({**asdict(event), "text": event.text + event.details}, ClusterEvent)
         for node in self._nodes if self._screen.shows(EventKind.OUTPUT) else ():
-            for line in (each for each in lines.stream(node) if each.at >= self._began):
-                own = {"kind": EventKind.OUTPUT, "line": line.text, "line_number": line.number}
+            for line in (line for line in lines.stream(node) if line.at >= self._began):
+                fields = {"kind": EventKind.OUTPUT, "line": line.text, "line_number": line.number}
                 text = f"{line.stream}[{line.number}] {line.text}"
-                yield convert({**asdict(line), **own, "text": text}, ClusterEvent)
+                yield convert({**asdict(line), **fields, "text": text}, ClusterEvent)

@@ -36,7 +36,7 @@ def tell_address(
 
 
 def serve_metrics(
-    address: MetricsAddress, screen: RunListener, held: ExitStack, *, is_ending: bool
+    address: MetricsAddress, screen: RunListener, cleanup: ExitStack, *, is_ending: bool
 ) -> MetricsCollector | None:
     """Start the metrics server, and return its collector.
 
@@ -53,6 +53,6 @@ def serve_metrics(
             raise
         screen.warn(str(error))
         return None
-    held.callback(server.close)
+    cleanup.callback(server.close)
     tell_address(MetricsAddress(address.host, server.port), screen.say, screen.warn)
     return collector

@@ -97,12 +97,12 @@ class UpScreen(RunListener):
     def __init__(self, options: Options, output: Output, lost: Callable[[OSError], None]) -> None:
         """Start the writers for both streams.  `lost` is called when stdout becomes unwritable."""
         self._options = options
-        told = (NEWS, {*NEWS, EventKind.OUTPUT}, set(EventKind))[min(options.verbose, 2)]
+        kinds = (NEWS, {*NEWS, EventKind.OUTPUT}, set(EventKind))[min(options.verbose, 2)]
         if options.json:
-            told = set(EventKind) - (set() if options.verbose else DETAILS)
+            kinds = set(EventKind) - (set() if options.verbose else DETAILS)
         if options.verb == "run" and not options.verbose:
-            told = {*TROUBLE, EventKind.PROGRESS, EventKind.FETCHED} - {EventKind.GIVEN_UP}
-        self._told = TROUBLE if options.quiet else told
+            kinds = {*TROUBLE, EventKind.PROGRESS, EventKind.FETCHED} - {EventKind.GIVEN_UP}
+        self._told = TROUBLE if options.quiet else kinds
         self._logs: NodeOutput | None = None
         self._shows_output = not options.once or (options.verb == "run" and not options.json)
         """Whether the output of the nodes goes to stdout."""
@@ -219,10 +219,10 @@ class UpScreen(RunListener):
         """Say what each node waits for."""
         self.say(drain_waits(status, left))
 
-    def line(self, said: Struct) -> None:
+    def line(self, report: Struct) -> None:
         """With --json, print a line that is not an event."""
         if self._options.json:
-            self._data.write(as_json(said))
+            self._data.write(as_json(report))
 
     def nodes(self, status: ClusterStatus) -> None:
         """With --once, print the table of nodes.  --quiet hides it if the cluster has converged."""

@@ -47,7 +47,9 @@ def stored_spend(store: Path, lasts: float | None, alone: float) -> SpendView | 
     span = None if lasts is None else timedelta(seconds=lasts)
     if stored is None or (spend := view_of(stored.spend(datetime.now(UTC), span))) is None:
         return None
-    have_ended = not (spend.machines or spend.unpriced) and any(one.bill for one in stored.attempts)
+    have_ended = not (spend.machines or spend.unpriced) and any(
+        attempt.bill for attempt in stored.attempts
+    )
     return unattended(spend, 0.0 if have_ended else None if lasts is None else lasts - alone)
 
 

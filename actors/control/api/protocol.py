@@ -196,15 +196,15 @@ Answer = RunStatus | RunPlan | Quote | Members | HostList | Done | Failed
 @contextmanager
 def socket_path(folder: Path) -> Iterator[str]:
     """Yield a path to the folder's socket that fits in a socket address (104 bytes on macOS)."""
-    with ExitStack() as held:
+    with ExitStack() as cleanup:
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-        held.callback(os.close, descriptor)
+        cleanup.callback(os.close, descriptor)
         if len(os.fsencode(path := str(folder / "socket"))) < 100:
             yield path
         elif sys.platform == "linux":
             yield f"/proc/self/fd/{descriptor}/socket"
         else:  # A link in a private folder.  TMPDIR may be too long itself.
-            short = held.enter_context(TemporaryDirectory(dir="/tmp"))
+            short = cleanup.enter_context(TemporaryDirectory(dir="/tmp"))
             os.symlink(folder.absolute(), f"{short}/run")
             yield f"{short}/run/socket"
 

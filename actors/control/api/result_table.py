@@ -43,7 +43,7 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         cells.  Unknown columns are ignored.
         """
         order = [*range(len(self.rows))]
-        for column in (one for one in reversed(columns) if one in self.columns):
+        for column in (name for name in reversed(columns) if name in self.columns):
             if column == "node":  # The status has trial-2 before trial-10.
                 order.sort(reverse=descending)
                 continue
@@ -86,7 +86,7 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
 
     def narrowed(self, *patterns: str) -> "ResultTable":
         """Return a table with only the matching columns, plus node, settings, state and note."""
-        chosen = (name for one in patterns for name in self.matching(one) if name != "note")
+        chosen = (name for pattern in patterns for name in self.matching(pattern) if name != "note")
         columns = (*dict.fromkeys(("node", *self.settings, "state", *chosen)), "note")
         numbers = tuple(name for name in columns if name in self.numbers)
         rows = tuple({name: row[name] for name in columns} for row in self.rows)

@@ -22,8 +22,8 @@ def list_runs(*, ended: bool = False) -> tuple[RunInfo, ...]:
     With `ended`, the ended runs follow, latest first.  Each run's `id` can be passed to `connect`.
     """
     with ThreadPoolExecutor(32) as threads:
-        found = filter(None, threads.map(_info, run_folders()))
-        runs = sorted(found, key=lambda run: run.name)
+        infos = filter(None, threads.map(_info, run_folders()))
+        runs = sorted(infos, key=lambda run: run.name)
     return (*runs, *map(_ended_info, ended_runs() if ended else ()))
 
 

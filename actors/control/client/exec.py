@@ -185,7 +185,7 @@ class ExecSessions:
         kept = BytesIO(), BytesIO()
         files = stdout or kept[0], stderr or kept[1]
         result = self.execute(node, request, source, lambda is_error, x: files[is_error].write(x))
-        out, errors = (one.getvalue().decode("utf-8", "replace") for one in kept)
+        out, errors = (buffer.getvalue().decode("utf-8", "replace") for buffer in kept)
         return replace(result, stdout=out, stderr=errors)
 
     def copy_each(

@@ -86,14 +86,14 @@ class _Moves:
 
         There is no default time limit, because a job may run for days.
         """
-        run, told = self._run, set[str]()
+        run, reported = self._run, set[str]()
         force = run.hint("hosts drain --force", *self._answer.marked)
         while full := not_empty(self._answer):
             if (status := status_of(run)) is None:
                 if full := not_empty(self._look()):
                     raise NoAnswer(full if run.has_ended() else f"{full}; {run.why_alone()}")
                 break
-            told |= {event.text for event in self._tell()}
+            reported |= {event.text for event in self._tell()}
             left = {node for host in self._answer.of_marked() for node in host.nodes}
             there = [node for node in status.nodes if node.node in left]
             is_held = any(node.is_service and node.state == "running" for node in there)
@@ -106,9 +106,9 @@ class _Moves:
             texts = silent_hosts(status)
             if jobs := [node.node for node in there if node.is_job and node.state in _AT_WORK]:
                 texts.append(f"waits for the end of {some(jobs)}; {force} starts jobs anew")
-            for text in sorted({*texts} - told):
+            for text in sorted({*texts} - reported):
                 run.progress(note(text))
-            told.update(texts)
+            reported.update(texts)
             time.sleep(LOOK_S)
             self._look()
         self._tell()

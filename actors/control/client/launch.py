@@ -90,10 +90,10 @@ class Launch:
                     raise
                 with suppress(OSError):
                     self._socket.sendall(_YES)
-            said = (first + reports.read()).decode(errors="replace")
-        if said == STARTED:
+            outcome = (first + reports.read()).decode(errors="replace")
+        if outcome == STARTED:
             return None
-        return said or "the reconciler has ended during its start; try `up --service` to see why"
+        return outcome or "the reconciler has ended during its start; try `up --service` to see why"
 
     def _has_news(self, seconds: float) -> bool:
         with selectors.DefaultSelector() as waiting:

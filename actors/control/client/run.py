@@ -80,9 +80,9 @@ def connect(
     RequestRefused.
     """
     project = str(current_project())
-    for far in (run for run in controlled_runs() if run.is_open):
-        if name in far.names if name else far.file == project:
-            cause = f"run {far.name} is on the controller {far.host}, which `connect` cannot reach"
+    for run in (record for record in controlled_runs() if record.is_open):
+        if name in run.names if name else run.file == project:
+            cause = f"run {run.name} is on the controller {run.host}, which `connect` cannot reach"
             raise RequestRefused(f"{cause}; use the command line with --json")
     return Run(find_run(name, ended=ended, results=True), progress)
 
@@ -146,7 +146,8 @@ class Run:
         `columns` and `mean_over` each take one name or several; see `ResultTable`.
         """
         sort, columns, mean_over = (
-            [one] if isinstance(one, str) else list(one or ()) for one in (sort, columns, mean_over)
+            [option] if isinstance(option, str) else list(option or ())
+            for option in (sort, columns, mean_over)
         )
         status = self.status(details=False)
         groups = [group.group for group in status.groups]
@@ -209,7 +210,8 @@ class Run:
             shown = (
                 line
                 for line in reader.stream(node)
-                if (its := (line.attempt, line.life)) == start or (not previous and its > start)
+                if (line_start := (line.attempt, line.life)) == start
+                or (not previous and line_start > start)
             )
             return _last(shown, tail)
 
@@ -217,8 +219,12 @@ class Run:
         waiting = {n.node for n in status.nodes if n.is_job and n.attempt is None}
 
         def starts(node: str) -> list[tuple[int, int]]:
-            found = reader.starts(node)[::-1]
-            return [(found[0][0] + 1, 0), *found] if found and node in waiting else found
+            newest_first = reader.starts(node)[::-1]
+            return (
+                [(newest_first[0][0] + 1, 0), *newest_first]
+                if newest_first and node in waiting
+                else newest_first
+            )
 
         chosen = {node: starts(node)[previous:][:1] for node in nodes()}
         if previous and not any(chosen.values()):
@@ -269,7 +275,7 @@ class Run:
 
         past = read()
         for name in names:
-            if not _named(status, [name]) and not any(name in _names_of(one) for one in past):
+            if not _named(status, [name]) and not any(name in _names_of(event) for event in past):
                 raise unknown_name(name, [group.group for group in status.groups])
         shown = _last(past, tail)
         return self._follow(shown, read, idle) if follow else iter(shown)

@@ -102,9 +102,9 @@ def candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolder
     """Return the runs that match the name, or that match the current directory if it is None."""
     if name is not None:
         return [folder for folder in folders if is_called(folder, name)]
-    own = _own_runs(folders)
-    if own and not is_archived(own[0]):
-        return own
+    own_runs = _own_runs(folders)
+    if own_runs and not is_archived(own_runs[0]):
+        return own_runs
     # A run that was up beside the directory's own does not take its place when that one ends: a
     # `wait` or a second `down` still means the one that has ended.
     ended = ended_runs()
@@ -113,7 +113,7 @@ def candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolder
         here = str(current_directory())
         return [folder for folder in guests if folder.origin().directory == here] or guests
     if own_ended or current_project():
-        return own
+        return own_runs
     others = [folder for folder in folders if not folder.origin().is_command]
     guests_ended = _guests(ended)
     return others if any(_began_after(folder, guests_ended) for folder in others) else []
@@ -195,11 +195,11 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
     but only if that run had jobs or is named by its unique id.  Raises RequestRefused.
     """
     folders = run_folders()
-    found = candidates(folders, name)
-    if len(found) == 1:
-        return found[0]
-    if found:
-        raise RequestRefused(f"there are several runs; name one with `-r`: {_listed(found)}")
+    matches = candidates(folders, name)
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
+        raise RequestRefused(f"there are several runs; name one with `-r`: {_listed(matches)}")
     past = candidates(ended_runs(), name)
     last = (local_runs(past) or past)[0] if past else None
     if last and is_exactly(last, name):
@@ -309,7 +309,7 @@ def hint(folder: RunFolder, verb: str, *words: str, anywhere: bool = False) -> s
     chosen = [] if anywhere else candidates(run_folders(), None)
     if not anywhere and not chosen and is_archived(folder):
         chosen = candidates(ended_runs(), None)[:1]
-    is_chosen = [each.path for each in chosen] == [folder.path]
+    is_chosen = [match.path for match in chosen] == [folder.path]
     run = [] if is_chosen else _naming(unique_name(folder))
     ends_options = ["--"] if any(word.startswith("-") for word in words) else []
     return f"`{shlex.join([*verb.split(), *run, *ends_options, *words])}`"

@@ -85,7 +85,7 @@ class NodeCopy:
                 if not (failed := self._try(opened)):
                     return CopyResult(self._node, copy.files, copy.size, None, copy.unchanged or 0)
                 changes, self._sender = changes + 1, None
-                lasting = [one for one in failed if not isinstance(one, Changed)]
+                lasting = [failure for failure in failed if not isinstance(failure, Changed)]
                 if lasting or changes >= CHANGES_MAX:
                     more = f"; {len(failed) - 1} more files were not copied" if failed[1:] else ""
                     raise NodeError(f"{self._node}: {(lasting or failed)[0]}{more}")

@@ -145,10 +145,12 @@ def _ended(run: Connection, news: Cursor[RunEvent]) -> DownReport:
 
 def _report_of_end(run: Connection, ended: RunFolder) -> DownReport:
     unchecked = record.unchecked if (record := ended.record()) else ()
-    doubts = "\n".join(one.text for one in unchecked if one.is_doubtful)
-    texts = tuple(one.text for one in unchecked)
+    unconfirmed = "\n".join(entry.text for entry in unchecked if entry.is_doubtful)
+    texts = tuple(entry.text for entry in unchecked)
     kept = record.kept_outputs if record else ()
-    return DownReport(run.name, not doubts, (), doubts or None, unchecked=texts, kept_outputs=kept)
+    return DownReport(
+        run.name, not unconfirmed, (), unconfirmed or None, unchecked=texts, kept_outputs=kept
+    )
 
 
 def _refuse_to_forget_outputs(run: Connection) -> None:
@@ -212,7 +214,7 @@ def complete_teardown(run: Connection, timeout: timedelta | None = None) -> RunS
     run.folder.mark_untold()
     report = down(run, timeout, abandon_outputs=False)
     if report.left or not run.has_ended() or (results := run.readable().results()) is None:
-        lines = report.error or "the results are lost", *(f"  {one}" for one in report.left)
+        lines = report.error or "the results are lost", *(f"  {machine}" for machine in report.left)
         raise ControlError("\n".join([*lines, way_out(run.folder)]))
     return results
 

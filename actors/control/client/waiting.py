@@ -74,7 +74,7 @@ def remains_of(results: RunStatus) -> list[str]:
     record = RunFolder(Path(results.run.folder)).record() if results.run.state == "ended" else None
     if record is None:
         return []
-    unchecked = (f"not checked: {one.text}" for one in record.unchecked)
+    unchecked = (f"not checked: {entry.text}" for entry in record.unchecked)
     return [*kept_lines(record.kept_outputs), *unchecked]
 
 
@@ -88,7 +88,7 @@ def kept_lines(folders: Sequence[str]) -> list[str]:
         advice = "copy what you need, then remove them"
         return [f"outputs that were not fetched are kept in {where}; {advice}"]
     advice = "copy what you need, then remove it"
-    return [f"outputs that were not fetched are kept in {one}; {advice}" for one in folders]
+    return [f"outputs that were not fetched are kept in {folder}; {advice}" for folder in folders]
 
 
 def _wait_for_jobs(
@@ -99,7 +99,7 @@ def _wait_for_jobs(
     Returns None if the run has no jobs, unless it is ending for lack of money or machines.
     """
     deadline = time.monotonic() + (inf if limit is None else limit.total_seconds())
-    told = ""
+    last_warning = ""
     while True:
         began = time.monotonic()
         try:
@@ -114,19 +114,19 @@ def _wait_for_jobs(
             return None
         if status.run.left and (record := run.folder.record()) and record.left:
             causes = why_out_of_budget(status), status.refusal, record.error
-            lines = *filter(None, causes), *(f"  {one}" for one in record.left)
+            lines = *filter(None, causes), *(f"  {machine}" for machine in record.left)
             raise ControlError("\n".join([*lines, way_out(run.folder)]))
         pause = max(POLL_S, 5 * (time.monotonic() - began))
         run.tell(news)
         goes_on = status.run.state == "running" and not status.ends_with_jobs
         if status.run.state == "ended" or (status.finished and goes_on) or warm_machines(status):
             return status
-        held = _why_held(run, status)
+        warning = _why_held(run, status)
         if (left := deadline - time.monotonic()) <= 0:
-            raise _late([n for n in status.nodes if n.is_job and not n.result], status, held)
-        if held and held != told:
-            run.warn(held)
-        told = held
+            raise _late([n for n in status.nodes if n.is_job and not n.result], status, warning)
+        if warning and warning != last_warning:
+            run.warn(warning)
+        last_warning = warning
         time.sleep(min(pause, 2.0, left))
 
 
@@ -160,7 +160,7 @@ def wait_after(
 
     deadline = time.monotonic() + (default if timeout is None else timeout).total_seconds()
     failures = Failures(only_waits=True)
-    barred, told = set[str](), set[str]()
+    barred, reported = set[str](), set[str]()
     queued_at = inf
     while True:
         began = time.monotonic()
@@ -187,7 +187,7 @@ def wait_after(
             return status
         earlier, barred = barred, _waits_for_cordoned_hosts(status)
         # Warn only after two polls in a row, because the wait may be about to end.
-        told |= _warn(run, (earlier & barred) - told, timeout)
+        reported |= _warn(run, (earlier & barred) - reported, timeout)
         if timeout is None and any(map(_has_own_limit, status.nodes)):
             deadline = time.monotonic() + default.total_seconds()
         if why and timeout is None:
@@ -219,7 +219,7 @@ def _waits_for_cordoned_hosts(status: RunStatus) -> set[str]:
     A user cordoned those hosts, perhaps long ago, and can put them back into use.
     """
     first = {n.group: n.waits_for for n in reversed(status.nodes) if n.wait_kind in CORDONED}
-    return {f"group {group} waits for {what}" for group, what in first.items()}
+    return {f"group {group} waits for {reason}" for group, reason in first.items()}
 
 
 def _warn(run: Connection, texts: set[str], timeout: timedelta | None) -> set[str]:

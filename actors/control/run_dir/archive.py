@@ -95,7 +95,7 @@ def ended_id(folder: RunFolder) -> str:
 
 def is_superseded(folder: RunFolder) -> bool:
     """Return whether the run has ended and a later run has used the same id."""
-    same = (one for one in (*run_folders(), *ended_runs()) if id_of(one) == id_of(folder))
+    same = (run for run in (*run_folders(), *ended_runs()) if id_of(run) == id_of(folder))
     return is_archived(folder) and next(same, folder).path != folder.path
 
 
@@ -104,7 +104,7 @@ def _unexpired(root: Path) -> list[Path]:
 
     Readers do the cleanup because no background process exists for it.
     """
-    found, oldest = [], (time.time() - KEPT_FOR.total_seconds()) * 1e9
+    kept, oldest = [], (time.time() - KEPT_FOR.total_seconds()) * 1e9
     with suppress(OSError):
         for path in sorted(root.iterdir(), reverse=True):
             if not (stamp := path.name.partition(".")[0]).isdecimal():
@@ -112,8 +112,8 @@ def _unexpired(root: Path) -> list[Path]:
             if int(stamp) < oldest:
                 shutil.rmtree(path, ignore_errors=True)
             else:
-                found.append(path)
-    return found
+                kept.append(path)
+    return kept
 
 
 def _size_of(path: Path | str) -> int:

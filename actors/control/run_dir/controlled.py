@@ -129,16 +129,16 @@ def locked(path: Path, mode: int) -> Iterator[None]:
 
 def controlled_runs() -> list[Controlled]:
     """Return the records of runs on controllers, latest first, and delete the expired ones."""
-    found = []
+    records = []
     with suppress(Exception):  # There is no state directory, and so there are no records.
         for path in (default_state_dir() / "controllers").glob("*.json"):
             with suppress(OSError, ValueError):
                 run = msgspec.convert(json.loads(path.read_bytes()), Controlled)
                 if run.is_open or time.time() < run.saved_at + CLOSED_S:
-                    found.append(run)
+                    records.append(run)
                 else:
                     path.unlink()
-    return sorted(found, key=lambda run: -run.saved_at)
+    return sorted(records, key=lambda run: -run.saved_at)
 
 
 def is_kept_elsewhere(run_id: int) -> bool:

@@ -230,8 +230,8 @@ class _Holder(Struct, frozen=True):
         pid = data[:_PID_BYTES].strip()
         words = data[_PID_BYTES:].decode(errors="replace").split("\n")
         # An earlier release overwrites only the first pid.
-        place = words[1:3] if words[0].encode() == pid else []
-        return cls(int(pid) if pid.isdigit() else 0, *place)
+        host_and_boot = words[1:3] if words[0].encode() == pid else []
+        return cls(int(pid) if pid.isdigit() else 0, *host_and_boot)
 
     def encoded(self) -> bytes:
         first = f"{self.pid:<{_PID_BYTES - 1}}\n"
@@ -263,8 +263,8 @@ class RunFolder:
 
     def record(self) -> Record | None:
         """Read `run.json`.  Return None if it is missing, damaged, or from a newer release."""
-        found = self._read("run.json", Record)
-        return found if found and found.version <= VERSION else None
+        record = self._read("run.json", Record)
+        return record if record and record.version <= VERSION else None
 
     def origin(self) -> Origin:
         """Return which project owns the run, using the last status if `run.json` is damaged.
@@ -283,16 +283,16 @@ class RunFolder:
         from cluster_reconciler.actors.store import file as store  # noqa: PLC0415  # slow
 
         for name, known in ("run.json", VERSION), (self.store.name, store.VERSION):
-            if (found := self._read(name, _Versioned)) and found.version > known:
-                return store.too_new(self.path / name, found.version, known)
+            if (stored := self._read(name, _Versioned)) and stored.version > known:
+                return store.too_new(self.path / name, stored.version, known)
         return None
 
     def _read(self, name: str, kind: type[T]) -> T | None:
         try:
-            found = json.loads((self.path / name).read_bytes())
-            if isinstance(found, dict) and found.get("version") == 1:
-                found = found.get("record", found)
-            return msgspec.convert(found, kind)
+            content = json.loads((self.path / name).read_bytes())
+            if isinstance(content, dict) and content.get("version") == 1:
+                content = content.get("record", content)
+            return msgspec.convert(content, kind)
         except (OSError, ValueError, RecursionError, msgspec.DecodeError):
             return None
 
@@ -450,13 +450,13 @@ class RunFolder:
 
         With `finds_outputs`, also locate the outputs that a later run has moved, which is slow.
         """
-        if (found := self._status_in("results.json")) is None:
+        if (status := self._status_in("results.json")) is None:
             return None
         run = self.info()
         if run.state == "ended" and finds_outputs:
-            found = with_moves(found)
-        run = replace(run, wanted=found.run.wanted, spend=run.spend or found.run.spend)
-        return replace(found, run=with_counts(run, found.nodes))
+            status = with_moves(status)
+        run = replace(run, wanted=status.run.wanted, spend=run.spend or status.run.spend)
+        return replace(status, run=with_counts(run, status.nodes))
 
     def queued_nodes(self) -> list[NodeView]:
         """Return the nodes that were in a scheduler's queue, according to the last stored
@@ -605,12 +605,12 @@ def is_command(file: str) -> bool:
 def run_folders() -> list[RunFolder]:
     """Return the folders of all this user's runs that have not ended."""
     try:
-        found = [RunFolder(path) for path in sorted(runs_dir().glob("[!.]*"))]
+        folders = [RunFolder(path) for path in sorted(runs_dir().glob("[!.]*"))]
     except (OSError, ProviderError):
         return []
     return [
         folder
-        for folder in found
+        for folder in folders
         if any(map(os.path.exists, (folder.path / "run.json", folder.store)))
         or folder.pid() is not None
     ]

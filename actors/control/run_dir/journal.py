@@ -189,16 +189,18 @@ class _Position(Struct):
         if unwritten.is_renumbered:
             self.added = self.numbers
         for block in unwritten.blocks:
-            own, lines, numbers, count = block.is_error, block.lines, [*self.numbers], 0
+            is_error, lines, numbers, count = block.is_error, block.lines, [*self.numbers], 0
             if block.first > 0:
-                first = block.first + self.added[own]
-                numbers[own] = first + len(lines) - 1
-                lines = lines[max(0, self.earlier[own] + 1 - first) :]
+                first = block.first + self.added[is_error]
+                numbers[is_error] = first + len(lines) - 1
+                lines = lines[max(0, self.earlier[is_error] + 1 - first) :]
                 count = len(lines)
             if lines:
-                numbers[not own] = max(numbers[not own], block.other + self.added[not own])
+                numbers[not is_error] = max(
+                    numbers[not is_error], block.other + self.added[not is_error]
+                )
                 self.numbers, text = (numbers[0], numbers[1]), _writable("\n".join(lines))
-                yield _Record(block.at, attempt, own, self.numbers, text, count)
+                yield _Record(block.at, attempt, is_error, self.numbers, text, count)
 
 
 class Journal:
@@ -235,7 +237,7 @@ class Journal:
 
         It is written by `flush`, or when the buffer is full.
         """
-        text, details = (_writable(_cut(one, TEXT_MAX)) for one in (event.text, event.details))
+        text, details = (_writable(_cut(part, TEXT_MAX)) for part in (event.text, event.details))
         with self._lock:
             self._events.append(replace(event, text=text, details=details))
         if len(self._events) >= PENDING_MAX:
@@ -351,15 +353,15 @@ class Journal:
         return known[attempt]
 
     def _stored_positions(self, node: str) -> dict[int, _Position]:
-        found: dict[int, _Position] = {}
+        positions: dict[int, _Position] = {}
         if not os.path.exists(folder := output_folder(self._folder, node)):
-            return found
+            return positions
         size_of = self._limit(node).size_of
         for part, _, kept in _latest_attempts(folder).pieces():
-            last, before = kept[-1], found.get(kept[-1].attempt)
+            last, before = kept[-1], positions.get(kept[-1].attempt)
             filled = sum(map(size_of, kept), before.filled if before and before.part == part else 0)
-            found[last.attempt] = _Position(last.numbers, last.numbers, part, filled)
-        return found
+            positions[last.attempt] = _Position(last.numbers, last.numbers, part, filled)
+        return positions
 
     def prune(self, nodes: Collection[str]) -> None:
         """Delete stored output, except that of these nodes and of the most recently removed
@@ -401,7 +403,7 @@ class OutputReader:
         return [
             (attempt, life)
             for attempt in self.attempts(node)
-            for life in (0, *(one.life for one in restarts.get(attempt, ())))
+            for life in (0, *(restart.life for restart in restarts.get(attempt, ())))
         ]
 
     def _restarts_of(self, node: str) -> dict[int, list[_Restart]]:
@@ -410,8 +412,8 @@ class OutputReader:
             self._restarts[node] = Cursor(folder, _Restart), {}
         cursor, known = self._restarts[node]
         cursor.folder = folder
-        for one in cursor.read():
-            known.setdefault(one.attempt, []).append(one)
+        for restart in cursor.read():
+            known.setdefault(restart.attempt, []).append(restart)
         return known
 
     def begin_at(self, node: str, attempt: int) -> None:
@@ -438,16 +440,18 @@ class OutputReader:
         for _, _, records in self._cursors[node].pieces(find):
             restarts = self._restarts_of(node)
             for record in records:
-                its = restarts.get(record.attempt, [])
-                before = bisect_right(its, record.at, key=lambda one: one.at)
-                yield from self._lines(node, record, its[before - 1].life if before else 0)
+                attempt_restarts = restarts.get(record.attempt, [])
+                before = bisect_right(attempt_restarts, record.at, key=lambda restart: restart.at)
+                yield from self._lines(
+                    node, record, attempt_restarts[before - 1].life if before else 0
+                )
 
     def _lines(self, node: str, record: _Record, life: int) -> Iterator[LogLine]:
         if record.count is None and is_stored_gap_note(record.text):
             return  # The next record's number gives the same note.
-        at, attempt, own = record.at, record.attempt, record.is_error
+        at, attempt, is_error = record.at, record.attempt, record.is_error
         count, before = 1 if record.count is None else record.count, [*record.numbers]
-        before[own] -= count
+        before[is_error] -= count
         read_to = self._read_to.get((node, attempt), (0, 0))
         self._read_to[node, attempt] = record.numbers
         for stream, number, known in zip(_STREAMS, before, read_to, strict=True):
@@ -455,8 +459,8 @@ class OutputReader:
                 note = f"[lines that were not kept: {number - known}]"
                 yield LogLine(at, node, attempt, stream, number, note, life, number - known)
         texts = record.text.split("\n") if count > 1 else [record.text]
-        for number, text in enumerate(texts, record.numbers[own] - len(texts) + 1):
-            yield LogLine(at, node, attempt, _STREAMS[own], number, text, life)
+        for number, text in enumerate(texts, record.numbers[is_error] - len(texts) + 1):
+            yield LogLine(at, node, attempt, _STREAMS[is_error], number, text, life)
 
 
 def _as_drawn_last(lines: Iterable[LogLine]) -> Iterator[LogLine]:
@@ -489,15 +493,15 @@ class EventReader:
 
     def read(self) -> list[RunEvent]:
         """Return the events since the last call."""
-        self._cursor.folder, found = self.folder / "events", []
+        self._cursor.folder, new_events = self.folder / "events", []
         for part, size, events in self._cursor.pieces():
             if (missing := part * EVENTS_PART - self._read_to) > 0:
                 count, kib = max(1, round(missing * len(events) / size)), -(-missing // 1024)
                 text = f"earlier events that were not kept: about {count} ({kib} KiB)"
-                found.append(RunEvent(events[0].at, "dropped", None, None, text))
+                new_events.append(RunEvent(events[0].at, "dropped", None, None, text))
             self._read_to = part * EVENTS_PART + size
-            found += events
-        return found
+            new_events += events
+        return new_events
 
 
 def by_time(streams: Iterable[Iterable[LogLine]]) -> Iterator[LogLine]:

@@ -32,7 +32,7 @@ def with_moves(status: RunStatus) -> RunStatus:
     listed = cache(origins.names_in)
 
     def moved(view: NodeView) -> NodeView:
-        place = view.origin and place_of(view, listed)
-        return replace(view, outputs=place) if place else view
+        folder = view.origin and place_of(view, listed)
+        return replace(view, outputs=folder) if folder else view
 
     return replace(status, nodes=tuple(map(moved, status.nodes)))

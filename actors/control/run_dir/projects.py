@@ -30,7 +30,7 @@ def typed_name(file: str) -> str:
 def project_file(directory: Path | None) -> Path | None:
     """Return the nearest project file, such as `cluster.toml`, in or above this directory."""
     upwards = (directory, *directory.parents) if directory else ()
-    files = (each / name for each in upwards for name in PROJECT_FILES)
+    files = (folder / name for folder in upwards for name in PROJECT_FILES)
     return next(filter(os.path.lexists, files), None)
 
 

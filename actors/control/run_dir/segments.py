@@ -34,7 +34,7 @@ def append(folder: Path, series: int, lines: list[bytes], size: int) -> None:
 
     Raises OSError.
     """
-    part = max((part for one, part in parts(folder) if one == series), default=0)
+    part = max((part for file_series, part in parts(folder) if file_series == series), default=0)
     free, left = size, lines[::-1]
     with suppress(FileNotFoundError):
         free -= (folder / f"{series}.{part}").stat().st_size
@@ -76,11 +76,13 @@ def append_to_part(
         os.close(file)
     if is_first:
         return
-    found = parts(folder)
-    kept = sorted({one for one, _ in found})[-series_max:]
-    for one, old in found:
-        if one not in kept or (one == series and first_parts <= old < part - 1):
-            (folder / f"{one}.{old}").unlink()
+    files = parts(folder)
+    kept = sorted({file_series for file_series, _ in files})[-series_max:]
+    for file_series, file_part in files:
+        if file_series not in kept or (
+            file_series == series and first_parts <= file_part < part - 1
+        ):
+            (folder / f"{file_series}.{file_part}").unlink()
 
 
 class Cursor(Generic[T]):
@@ -106,11 +108,11 @@ class Cursor(Generic[T]):
         Reading stops after the part that was last when it began, or the next one if that was
         deleted, so a faster writer cannot keep it going forever.
         """
-        found = self._parts(find)
-        self._read = {key: self._read.get(key, 0) for key in found or self._read}
-        last = max(found, default=(0, 0))
-        while found:
-            key, is_full = found[0], True
+        remaining = self._parts(find)
+        self._read = {key: self._read.get(key, 0) for key in remaining or self._read}
+        last = max(remaining, default=(0, 0))
+        while remaining:
+            key, is_full = remaining[0], True
             try:
                 while is_full:
                     lines, is_full = self._piece(key)
@@ -118,17 +120,21 @@ class Cursor(Generic[T]):
                         yield key[1], self._read[key], lines
             except FileNotFoundError:
                 folder, now = self.folder, self._parts(find)
-                found = [one for one in now if one > key or (one == key and self.folder != folder)]
+                remaining = [
+                    other
+                    for other in now
+                    if other > key or (other == key and self.folder != folder)
+                ]
                 continue
             except OSError:
                 pass
-            found = found[1:] if key < last else []
+            remaining = remaining[1:] if key < last else []
 
     def _parts(self, find: Callable[[], Path] | None) -> list[tuple[int, int]]:
-        if not (found := parts(self.folder)) and find is not None:
+        if not (files := parts(self.folder)) and find is not None:
             self.folder = find()
-            found = parts(self.folder)
-        return [key for key in found if key[0] >= self._first_series]
+            files = parts(self.folder)
+        return [key for key in files if key[0] >= self._first_series]
 
     def _piece(self, key: tuple[int, int]) -> tuple[list[T], bool]:
         """Return the next lines of this part, and whether it may have more."""

@@ -53,27 +53,32 @@ class Summaries:
 
         An invalid summary file gives a note in its row, never an exception.
         """
-        groups, jobs = {one.group: one for one in status.groups if one.summary}, jobs_of(status)
+        groups, jobs = (
+            {group.group: group for group in status.groups if group.summary},
+            jobs_of(status),
+        )
         if names:
             jobs = [job for job in jobs if job.node in names or job.group in names]
         else:
             jobs = [job for job in jobs if job.values or job.group in groups] or jobs
-        found = self._of(jobs, groups)
+        summaries = self._of(jobs, groups)
         settings = _columns((name for job in jobs for name in job.values), "matrix", _FIXED)
         given = dict.fromkeys(
             name
             for job in jobs
-            for name, cell in found.get(job.node, _NONE).numbers.items()
+            for name, cell in summaries.get(job.node, _NONE).numbers.items()
             if name not in job.values or not is_same(job.values[name], cell)
         )
         numbers = _columns(islice(given, NUMBERS_MAX), "summary", {*_FIXED, *settings.values()})
         left_out = {*islice(given, NUMBERS_MAX, None)}
         # Of a gang, usually one member writes the results.
-        written = {job.group for job in jobs if job.node in found and found[job.node].version}
+        written = {
+            job.group for job in jobs if job.node in summaries and summaries[job.node].version
+        }
         gangs = {name for name in written if groups[name].together}
 
         def row(job: NodeView) -> dict[str, Cell]:
-            summary = found.get(job.node, _NONE)
+            summary = summaries.get(job.node, _NONE)
             is_lacking = not summary.version and (job.group in gangs or not job.result)
             notes = (
                 "" if is_lacking else summary.fault,
@@ -92,24 +97,26 @@ class Summaries:
                 "note": "; ".join(filter(None, notes)) or None,
             }
 
-        own, fetched = tuple(settings.values()), tuple(numbers.values())
-        columns = ("node", *own, "state", "duration", "cost", *fetched, "note")
-        return ResultTable(status.run.name, columns, own, fetched, tuple(map(row, jobs)))
+        setting_columns, number_columns = tuple(settings.values()), tuple(numbers.values())
+        columns = ("node", *setting_columns, "state", "duration", "cost", *number_columns, "note")
+        return ResultTable(
+            status.run.name, columns, setting_columns, number_columns, tuple(map(row, jobs))
+        )
 
     def _of(self, jobs: Iterable[NodeView], groups: dict[str, GroupView]) -> dict[str, _Summary]:
         """Return the summary of each ended job, by node name.
 
         A job that is running again is skipped, because its outputs are from its previous try.
         """
-        before, known, found, listed = self._known, {}, {}, cache(origins.names_in)
+        before, known, by_node, listed = self._known, {}, {}, cache(origins.names_in)
         for job in jobs:
             if job.group in groups and job.state in {"succeeded", "failed", "stopped"}:
                 key = job.outputs, job.origin, groups[job.group].summary
                 if not (summary := before.get(key)) or not _is_current(summary):
                     summary = _read(job, groups[job.group], listed)
-                known[key] = found[job.node] = summary
+                known[key] = by_node[job.node] = summary
         self._known = known
-        return found
+        return by_node
 
 
 def _columns(names: Iterable[str], source: str, taken: Container[str]) -> dict[str, str]:

@@ -41,8 +41,10 @@ def counts_of(shape: ClusterShape) -> dict[str, int]:
 
 def with_counts(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
     """Return the shape with these group counts.  A group with a `matrix` keeps its count."""
-    counts = {**counts, **{each.group_id: each.count for each in shape.groups if each.matrix}}
-    groups = (replace(each, count=counts.get(each.group_id, each.count)) for each in shape.groups)
+    counts = {**counts, **{group.group_id: group.count for group in shape.groups if group.matrix}}
+    groups = (
+        replace(group, count=counts.get(group.group_id, group.count)) for group in shape.groups
+    )
     return replace(shape, groups=tuple(groups))
 
 
@@ -347,9 +349,9 @@ class DesiredShape:
             jobs = counted(len(repeated), "succeeded job")
             lines.append(f"! {jobs} would run again: {_first(repeated)}")
         if queued := self._requeued(report):
-            places = "its place" if len(queued) == 1 else "their places"
+            positions = "its place" if len(queued) == 1 else "their places"
             nodes = counted(len(queued), "node")
-            lines.append(f"! {nodes} would lose {places} in the queue: {_first(queued)}")
+            lines.append(f"! {nodes} would lose {positions} in the queue: {_first(queued)}")
         if steps := self._overtaken(shape):
             later = counted(len(steps), "later job")
             lines.append(f"! {later} would run again after the changed ones: {_first(steps)}")
@@ -379,6 +381,6 @@ def _plan_lines(report: PlanReport, edited: Mapping[str, Edit]) -> Iterator[str]
 def settings_of(report: PlanReport) -> tuple[tuple[str, ...], ...]:
     """Describe the changed settings in two tuples: effective at once, and after a new start."""
     return tuple(
-        tuple(change_words(each) for each in report.settings if each.takes_effect == when)
+        tuple(change_words(setting) for setting in report.settings if setting.takes_effect == when)
         for when in ("at_once", "at_a_new_start")
     )

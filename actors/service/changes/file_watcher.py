@@ -193,6 +193,6 @@ class FileWatcher:
         self._listener.warn(self._said(f"not used, nothing changes: {printable(why)}"))
         self._line(accepted=False, reason=None if faults else why, faults=faults)
 
-    def _line(self, **said: Any) -> None:  # noqa: ANN401  # fields of the line
+    def _line(self, **fields: Any) -> None:  # noqa: ANN401  # fields of the line
         generation = self._desired.cluster.shape.generation
-        self._listener.line(ShapeLine(datetime.now(UTC), self._file, generation, **said))
+        self._listener.line(ShapeLine(datetime.now(UTC), self._file, generation, **fields))

@@ -25,7 +25,7 @@ Displaced = Mapping[str, list[LogicalNodeId]]
 def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
     """Return `started`, updated with the provider settings of `new` that can change at run time."""
     providers = started.providers.items()
-    changed = {name: one.following(new.providers.get(name, one)) for name, one in providers}
+    changed = {name: entry.following(new.providers.get(name, entry)) for name, entry in providers}
     return replace(started, providers=changed)
 
 
@@ -42,8 +42,8 @@ def tell_finishing(
     is_longer = (new.unattended or timedelta(0)) > (start.unattended or timedelta(0))
     finishes = new.finishes_jobs or (start.finishes_jobs and is_longer)
     if finishes != start.finishes_jobs:
-        for one in by_kind(cluster.internals.providers, lambda can: can.finishing).values():
-            one.finish_jobs(finishes)
+        for provider in by_kind(cluster.internals.providers, lambda can: can.finishing).values():
+            provider.finish_jobs(finishes)
     return replace(start, finishes_jobs=finishes)
 
 
@@ -59,7 +59,7 @@ def refuse_to_move(
         if key := _moving_key(providers[name], new.providers[name]):
             lifecycles = (group.boot.lifecycle for group in running.groups)
             again = "`up -d`"
-            if any(one and one.is_job for one in lifecycles):
+            if any(lifecycle and lifecycle.is_job for lifecycle in lifecycles):
                 again = "`up -d --failed`, which keeps the results and outputs of its jobs"
             raise RequestRefused(
                 f"providers.{name}.{key} has changed, and a run that is up cannot move; "
@@ -92,13 +92,13 @@ def tell_providers(cluster: Cluster, old: LoadedShape, new: LoadedShape) -> None
 def displaced(cluster: Cluster, started: LoadedShape, new: LoadedShape) -> Displaced:
     """Map each host that the new file removes to the nodes that run on it."""
     before, after = _hosts(started), _hosts(following(started, new))
-    found = defaultdict(list)
+    by_host = defaultdict(list)
     if removed := before - after:
         for node in cluster.status(details=False).nodes:
             is_there = node.desired and node.stage is not NodeStage.DESTROYED and not node.result
             if is_there and node.host and (node.provider, node.host) in removed:
-                found[node.host].append(node.node)
-    return found
+                by_host[node.host].append(node.node)
+    return by_host
 
 
 def _hosts(file: LoadedShape) -> set[tuple[str, str]]:
@@ -115,8 +115,8 @@ def with_moves(report: PlanReport, nodes: Displaced, shape: ClusterShape) -> Pla
     The other members of their gangs restart.
     """
     kept = {node.node for node in report.nodes if node.change == "kept"}
-    moves = {host: [node for node in its if node in kept] for host, its in nodes.items()}
-    moved = {node for its in moves.values() for node in its}
+    moves = {host: [node for node in names if node in kept] for host, names in nodes.items()}
+    moved = {node for names in moves.values() for node in names}
     members = with_their_gangs(moved, shape) & kept
     lifecycles = {str(group.group_id): group.boot.lifecycle for group in shape.groups}
 
@@ -135,12 +135,14 @@ def with_moves(report: PlanReport, nodes: Displaced, shape: ClusterShape) -> Pla
         PlanWithMoves(**asdict(report)),
         counts=replace(counts, kept=counts.kept - lost, replaced=counts.replaced + lost),
         restarted=restarted.total(),
-        groups=tuple(replace(one, restarted=restarted[one.group_id]) for one in report.groups),
+        groups=tuple(
+            replace(group, restarted=restarted[group.group_id]) for group in report.groups
+        ),
         nodes=plans,
         moved=len(moved),
         moves=tuple(
-            printable(f"~ {some(its)}: stopped on {host}, and replaced on another host")
-            for host, its in moves.items()
-            if its
+            printable(f"~ {some(names)}: stopped on {host}, and replaced on another host")
+            for host, names in moves.items()
+            if names
         ),
     )

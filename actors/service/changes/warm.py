@@ -40,7 +40,9 @@ def why_set_up(setup: str, folder: str, edited: Sequence[str]) -> str | None:
         return f"it may depend on {listed(others)}"
     for step in filter(None, map(str.strip, re.split(r"(?<!>)&|[;|\n]", setup))):
         words = re.findall(r"[\w./~-]+", step)
-        for file in [one for one in words if one.endswith(".txt")]:  # A requirement may be a path.
+        for file in [
+            word for word in words if word.endswith(".txt")
+        ]:  # A requirement may be a path.
             with suppress(OSError, UnicodeError):
                 words += re.findall(r"(?m)^(?:-e +)?([\w./-]+)", Path(folder, file).read_text())
         named = {os.path.normpath(word) for word in words}
@@ -77,7 +79,9 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
     """
     cluster, lines = desired.cluster, dict[str, None]()
     pools = {
-        n: one for n, one in cluster.internals.state().nodes.items() if is_pool(one.record.desired)
+        n: node
+        for n, node in cluster.internals.state().nodes.items()
+        if is_pool(node.record.desired)
     }
     if cluster.shape.stopped:
         raise RequestRefused(f"it has stopped nodes: {listed(cluster.shape.stopped)}")
@@ -107,8 +111,8 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
                 yield name
             if job.setup != "true":
                 kept = f"it does not use {listed(edited)}" if edited else "no file was edited"
-                what = f"is repeated: {why}" if why else f"is not repeated: {kept}"
-                lines[f"the setup of {served_by(group.group_id)} {what}"] = None
+                decision = f"is repeated: {why}" if why else f"is not repeated: {kept}"
+                lines[f"the setup of {served_by(group.group_id)} {decision}"] = None
 
     update = partial(cluster.internals.run_again, stale=stale, only_failed=request.only_failed)
     desired.use(new, keeps_scales=False, update=update)

@@ -34,13 +34,15 @@ def per_hour_of(wanted: Sequence[tuple[RunNodeGroupSpec, int]], offers: Offers) 
     """
     total, gone = 0.0, set[tuple[str, str]]()
     for group, machines in wanted:
-        if not machines or (own := offers.get(group.group_id)) is None:
+        if not machines or (group_offers := offers.get(group.group_id)) is None:
             continue
-        taken = chosen([one for one in own if (group.provider, one.id) not in gone], machines)
-        gone |= {(group.provider, one.id) for one, _ in taken if one.is_single}
-        amounts = [(one.price, number) for one, number in taken]
+        taken = chosen(
+            [offer for offer in group_offers if (group.provider, offer.id) not in gone], machines
+        )
+        gone |= {(group.provider, offer.id) for offer, _ in taken if offer.is_single}
+        amounts = [(offer.price, number) for offer, number in taken]
         if missing := machines - sum(number for _, number in taken):
-            known = (one.price for one in own if one.price is not None)
+            known = (offer.price for offer in group_offers if offer.price is not None)
             amounts.append((max(known, default=None), missing))
         for price, number in amounts:
             if price is None:
@@ -72,24 +74,28 @@ def over_budget(shape: ClusterShape, offers: Offers) -> Iterator[Finding]:
         return
     above = f"an hour, but budget.per_hour is {dollars(limit)}"
     advice = "raise per_hour, or ask for fewer or cheaper machines"
-    found: dict[str, Finding] = {}
+    errors: dict[str, Finding] = {}
     for groups in at_the_same_time(shape.groups):
         rented = [group for group in groups if group.count and group.group_id in offers]
         lifecycles = [(group, lifecycle_of(group)) for group in rented]
         services = [(g, g.count) for g, lifecycle in lifecycles if not lifecycle.is_job]
-        jobs = [(g, g.count if one.together else 1) for g, one in lifecycles if one.is_job]
+        jobs = [
+            (g, g.count if lifecycle.together else 1)
+            for g, lifecycle in lifecycles
+            if lifecycle.is_job
+        ]
         # Services never make room, so each job must fit beside all of them.
-        needs = [[one] for one in (*services, *jobs)], [services], [[*services, j] for j in jobs]
+        needs = [[need] for need in (*services, *jobs)], [services], [[*services, j] for j in jobs]
         for alike in needs:
             prices = ((wanted, per_hour_of(wanted, offers) or 0) for wanted in alike)
             too_dear = [(wanted, price) for wanted, price in prices if price > limit + ROUNDING]
             if too_dear:
                 for wanted, price in too_dear:
                     text = f"{_named(wanted)} would cost {dollars(price)} {above}"
-                    found[text] = Finding("budget", "error", text, advice)
+                    errors[text] = Finding("budget", "error", text, advice)
                 break
-    yield from found.values()
-    if not found and (price := highest_per_hour(shape, offers) or 0) > limit + ROUNDING:
+    yield from errors.values()
+    if not errors and (price := highest_per_hour(shape, offers) or 0) > limit + ROUNDING:
         text = f"all jobs at once would cost {dollars(price)} {above}, so they take turns"
         yield Finding("budget", "warning", text, "raise per_hour if they should run together")
 

@@ -102,7 +102,7 @@ def quote_start(
     now, lasts = datetime.now(UTC), machines_last(shape, providers)
     gone = None if lasts is None else now - lasts
     known = [*_known_in_store(stored, gone, reruns=reruns)] if stored else []
-    is_takeover = bool(stored and any(one.lease or one.bill for one in stored.attempts))
+    is_takeover = bool(stored and any(attempt.lease or attempt.bill for attempt in stored.attempts))
     timeout = TAKEOVER_TIMEOUT if is_takeover else OFFERS_TIMEOUT
     is_over = stored is None or (stored.draining and not stored.attempts)
     spend = stored.spend(now, lasts) if stored and not is_over else None
@@ -145,8 +145,8 @@ def quote_change(cluster: Cluster, loaded: LoadedShape, shape: ClusterShape) -> 
         return None
     known = [*_known_in_state(cluster.internals.state())]
     needs, before = (
-        [*_needs_of(each, _rented(each, providers), known)]
-        for each in (replace(shape, groups=tuple(groups)), running)
+        [*_needs_of(version, _rented(version, providers), known)]
+        for version in (replace(shape, groups=tuple(groups)), running)
     )
     added = {need.group.group_id for need in needs if not any(_covers(b, need) for b in before)}
     added &= {need.group.group_id for need in needs if need.waiting}
@@ -191,27 +191,30 @@ def _as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
     as alive.
     """
     run_id = stored.shape.run_id
-    rented = {stored.spec_of(one).provider for one in stored.attempts if one.bill}
+    rented = {stored.spec_of(attempt).provider for attempt in stored.attempts if attempt.bill}
     begin = partial(begin_call, SHORT_TIMEOUT, "a provider", "list its machines")
     answers = {
-        one.kind: begin(partial(checked_listing, one, run_id))
-        for one in providers
-        if one.kind in rented and not stored.draining
+        provider.kind: begin(partial(checked_listing, provider, run_id))
+        for provider in providers
+        if provider.kind in rented and not stored.draining
     }
-    alive, keeping = {}, {one.attempt for one in stored.attempts if one.stopped_price is not None}
+    alive, keeping = (
+        {},
+        {attempt.attempt for attempt in stored.attempts if attempt.stopped_price is not None},
+    )
     for kind, answer in answers.items():
         with suppress(StartFailed):
             alive[kind] = {
-                one.identity
-                for one in answer()
-                if one.state is LeaseState.LIVE or one.identity.attempt in keeping
+                lease.identity
+                for lease in answer()
+                if lease.state is LeaseState.LIVE or lease.identity.attempt in keeping
             }
     attempts = (
-        one
-        if (listed := alive.get(stored.spec_of(one).provider)) is None
-        or AttemptIdentity(run_id, one.node, one.attempt) in listed
-        else replace(one, ending=True)
-        for one in stored.attempts
+        attempt
+        if (listed := alive.get(stored.spec_of(attempt).provider)) is None
+        or AttemptIdentity(run_id, attempt.node, attempt.attempt) in listed
+        else replace(attempt, ending=True)
+        for attempt in stored.attempts
     )
     return replace(stored, attempts=tuple(attempts))
 
@@ -222,14 +225,17 @@ def _known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> I
     A machine that was last seen before `gone` has destroyed itself.  With `reruns`, a failure is
     not final.
     """
-    for one in (*stored.attempts, *stored.resting) if not stored.draining else ():
-        result = one.life.result if one.life else None
+    for attempt in (*stored.attempts, *stored.resting) if not stored.draining else ():
+        result = attempt.life.result if attempt.life else None
         is_done = result is JobResult.SUCCEEDED or (result is not None and not reruns)
-        is_late = bool(gone and one.bill and one.bill.since < gone) and one.stopped_price is None
-        has_ended = one.ending or is_late
-        if is_done or (not has_ended and (one.lease or one.bill)):
-            price = one.bill.price if one.bill else None
-            yield _Known(stored.spec_of(one), price, is_done, _has_succeeded(one.life))
+        is_late = (
+            bool(gone and attempt.bill and attempt.bill.since < gone)
+            and attempt.stopped_price is None
+        )
+        has_ended = attempt.ending or is_late
+        if is_done or (not has_ended and (attempt.lease or attempt.bill)):
+            price = attempt.bill.price if attempt.bill else None
+            yield _Known(stored.spec_of(attempt), price, is_done, _has_succeeded(attempt.life))
 
 
 def _known_in_state(state: ClusterState) -> Iterator[_Known]:
@@ -249,29 +255,29 @@ def _needs_of(
     shape: ClusterShape, groups: Iterable[RunNodeGroupSpec], known: Sequence[_Known]
 ) -> Iterator[Need]:
     """Yield, for each group, which machines it keeps and which nodes need a new one."""
-    by_node, stopped = {one.spec.logical_node_id: one for one in known}, {*shape.stopped}
+    by_node, stopped = {node.spec.logical_node_id: node for node in known}, {*shape.stopped}
     for group in groups:
         kept, waiting = list[float | None](), list[str]()
         for spec in shape.specs_of(group):
-            one = by_node.get(spec.logical_node_id)
-            change = change_between(one.spec, spec) if one else SpecChange.NEW_MACHINE
+            node = by_node.get(spec.logical_node_id)
+            change = change_between(node.spec, spec) if node else SpecChange.NEW_MACHINE
             if spec.logical_node_id in stopped:
                 continue
-            if one and one.is_done and change in {SpecChange.NONE, SpecChange.IN_PLACE}:
+            if node and node.is_done and change in {SpecChange.NONE, SpecChange.IN_PLACE}:
                 continue
-            if one and one.has_succeeded and is_same_work(one.spec, spec):
+            if node and node.has_succeeded and is_same_work(node.spec, spec):
                 continue
-            if one and not one.is_done and change is not SpecChange.NEW_MACHINE:
-                kept.append(one.price)
+            if node and not node.is_done and change is not SpecChange.NEW_MACHINE:
+                kept.append(node.price)
             else:
                 waiting.append(spec.logical_node_id)
         if pool := group.pool:  # Its nodes have the machines, and each takes a task.
             has = ((by_node.get(spec.logical_node_id), spec) for spec in shape.specs_of(pool))
             prices = [
-                one.price
-                for one, spec in has
-                if one and not one.is_done
-                if change_between(one.spec, spec) is not SpecChange.NEW_MACHINE
+                node.price
+                for node, spec in has
+                if node and not node.is_done
+                if change_between(node.spec, spec) is not SpecChange.NEW_MACHINE
             ]
             kept, waiting = prices, waiting[max(0, len(prices) - len(kept)) :]
         yield Need(group, tuple(kept), tuple(waiting))
@@ -293,8 +299,8 @@ class _Bill:
         self._rows: Mapping[str, GroupOffers] = {}
         used = {need.group.provider for need in needs}
         self._credits = {
-            kind: begin_call(CREDIT_TIMEOUT, f"provider {kind}", "answer", one.credit)
-            for kind, one in by_kind(providers, lambda can: can.credit).items()
+            kind: begin_call(CREDIT_TIMEOUT, f"provider {kind}", "answer", account.credit)
+            for kind, account in by_kind(providers, lambda can: can.credit).items()
             if kind in used
         }
         if asked := [need.group.group_id for need in needs if need.machines]:
@@ -307,13 +313,14 @@ class _Bill:
             if need.group.group_id in self._rows or any(need.kept)
         }
         self._offers = {
-            name: sorted(row.offers, key=lambda one: one.rank) for name, row in self._rows.items()
+            name: sorted(row.offers, key=lambda offer: offer.rank)
+            for name, row in self._rows.items()
         }
         self._stages = [
             [self.needs[group.group_id] for group in stage if group.group_id in self.needs]
             for stage in at_the_same_time(loaded.shape.groups)
         ]
-        prices = [self._price([(need, need.machines) for need in one]) for one in self._stages]
+        prices = [self._price([(need, need.machines) for need in stage]) for stage in self._stages]
         self._wanted = None if None in prices else max(filter(None, prices), default=0.0)
         kept = sum(need.kept_price for need in self.needs.values())
         self._rate = self._wanted and max(kept, min(self._wanted, self._budget.per_hour or 1e18))
@@ -357,14 +364,17 @@ class _Bill:
             for need in (need for need in stage if need.machines):
                 name, lifecycle = need.group.group_id, lifecycle_of(need.group)
                 least = (need, need.machines) if lifecycle.together else (replace(need, kept=()), 1)
-                what = f"the gang {name}" if lifecycle.together else f"one machine of {name}"
+                subject = f"the gang {name}" if lifecycle.together else f"one machine of {name}"
                 price = self._price([least]) or 0
                 if price <= limit + ROUNDING and lifecycle.is_job and services:
-                    price, what = self._price([*services, least]) or 0, f"{what} with the services"
+                    price, subject = (
+                        self._price([*services, least]) or 0,
+                        f"{subject} with the services",
+                    )
                 if price > limit + ROUNDING:
                     above = f"more than budget.per_hour = {dollars(limit)}, so it can never start"
                     advice = "raise per_hour, or ask for fewer or cheaper machines"
-                    yield name, f"{what} costs {_per_hour(price)}, {above}; {advice}"
+                    yield name, f"{subject} costs {_per_hour(price)}, {above}; {advice}"
 
     def margin_too_long(self, spent: float) -> str | None:
         """Return a message if `budget.margin` is so long that the run would stop at once."""
@@ -405,7 +415,9 @@ class _Bill:
         if need.machines:
             price = estimates.per_hour_of([(need.group, need.machines)], self._offers)
             taken = estimates.chosen(self._offers.get(name, ()), need.machines)
-            named = (f"{one.machine} (spot)" if one.is_spot else one.machine for one, _ in taken)
+            named = (
+                f"{offer.machine} (spot)" if offer.is_spot else offer.machine for offer, _ in taken
+            )
             kinds = [*dict.fromkeys(named)]
             text = f"{name}: {counted(need.machines, 'new machine')} for {_per_hour(price)}"
             if len(need.waiting) > need.machines:
@@ -464,8 +476,10 @@ class _Bill:
             credit = None
             with suppress(StartFailed):
                 credit = answer()
-            own = ([(n, n.machines) for n in s if n.group.provider == name] for s in self._stages)
-            rate = max((self._price(one) or 0.0 for one in own), default=0.0)
+            stages = (
+                [(n, n.machines) for n in s if n.group.provider == name] for s in self._stages
+            )
+            rate = max((self._price(stage) or 0.0 for stage in stages), default=0.0)
             rate = min(rate, self._rate or rate)
             if credit is None or not rate or credit >= (wanted or CREDIT_HOURS_MIN * rate):
                 continue
@@ -495,13 +509,13 @@ class _Bill:
                 '  to keep the results of jobs, set unattended = "finish" at the top of the file'
             )
         fates = [_left_alone(need.group, providers) for need in needs]
-        if not any(one and one.lets_finish for one in fates):
+        if not any(fate and fate.lets_finish for fate in fates):
             text = f"{lead}, the machines destroy themselves within {span}{costs}"
             return [f"{text}, and outputs that were not fetched go with them", remedy]
         when = "when the budget is spent" if lasts == UNTIL_SPENT else f"after {span}"
         return [
             f"{lead}:",
-            *(f"  {line}" for one in zip(needs, fates, strict=True) for line in self._fate(*one)),
+            *(f"  {line}" for pair in zip(needs, fates, strict=True) for line in self._fate(*pair)),
             f"  a job that hangs ends {when}{costs}",
             *(() if self._finishes else [remedy]),
         ]

@@ -50,12 +50,12 @@ def upload_lines(groups: Sequence[RunNodeGroupSpec], shape: ClusterShape) -> dic
     """Map each group to lines that describe the files and variables sent to its machines."""
     until = time.monotonic() + COUNT_S
     counts = {
-        group.group_id: [(what, _Count(paths, until)) for what, paths in _sources(group, shape)]
+        group.group_id: [(label, _Count(paths, until)) for label, paths in _sources(group, shape)]
         for group in groups
     }
     return {
         group.group_id: [
-            *(f"uploads {what}: {count.words()}" for what, count in counts[group.group_id]),
+            *(f"uploads {label}: {count.words()}" for label, count in counts[group.group_id]),
             *(f"passes on the variables of {file}" for file in group.boot.env_file),
         ]
         for group in groups
@@ -77,4 +77,4 @@ def _of_copy(folder: str, left_out: Sequence[str]) -> Iterator[str]:
 
 def _of_input(source: str) -> Iterator[str]:
     yield (real := os.path.realpath(source))
-    yield from (found.path for _, found in named_inputs.content_of(real))
+    yield from (entry.path for _, entry in named_inputs.content_of(real))

@@ -81,7 +81,9 @@ class Alerts:
     ) -> Iterator[Alert]:
         """Yield all alerts that apply to the run now.  `blocked` says why nodes get no machines."""
         names = {node.node for node in status.nodes if node.state != "stopped" or node.result}
-        self._failures = {name: one for name, one in self._failures.items() if name in names}
+        self._failures = {
+            name: failures for name, failures in self._failures.items() if name in names
+        }
         failed = [job for job in jobs_of(status) if job.result == "failed"]
         # If only the removal of machines is left, the notification of the end follows at once.
         if failed and any(not job.result and job.state != "finishing" for job in jobs_of(status)):
@@ -116,18 +118,18 @@ class Alerts:
 
     def _crash_loop(self, status: RunStatus) -> Iterator[Alert]:
         looping = {
-            node.node: one
+            node.node: failures
             for node in status.nodes
-            if (one := self._failures.get(node.node))
+            if (failures := self._failures.get(node.node))
             and not (node.result or node.state == "finishing")
-            and one.count >= LOOP_FAILURES
-            and status.at - one.latest[0] <= LOOP_TIME
+            and failures.count >= LOOP_FAILURES
+            and status.at - failures.latest[0] <= LOOP_TIME
         }
         if looping:
             name, last = max(looping.items(), key=lambda item: item[1].latest[-1])
             head = f"{listed([*looping])} {'keeps' if len(looping) == 1 else 'keep'} failing"
             cause = f"{name}, failure {last.count}: {last.summary}"
-            counts = {node: one.in_loop for node, one in looping.items()}
+            counts = {node: failures.in_loop for node, failures in looping.items()}
             lines = head, cause, *_details(last.details, cause)
             yield Alert("crash_loop", lines, counts, (*looping,))
 
@@ -228,9 +230,9 @@ def machines_left(
     return Alert("machines_left", lines, {"end": 1}, left=tuple(left))
 
 
-def stopped(what: str, error: str | None = None) -> Alert:
+def stopped(headline: str, error: str | None = None) -> Alert:
     """Build the alert for a run that has ended without results to report."""
-    return Alert("stopped", (f"{what}: {error}" if error else what,), {what: 1})
+    return Alert("stopped", (f"{headline}: {error}" if error else headline,), {headline: 1})
 
 
 def _about(event: Event, nodes: Sequence[NodeView], *lines: str) -> Alert:
@@ -248,7 +250,9 @@ def _price(nodes: Sequence[NodeView]) -> str:
 
 
 def _silence(nodes: Sequence[NodeView]) -> str:
-    known = [one for node in nodes if node.usage and (one := node.usage.silent_for) is not None]
+    known = [
+        seconds for node in nodes if node.usage and (seconds := node.usage.silent_for) is not None
+    ]
     if len(known) < len(nodes):
         return ""
     return f", with no output for {format_duration(timedelta(seconds=min(known)))}"

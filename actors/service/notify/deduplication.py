@@ -54,8 +54,8 @@ class Deduplicator(Struct):
                     is_calm = gate.opens_at is None or now - gate.opens_at > LONGEST_PAUSE
                     gate.pause = FIRST_PAUSE if is_calm else min(2 * gate.pause, LONGEST_PAUSE)
                     gate.opens_at = now + gate.pause
-                held, gate.held = gate.held, 0
-                yield alert, {event: held} if held else {}
+                suppressed, gate.held = gate.held, 0
+                yield alert, {event: suppressed} if suppressed else {}
 
     def passed_last(self, alerts: Iterable[Alert]) -> Passed:
         """Yield the new alerts without rate limiting, for the end of a run or its jobs.
@@ -64,10 +64,10 @@ class Deduplicator(Struct):
         """
         for alert in alerts:
             if self._news(alert):
-                held = self.held
+                suppressed = self.held
                 for gate in self.gates.values():
                     gate.held = 0
-                yield alert, held
+                yield alert, suppressed
 
     @property
     def held(self) -> Held:

@@ -45,9 +45,11 @@ def name_of(target: NotifyTarget, file: LoadedShape) -> str:
     """Return a label for the target that reveals neither its URL nor its command."""
     if secret_references.is_read(target.url):
         return f"the webhook {target.url}"
-    keys = [one.key for one in file.notify]
-    place = f" of notify[{keys.index(target.key)}]" if len(keys) > 1 and target.key in keys else ""
-    return f"the {'webhook' if target.url else 'command'}{place}"
+    keys = [other.key for other in file.notify]
+    position = (
+        f" of notify[{keys.index(target.key)}]" if len(keys) > 1 and target.key in keys else ""
+    )
+    return f"the {'webhook' if target.url else 'command'}{position}"
 
 
 def masking(file: LoadedShape) -> Callable[[str], str]:
@@ -79,7 +81,7 @@ def deliver(
         target = _as_written(target, file.file)
         if target.url:
             given = url_of(file.file, target).encode() + b"\n" + body
-            code, said = _run(_POST, given, is_over, "/", {})
+            code, stderr = _run(_POST, given, is_over, "/", {})
         else:
             env = {
                 "CLUSTER_RECONCILER_EVENT": notification.event,
@@ -89,7 +91,7 @@ def deliver(
             run_in = partial(_run, words, body + b"\n", is_over, env=env)
             if not os.path.isdir(folder := os.path.dirname(os.path.abspath(file.file))):
                 return _run_elsewhere(run_in, folder)
-            code, said = run_in(folder)
+            code, stderr = run_in(folder)
     except ReferenceUnresolved as unresolved:
         return Failure(unresolved.reason)
     except (OSError, UnicodeError) as error:
@@ -99,7 +101,7 @@ def deliver(
     if code is None:
         late = "has not answered" if target.url else "was killed, because it had not ended"
         return Failure(f"it {late} within {format_duration(target.timeout)}", bool(target.url))
-    last = without_secrets(without_urls(masking(file)(said))).strip().rpartition("\n")[2]
+    last = without_secrets(without_urls(masking(file)(stderr))).strip().rpartition("\n")[2]
     if target.url and last:
         return Failure(last, code == os.EX_TEMPFAIL)
     ended = f"it exited with code {code}" if code > 0 else f"it was ended by signal {-code}"
@@ -114,9 +116,9 @@ def _as_written(target: NotifyTarget, file: str) -> NotifyTarget:
     if not target.is_hidden:
         return target
     loaded = load(file).loaded
-    for one in loaded.notify if loaded else ():
-        if one.key == target.key:
-            return one
+    for written in loaded.notify if loaded else ():
+        if written.key == target.key:
+            return written
     raise ReferenceUnresolved(f"a run stores no URL, and {file} no longer has this one")
 
 
@@ -142,7 +144,7 @@ def _run(
 
     Returns the exit code (None if it was killed) and the end of its stderr.
     """
-    said = b""
+    stderr = b""
     with (
         selectors.DefaultSelector() as pipes,
         subprocess.Popen(
@@ -167,7 +169,7 @@ def _run(
                 code = process.poll()
                 for key, _ in pipes.select(_LOOK_S if code is None else 0):
                     if key.fileobj is process.stderr:
-                        said = (said + (more := os.read(key.fd, 1 << 16)))[-_KEPT_BYTES:]
+                        stderr = (stderr + (more := os.read(key.fd, 1 << 16)))[-_KEPT_BYTES:]
                     else:
                         more = given = _unwritten(key.fd, given)
                     if not more:
@@ -178,7 +180,7 @@ def _run(
             if process.returncode is None:
                 with suppress(ProcessLookupError, PermissionError):
                     os.killpg(process.pid, signal.SIGKILL)
-    return code, said.decode(errors="replace")
+    return code, stderr.decode(errors="replace")
 
 
 def _unwritten(pipe: int, data: bytes) -> bytes:

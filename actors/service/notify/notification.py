@@ -74,15 +74,17 @@ def notification_of(
     alert: Alert,
     run: RunInfo,
     at: datetime,
-    held: Held | None = None,
+    suppressed: Held | None = None,
     mask: Callable[[str], str] = str,
 ) -> Notification:
     """Build the notification for an alert, using `mask` to hide secrets."""
     lines = [one_line(mask(line), 700) for line in alert.lines if line]
-    held = held or {}
-    if held:
-        what = ", ".join(counted(n, _OCCURRENCES.get(event, event)) for event, n in held.items())
-        lines.insert(1, f"not notified earlier, to limit repeats: {what}")
+    suppressed = suppressed or {}
+    if suppressed:
+        counts = ", ".join(
+            counted(n, _OCCURRENCES.get(event, event)) for event, n in suppressed.items()
+        )
+        lines.insert(1, f"not notified earlier, to limit repeats: {counts}")
     message = f"{printable(run.name)}: " + "\n".join(lines)
     return Notification(
         id=os.urandom(8).hex(),
@@ -98,8 +100,8 @@ def notification_of(
         failed=run.failed,
         outputs=tuple(map(printable, alert.outputs[:LISTED_MAX])),
         spend=run.spend,
-        left=tuple(one_line(mask(one)) for one in alert.left[:LISTED_MAX]),
-        held_back=sum(held.values()),
+        left=tuple(one_line(mask(machine)) for machine in alert.left[:LISTED_MAX]),
+        held_back=sum(suppressed.values()),
     )
 
 

@@ -149,8 +149,8 @@ class Notifier:
             self._deduplicator.forget("stopped")
             # Otherwise a block ends the run, and the notification of that end gives the cause.
             blocked = self._errors.why_stalled(seen) if desired.provisioning.goes_on else None
-            found = self._alerts.of_running(status, seen.stalled, blocked)
-            self._send(self._deduplicator.passed(found, status.at), status.run)
+            current_alerts = self._alerts.of_running(status, seen.stalled, blocked)
+            self._send(self._deduplicator.passed(current_alerts, status.at), status.run)
             self._send(self._deduplicator.passed_last(self._alerts.of_kept(status)), status.run)
 
     def _hear(self) -> None:
@@ -163,15 +163,15 @@ class Notifier:
                 if event.kind in {EventKind.SUCCEEDED, EventKind.GIVEN_UP}:
                     self._deduplicator.forget("succeeded", "failed")
 
-    def _send_last(self, found: Iterable[Alert], results: RunStatus | None) -> None:
+    def _send_last(self, last_alerts: Iterable[Alert], results: RunStatus | None) -> None:
         run = with_counts(results.run, results.nodes) if results else self._info()
         with self._lock:
-            self._send(self._deduplicator.passed_last(found), run)
+            self._send(self._deduplicator.passed_last(last_alerts), run)
 
     def _send(self, passed: Passed, run: RunInfo) -> None:
-        for alert, held in passed:
+        for alert, suppressed in passed:
             mask = masking(self._desired.file)
-            self.outbox.add(notification_of(alert, run, datetime.now(UTC), held, mask))
+            self.outbox.add(notification_of(alert, run, datetime.now(UTC), suppressed, mask))
         self._save()  # Before the delivery: a kill may then repeat one, but loses none.
         self.outbox.send()
 

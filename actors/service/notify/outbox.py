@@ -75,7 +75,7 @@ class Outbox:
         self.send()
         with self._lock:
             threads = [*self._threads.values()]
-        longest = max((one.timeout.total_seconds() for one in self._file.notify), default=0.0)
+        longest = max((target.timeout.total_seconds() for target in self._file.notify), default=0.0)
         deadline = monotonic() + (longest + END_S if seconds is None else seconds)
         try:
             for thread in threads:
@@ -89,8 +89,8 @@ class Outbox:
                 self._tell(target, late[0], Failure("the run has ended, and its time is up"))
 
     def _work(self, key: str) -> None:
-        while found := self._next(key):
-            target, notification = found
+        while delivery := self._next(key):
+            target, notification = delivery
             failure = self._tried(target, notification)
             if failure is not None and self._is_given_up.is_set():
                 return  # It stays stored for the next reconciler.
@@ -108,7 +108,7 @@ class Outbox:
                 self._waiting.pop(key, None)
                 del self._threads[key]
                 return None
-            target = next(one for one in self._file.notify if one.key == key)
+            target = next(target for target in self._file.notify if target.key == key)
             # The time at the end may not suffice for all, so what recurs comes last.
             return target, min(waiting, key=_recurs)
 
@@ -128,7 +128,7 @@ class Outbox:
     def _is_in_the_way(self, notification: Notification) -> bool:
         """Return whether retrying this recurring notification would delay the run's final ones."""
         with self._lock:
-            others = (one for waiting in self._waiting.values() for one in waiting)
+            others = (other for waiting in self._waiting.values() for other in waiting)
             return self._ends.is_set() and _recurs(notification) and not all(map(_recurs, others))
 
     def _tell(
@@ -137,7 +137,7 @@ class Outbox:
         name = name_of(target, self._file)
         missed = f"notify: {name} has not got the notification `{notification.event}`"
         with self._lock:
-            if any(one.key == target.key for one in self._file.notify):
+            if any(current.key == target.key for current in self._file.notify):
                 self._warn(target.key, f"{missed}: {failure.cause}" if failure else None)
 
 

@@ -159,7 +159,9 @@ def left_to_run(loaded: LoadedShape) -> int | None:
 
 def jobs_in(shape: ClusterShape) -> set[str]:
     """Return the names of all jobs in the shape."""
-    groups = (one for one in shape.groups if one.boot.lifecycle and one.boot.lifecycle.is_job)
+    groups = (
+        group for group in shape.groups if group.boot.lifecycle and group.boot.lifecycle.is_job
+    )
     return {node for group in groups for node in shape.tasks_of(group)}
 
 
@@ -198,12 +200,16 @@ def carry_over(
     }
     usable = done & {node for group in shape.groups for node in shape.tasks_of(group)}
     for group in shape.groups:
-        needed = (one for one in earlier if one.group in group.after and one.node in usable)
-        for one in needed if shape.tasks_of(group).keys() - done else ():
-            if one.outputs and not place_of(one):
+        needed = (
+            dependency
+            for dependency in earlier
+            if dependency.group in group.after and dependency.node in usable
+        )
+        for dependency in needed if shape.tasks_of(group).keys() - done else ():
+            if dependency.outputs and not place_of(dependency):
                 raise RequestRefused(
-                    f"--failed: {group.group_id} needs the outputs of {one.node}, but "
-                    f"what it fetched to {one.outputs} is gone; "
+                    f"--failed: {group.group_id} needs the outputs of {dependency.node}, but "
+                    f"what it fetched to {dependency.outputs} is gone; "
                     "put it back, or run all jobs without --failed"
                 )
     spent = results.run.spend.total if results.run.spend else 0.0
@@ -249,11 +255,13 @@ def _done(results: RunStatus, shape: ClusterShape) -> set[str]:
     had = {node.node for node in results.nodes if node.values}
     has = {name for name, row in values.items() if row}
     edited = set(map(group_of, had ^ has))
-    for name in TopologicalSorter({name: one.after for name, one in groups.items()}).static_order():
+    for name in TopologicalSorter(
+        {name: group.after for name, group in groups.items()}
+    ).static_order():
         group = groups[name]
         is_gang = group.boot.lifecycle is not None and group.boot.lifecycle.together
         needed = (*group.after, name) if is_gang else group.after
-        if any(one in edited or tasks[one].keys() - done for one in needed):
+        if any(dependency in edited or tasks[dependency].keys() - done for dependency in needed):
             done -= tasks[name].keys()
     return done
 
@@ -270,8 +278,8 @@ def _ended_runs(loaded: LoadedShape, folder: RunFolder) -> Iterator[RunFolder]:
         if id_of(past) == folder.path.name and (record := past.record()):
             is_named = bool(loaded.name) and loaded.name == record.name
             # An archived record has no `files`.
-            is_its = is_named or full_name(loaded.file) in {record.file, record.first_file}
-            if is_its and not run_identity.is_of_another_project(loaded.file, past):
+            is_of_file = is_named or full_name(loaded.file) in {record.file, record.first_file}
+            if is_of_file and not run_identity.is_of_another_project(loaded.file, past):
                 yield past
 
 
@@ -289,7 +297,7 @@ def finish_down(
     say("`down` was begun for this run; it is finished first, then the run starts anew")
     folder.mark_told()
     retry_timeout = timedelta(seconds=RETRY_TIMEOUT_S) if _retrying(folder) else None
-    limit = min((one for one in (retry_timeout, timeout) if one is not None), default=None)
+    limit = min((span for span in (retry_timeout, timeout) if span is not None), default=None)
     run, began = Connection(folder, None), time.monotonic()
     with folder.hurried():
         # This start replaces a retrying reconciler itself, because its file may have the fix.

@@ -51,7 +51,7 @@ def restore_results(folder: RunFolder, shape: ClusterShape, say: Callable[[str],
     if shape.rows and loss:
         base = replace(base, shape=with_rows_of(folder.last_status(), base.shape))
     lost = _lacking(base, _successes(events))
-    if not loss and any(one.is_destroyed for one in lost.values()):
+    if not loss and any(success.is_destroyed for success in lost.values()):
         loss = f"{store.path} is older than the run's events"
     if loss and lost:
         with suppress(OSError):  # The cluster reports both the loss and the disk error.
@@ -61,43 +61,44 @@ def restore_results(folder: RunFolder, shape: ClusterShape, say: Callable[[str],
             store.write(_with(base, lost, folder))
             say(warning_of(loss))
             say(f"the events prove the success of {counted(len(lost), 'more job')}")
-    elif loss and stored is None and not is_refused and any(one.attempt for one in events):
+    elif loss and stored is None and not is_refused and any(event.attempt for event in events):
         say(warning_of(loss))  # The cluster cannot tell this from a first start.
 
 
 def _successes(events: Iterable[RunEvent]) -> dict[str, _Success]:
     """Return the job successes in the events that no later event has invalidated, by node."""
-    found: dict[str, _Success] = {}
+    successes: dict[str, _Success] = {}
     for event in events:
         if event.kind in {EventKind.GENERATION, EventKind.DROPPED}:
-            found.clear()  # The jobs may have been changed, or asked to run again.
+            successes.clear()  # The jobs may have been changed, or asked to run again.
         elif event.node is None or event.attempt is None:
             continue
         elif event.kind == EventKind.SUCCEEDED:
-            found[event.node] = _Success(event.attempt)
-        elif (one := found.get(event.node)) is None:
+            successes[event.node] = _Success(event.attempt)
+        elif (success := successes.get(event.node)) is None:
             continue
         elif event.kind in _UNDOING or event.step == Step.OUTPUTS_LOST:
-            del found[event.node]
+            del successes[event.node]
         else:
-            one.is_fetched |= event.kind == EventKind.FETCHED
-            one.is_destroyed |= event.kind == EventKind.DESTROYED
-    return found
+            success.is_fetched |= event.kind == EventKind.FETCHED
+            success.is_destroyed |= event.kind == EventKind.DESTROYED
+    return successes
 
 
 def _lacking(stored: Stored, successes: dict[str, _Success]) -> dict[str, _Success]:
     """Return the successes that the store lacks, except where outputs may be unfetched."""
-    known: dict[str, int] = {one.node: one.attempt for one in stored.resting}
+    known: dict[str, int] = {entry.node: entry.attempt for entry in stored.resting}
     known |= {
-        one.node: one.attempt - (not (one.life and one.life.result)) for one in stored.attempts
+        entry.node: entry.attempt - (not (entry.life and entry.life.result))
+        for entry in stored.attempts
     }
     specs = {str(node): spec for node, spec in stored.shape.expand().items()} if successes else {}
     return {
-        node: one
-        for node, one in successes.items()
-        if one.attempt > known.get(node, 0) and node in specs
+        node: success
+        for node, success in successes.items()
+        if success.attempt > known.get(node, 0) and node in specs
         if (lifecycle := specs[node].boot.lifecycle) and lifecycle.is_job
-        if one.is_destroyed or one.is_fetched or not lifecycle.outputs
+        if success.is_destroyed or success.is_fetched or not lifecycle.outputs
     }
 
 
@@ -107,26 +108,26 @@ def _with(stored: Stored, lost: dict[str, _Success], folder: RunFolder) -> Store
     outputs_to = {group.group: group.outputs_to for group in status.groups}
     values = {node.node: node.values for node in status.nodes}
 
-    def job(node: str, one: _Success) -> EarlierJob:
-        root = one.is_fetched and outputs_to.get(node.rpartition("-")[0])
+    def job(node: str, success: _Success) -> EarlierJob:
+        root = success.is_fetched and outputs_to.get(node.rpartition("-")[0])
         outputs = f"{root}/{folder_name(node)}" if root else ""
-        return EarlierJob(one.attempt, True, None, outputs, values=values.get(node, {}))
+        return EarlierJob(success.attempt, True, None, outputs, values=values.get(node, {}))
 
-    jobs = {node: job(node, one) for node, one in lost.items()}
-    found, shift = continued(stored.shape, jobs, datetime.now(UTC)), max(stored.specs, default=0)
-    done = {one.node: replace(one, spec=one.spec + shift) for one in found.resting}
-    resting = [one for one in stored.resting if one.node not in done]
+    jobs = {node: job(node, success) for node, success in lost.items()}
+    rebuilt, shift = continued(stored.shape, jobs, datetime.now(UTC)), max(stored.specs, default=0)
+    done = {entry.node: replace(entry, spec=entry.spec + shift) for entry in rebuilt.resting}
+    resting = [entry for entry in stored.resting if entry.node not in done]
     # An attempt keeps its lease and its bill until its machine is known to be gone.
     attempts = tuple(
-        replace(one, life=done.pop(one.node).life, ending=True)
-        if one.node in done and one.attempt == done[one.node].attempt
-        else one
-        for one in stored.attempts
+        replace(entry, life=done.pop(entry.node).life, ending=True)
+        if entry.node in done and entry.attempt == done[entry.node].attempt
+        else entry
+        for entry in stored.attempts
     )
     return replace(
         stored,
         attempts=attempts,
         resting=(*resting, *done.values()),
-        specs=stored.specs | {key + shift: spec for key, spec in found.specs.items()},
-        next_attempt=max(stored.next_attempt, found.next_attempt + RESERVED_IDS),
+        specs=stored.specs | {key + shift: spec for key, spec in rebuilt.specs.items()},
+        next_attempt=max(stored.next_attempt, rebuilt.next_attempt + RESERVED_IDS),
     )

@@ -32,13 +32,13 @@ def folder_of(loaded: LoadedShape) -> RunFolder:
     """Return the folder of this file's run, which may not exist yet.  Raises ProviderError."""
     run_id, places, file = loaded.shape.run_id, places_of(loaded), full_name(loaded.file)
     stored = [(f, r) for f in run_folders() if (r := f.record()) and r.run_id == run_id]
-    found = [folder for folder, record in stored if {*places} & {*record.places}]
-    found += [f for f, r in stored if (r.background or r.leaves_nodes) and file in r.files]
+    matches = [folder for folder, record in stored if {*places} & {*record.places}]
+    matches += [f for f, r in stored if (r.background or r.leaves_nodes) and file in r.files]
     # The places of a newer record are not known, so they may be the same.
     unread = (folder for folder in folders_with_id(run_id) if not folder.record())
-    found += [folder for folder in unread if folder.why_too_new()]
+    matches += [folder for folder in unread if folder.why_too_new()]
     key = sha256(ascii(places).encode()).hexdigest()[:6]
-    return found[0] if found else RunFolder(runs_dir() / f"{run_id}-{key}")
+    return matches[0] if matches else RunFolder(runs_dir() / f"{run_id}-{key}")
 
 
 def _stored_run_of(file: str) -> RunFolder | None:
@@ -60,15 +60,15 @@ def may_be_up_here() -> bool:
 
 def run_to_apply(file: str) -> RunFolder:
     """Return the run that `apply FILE` changes when no run is named.  Raises RequestRefused."""
-    own = _stored_run_of(file)
-    folder = own or selection.find_run(None)
+    file_run = _stored_run_of(file)
+    folder = file_run or selection.find_run(None)
     if not is_of_another_project(file, folder, applies=True):
         return folder
-    if own is not None:
+    if file_run is not None:
         raise RequestRefused(selection.belongs_elsewhere(folder, file))
     faults = "\n".join(map(str, load(file).faults))
     cause = f"{file} is not up; `up -d {shlex.quote(file)}` starts it"
-    past = (one for one in ended_runs() if Path(full_name(file)) in one.origin().files)
+    past = (run for run in ended_runs() if Path(full_name(file)) in run.origin().files)
     if (last := next(past, None)) and (way := selection.way_to_continue(last)):
         cause += f"\na plain `up` runs all jobs anew; {way}"
     raise RequestRefused(faults or cause)
@@ -87,7 +87,7 @@ def is_of_another_project(file: str, folder: RunFolder, *, applies: bool = False
     to `apply`, so it need not be in the same directory as the run's own file.
     """
     origin, path = folder.origin(), Path(full_name(file))
-    parents = {each.parent for each in origin.files}
+    parents = {run_file.parent for run_file in origin.files}
     if not origin.own_file or path.parent in parents:
         return False
     if not origin.owner and os.path.islink(os.path.dirname(os.path.abspath(file))):
@@ -105,12 +105,12 @@ def is_of_another_project(file: str, folder: RunFolder, *, applies: bool = False
 def earlier_names(loaded: LoadedShape) -> list[str]:
     """Return a warning for each run of this file that is up under another `name` or `run_id`."""
     path = Path(full_name(loaded.file))
-    own = (folder for folder in run_folders() if path in folder.origin().files)
+    file_runs = (folder for folder in run_folders() if path in folder.origin().files)
     return [
         f"this file is also up as run {run.name}, whose nodes stay: another `name`, `run_id` or "
         f"`owner` makes another run; {selection.hint(folder, 'down', anywhere=True)} ends the "
         "earlier one"
-        for folder in own
+        for folder in file_runs
         if (run := folder.info()).run_id != loaded.shape.run_id
     ]
 
@@ -127,8 +127,10 @@ def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) 
             raise RequestRefused(selection.id_taken(other, "give this file a `name` of its own"))
     if named is not None:
         if named != loaded.name and not selection.is_called(folder, named):
-            own = loaded.name or loaded.shape.run_id
-            raise RequestRefused(f"{loaded.file} describes run {own}, not {named}; check `--run`")
+            declared = loaded.name or loaded.shape.run_id
+            raise RequestRefused(
+                f"{loaded.file} describes run {declared}, not {named}; check `--run`"
+            )
         return
     record = folder.record()
     is_kept = folder.pid() is not None and not folder.is_held

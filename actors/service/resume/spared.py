@@ -72,9 +72,11 @@ def _same_work(earlier: RunStatus, shape: ClusterShape, taken: set[_Task]) -> li
     its group's `count` is unchanged.
     """
     groups = {group.group_id: group for group in shape.groups}
-    found: list[NodeView] = []
+    reusable: list[NodeView] = []
     whole: set[str] = set()
-    for name in TopologicalSorter({name: one.after for name, one in groups.items()}).static_order():
+    for name in TopologicalSorter(
+        {name: group.after for name, group in groups.items()}
+    ).static_order():
         group, jobs = groups[name], [job for job in jobs_of(earlier) if job.group == name]
         wanted = {_task_of(node, name, row) for node, row in shape.tasks_of(group).items()}
         is_alike = wanted == {*map(_task, jobs)}
@@ -90,8 +92,8 @@ def _same_work(earlier: RunStatus, shape: ClusterShape, taken: set[_Task]) -> li
         if is_alike and same == jobs:
             whole.add(name)
         if name in whole or not (group.boot.lifecycle and group.boot.lifecycle.together):
-            found += (job for job in same if _task(job) in wanted)
-    return found
+            reusable += (job for job in same if _task(job) in wanted)
+    return reusable
 
 
 def _version(group: RunNodeGroupSpec, shape: ClusterShape) -> tuple[str | None, str] | None:
@@ -112,7 +114,7 @@ def _version(group: RunNodeGroupSpec, shape: ClusterShape) -> tuple[str | None, 
 
 
 def _claims(jobs: Iterable[NodeView]) -> set[_Task]:
-    return {one for job in jobs for one in (job.node, _task(job))}
+    return {key for job in jobs for key in (job.node, _task(job))}
 
 
 def _task(job: NodeView) -> _Task:

@@ -125,7 +125,7 @@ class StoredRun:
             say(f"{self.folder.path}/run.json cannot be read; it is written anew from the file")
         if record and record.owner and projects.changes_hands(Path(record.owner), Path(given.file)):
             # The run returns to this file, so what was applied elsewhere does not hold.
-            others = {name: each for name, each in record.files.items() if name != given.file}
+            others = {name: content for name, content in record.files.items() if name != given.file}
             record = replace(record, files=others)
         has_nodes = record is not None and (record.leaves_nodes or record.background)
         if record is not None and not has_nodes and run_identity.is_foreign(given, record):
@@ -138,12 +138,14 @@ class StoredRun:
             restore_results(self.folder, (last or file).shape, say)
         if record is not None:
             start = _with_earlier_providers(start, record, stored)
-        start = replace(start, providers={k: one.pinning() for k, one in start.providers.items()})
+        start = replace(
+            start, providers={k: entry.pinning() for k, entry in start.providers.items()}
+        )
         for name in sorted(start.providers.keys() - file.providers.keys()):
             say(f"provider {name} is not in the file, and is still needed to end its machines")
         default = _background_unattended(start) if background else timedelta(0)
         times = unattended, file.unattended, default
-        limit = next(each for each in times if isinstance(each, timedelta))
+        limit = next(span for span in times if isinstance(span, timedelta))
         finishes = file.finishes_jobs if unattended is None else unattended == FINISH
         if record is not None and not finishes:
             _tell_of_shorter_time(record, limit, say)
@@ -157,7 +159,7 @@ class StoredRun:
             limit.total_seconds(),
             datetime.now(UTC),
             run_identity.places_of(start),
-            {each.file: run_identity.plain(each) for each in (given, file)},
+            {loaded.file: run_identity.plain(loaded) for loaded in (given, file)},
             run_identity.plain(start.providers),
             run_identity.engine_variables(),
             directory=self._directory(given.file),
@@ -229,7 +231,7 @@ class StoredRun:
         file = run_identity.settled(file)
         if file.file == self._given.file:
             self._given = file
-        files = {each.file: run_identity.plain(each) for each in (self._given, file)}
+        files = {loaded.file: run_identity.plain(loaded) for loaded in (self._given, file)}
         providers = self.record.providers if self.record else {}
         if self.record and (started := run_identity.as_started(self.record)):
             providers = run_identity.plain(following(started, file).providers)
@@ -314,7 +316,7 @@ def _version_for(*states: Stored | None) -> int:
     """Return the version for `run.json`: 2 if release 0.2.0 cannot read any one of these,
     else 1.
     """
-    return min(2, max(version_of(one) for one in states if one))
+    return min(2, max(version_of(state) for state in states if state))
 
 
 def _background_unattended(loaded: LoadedShape) -> timedelta:
@@ -323,9 +325,15 @@ def _background_unattended(loaded: LoadedShape) -> timedelta:
     Jobs on rented machines are ignored.  They get their time limit anyway, and the machine would
     then bill idly for as long again.
     """
-    own = {name for name, entry in loaded.providers.items() if not kind_of(entry.kind).rents}
-    lifecycles = (group.boot.lifecycle for group in loaded.shape.groups if group.provider in own)
-    limits = (one.time_limit for one in lifecycles if one and one.is_job and one.time_limit)
+    unrented = {name for name, entry in loaded.providers.items() if not kind_of(entry.kind).rents}
+    lifecycles = (
+        group.boot.lifecycle for group in loaded.shape.groups if group.provider in unrented
+    )
+    limits = (
+        lifecycle.time_limit
+        for lifecycle in lifecycles
+        if lifecycle and lifecycle.is_job and lifecycle.time_limit
+    )
     return max([BACKGROUND_UNATTENDED, *limits])
 
 
@@ -354,7 +362,7 @@ def _resumed(
 
 def _as_shown(shape: ClusterShape, status: RunStatus) -> ClusterShape:
     """Return the shape with the counts, matrix rows and stopped nodes from this status."""
-    shape = with_counts(shape, {each.group: each.count for each in status.groups})
+    shape = with_counts(shape, {group.group: group.count for group in status.groups})
     shape = with_rows_of(status, shape)
     stopped = tuple(node.node for node in status.nodes if node.state == "stopped")
     return replace(shape, stopped=stopped).canonical()
@@ -365,8 +373,12 @@ def _refuse_without_secrets(start: LoadedShape, stored: Stored) -> None:
 
     Without them the node cannot be reattached, and would stop.
     """
-    attempts = (each for each in stored.attempts if each.ready or (each.life and each.life.runs))
-    running = {stored.specs[each.spec].group_id for each in attempts}
+    attempts = (
+        attempt
+        for attempt in stored.attempts
+        if attempt.ready or (attempt.life and attempt.life.runs)
+    )
+    running = {stored.specs[attempt.spec].group_id for attempt in attempts}
     for group in (group for group in start.shape.groups if group.group_id in running):
         try:
             secret_references.resolve_env(group.boot.env, group.boot.env_file)
@@ -386,8 +398,10 @@ def _with_earlier_providers(
         return start
     used = holding = {*earlier.providers}
     if stored is not None:
-        used = {stored.specs[each.spec].provider for each in stored.attempts}
-        holding = {stored.specs[each.spec].provider for each in stored.attempts if each.lease}
+        used = {stored.specs[attempt.spec].provider for attempt in stored.attempts}
+        holding = {
+            stored.specs[attempt.spec].provider for attempt in stored.attempts if attempt.lease
+        }
     if holding and stored is not None and start.owner != earlier.owner:
         raise _hidden("owner has changed")
     places, needed, providers = run_identity.places_of(start), {}, dict(start.providers)

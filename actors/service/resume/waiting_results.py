@@ -28,14 +28,14 @@ def with_waiting_results(folder: RunFolder, status: RunStatus) -> RunStatus:
         warning = f"the results on the shared disk cannot be read: {error}"
         return replace(status, warnings=(*status.warnings, warning))
     nodes = tuple(
-        _with_end(one, ends[one.node]) if one.node in ends else one for one in status.nodes
+        _with_end(node, ends[node.node]) if node.node in ends else node for node in status.nodes
     )
-    good = [one.node for one in nodes if one.node in ends and ends[one.node].is_success]
-    bad = [one.node for one in nodes if one.node in ends and not ends[one.node].is_success]
-    told = (
+    good = [node.node for node in nodes if node.node in ends and ends[node.node].is_success]
+    bad = [node.node for node in nodes if node.node in ends and not ends[node.node].is_success]
+    outcomes = (
         f"{word}: {some(names)}" for word, names in (("succeeded", good), ("failed", bad)) if names
     )
-    news = [f"results that wait on the shared disk, {text}" for text in told]
+    news = [f"results that wait on the shared disk, {text}" for text in outcomes]
     return replace(status, nodes=nodes, warnings=(*status.warnings, *news))
 
 
@@ -45,21 +45,21 @@ def _ends(folder: RunFolder) -> Iterator[tuple[str, LifeEnd]]:
         return
     for name in loaded.providers:
         lives = {
-            AttemptIdentity(stored.shape.run_id, one.node, one.attempt): (
-                one.lease,
-                one.life.number,
+            AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt): (
+                entry.lease,
+                entry.life.number,
             )
-            for one in stored.attempts
-            if one.lease and one.lease.metadata.is_free and one.life and one.life.runs
-            if (spec := stored.spec_of(one)).provider == name and not is_pooled(spec)
-            if spec.boot.lifecycle and spec.boot.lifecycle.is_job and not one.life.is_setup
+            for entry in stored.attempts
+            if entry.lease and entry.lease.metadata.is_free and entry.life and entry.life.runs
+            if (spec := stored.spec_of(entry)).provider == name and not is_pooled(spec)
+            if spec.boot.lifecycle and spec.boot.lifecycle.is_job and not entry.life.is_setup
         }
         if not lives:
             continue
         with closing(loaded.make_provider(name)) as provider:
             if (reader := Capabilities.of(provider).ends) is not None:
-                found = reader.read_ends({who: lease for who, (lease, _) in lives.items()})
-                yield from ((n.node, end) for n, end in found.items() if end.life == lives[n][1])
+                ends = reader.read_ends({identity: lease for identity, (lease, _) in lives.items()})
+                yield from ((n.node, end) for n, end in ends.items() if end.life == lives[n][1])
 
 
 def _with_end(node: NodeView, end: LifeEnd) -> NodeView:
