@@ -1,4 +1,6 @@
-"""The pure part: it takes the state and returns a plan.  No clock, random, I/O, log or thread.
+"""Decides the next steps of a cluster: takes its state and returns a plan.
+
+This package uses no clock, random source, I/O, log or thread.
 
 A rule that is marked ‡ was checked against its alternative in a search; see docs/design.md.
 The function `observe` hides the submodule of that name.

@@ -1,4 +1,4 @@
-"""What each machine costs, and the sums for the whole run.  Amounts are US dollars.
+"""Tracks what each machine costs, and the sums for the whole run.  Amounts are US dollars.
 
 See "Money" in docs/design.md.
 """
@@ -12,16 +12,16 @@ from cluster_reconciler.messages import NodeGroupId
 
 HOUR = timedelta(hours=1)
 MICRO = 1_000_000
-"""Sums of prices are whole millionths, so that adding and subtracting leaves no rest."""
+"""Millionths per dollar.  Prices are summed as whole millionths to avoid rounding errors."""
 
 
 def micros(price: float) -> int:
-    """A price in millionths of a dollar."""
+    """Convert a price in dollars to millionths of a dollar."""
     return round(price * MICRO)
 
 
 def hours_between(start: datetime, end: datetime) -> float:
-    """0 if the end is not after the start."""
+    """Return the hours from `start` to `end`, or 0 if the end is not after the start."""
     return max(0.0, (end - start) / HOUR)
 
 
@@ -30,44 +30,57 @@ class Quote(Struct, frozen=True, gc=False):
 
     price: float
     until: datetime
-    """Then the provider is asked again, because the price may have fallen."""
+    """When the quote expires and the provider is asked again, as the price may have fallen."""
 
 
 class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     """The costs of a machine that exists or may exist."""
 
     price: float
-    """Per hour while it runs.  This counts against `per_hour`."""
+    """The hourly price of the running machine, which counts against the budget's `per_hour`."""
     rate: float
-    """Per hour at present."""
+    """The machine's current hourly cost, which is lower than `price` while it is stopped."""
     since: datetime
     before: float = 0.0
-    """What it had cost at `since`."""
+    """The machine's total cost up to the time `since`."""
     is_certain: bool = False
-    """False while its create is in flight or in doubt.  If that made nothing, it costs nothing."""
+    """Whether the machine is known to exist.
+
+    This is False while the create is in flight or its outcome is unknown.  If the create turns out
+    to have made nothing, the bill is dropped.
+    """
     fetch_s: int = 0
-    """See `RateObserved`."""
+    """The estimated number of seconds needed to fetch the machine's outputs."""
     doubt: float = 0.0
-    """The part of its cost for time in which it may have been stopped, until it has told."""
+    """The unconfirmed part of the cost, for time in which the machine may have been stopped.
+
+    It is cleared when the machine reports how long it has run.
+    """
 
     def doubted(self, amount: float) -> "Bill":
-        """With so much more `doubt`."""
+        """Return the bill with `amount` added to the unconfirmed part of its cost."""
         return replace(self, doubt=self.doubt + amount) if amount else self
 
     def cost(self, now: datetime) -> float:
-        """So far."""
+        """Return what the machine has cost up to `now`."""
         return self.before + self.rate * hours_between(self.since, now)
 
     def at_rate(self, rate: float, now: datetime, unseen: timedelta = timedelta(0)) -> "Bill":
-        """With another rate from now on.  Time that nobody has watched costs the full price."""
+        """Return the bill with a new hourly rate from `now` on.
+
+        `unseen` is additional time in which the machine was not observed.  It costs the full price.
+        """
         before = self.cost(now) + self.price * (unseen / HOUR)
         return replace(self, price=max(self.price, rate), rate=rate, since=now, before=before)
 
     def after_absence(
         self, now: datetime, lasts: timedelta | None, then: float = 0.0, *, keeps_rate: bool = False
     ) -> "Bill":
-        """Nobody has watched the machine since `since`.  `lasts`: it has ended within this time, or
-        has stopped, and costs `then` per hour."""
+        """Return the bill with a charge for the time in which no reconciler was running.
+
+        That time began at `since`.  If `lasts` is given, the machine ended or stopped within that
+        duration, and has cost `then` per hour afterwards.
+        """
         away = hours_between(self.since, now)
         hours = away if lasts is None else min(away, lasts / HOUR)
         rate = self.rate if keeps_rate else self.price
@@ -77,50 +90,53 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class Share(Struct, frozen=True, gc=False):
-    """The bills of one group."""
+    """The number of billed machines in one group, and the sum of their prices."""
 
     machines: int = 0
     prices: int = 0
-    """In millionths."""
+    """The sum of the machines' hourly prices, in millionths of a dollar."""
 
 
 class Stop(Struct, frozen=True, gc=False):
-    """The budget's `total` was nearly reached."""
+    """Records when a run began to stop because it had nearly spent the budget's `total`."""
 
     at: datetime
     margin: timedelta
-    """The time that it has left for stopping and fetching."""
+    """The time that the run has from `at` on to stop its commands and fetch their outputs."""
 
 
 class Account(Struct, frozen=True, gc=False):
-    """The sums of all bills.  Each change of a bill updates them, so a pass need not add."""
+    """The running totals of all machines' bills, updated whenever a bill changes."""
 
     closed: float = 0.0
     """The costs of the machines that are gone."""
     open: float = 0.0
-    """The costs of the others, at the moment `at`."""
+    """The costs of the machines that still exist, as of the time `at`."""
     at: datetime | None = None
     rate: int = 0
-    """This and `prices` are in millionths."""
+    """The sum of the current hourly rates.  Like `prices`, it is in millionths of a dollar."""
     prices: int = 0
     groups: dict[NodeGroupId, Share] = {}
     stop: Stop | None = None
     used_up: float = 0.0
-    """The `total` that has ended the run, also under an earlier process.  Only a higher one lets it
-    go on."""
+    """The budget `total` that has stopped the run, possibly under an earlier reconciler.
+
+    The run can continue only with a higher total.
+    """
     fetch_s: int = 0
-    """Of all bills, because their fetches share this computer's link."""
+    """The seconds needed to fetch all outputs.  It is a sum, as fetches share one network link."""
     doubt: float = 0.0
-    """That of all bills, while it decides whether `total` is reached; see `with_doubt`."""
+    """The sum of all unconfirmed costs, set only while the estimate would stop the run."""
 
     def spent(self, now: datetime) -> float:
-        """The estimate."""
+        """Return the estimated cost of the run up to `now`."""
         return self.closed + self.open + self.rate / MICRO * hours_between(self.at or now, now)
 
     def changed(
         self, group: NodeGroupId, old: Bill | None, new: Bill | None, now: datetime
     ) -> "Account":
-        """After a node of this group has got, changed or lost its bill."""
+        """Return the account after a node's bill has changed from `old` to `new` (None:
+        no bill)."""
         share, closed = self.groups.get(group, Share()), self.closed
         running, rate, prices = self.spent(now) - closed, self.rate, self.prices
         for sign, bill in (-1, old), (1, new):

@@ -1,4 +1,4 @@
-"""The rules for a node that names other nodes in its `env`.  They apply after the table.
+"""Adjusts the decisions of `node.py` for nodes whose `env` needs the addresses of other nodes.
 
 - A node is replaced when an address that it was given has changed, because the environment of a
   running command cannot change.  That is no failure, and needs no slot for a repair.
@@ -27,7 +27,7 @@ from cluster_reconciler.messages.addresses import LOOPBACK, Addresses, Reference
 
 
 def host_of(record: NodeRecord) -> str:
-    """Where other nodes reach this one."""
+    """Return the host name or IP address at which other nodes reach this node."""
     assert record.lease is not None, f"{record.logical_node_id}: an address needs a lease"
     assert record.connection is not None, f"{record.logical_node_id}: an address needs an endpoint"
     if isinstance(record.connection, LocalEndpoint):
@@ -36,7 +36,7 @@ def host_of(record: NodeRecord) -> str:
 
 
 def value_for(reference: str, record: NodeRecord) -> str:
-    """What replaces an `address:` value that names this node."""
+    """Return the node's host, or `host:port`, to fill in for an `address:` reference."""
     host, port = host_of(record), named_port(reference)
     if port is None:
         return host
@@ -47,16 +47,20 @@ def value_for(reference: str, record: NodeRecord) -> str:
 def addresses_for(
     spec: LogicalNodeSpec, references: References, observed: ClusterState
 ) -> Addresses:
-    """For a node whose named nodes all have an endpoint."""
+    """Resolve the `address:` values in a spec's `env`.  The referenced nodes need endpoints."""
     env, nodes = spec.boot.env, observed.nodes
     return tuple((name, value_for(env[name], nodes[named].record)) for name, named in references)
 
 
 def address_of(named: LogicalNodeId, observed: ClusterState, desired: ExpandedShape) -> str | None:
-    """The node's host if it is ready with its desired spec, or waits for its turn to get it.
-    If an old spec did not count, two nodes could wait for each other during a rolling update.
-    `incremental.py` watches only this.  Its ports change only with its machine, and in between it
-    is not ready."""
+    """Return a node's host, or None if the node is not ready or is about to be replaced.
+
+    A node with an old spec counts while it waits for its turn in a rolling update, because two
+    nodes could otherwise wait for each other.
+
+    `incremental.py` watches only the host.  A node's ports change only with its machine, and the
+    node is not ready in between.
+    """
     node = observed.nodes.get(named)
     if node is None or not node.record.ready or (spec := desired.nodes.get(named)) is None:
         return None
@@ -67,7 +71,7 @@ def address_of(named: LogicalNodeId, observed: ClusterState, desired: ExpandedSh
 def decide_with_addresses(
     node: ManagedNode, observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> NodeDecision:
-    """The node's next step: that of the table, unless a node that it names changes it."""
+    """Decide a node's next step, taking into account the nodes whose addresses it needs."""
     record = node.record
     if reason := why_replaced(node, observed, desired):
         return NodeDecision(BeginDelete(record.logical_node_id, node.attempt, reason))
@@ -86,13 +90,13 @@ def decide_with_addresses(
 def awaited(
     node: ManagedNode, observed: ClusterState, desired: ExpandedShape
 ) -> list[LogicalNodeId]:
-    """Sorted: the nodes that must become ready before this one takes its next step."""
+    """Return the sorted ids of the nodes that must become ready before this node can go on."""
     others = {named for _, named in _needed(node, desired)} - {node.record.logical_node_id}
     return sorted(named for named in others if address_of(named, observed, desired) is None)
 
 
 def why_replaced(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> str:
-    """Why the attempt ends now because of a node that it names; empty if it does not."""
+    """Return why the node must restart because of a node whose address it uses, or else ""."""
     if not node.addresses:
         return ""
     addresses = dict(node.addresses)
@@ -111,15 +115,18 @@ def why_replaced(node: ManagedNode, observed: ClusterState, desired: ExpandedSha
 
 
 def _references(node: ManagedNode, desired: ExpandedShape) -> References:
-    """Empty for an attempt that is being deleted, or that the shape ends."""
+    """Return the node's address references, or none if it is being deleted or replaced."""
     record = node.record
     stays = node.intent is ACTIVE and record.desired == desired.nodes.get(record.logical_node_id)
     return desired.references.get(record.group_id, ()) if stays else ()
 
 
 def _needed(node: ManagedNode, desired: ExpandedShape) -> References:
-    """The references, if the next step is a new machine or the first start.  A machine that may
-    exist is looked for without them."""
+    """Return the address references that must be resolved before the node's next step.
+
+    Only a new machine and the first start need them.  The search for a machine that may already
+    exist does not.
+    """
     if node.pending is not None or node.addresses or steps.has_failed(node):
         return ()
     starts = node.record.connection is not None and node.record.bootstrap is None

@@ -24,12 +24,15 @@ from cluster_reconciler.messages.boot import (
 )
 
 IN_QUEUE = timedelta(days=3650)
-"""A life that has begun in a queue waits there for as long as its provider says."""
+"""The practically unlimited start time granted to a command that waits in a provider's queue."""
 _VERIFIED = frozenset({BootstrapStage.SWACTOR_STARTING, BootstrapStage.WAITING_FOR_SWACTOR_JOIN})
 
 
 def start_allowance(node: ManagedNode) -> timedelta:
-    """The time for all steps that are not known to be done: a provider need not report stages."""
+    """Return the extra start time that the node gets for its setup, checks or wait in a queue.
+
+    Every step counts that is not known to be done, because a provider need not report stages.
+    """
     record = node.record
     boot = record.desired.boot
     if record.swactor is None and starts_alone(node):
@@ -44,13 +47,13 @@ def start_allowance(node: ManagedNode) -> timedelta:
 
 
 def stop_allowance(node: ManagedNode) -> timedelta:
-    """How much longer a cancel or a destroy may take."""
+    """Return the extra time that a cancel or destroy gets because of a custom `stop_time`."""
     stop_time = node.record.desired.boot.stop_time
     return NO_TIME if stop_time == DEFAULT_STOP_TIME else stop_time + KILL_TIME
 
 
 def join_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ProgressDeadline:
-    """A new deadline for the join."""
+    """Return a new deadline by which the node must have joined the swarm."""
     deadline, more = deadline_after(now, retry.join_timeout, retry), start_allowance(node)
     at = later(deadline, more) if more else deadline
     return ProgressDeadline(JOIN, max(at, node.attach_until or at))

@@ -19,18 +19,18 @@ from cluster_reconciler.messages import ClusterShape, CreateLease, LogicalNodeSp
 from cluster_reconciler.messages.money import MARGIN, MAX_PRICE, as_price
 
 MARGIN_SHARE = 1 / 5
-"""The default margin takes at most so much of `total`."""
+"""The largest fraction of the budget's `total` that is reserved by default to stop the run."""
 FETCHES_SHARE = 1 / 4
-"""And at most so much more for the size of the outputs."""
+"""The largest additional fraction of the budget's `total` that is reserved for large outputs."""
 FETCH_SHARE = 9 / 10
-"""So much of the margin is for stopping and fetching.  The rest is for the destroys."""
+"""The fraction of the budget's margin for stops and fetches.  The rest is to destroy machines."""
 _HOURS_MAX = 1_000_000.0
 
 
 def price_asked(
     action: NodeAction, node: ManagedNode, shape: ClusterShape, account: Account
 ) -> float:
-    """What the action would add to the hourly prices.  0: no `Purse` limits that."""
+    """Return the hourly price that the action would add, or 0 if the budget does not limit it."""
     if shape.budget is None or (shape.budget.per_hour is None and not account.doubt) or node.bill:
         return 0.0
     command = action.effect.command if type(action) is Dispatch else None
@@ -38,10 +38,10 @@ def price_asked(
 
 
 class Purse:
-    """What is left of `per_hour` during one pass.
+    """Tracks how much of the budget's `per_hour` is left during one pass.
 
-    A gang is useless until it is whole.  So it begins only if all its members fit, and what a gang
-    still lacks is kept for it.
+    A gang is useless until it is complete.  So it begins to rent only if all its members fit, and
+    money is reserved for the members that it still lacks.
     """
 
     def __init__(self, account: Account, desired: ExpandedShape) -> None:
@@ -51,7 +51,7 @@ class Purse:
         self._shares, self._lives = dict(account.groups), desired.lives
 
     def take(self, group: NodeGroupId, price: float) -> bool:
-        """Whether a node of this group may rent a machine.  If so, its price is taken."""
+        """Reserve a machine's hourly price if the budget allows it, and return whether it did."""
         asked, share, size = micros(price), self._shares.get(group, Share()), self._gang(group)
         completes = 0 < share.machines < size
         needed = asked if completes else asked * max(1, size - share.machines) + self._kept()
@@ -62,11 +62,13 @@ class Purse:
         return True
 
     def _gang(self, name: NodeGroupId) -> int:
+        """Return the number of nodes in the group if it is a gang, or else 0."""
         group = self._lives.get(name)
         lifecycle = group.boot.lifecycle if group else None
         return group.count if group and lifecycle and lifecycle.together else 0
 
     def _kept(self) -> int:
+        """Return the hourly amount reserved for missing gang members, in millionths of a dollar."""
         return sum(
             max(0, self._gang(name) - share.machines) * share.prices // share.machines
             for name, share in self._shares.items()
@@ -80,12 +82,18 @@ def price_share(
     alone: timedelta | None,
     spent: float,
 ) -> float:
-    """The price limit for each machine like this one, with which all groups of `paid` providers
-    still fit into `per_hour`.  Other machines count at their `max_price`; without one, nothing is
-    known to be left.  Time without a reconciler counts at the limit, so `total` must pay for that
-    as long as a machine lasts `alone`, unless the user has chosen a `max_price`, and for twice
-    the `margin`, which would otherwise stop the run at once.  It is in whole cents, so that the
-    repeat of an order whose answer was lost has the same limit."""
+    """Return the highest hourly price that the budget allows for each machine of this spec.
+
+    All groups of the `paid` providers must still fit into `per_hour`.  Other machines count at
+    their `max_price`; if they have none, nothing is known to be left.
+
+    Time without a reconciler is charged at this price.  So the rest of `total` must pay for
+    `alone`, the time that a machine lasts without one, unless the user has set `max_price`.  It
+    must also pay for twice the `margin`, which would otherwise stop the run at once.
+
+    The result is in whole cents, so that an order that is repeated after a lost answer has the same
+    limit.
+    """
     if (budget := shape.budget) is None:
         return inf
     left, count = budget.per_hour or inf, 0
@@ -101,19 +109,22 @@ def price_share(
 
 
 class BudgetStep(Enum):
-    """What `total` demands now."""
+    """The action that a run must take to stay within the budget's `total`."""
 
     GO_ON = auto()
     STOP = auto()
     """Drain: stop the commands, fetch their outputs and destroy the machines."""
     GIVE_UP = auto()
-    """The margin is over as well.  Destroy the machines without their outputs."""
+    """The time for fetching is over: destroy the machines without their outputs."""
 
 
 def budget_step(
     account: Account, shape: ClusterShape, now: datetime
 ) -> tuple[BudgetStep, datetime | None]:
-    """The step, and when the next one is due if no bill changes."""
+    """Return the action that the budget's `total` requires now, and when to check again.
+
+    The time assumes that no bill changes.
+    """
     if shape.budget is None or (total := shape.budget.total) is None:
         return BudgetStep.GO_ON, None
     prices = account.prices / MICRO
@@ -129,8 +140,12 @@ def budget_step(
 
 
 def with_doubt(observed: ClusterState, shape: ClusterShape, now: datetime) -> Account:
-    """A total that only unwatched time has reached stops no run before the machines have told when
-    they stopped.  Nothing is rented meanwhile.  A machine that is known to work ends the wait."""
+    """Return the account with its sum of unconfirmed costs brought up to date.
+
+    Machines may have stopped while no reconciler observed them.  If `total` is reached only through
+    the charge for that time, the run goes on until they report when they stopped, and rents nothing
+    meanwhile.  A machine that is known to be working ends this wait.
+    """
     account = replace(observed.account, doubt=0.0) if observed.account.doubt else observed.account
     if budget_step(account, shape, now)[0] is not BudgetStep.STOP:
         return account
@@ -143,7 +158,10 @@ def with_doubt(observed: ClusterState, shape: ClusterShape, now: datetime) -> Ac
 def stopped_in_time(
     observed: ClusterState, shape: ClusterShape, now: datetime, was_draining: bool
 ) -> ClusterState:
-    """The state after `BudgetStep.STOP`: nodes that stop last must fit into the margin too."""
+    """Return the state in which the budget has stopped the run.
+
+    The waits of nodes that stop last are shortened to fit into the budget's margin.
+    """
     account = observed.account
     margin = _margin_at(account, shape, account.prices / MICRO, now)
     total = shape.budget.total if shape.budget and not was_draining else None
@@ -154,8 +172,10 @@ def stopped_in_time(
 
 
 def margin_of(shape: ClusterShape, prices: float, fetch_s: int = 0) -> timedelta:
-    """How long before `total` a run stops whose machines cost so much per hour, and whose outputs
-    take so many seconds."""
+    """Return how long before the budget's `total` is reached the run must begin to stop.
+
+    `prices` is the hourly cost of all machines, and `fetch_s` the seconds needed to fetch outputs.
+    """
     budget = shape.budget
     assert budget is not None and budget.total is not None, "only a total has one"  # noqa: PT018
     if budget.margin is not None:
@@ -169,16 +189,20 @@ def margin_of(shape: ClusterShape, prices: float, fetch_s: int = 0) -> timedelta
 
 
 def _margin_at(account: Account, shape: ClusterShape, prices: float, now: datetime) -> timedelta:
-    """A total that was lowered below the spend cannot be kept, so it does not cut the margin."""
+    """Return the time reserved for stopping the run, given what has been spent by `now`.
+
+    A total that was lowered below the spend cannot be kept anyway, so it does not shorten this
+    time.
+    """
     is_beyond = shape.budget is not None and account.spent(now) >= (shape.budget.total or 0.0)
     return margin_of(shape, 0.0 if is_beyond else prices, account.fetch_s)
 
 
 def time_left(observed: ClusterState, shape: ClusterShape, now: datetime) -> timedelta | None:
-    """For the machines' own timers: until `total` is reached at the soonest.  None: never.
+    """Return the shortest time in which the budget's `total` can be spent, or None for never.
 
-    Nodes that wait for a machine count as if they had one, because a machine that still boots
-    cannot be told an earlier end.
+    The machines' shutdown timers are set from this.  Nodes that wait for a machine count as if they
+    had one, because the timer of a machine that still boots cannot be shortened.
     """
     budget, account = shape.budget, observed.account
     if budget is None or budget.total is None or not account.prices:
@@ -201,7 +225,10 @@ def _expected_price(node: ManagedNode, account: Account) -> float:
 
 
 def _moment_of(amount: float, account: Account, now: datetime) -> datetime | None:
-    """When so much is spent.  Less than a millisecond counts as now, because of rounding."""
+    """Return when the spend will reach `amount`, or None if nothing is being spent.
+
+    Less than a millisecond from now counts as now, because of rounding.
+    """
     if (left := amount - account.spent(now)) <= 0:
         return now
     if not account.rate:

@@ -37,7 +37,7 @@ from cluster_reconciler.messages.addresses import references_among
 def decide_paced(
     node: ManagedNode, observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> NodeDecision:
-    """The node's next step."""
+    """Decide the next step of a node that is subject to a rolling update or requested restart."""
     record, node_id = node.record, node.record.logical_node_id
     outdated = is_outdated(node, observed, desired)
     if outdated and record.stage is DESTROYED:
@@ -60,7 +60,7 @@ def decide_paced(
 
 
 def is_outdated(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
-    """Whether the attempt has an old spec or address, or its restart was asked for."""
+    """Return whether the attempt has an old spec or address, or its restart was requested."""
     return is_asked_to_restart(node, desired.shape) or _differs(node, observed, desired)
 
 
@@ -70,7 +70,7 @@ def _differs(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) 
 
 
 def is_spared(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
-    """Whether the attempt is outdated, and goes on until its turn."""
+    """Return whether an outdated node may keep running until its turn in a rolling update."""
     may_run = node.attach_until is not None and not steps.holds_nothing(node)
     if not (node.record.ready or may_run) or is_evicted(node, desired.shape):
         return False
@@ -81,7 +81,10 @@ def is_spared(node: ManagedNode, observed: ClusterState, desired: ExpandedShape)
 
 
 def _lacks_addresses(node: ManagedNode, desired: ExpandedShape) -> bool:
-    """Only a listing has named it, so nobody knows what its command was given."""
+    """Return whether the node needs other nodes' addresses, but none are recorded for it.
+
+    This happens if the node is known only from a provider's listing.
+    """
     if node.addresses or not (env := node.record.desired.boot.env):
         return False
     return bool(references_among(env, desired.shape.group_ids()))
@@ -90,7 +93,10 @@ def _lacks_addresses(node: ManagedNode, desired: ExpandedShape) -> bool:
 def trial_end(
     node: ManagedNode | None, observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> datetime | None:
-    """When a node that has just become ready counts as available; None for any other node."""
+    """Return when a newly ready node will have run long enough to count as available.
+
+    Return None for a node that is not in such a trial period.
+    """
     if node is None or not node.trial_time or node.ready_at is None or not node.record.ready:
         return None
     end = later(node.ready_at, node.trial_time)
@@ -100,7 +106,7 @@ def trial_end(
 def is_unavailable(
     node: ManagedNode | None, observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> bool:
-    """Whether the node counts against `max_unavailable`."""
+    """Return whether the node counts against `max_unavailable`."""
     if node is None or not node.record.ready or node.missing is not None:
         return True
     return trial_end(node, observed, desired, now) is not None
@@ -109,7 +115,7 @@ def is_unavailable(
 def unavailable(
     observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> dict[NodeGroupId, list[LogicalNodeId]]:
-    """These nodes, of each group that has some."""
+    """Return the nodes that count against `max_unavailable`, by group."""
     found: dict[NodeGroupId, list[LogicalNodeId]] = {}
     for node_id, group in desired.paced.items():
         if is_unavailable(observed.nodes.get(node_id), observed, desired, now):

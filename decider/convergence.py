@@ -1,4 +1,4 @@
-"""Whether the cluster is as desired."""
+"""Decides whether the cluster has reached its desired state."""
 
 from cluster_reconciler.decider.addresses import why_replaced
 from cluster_reconciler.decider.lives.groups import Groups
@@ -10,9 +10,12 @@ from cluster_reconciler.messages import ClusterShape
 
 
 def is_converged(observed: ClusterState, desired: ClusterShape | ExpandedShape) -> bool:
-    """Whether every desired node is ready with its latest spec and addresses, nothing is pending,
-    no restart is left, and no other node exists.  Jobs may also be queued, or have their result.
-    `observed_generation` plays no part.  Raises ShapeError."""
+    """Return whether the cluster has reached its desired state.
+
+    Every desired node must be ready with its latest spec and addresses, with no pending operation
+    or restart, and no other node may exist.  Jobs may also be queued or finished.
+    `observed_generation` plays no part.  An invalid shape raises ShapeError.
+    """
     expanded = desired if isinstance(desired, ExpandedShape) else expand_shape(desired)
     nodes, specs = observed.nodes, expanded.nodes
     if groups := Groups.of(observed, expanded, END_OF_TIME):

@@ -63,7 +63,7 @@ from cluster_reconciler.messages.pools import is_pool, served_by
 Key = TypeVar("Key", datetime, Turn)
 
 STALE_MIN = 64
-"""A heap is cleared out when it has this many entries more than twice the kept decisions."""
+"""Stale heap entries are purged once a heap has two entries per cached decision plus this many."""
 
 
 class _Heap(Generic[Key]):
@@ -73,7 +73,7 @@ class _Heap(Generic[Key]):
         self._kept = kept
         self._entries: list[tuple[Key, int, LogicalNodeId, NodeDecision]] = []
         self._order = count()
-        """Makes every entry distinct, so that the heap never compares nodes or decisions."""
+        """A counter that breaks ties, so that the heap never compares nodes or decisions."""
 
     def put(self, key: Key, node_id: LogicalNodeId, decision: NodeDecision) -> None:
         if len(self._entries) >= 2 * len(self._kept) + STALE_MIN:
@@ -95,15 +95,18 @@ class _Heap(Generic[Key]):
 
 
 class IncrementalReconciler:
-    """Keeps the decisions about one cluster.  The owner of the state must report every change."""
+    """Plans like `reconcile`, but caches each node's decision until something affects it.
+
+    The owner of the state must report every changed node with `touch`.
+    """
 
     def __init__(self) -> None:
         self.forget()
 
     def forget(self) -> None:
-        """Decide about every node in the next pass."""
+        """Drop all cached decisions, so that the next pass decides about every node."""
         self._nodes: dict[LogicalNodeId, ManagedNode] | None = None
-        """The dict that the decisions belong to; another dict is another cluster."""
+        """The dict of nodes for which decisions are cached.  A different dict resets the cache."""
         self._desired: ExpandedShape | None = None
         self._open: dict[LogicalNodeId, None] = {}
         """The nodes to decide about in the next pass.  Unlike a set it keeps their order, so that
@@ -111,35 +114,38 @@ class IncrementalReconciler:
         self._kept: dict[LogicalNodeId, NodeDecision] = {}
         """The latest decision about each node that is not steady."""
         self._alarms: _Heap[datetime] = _Heap(self._kept)
-        """By `requeue_at`.  An overdue entry stays until there is a new decision about its node."""
+        """The nodes by their `requeue_at`.  An overdue entry stays until its node is decided."""
         self._moments: _Heap[datetime] = _Heap(self._kept)
-        """By the moment at which the table may decide otherwise."""
+        """The nodes by the time at which their cached decision may become out of date."""
         self._queues: defaultdict[Gate, _Heap[Turn]] = defaultdict(lambda: _Heap(self._kept))
         """The nodes whose effect waits because of a limit, in the order of their turns."""
         self._contended: set[Gate] = set()
-        """The gates whose queue may have an entry.  There is a gate for each group."""
+        """The gates (concurrency limits) whose queue may hold a node.  Each group has gates."""
         self._purchases: dict[NodeGroupId, _Heap[Turn]] = {}
-        """The nodes of each group that ask for a part of `per_hour`."""
+        """For each group, the queue of nodes that need room in the budget's `per_hour`."""
         self.waiting: set[LogicalNodeId] = set()
-        """The nodes of all these queues, as a set."""
+        """All nodes that are queued because of a concurrency limit or the budget."""
         self._occupied: dict[LogicalNodeId, tuple[Gate, ...]] = {}
-        """The gates at which each node holds a slot."""
+        """For each node, the gates (concurrency limits) at which it holds a slot."""
         self._in_flight: defaultdict[Gate, int] = defaultdict(int)
         self._addresses: dict[LogicalNodeId, str | None] = {}
-        """`address_of` each named node, as the kept decisions have seen it."""
+        """The host of each referenced node, as it was when the cached decisions were made."""
         self._unavailable: defaultdict[NodeGroupId, set[LogicalNodeId]] = defaultdict(set)
         self._on_trial: dict[LogicalNodeId, NodeDecision] = {}
-        """Apart from `_kept`, because these nodes are steady."""
+        """The wake-up times of newly ready nodes that do not count as available yet.
+
+        They are not in `_kept`, because these nodes are steady.
+        """
         self._trials: _Heap[datetime] = _Heap(self._on_trial)
         self._order, self._ordered_until = StopOrder(), END_OF_TIME
         self._stopping: dict[LogicalNodeId, NodeDecision] = {}
-        """When others cease to wait for each of these nodes.  Their own decisions don't tell."""
+        """For each stopping node that others wait for, the time at which that wait ends."""
         self._stops: _Heap[datetime] = _Heap(self._stopping)
         self._groups = Groups()
         self._views: dict[NodeGroupId, tuple[GangStep, bool, bool]] = {}
-        """What the kept decisions have seen of each group with lives."""
+        """The state of each group with a lifecycle, as it was when its decisions were cached."""
         self._kept_lives: set[LogicalNodeId] = set()
-        """The keys of `_kept` whose decision is of `LifeRules`."""
+        """The nodes whose cached decision was made by `LifeRules`."""
         self._now = END_OF_TIME
         """The time of the latest pass."""
 
@@ -150,8 +156,11 @@ class IncrementalReconciler:
     def reconcile(
         self, observed: ClusterState, desired: ExpandedShape, now: datetime
     ) -> ReconcilePlan:
-        """The same plan as `reconcile`, with `held_back` left empty: listing all waiting nodes at
-        each pass would be slow.  The method `held_back` lists them."""
+        """Return the next step of every node, deciding again only where something has changed.
+
+        The plan's `held_back` is left empty, because listing all waiting nodes in each pass would
+        be slow.  The method `held_back` lists them.
+        """
         if observed.nodes is not self._nodes or desired is not self._desired:
             self._open_what_is_new(observed, desired)
         self._open_what_is_due(now)
@@ -192,29 +201,34 @@ class IncrementalReconciler:
         return ReconcilePlan(tuple(numbered), generation, requeue_at, (), exhausted)
 
     def groups(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> Groups:
-        """The conditions for the next plan.  Their `changed` is since the latest one."""
+        """Bring the counts of node conditions up to date for the next plan, and return them.
+
+        Their `changed` holds the groups that have changed since the latest plan.
+        """
         if observed.nodes is not self._nodes or desired is not self._desired:
             self._open_what_is_new(observed, desired)
         self._groups.update(self._open, observed, desired, now)
         return self._groups
 
     def held_back(self) -> tuple[LogicalNodeId, ...]:
-        """Sorted: the nodes whose effect waits because of a limit, as of the latest plan."""
+        """Return the sorted ids of the nodes that a limit has held back in the latest plan."""
         return tuple(sorted(self.waiting))
 
     def groups_that_wait(self) -> set[NodeGroupId]:
-        """The groups with lost nodes that wait for a repair, as of the latest plan."""
+        """Return the groups with lost nodes that wait for a repair, as of the latest plan."""
         return {
             gate[0] for gate in self._contended if gate[1] is None and self._queues[gate].first()
         }
 
     def changes_that_wait(self) -> dict[NodeGroupId, set[LogicalNodeId]]:
-        """The groups with running nodes that wait to be replaced, and their unavailable nodes."""
+        """Return the groups with running nodes that wait to be replaced, and their unavailable
+        nodes.
+        """
         gates = (g for g in self._contended if g[1] == CHANGE and self._queues[g].first())
         return {(group := NodeGroupId(gate[0])): self._unavailable[group] for gate in gates}
 
     def overdue(self, observed: ClusterState, now: datetime) -> list[LogicalNodeId]:
-        """Sorted: the nodes of which `is_overdue` is true."""
+        """Return the sorted ids of the nodes whose operation or join has passed its deadline."""
         nodes = observed.nodes
         if nodes is not self._nodes:
             self._open |= dict.fromkeys(nodes)
@@ -223,7 +237,7 @@ class IncrementalReconciler:
         return sorted(n for n in self._open if n in nodes and is_overdue(nodes[n], now))
 
     def is_converged(self, observed: ClusterState, desired: ExpandedShape) -> bool:
-        """The same as the function `is_converged`.  Call it after a pass with this shape."""
+        """Return whether the cluster is as desired.  Call this after a pass with this shape."""
         nodes, specs = observed.nodes, desired.nodes
         if nodes is not self._nodes:
             return is_converged(observed, desired)
@@ -243,11 +257,11 @@ class IncrementalReconciler:
                 return False
             if node is not None and node.addresses and why_replaced(node, observed, desired):
                 return False
-        # Not by a walk over `_kept`: that also passes the places of all entries that were removed.
+        # Iterating over `_kept` would be slow: a dict also walks the slots of removed entries.
         return sum(n in self._kept and n not in self._kept_lives for n in opened) == kept
 
     def have_finished(self, observed: ClusterState, desired: ExpandedShape) -> bool:
-        """See `Groups.have_finished`.  Call it after a pass with this shape."""
+        """Return whether all jobs have ended or are skipped.  Call after a pass with this shape."""
         self._groups.update(self._open, observed, desired, self._now)
         return self._groups.have_finished(desired)
 
@@ -369,7 +383,7 @@ class IncrementalReconciler:
         observed: ClusterState,
         desired: ExpandedShape,
     ) -> Iterable[LogicalNodeId]:
-        """The nodes that get a slot, of the new ones and of those that have waited."""
+        """Return the nodes that may act under all limits, from both new and queued requests."""
         if self._contended:
             # A gate where nobody waits any more may be that of a group that was removed.
             self._contended = {gate for gate in self._contended if self._queues[gate].first()}
@@ -383,12 +397,13 @@ class IncrementalReconciler:
     def _admit(
         self, gate: Gate, new: list[LogicalNodeId], observed: ClusterState, desired: ExpandedShape
     ) -> list[LogicalNodeId]:
-        """The nodes that get the gate's free slots.  The other new ones are added to its queue."""
+        """Return the nodes that get the free slots under one limit,
+        and queue the other new ones."""
         taken, none_waits = self._in_flight[gate], gate not in self._contended
         if gate[1] == CHANGE:
             taken = len(self._unavailable[NodeGroupId(gate[0])])
         if none_waits and taken + len(new) == 1:
-            return new  # Each gate has one slot.  To ask for more is a search of the groups.
+            return new  # Every gate has at least one slot, and `slots_of` is slow.
         free = slots_of(gate, desired.shape, observed.next_attempt_id) - taken
         if none_waits and len(new) <= free:
             return new
@@ -407,7 +422,7 @@ class IncrementalReconciler:
     def _queue_purchase(
         self, action: NodeAction, node: ManagedNode, observed: ClusterState, desired: ExpandedShape
     ) -> bool:
-        """False: the budget does not limit the action."""
+        """Queue the node if its action needs room in the budget, and return whether it does."""
         if price := price_asked(action, node, desired.shape, observed.account):
             queue = self._purchases.setdefault(node.record.group_id, _Heap(self._kept))
             queue.put(purchase_turn(price, node), action.node, self._kept[action.node])
@@ -420,7 +435,7 @@ class IncrementalReconciler:
         observed: ClusterState,
         desired: ExpandedShape,
     ) -> None:
-        """Add the nodes that `per_hour` allows, as far as their provider has slots left."""
+        """Add to `admitted` the queued rentals that fit the budget and their provider's limit."""
         self._purchases = {group: one for group, one in self._purchases.items() if one.first()}
         purse = None
         for group, queue in sorted(self._purchases.items()):
@@ -447,7 +462,7 @@ class IncrementalReconciler:
             self._trials.put(end, node_id, wait)
 
     def _count(self, node_id: LogicalNodeId, node: ManagedNode | None) -> None:
-        """Update the gates at which the node holds a slot."""
+        """Update the counts of occupied slots under each limit after the node has changed."""
         if node_id in self._occupied:
             for gate in self._occupied.pop(node_id):
                 self._in_flight[gate] -= 1
@@ -458,7 +473,10 @@ class IncrementalReconciler:
 
 
 def _next_moment(node: ManagedNode, decision: NodeDecision, now: datetime) -> datetime | None:
-    """Only the decision knows when the `idle_timeout` of a pool's node ends."""
+    """Return when the node's cached decision may become out of date through time alone.
+
+    For a pool's node this includes the end of `idle_timeout`, which only the decision knows.
+    """
     moment, until = next_moment(node, now), decision.requeue_at
     if until is None or until <= now or not is_pool(node.record.desired):
         return moment

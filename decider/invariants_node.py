@@ -1,4 +1,4 @@
-"""The path of `decider.invariants.node` in version 0.1.0."""
+"""Re-exports `check_node` under its import path of version 0.1.0."""
 
 from cluster_reconciler.decider.invariants.node import check_node
 

@@ -24,7 +24,7 @@ class JobResult(StrEnum):
 
 
 class Ending(Struct, frozen=True, gc=False, omit_defaults=True):
-    """How a life has ended."""
+    """The cause, time and result of the end of one start of a command."""
 
     cause: EndCause
     at: datetime
@@ -32,18 +32,21 @@ class Ending(Struct, frozen=True, gc=False, omit_defaults=True):
     exit_code: int | None = None
     ran: timedelta | None = None
     result: JobResult | None = None
-    """None: it was interrupted, which says nothing about the command.  A service never succeeds."""
+    """Whether the command succeeded or failed, or None if it was interrupted.
+
+    A service never succeeds.
+    """
     is_unfit: bool = False
-    """See `LifeEnd`."""
+    """Whether the machine could not take the node, which then moves on without losing a try."""
     is_last: bool = False
-    """See `LifeEnd`."""
+    """Whether the machine itself is ending, as at a wall time, so that the node must move."""
 
 
 class Version(Struct, frozen=True, gc=False):
-    """What a job has run.  An empty text: not known."""
+    """Identifies the code and command that a job has run.  An empty field is unknown."""
 
     code: str = ""
-    """The fingerprint of `copy`."""
+    """The fingerprint of the files in the `copy` folder."""
     command: str = ""
     """A digest of the command, with its variables, setup and image."""
 
@@ -53,143 +56,162 @@ class Setback(Struct, frozen=True, gc=False):
 
     host: str
     at: datetime
-    """Of the latest."""
+    """The time of the job's latest failure on this host."""
     tries: int
 
 
 class Life(Struct, frozen=True, gc=False, omit_defaults=True):
-    """The node's latest life, and what its earlier ones have left."""
+    """The state of the latest start of a node's command,
+    with data carried over from earlier ones."""
 
     number: int = 0
-    """It grows, also from one attempt to the next.  The members of a gang share it."""
+    """The life's sequence number, which grows across attempts.  The members of a gang share it."""
     is_setup: bool = False
     began_at: datetime | None = None
     may_run: bool = False
-    """From `NextLife` until a stop has succeeded or the machine is gone."""
+    """Whether the command may be running: from `NextLife` until a stop or the machine's end."""
     end: Ending | None = None
     next_at: datetime | None = None
-    """The end of the backoff after it."""
+    """The end of the backoff before the next life may start."""
     tries: int = 0
-    """The failures since the last change or requested restart."""
+    """The number of failed tries since the job was last changed or restarted on request."""
     size: int = 0
-    """The group's count, as the life was told it."""
+    """The number of nodes that the group had when this life started."""
     peers: tuple[str, ...] = ()
-    """The hosts of its gang, by rank."""
+    """The hosts of all members of the node's gang, in order of rank."""
     code: str = ""
-    """The snapshot that its first try got.  Later tries get the same."""
+    """The code snapshot that the job's first try got.  Later tries get the same snapshot."""
     inputs: tuple[str, ...] = ()
     resumes: str = ""
-    """The folder with the outputs of its unfinished work on an earlier machine.  They are put back,
-    so that a checkpoint serves on a new machine as it does on the same."""
+    """The local folder with the node's unfinished outputs from an earlier machine.
+
+    They are copied to the new machine, so that the command finds its checkpoints there.
+    """
     set_up: str = ""
     """The `setup` that has succeeded on this machine."""
     has_run: bool = False
-    """The command has begun on this machine, so there may be outputs."""
+    """Whether the command has begun on this machine, so that there may be outputs."""
     result: JobResult | None = None
-    """Set by `Conclude`.  The job does not run again, unless it is changed or restarted."""
+    """The job's final result.  Once it is set, only a change or a restart runs the job again."""
     verdict: str = ""
     """Why the job has failed.  In a gang it names the member that failed first."""
     fetch: FetchAnswer | None = None
     fetched_to: str = ""
-    """The folder that its fetch has filled.  Empty if there was no file: then that folder may still
-    hold the results of an earlier run."""
+    """The local folder to which the outputs were fetched, or "" if no file was fetched.
+
+    In the latter case the node's folder may still hold the results of an earlier run.
+    """
     fetched_most: int = 0
-    """A fetch that begins again makes progress only beyond this size."""
+    """The most bytes fetched so far.  A restarted fetch counts as progress only beyond this."""
     stuck_since: datetime | None = None
-    """Since when the stop has failed, or the fetch has made no progress."""
+    """The time since which stops have kept failing, or the fetch has made no progress."""
     unwatched_s: int = 0
-    """For how long the reconciler has stood still during the node's cleanup."""
+    """The seconds for which the reconciler was suspended during the node's cleanup."""
     origin: str = ""
-    """The id of the fetch that has filled `fetched_to`, or else `resumes`.  It finds the files
-    after another run has moved them.  Empty for a fetch of an older release."""
+    """The id of the fetch that filled `fetched_to`, or else `resumes`.
+
+    It is used to find the files after another run has moved them.  It is empty for a fetch by an
+    older release.
+    """
     version: Version | None = None
-    """Of a success that `up --failed` has kept, whose spec is that of the new run."""
+    """The code and command of an earlier success that `up --failed` has kept.
+
+    The node's spec cannot show them, because it is the spec of the new run.
+    """
     saved_to: str = ""
-    """The newest copy of its checkpoints, until a fetch brings whole ones.  It becomes `resumes`
-    only on the next machine: on this one it would be unpacked over newer files."""
+    """The folder with the newest copy of the checkpoints, until a fetch brings complete ones.
+
+    It becomes `resumes` only on the next machine.  On the same machine it would overwrite newer
+    files.
+    """
     saved_at: datetime | None = None
-    """When the command wrote them."""
+    """When the command wrote the checkpoints that were copied to `saved_to`."""
     is_torn: bool = False
-    """Its command was killed, and the checkpoints in `fetched_to` may be those of an unfinished
-    save.  They are not put back."""
+    """Whether the fetched checkpoints may be partly written, because the command was killed.
+
+    Such checkpoints are not restored on the next machine.
+    """
     shared: tuple[str, ...] = ()
-    """See `LifeSpec`."""
+    """The folders with the checkpoints of all gang members, from which this life resumes."""
     has_progress: bool = False
-    """A copy was made since the latest start of the command."""
+    """Whether checkpoints were copied from the machine since the command last started."""
     was_preempted: bool = False
-    """A node with `checkpoints` has lost its machine since that start."""
+    """Whether a node with `checkpoints` has lost its machine since the command last started."""
     preemptions: int = 0
-    """How many earlier starts have ended so, since the last change or requested restart."""
+    """How many earlier starts lost their machine, since the last change or requested restart."""
     host: str = ""
-    """Its `HostEndpoint.hardware`.  This and the following are for `lives/hosts.py`."""
+    """The physical host on which this life runs.  `lives/hosts.py` uses it to find bad hosts."""
     setbacks: tuple[Setback, ...] = ()
-    """Since the last change or requested restart.  The host of the latest comes last."""
+    """The job's failures by host since its last change or requested restart, the latest last."""
     returned: int = 0
-    """How many of those tries it has got back."""
+    """The number of tries that the job has got back because a host may have been at fault."""
     leaves: bool = False
-    """It gives its machine back because of the host."""
+    """Whether the node must give up its machine because the host is suspected to be faulty."""
     is_overtaken: bool = False
-    """The jobs before it have changed since it began, so it runs again, after them and on a new
-    machine: a machine gets their outputs only once.  See `lives/overtaken.py`."""
+    """Whether the job must run again because the jobs in its `after` have changed.
+
+    It needs a new machine for that, because a machine gets their outputs only once.  See
+    `lives/overtaken.py`.
+    """
     place: Place | None = None
-    """Of a task with `reuse`, from its create until its attempt is destroyed."""
+    """The pool machine assigned to a task with `reuse`, until the task's attempt is destroyed."""
     idle_since: datetime | None = None
-    """Of a pool's node: when the latest task has left its machine."""
+    """When the latest task left this machine.  Only the nodes of a pool have this."""
     billed: float = 0.0
-    """Of a pool's node: what its machine had cost when the latest task came."""
+    """A pool machine's total cost at the moment when its latest task was assigned to it."""
 
     @property
     def runs(self) -> bool:
-        """Whether it has begun or is about to, and no end is known."""
+        """Return whether the command is starting or running, and no end has been reported."""
         return self.may_run and self.end is None
 
     @property
     def may_be_excused(self) -> bool:
-        """Whether it has lost its machine, and not too often."""
+        """Return whether the machine was lost, and the node has free tries for that left."""
         return self.was_preempted and self.preemptions < FREE_TRIES
 
     @property
     def is_misplaced(self) -> bool:
-        """Whether its machine could not take it, so that there is nothing to keep or fetch."""
+        """Return whether the machine could not take the node, so that there is nothing to fetch."""
         return self.end is not None and self.end.is_unfit
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether a job's command has exited with 0."""
+        """Return whether a job's command has exited with 0."""
         return not self.is_setup and self.end is not None and self.end.result is JobResult.SUCCEEDED
 
     @property
     def is_done(self) -> bool:
-        """Whether the job has succeeded, as far as is known now."""
+        """Return whether the job has succeeded, as far as is known now."""
         return self.has_succeeded and self.outcome is not JobResult.FAILED
 
     @property
     def outcome(self) -> JobResult | None:
-        """The result for the user: a job whose outputs did not come home has failed."""
+        """Return the result shown to the user, which is FAILED if the outputs were not fetched."""
         return JobResult.FAILED if self.result and type(self.fetch) is NotFetched else self.result
 
     @property
     def duration(self) -> timedelta | None:
-        """For how long the command ran.  None: it has not ended."""
+        """Return how long the command ran, or None if it has not ended."""
         if (end := self.end) is None or self.is_setup:
             return None
         return end.ran or (None if self.began_at is None else end.at - self.began_at)
 
     @property
     def exit_code(self) -> int | None:
-        """Of the command, or of a setup that has failed."""
+        """Return the exit code of the command or of a failed setup, or None if there is none."""
         return None if self.end is None or (self.is_setup and self.set_up) else self.end.exit_code
 
     @property
     def goes_on_from(self) -> str:
-        """The folder that its next machine gets.  Empty: it starts from scratch."""
+        """Return the folder to restore on the node's next machine, or "" to start from scratch."""
         if self.result is JobResult.SUCCEEDED:
             return self.saved_to if type(self.fetch) is NotFetched else ""
         return self.saved_to or ("" if self.is_torn else self.fetched_to or self.resumes)
 
     @property
     def outputs(self) -> str:
-        """The folder with its outputs, or else with those that `up --failed` goes on from."""
+        """Return the folder of the fetched outputs, or else the one that `up --failed` resumes."""
         if self.fetched_to or not self.resumes:
             return self.fetched_to
         is_awaited = self.result is not None and self.has_run and self.fetch is None

@@ -1,5 +1,4 @@
-"""How many operations may run at once under a provider's limit, how many lost nodes of a group may
-be replaced at once, and which node is next.
+"""Limits concurrent provider calls and node replacements, and orders the nodes that wait.
 
 The nodes with the fewest failures go first, then those with the fewest operations.  In plain order
 of ids, nodes whose creates hang would keep the nodes behind them waiting for ever ‡.
@@ -33,7 +32,7 @@ from cluster_reconciler.messages.ids import pool_of
 from cluster_reconciler.messages.shape import NODES_MAX
 
 _ROUNDING = 1e-9
-"""0.29 of 100 nodes are 29, and not the 28 that floating point makes of it."""
+"""Added before rounding down, so that 0.29 of 100 nodes is 29 despite floating-point error."""
 
 _HAND_OVER = OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED
 _ACQUIRING = frozenset(
@@ -44,19 +43,24 @@ CHANGE: Final = "change"
 PARALLEL: Final = "parallel"
 
 Gate = tuple[ProviderKind, bool] | tuple[NodeGroupId, Literal["change", "parallel"] | None]
-"""What a limit applies to: a provider, and whether the operations release (True) or acquire; or the
-repairs of a group (None); or its change; or its machines."""
+"""The key of a concurrency limit.
+
+A provider has one limit for cleanup calls (True) and one for other calls (False).  A group has
+limits for repairs (None), rolling updates ("change") and machines ("parallel").
+"""
 
 Turn = tuple[int, int, LogicalNodeId]
-"""The order in which nodes get a slot: the smallest first."""
+"""The sort key of a node that waits under a limit.  The smallest key gets the next slot."""
 
 
 def gate_of(
     action: NodeAction, node: ManagedNode | None, desired: LogicalNodeSpec | None
 ) -> Gate | None:
-    """The gate where the action needs a slot, or None.  An attempt counts for its own provider,
-    even when the latest spec names another one.  A lost node that the shape removes or changes is
-    not repaired, and needs no slot."""
+    """Return the concurrency limit that applies to the action, or None if none does.
+
+    An attempt counts for its own provider, even when the latest spec names another.  A lost node
+    that the shape removes or changes is not repaired, and needs no slot.
+    """
     if node is None or type(action) is Restart:
         has_lives = desired is not None and desired.boot.lifecycle is not None
         return (desired.group_id, PARALLEL) if desired is not None and has_lives else None
@@ -72,14 +76,16 @@ def gate_of(
 
 
 def purchase_turn(price: float, node: ManagedNode) -> Turn:
-    """The order in a group's queue for `per_hour`.  The cheapest goes first, so that nobody waits
-    behind a node that does not fit."""
+    """Return the node's sort key in its group's queue for the budget's `per_hour`.
+
+    The cheapest goes first, so that no node waits behind one that does not fit.
+    """
     node_id = node.record.logical_node_id
     return micros(price), len(node_id), node_id
 
 
 def occupied_gates(node: ManagedNode) -> tuple[Gate, ...]:
-    """All gates where the node holds a slot."""
+    """Return all concurrency limits under which the node currently holds a slot."""
     pending = node.pending
     gate = None if pending is None else _gate(node, pending.kind, pending.adopt_only)
     held: tuple[Gate, ...] = () if gate is None else (gate,)
@@ -91,9 +97,12 @@ def occupied_gates(node: ManagedNode) -> tuple[Gate, ...]:
 def turn_at(
     gate: Gate, node_id: LogicalNodeId, node: ManagedNode | None, desired: ExpandedShape
 ) -> Turn:
-    """The node's position in the gate's queue.  A change begins with named nodes, so that those
-    that name them start only once.  Nodes that have failed lately are next, and then the others by
-    number.  Jobs get their machines by number."""
+    """Return the node's sort key in the queue of a concurrency limit.
+
+    A rolling update begins with the nodes whose addresses others use, so that those others restart
+    only once.  Nodes that have failed lately are next, then the rest by number.  Jobs get their
+    machines by number.
+    """
     if node is None or gate[1] == PARALLEL:
         return 0, len(node_id), node_id
     if gate[1] != CHANGE:
@@ -103,7 +112,7 @@ def turn_at(
 
 
 def slots_of(gate: Gate, shape: ClusterShape, next_attempt_id: NodeAttemptId) -> int:
-    """How many operations, repairs or replacements may run there at once."""
+    """Return how many operations, repairs or replacements this limit allows at once."""
     if gate[1] is None:
         if next_attempt_id >= ATTEMPT_ID_MAX:
             return NODES_MAX  # No repair can end, so a cleanup that waited for one would never run.

@@ -35,7 +35,7 @@ from cluster_reconciler.messages import LogicalNodeSpec
 
 
 class Phase(Flag):
-    """Each row is for attempts of one or two of these."""
+    """The phase of an attempt, which selects the rows of the decision table that can apply."""
 
     ACTIVE = auto()
     DELETING = auto()
@@ -47,22 +47,22 @@ _ENDS = frozenset({FAILED, DESTROYED})
 
 
 class Row(Struct, frozen=True, gc=False):
-    """One rule of the table."""
+    """One rule of the decision table: a condition on a node, and the step to take if it holds."""
 
     name: str
     phases: Phase
-    """The row is skipped for attempts in another phase."""
+    """The phases of an attempt in which this rule can apply."""
     facts: str
-    """When the row holds, as docs/design.md says it."""
+    """The rule's condition in words, as printed in docs/design.md."""
     action: str
-    """What is done then, as docs/design.md says it."""
+    """The rule's action in words, as printed in docs/design.md."""
     why: str
     holds: Callable[[ManagedNode, Desired, datetime], bool]
     decide: Callable[[ManagedNode, Desired, datetime], NodeDecision]
 
 
 def reconcile_node(node: ManagedNode, desired: Desired, now: datetime) -> NodeDecision:
-    """The node's next step.  A Restart has the attempt id `UNASSIGNED`."""
+    """Return the node's next step.  A Restart has the attempt id `UNASSIGNED`."""
     record = node.record
     if not (
         record.desired is desired
@@ -91,7 +91,7 @@ def reconcile_node(node: ManagedNode, desired: Desired, now: datetime) -> NodeDe
 
 
 def row_of(node: ManagedNode, desired: Desired, now: datetime) -> Row:
-    """The first row that holds."""
+    """Return the first row of the decision table whose condition holds for the node."""
     rows = _ACTIVE_ROWS if node.intent is ACTIVE else _DELETING_ROWS
     for row in _DESTROYED_ROWS if node.record.stage is DESTROYED else rows:
         if row.holds(node, desired, now):
@@ -100,8 +100,10 @@ def row_of(node: ManagedNode, desired: Desired, now: datetime) -> Row:
 
 
 def is_steady(node: ManagedNode, desired: LogicalNodeSpec) -> bool:
-    """Whether the node is ready with this spec and nothing is pending.  The table would say the
-    same; asking this first saves time, as most nodes are steady."""
+    """Return whether the node is ready with this spec, and has no pending operation.
+
+    This is a shortcut past the decision table, since most nodes are steady.
+    """
     record = node.record
     return (
         record.ready
@@ -309,7 +311,7 @@ ROWS: tuple[Row, ...] = (
         steps.start,
     ),
 )
-"""The first row that holds is used.  The last row of each phase always holds."""
+"""The decision table.  The first matching row is used, and each phase ends with a catch-all."""
 
 _ACTIVE_ROWS, _DELETING_ROWS, _DESTROYED_ROWS = (
     tuple(row for row in ROWS if phase in row.phases) for phase in Phase

@@ -1,4 +1,4 @@
-"""What a decision can say: changes of the state, and effects, as data.
+"""Defines plans and their actions: changes of the state, and calls to providers, as data.
 
 Each action names the attempt that it was planned for, so that an action is refused when the state
 has changed since.
@@ -24,7 +24,7 @@ from cluster_reconciler.messages.pools import served_by
 from cluster_reconciler.messages.shape import node_name
 
 UNASSIGNED = NodeAttemptId(0)
-"""A placeholder in the decision of one node; `reconcile` replaces it by the next free id."""
+"""A placeholder for a new attempt's id, which `reconcile` replaces by the next free id."""
 
 
 @final
@@ -36,7 +36,7 @@ class Insert(Struct, frozen=True, gc=False, tag=True):
 
     @property
     def node(self) -> LogicalNodeId:
-        """The node's id."""
+        """Return the node's id."""
         return self.desired.logical_node_id
 
 
@@ -48,10 +48,12 @@ class BeginDelete(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
     reason: str = ""
-    """Set if the cause is a node that this one names, or the restart of a lost node was asked for.
-    Then it needs no slot for a repair."""
+    """The cause, if it is another node's address or the requested restart of a lost node.
+
+    A deletion with a reason does not count against the limit on repairs.
+    """
     in_turn: bool = False
-    """The node runs, so it needs a slot under `max_unavailable`."""
+    """Whether the node is running, so that its deletion needs a slot under `max_unavailable`."""
 
 
 @final
@@ -71,7 +73,10 @@ class Restart(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     new_attempt: NodeAttemptId
     desired: LogicalNodeSpec
     cause: Literal["", "change", "repair"] = ""
-    """"change": the old attempt was outdated.  Only for nodes that are paced or have lives."""
+    """Why the node restarts: "change" if the old attempt was outdated, or else "repair".
+
+    It is set only for nodes that are replaced a few at a time or have a lifecycle.
+    """
 
 
 @final
@@ -90,13 +95,13 @@ class Dispatch(Struct, frozen=True, gc=False, tag=True):
 
     @property
     def node(self) -> LogicalNodeId:
-        """The node's id."""
+        """Return the node's id."""
         return self.effect.node
 
 
 @final
 class NextLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Give a node on which nothing runs its next life.  The fields are those of `Life`."""
+    """Start the command or setup of an idle node.  The fields are copied into its new `Life`."""
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
@@ -125,19 +130,19 @@ class EndLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
 
 @final
 class Amend(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Give the attempt a spec that fits its machine."""
+    """Change an attempt's spec without replacing its machine."""
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
     expected_life: int
     desired: LogicalNodeSpec
     renews: bool = False
-    """Nothing runs, and the next life begins anew, with all its tries and the latest code."""
+    """Whether the idle node also starts afresh, with all its tries and the latest code."""
 
 
 @final
 class Conclude(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Record a job's result.  Its machine goes next."""
+    """Record a job's final result, after which its machine is released."""
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
@@ -151,7 +156,7 @@ LifeAction = NextLife | EndLife | Amend | Conclude
 NodeAction = Insert | BeginDelete | MarkDestroyed | Restart | Reap | Dispatch | LifeAction
 
 ALLOCATED = (Insert, Restart)
-"""The actions that bring a new attempt."""
+"""The action types that start a new attempt, and so need a new attempt id."""
 
 
 class NodeDecision(Struct, frozen=True, gc=False):
@@ -165,14 +170,14 @@ class ReconcilePlan(Struct, frozen=True, gc=False):
     """What one pass has decided."""
 
     actions: tuple[NodeAction, ...]
-    """At most one per node, sorted by node id."""
+    """The actions to apply: at most one per node, sorted by node id."""
     observed_generation: int
     requeue_at: datetime | None = None
     """When the next pass is due if nothing happens before."""
     held_back: tuple[LogicalNodeId, ...] = ()
-    """Sorted: the nodes whose effect waits because of the provider's limit."""
+    """The sorted ids of the nodes whose next action must wait because of a limit."""
     allocator_exhausted: bool = False
-    """Some node needs a new attempt, and all attempt ids are used up."""
+    """Whether a node needs a new attempt although all attempt ids are used up."""
 
 
 class ExpandedShape(Struct, frozen=True, gc=False):
@@ -181,24 +186,28 @@ class ExpandedShape(Struct, frozen=True, gc=False):
     shape: ClusterShape
     nodes: dict[LogicalNodeId, LogicalNodeSpec]
     references: dict[NodeGroupId, References] = {}
-    """Of the groups that name nodes."""
+    """The `address:` references in each group's `env`, for the groups that have any."""
     named_by: dict[LogicalNodeId, tuple[LogicalNodeId, ...]] = {}
-    """Each node that is named, with the nodes that name it."""
+    """For each node whose address is used, the nodes that use it."""
     stopped: dict[LogicalNodeId, LogicalNodeSpec] = {}
     max_unavailable: dict[NodeGroupId, int] = {}
-    """Of the groups that set it."""
+    """The `max_unavailable` of each group that sets it."""
     paced: dict[LogicalNodeId, NodeGroupId] = {}
-    """The nodes of these groups, and those whose restart was asked for.  No jobs or gangs."""
+    """The nodes that are replaced a few at a time, each with its group.
+
+    These are the nodes of groups with `max_unavailable`, and those with a requested restart, except
+    jobs and gangs.
+    """
     lives: dict[NodeGroupId, RunNodeGroupSpec] = {}
     """The groups that have a lifecycle."""
     followers: dict[NodeGroupId, tuple[NodeGroupId, ...]] = {}
-    """Each job that an `after` names, with the groups that name it."""
+    """For each job, the groups that list it in their `after`."""
     members: dict[NodeGroupId, tuple[LogicalNodeId, ...]] = {}
     """The nodes of each group in the order of their indexes, also the stopped ones."""
     removed: frozenset[LogicalNodeId] = frozenset()
     """The tasks whose rows were taken out of a `matrix`."""
     pools: dict[NodeGroupId, NodeGroupId] = {}
-    """Each group with `reuse`, with its pool.  That has its own entries in the other fields."""
+    """The name of the pool of each group with `reuse`.  The other fields list pools as groups."""
 
 
 def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> ExpandedShape:

@@ -55,7 +55,7 @@ _NODE = attrgetter("node")
 def reconcile(
     observed: ClusterState, desired: ClusterShape | ExpandedShape, now: datetime
 ) -> ReconcilePlan:
-    """The next step of every node.  Raises ShapeError when the shape is invalid."""
+    """Return the next step of every node.  Raises ShapeError when the shape is invalid."""
     expanded = desired if isinstance(desired, ExpandedShape) else expand_shape(desired)
     decisions = _in_order(_decisions(observed, expanded, now), observed, now)
     admitted, held_back = _admit(decisions, observed, expanded, now)
@@ -72,7 +72,7 @@ def reconcile(
 def _decisions(
     observed: ClusterState, expanded: ExpandedShape, now: datetime
 ) -> list[NodeDecision]:
-    """The decision of every node that is not steady, desired or not."""
+    """Return the decision of every node that is not steady, desired or not."""
     nodes, specs = observed.nodes, expanded.nodes
     references, paced = expanded.references, expanded.paced
     groups = Groups.of(observed, expanded, now)
@@ -117,7 +117,7 @@ def _decisions(
 def _in_order(
     decisions: list[NodeDecision], observed: ClusterState, now: datetime
 ) -> list[NodeDecision]:
-    """Without the stops that must wait, and with the moments at which these waits end."""
+    """Hold back the stops that must wait for other nodes, and add wake-ups for those waits."""
     if not decisions or not (order := StopOrder.of(observed, now)).until:
         return decisions
     nodes = observed.nodes
@@ -131,7 +131,8 @@ def _in_order(
 def _admit(
     decisions: list[NodeDecision], observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> tuple[list[NodeAction], list[LogicalNodeId]]:
-    """The actions that may run now, and the nodes whose effect must wait because of a limit."""
+    """Return the actions that may run now, and the nodes whose effect must wait because of
+    a limit."""
     admitted: list[NodeAction] = []
     contenders: dict[Gate, list[tuple[Turn, NodeAction]]] = {}
     purchases: list[tuple[NodeGroupId, Turn, float, NodeAction]] = []
@@ -175,7 +176,7 @@ def _admit(
 
 
 def in_flight(observed: ClusterState) -> dict[Gate, int]:
-    """How many slots are taken at each gate."""
+    """Return how many slots are taken under each concurrency limit."""
     counts: dict[Gate, int] = {}
     for node in observed.nodes.values():
         if node.pending is not None or node.under_repair or node.life is not None:
@@ -187,8 +188,11 @@ def in_flight(observed: ClusterState) -> dict[Gate, int]:
 def number(
     actions: list[NodeAction], next_attempt_id: NodeAttemptId
 ) -> tuple[list[NodeAction], bool]:
-    """The actions sorted by node id, with attempt ids filled in, and whether the ids ran out.  An
-    action that gets no id is left out; the others go on."""
+    """Return the actions sorted by node id, with attempt ids filled in, and whether the ids ran
+    out.
+
+    An action that gets no id is left out; the others go on.
+    """
     numbered: list[NodeAction] = []
     exhausted = False
     for action in sorted(actions, key=_NODE) if len(actions) > 1 else actions:

@@ -1,4 +1,4 @@
-"""How long to wait before a retry.
+"""Computes how long to wait before a retry.
 
 Nothing here reads a clock or a random source: the random part of a wait follows from the policy's
 seed and from what is retried.  So a run can be repeated, and nodes that fail together do not retry
@@ -14,11 +14,11 @@ END_OF_TIME = datetime.max.replace(tzinfo=UTC)
 
 _MICROSECOND = timedelta(microseconds=1)
 _DOUBLINGS_MAX = 67
-"""2^67 microseconds are longer than every timedelta, so more doublings change nothing."""
+"""The most doublings of a backoff.  2^67 microseconds already exceed every timedelta."""
 
 
 def later(moment: datetime, wait: timedelta) -> datetime:
-    """`moment + wait`, or END_OF_TIME when no datetime is that late."""
+    """Return `moment + wait`, or END_OF_TIME if the sum overflows."""
     try:
         return moment + wait
     except OverflowError:
@@ -26,7 +26,7 @@ def later(moment: datetime, wait: timedelta) -> datetime:
 
 
 def deadline_after(moment: datetime, wait: timedelta, policy: RetryPolicy) -> datetime:
-    """When a wait ends that begins at `moment`; it lasts at least `least_delay`."""
+    """Return the time `wait` after `moment`, but at least the policy's `least_delay` after it."""
     if wait < policy.least_delay:
         return later(moment, policy.least_delay)
     return later(moment, wait)
@@ -35,8 +35,10 @@ def deadline_after(moment: datetime, wait: timedelta, policy: RetryPolicy) -> da
 def backoff(
     policy: RetryPolicy, run: RunId, node: LogicalNodeId, attempt: NodeAttemptId, failures: int
 ) -> timedelta:
-    """The wait after so many failures in a row: it doubles from `initial_delay` to `max_delay`, and
-    is then shortened at random."""
+    """Return how long to wait after this many failures in a row.
+
+    The wait doubles from `initial_delay` up to `max_delay`, and is then shortened by jitter.
+    """
     initial = policy.initial_delay // _MICROSECOND
     cap = policy.max_delay // _MICROSECOND
     whole = min(cap, initial << min(max(failures - 1, 0), _DOUBLINGS_MAX))
@@ -54,12 +56,12 @@ def spread(
     failures: int,
     span: timedelta,
 ) -> timedelta:
-    """A random part of the span, below span * jitter."""
+    """Return a repeatable pseudo-random duration below `span * policy.jitter`."""
     share = sample(f"{policy.seed}/{run}/{node}/{attempt}/{failures}")
     return timedelta(microseconds=int((span // _MICROSECOND) * policy.jitter * share))
 
 
 def sample(key: str) -> float:
-    """A number from 0 to below 1 that depends only on the key."""
+    """Return a number from 0 to below 1 that depends only on the key."""
     digest = blake2b(key.encode("utf-8", "surrogatepass"), digest_size=7).digest()
     return int.from_bytes(digest, "big") / 2**56

@@ -1,4 +1,4 @@
-"""Time in which the reconciler stood still, as when it was frozen, says nothing about a machine."""
+"""Keeps the time in which the reconciler was suspended from counting against its machines."""
 
 from datetime import datetime, timedelta
 
@@ -9,17 +9,23 @@ from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import ManagedNode, may_stop_unseen, owes_outputs
 
 LATE = timedelta(seconds=5)
-"""A reconciler that runs is never so late for its own alarm."""
+"""The delay of a timer above which the reconciler is assumed to have been suspended."""
 
 
 def standstill(seen_at: datetime, wake_at: datetime | None, now: datetime) -> timedelta:
-    """The time since the previous message, if an alarm was missed in it."""
+    """Return how long the reconciler was suspended, or zero if it has missed no timer.
+
+    All the time since the previous message, at `seen_at`, counts as suspended.
+    """
     is_late = wake_at is not None and now - max(wake_at, seen_at) > LATE
     return now - seen_at if is_late else timedelta(0)
 
 
 def after_standstill(node: ManagedNode, span: timedelta) -> ManagedNode:
-    """The same object if nothing of it depends on that time."""
+    """Adjust the node's deadlines and bill after the reconciler was suspended for `span`.
+
+    Return the same object if nothing depends on that time.
+    """
     if (life := node.life) is None or node.record.lease is None:
         return node
     if life.runs and (wait := node.progress) is not None:  # Its command may have begun meanwhile.

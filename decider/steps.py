@@ -48,18 +48,18 @@ from cluster_reconciler.messages.spec_changes import COPY
 
 NOTHING = NodeDecision()
 PORTS = range(20_000, 30_000)
-"""For MASTER_PORT.  Linux gives outgoing connections ports from 32768 on."""
+"""The ports for a gang's MASTER_PORT, below those that Linux uses for outgoing connections."""
 
 Desired = LogicalNodeSpec | None
 
 
 def due(deadline: datetime | None, now: datetime) -> bool:
-    """Whether there is no deadline, or `now` has reached it."""
+    """Return whether there is no deadline, or `now` has reached it."""
     return deadline is None or deadline <= now
 
 
 def holds_nothing(node: ManagedNode) -> bool:
-    """Whether nothing of the attempt exists, known or of unknown outcome."""
+    """Return whether the attempt has no machine, no session, and no call of unknown outcome."""
     return (
         node.record.lease is None
         and node.active_bootstrap is None
@@ -68,25 +68,33 @@ def holds_nothing(node: ManagedNode) -> bool:
 
 
 def has_failed(node: ManagedNode) -> bool:
-    """Whether the attempt has failed.  A record that a caller made may say so only by its stage."""
+    """Return whether the attempt has failed, according to its `failed_at` or its stage.
+
+    A record that a caller built may have only the stage.
+    """
     return node.record.failed_at is not None or node.record.stage is FAILED
 
 
 def is_in_doubt(node: ManagedNode) -> bool:
-    """Whether only a direct look can say if the node's machine is there.  A node that has another
-    step to take learns it from that step."""
+    """Return whether a ready or joining node's machine is missing, and must be looked up.
+
+    A node that has another step to take learns the answer from that step.
+    """
     joins = node.active_bootstrap is not None and node.record.swactor is None
     return node.missing is not None and (node.record.ready or joins)
 
 
 def is_deleting(node: ManagedNode) -> bool:
-    """Whether the node is being cleaned up."""
+    """Return whether the node is being cleaned up."""
     return node.intent is DELETING
 
 
 def cancel_gave_way(node: ManagedNode, now: datetime) -> bool:
-    """Whether cancels have failed for `cancel_timeout`.  Then the lease is destroyed all the same:
-    a machine that does not answer must not be paid for ever.  See also `owes_result`."""
+    """Return whether cancels have failed for so long that the machine is destroyed anyway.
+
+    A machine that does not answer must not be paid for ever.  The limit is `cancel_timeout`, and
+    does not apply while `owes_result` holds.
+    """
     return (
         node.record.lease is not None
         and node.cancel_failures > 0
@@ -97,8 +105,7 @@ def cancel_gave_way(node: ManagedNode, now: datetime) -> bool:
 
 
 def next_moment(node: ManagedNode, now: datetime) -> datetime | None:
-    """The next moment at which the table may decide otherwise, although node and spec are the
-    same."""
+    """Return the node's next deadline, at which its decision may change through time alone."""
     retry, earliest = node.retry, None
     next_life = None if node.life is None else node.life.next_at
     requote = None if node.quote is None else node.quote.until
@@ -112,8 +119,10 @@ def next_moment(node: ManagedNode, now: datetime) -> datetime | None:
 
 
 def _progress_alarm(node: ManagedNode) -> datetime | None:
-    """The deadline for the join, once a session is known.  Before that a node may be waiting for
-    its turn under a limit, and must not fail for it."""
+    """Return the deadline for the join, once a session is known.
+
+    Before that a node may be waiting for its turn under a limit, and must not fail for it.
+    """
     if node.progress is None or node.active_bootstrap is None:
         return None
     return node.progress.deadline
@@ -125,36 +134,38 @@ def _wait(node: ManagedNode, until: datetime) -> NodeDecision:
 
 
 def dispatch(node: ManagedNode, command: NodeManagerCommand) -> NodeDecision:
-    """Run the command as the node's next operation."""
+    """Decide to run the command as the node's next operation."""
     operation = OperationId(node.attempt, node.next_operation_sequence)
     effect = PlannedEffect(node.record.logical_node_id, operation, command)
     return NodeDecision(Dispatch(effect), _progress_alarm(node))
 
 
 def insert(desired: LogicalNodeSpec) -> NodeDecision:
-    """Start the first attempt; `reconcile` fills in its id."""
+    """Decide to start a node's first attempt.  `reconcile` fills in the attempt's id."""
     return NodeDecision(Insert(UNASSIGNED, desired))
 
 
 def reap(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Remove the node."""
+    """Decide to remove the destroyed node from the state."""
     return NodeDecision(Reap(node.record.logical_node_id, node.attempt))
 
 
 def restart(node: ManagedNode, desired: Desired, _now: datetime) -> NodeDecision:
-    """Start a new attempt; `reconcile` fills in its id."""
+    """Decide to start a new attempt.  `reconcile` fills in the attempt's id."""
     assert desired is not None, f"{node.record.logical_node_id}: a restart needs a desired spec"
     return NodeDecision(Restart(node.record.logical_node_id, node.attempt, UNASSIGNED, desired))
 
 
 def begin_delete(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Start the cleanup."""
+    """Decide to start the cleanup of the node's attempt."""
     return NodeDecision(BeginDelete(node.record.logical_node_id, node.attempt))
 
 
 def replace_failed(node: ManagedNode, desired: Desired, now: datetime) -> NodeDecision:
-    """Start the cleanup.  It may have to wait for its turn, and meanwhile a pending operation must
-    still time out."""
+    """Decide to start the cleanup of a failed attempt.
+
+    The limit on repairs may delay it, so the decision keeps the deadline of a pending operation.
+    """
     decision = begin_delete(node, desired, now)
     if node.pending is None or not needs_repair(node):
         return decision
@@ -162,7 +173,7 @@ def replace_failed(node: ManagedNode, desired: Desired, now: datetime) -> NodeDe
 
 
 def mark_destroyed(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """End the cleanup."""
+    """Decide to mark the attempt as destroyed, which ends its cleanup."""
     return NodeDecision(MarkDestroyed(node.record.logical_node_id, node.attempt))
 
 
@@ -194,7 +205,7 @@ def nothing(_node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecisi
 
 
 def price_max(node: ManagedNode, now: datetime) -> float:
-    """What its next create may pay per hour.  With 0 a machine that costs money is only quoted."""
+    """Return the highest hourly price for the node's next create.  0 only requests a quote."""
     if node.bill is not None:
         return node.bill.price
     if node.quote is None or node.quote.until <= now or node.retry.ambiguous_operation:
@@ -265,7 +276,7 @@ def _session_of(node: ManagedNode) -> BootstrapSessionSpec:
 
 
 def _boot_of(life: Life, boot: BootSpec) -> BootSpec:
-    """`boot`, with the setup in place of the command if this life is one."""
+    """Return `boot`, with the setup in place of the command if this life runs the setup."""
     if not life.is_setup or boot.lifecycle is None:
         return boot
     return replace(
@@ -280,7 +291,7 @@ def _boot_of(life: Life, boot: BootSpec) -> BootSpec:
 
 
 def _life_spec(life: Life, spec: LogicalNodeSpec) -> LifeSpec:
-    """It follows from stored facts alone, so every start of one life says the same."""
+    """Build the `LifeSpec` for a provider from stored state alone, so that retries get the same."""
     variables = {
         "CLUSTER_RECONCILER_COUNT": str(life.size),
         "CLUSTER_RECONCILER_TRY": str(life.tries + 1),
@@ -298,7 +309,7 @@ def _life_spec(life: Life, spec: LogicalNodeSpec) -> LifeSpec:
 
 
 def _of_the_gang(life: Life, spec: LogicalNodeSpec) -> dict[str, str]:
-    """What `torch.distributed` reads, and with the prefix PET_ the options of `torchrun`."""
+    """Return a gang member's environment variables for `torch.distributed` and `torchrun`."""
     rank, size, env = spec.logical_node_id.rpartition("-")[2], str(len(life.peers)), spec.boot.env
     # Gangs may share a host.  If the port is taken all the same, the next life gets another.
     port = PORTS[(crc32(f"{spec.run_id}/{spec.group_id}".encode()) + life.number) % len(PORTS)]

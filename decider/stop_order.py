@@ -1,4 +1,4 @@
-"""Nodes that name a node stop before it.  This rule applies after all others.
+"""Stops a node only after the nodes that use its address.  This rule applies after all others.
 
 Both begin their deletion at once, and only the call that ends the named node's command is held
 back.  Nobody waits for a node that has failed or whose command has ended, nor for a fetch.
@@ -29,14 +29,17 @@ from cluster_reconciler.messages.addresses import references_in
 from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, KILL_TIME, NO_TIME
 
 STOPS = frozenset({CancelBootstrap, StopCommand, DestroyLease})
-"""Each of these may be the one that ends a command."""
+"""The types of provider calls that can end a node's running command."""
 
 NO_ORDER = datetime.min.replace(tzinfo=UTC)
-"""As `ClusterState.ordered_until`: no stop ever waits."""
+"""The value of `ClusterState.ordered_until` with which no stop waits for another."""
 
 
 class Gang(Struct, frozen=True, gc=False):
-    """Its members stop as one: they may need each other to write a checkpoint."""
+    """A gang as one unit of the stop order.
+
+    Its members may need each other to save a checkpoint.
+    """
 
     group: NodeGroupId
 
@@ -45,19 +48,23 @@ Unit = LogicalNodeId | Gang
 
 
 def unit_of(node: ManagedNode) -> Unit:
-    """What stops at the same moment."""
+    """Return the unit that stops as a whole: the node's gang, or else the node's own id."""
     record = node.record
     return Gang(record.group_id) if lifecycle_of(node).together else record.logical_node_id
 
 
 def others_named(node: ManagedNode) -> set[LogicalNodeId]:
-    """By the attempt's own spec, which the shape may lack by now.  No gang names its members."""
+    """Return the other nodes whose addresses this node uses.
+
+    They come from the attempt's own spec, which the shape may no longer have.  A gang never refers
+    to its own members.
+    """
     record = node.record
     return {named for _, named in references_in(record.desired.boot.env)} - {record.logical_node_id}
 
 
 def stopping_since(node: ManagedNode) -> datetime | None:
-    """When it was decided to stop a command that probably still runs.  None for any other node."""
+    """Return when it was decided to stop the node's command, or None if no stop is under way."""
     life, facts = node.life, node.record.bootstrap
     if (life is None and node.intent is ACTIVE) or has_failed(node) or holds_nothing(node):
         return None
@@ -70,12 +77,12 @@ def stopping_since(node: ManagedNode) -> datetime | None:
 
 
 def end_of_stop(node: ManagedNode, begun: datetime) -> datetime:
-    """By then a machine that answers has ended the command."""
+    """Return the time by which a responsive machine has completed a stop that began at `begun`."""
     return later(begun, node.record.desired.boot.stop_time + KILL_TIME)
 
 
 def awaited_until(node: ManagedNode, observed: ClusterState, now: datetime) -> datetime | None:
-    """Until when the nodes that this one names wait for it; None: they don't."""
+    """Return until when the nodes whose addresses this node uses wait for it to stop, or None."""
     if (since := stopping_since(node)) is None or not others_named(node):
         return None
     if node.stopped_by is not None:
@@ -89,8 +96,10 @@ def awaited_until(node: ManagedNode, observed: ClusterState, now: datetime) -> d
 
 
 def longest_wait(limit: timedelta, boots: Iterable[BootSpec]) -> timedelta:
-    """How long these nodes may wait for others, if they must be gone within the limit.  The rest is
-    for their own stops, fetches and destroys."""
+    """Return how long nodes may wait for others to stop, and still be gone within `limit`.
+
+    The remaining time is for their own stops, fetches and destroys.
+    """
     waits = [max(limit, NO_TIME)]
     for boot in boots:
         own = boot.stop_time + KILL_TIME
@@ -102,32 +111,35 @@ def longest_wait(limit: timedelta, boots: Iterable[BootSpec]) -> timedelta:
 
 
 def with_wait_limit(observed: ClusterState, wait: timedelta, now: datetime) -> ClusterState:
-    """The state in which no stop waits for longer than that."""
+    """Return the state in which no stop waits for another beyond `wait` from now."""
     return replace(observed, ordered_until=min(observed.ordered_until, later(now, wait)))
 
 
 def named_nodes(observed: ClusterState) -> list[ManagedNode]:
-    """The nodes that any attempt names."""
+    """Return the nodes whose addresses are used by other nodes."""
     names = {named for node in observed.nodes.values() for named in others_named(node)}
     return [observed.nodes[name] for name in sorted(names & observed.nodes.keys())]
 
 
 class StopOrder:
-    """Which stops must wait.  An event costs the same however many nodes name a node."""
+    """Tracks which nodes must delay their stop until the users of their address have stopped.
+
+    An event takes the same time however many nodes use an address.
+    """
 
     def __init__(self) -> None:
         self.until: dict[LogicalNodeId, datetime] = {}
-        """`awaited_until` of the nodes that have one."""
+        """For each stopping node that others wait for, the time at which that wait ends."""
         self._names: dict[LogicalNodeId, set[LogicalNodeId]] = {}
-        """The others that these name."""
+        """For each stopping node, the other nodes whose addresses it uses."""
         self._named_by: dict[LogicalNodeId, set[LogicalNodeId]] = {}
-        """The same, the other way round."""
+        """For each node, the stopping nodes that use its address."""
         self._held: dict[Unit, list[ManagedNode]] = {}
-        """The units that must wait, with those of their members that are named."""
+        """The nodes and gangs whose stop must wait, with the members whose addresses are used."""
 
     @classmethod
     def of(cls, observed: ClusterState, now: datetime) -> "StopOrder":
-        """From all nodes."""
+        """Compute the stop order of all nodes from scratch."""
         order = cls()
         order.update(observed.nodes, observed, now)
         return order
@@ -135,8 +147,10 @@ class StopOrder:
     def update(
         self, changed: Iterable[LogicalNodeId], observed: ClusterState, now: datetime
     ) -> set[Unit]:
-        """Take in these nodes, which must include those whose `until` has come.  Returns the units
-        that have begun or ceased to wait."""
+        """Re-evaluate the changed nodes, and return the units that have begun or ceased to wait.
+
+        `changed` must include the nodes whose time in `until` has passed.
+        """
         nodes = observed.nodes
         for node_id in changed:
             if node_id in self.until:
@@ -155,16 +169,16 @@ class StopOrder:
         return before.keys() ^ self._held.keys()
 
     def holds(self, node: ManagedNode) -> bool:
-        """Whether the node's stop must wait."""
+        """Return whether the node's stop must wait."""
         return unit_of(node) in self._held and stopping_since(node) is not None
 
     def awaited(self, node: ManagedNode) -> set[LogicalNodeId]:
-        """The nodes that must stop before one that it `holds`."""
+        """Return the nodes that must stop before this node, whose stop is being held back."""
         named = (member.record.logical_node_id for member in self._held[unit_of(node)])
         return {node_id for name in named for node_id in self._named_by[name]}
 
     def revise(self, node: ManagedNode, decision: NodeDecision) -> NodeDecision:
-        """The decision, without a stop that must wait."""
+        """Return the decision, or a plain wait if it is a stop that must be held back."""
         action = decision.action
         is_stop = type(action) is Dispatch and type(action.effect.command) in STOPS
         return NodeDecision() if is_stop and self.holds(node) else decision
@@ -178,7 +192,10 @@ class StopOrder:
 
 
 def _is_circular(held: dict[Unit, list[ManagedNode]], observed: ClusterState) -> bool:
-    """No shape has a circle, but attempts of an old and a new shape together may."""
+    """Return whether the held-back stops wait for each other in a cycle.
+
+    No shape has a cycle, but attempts of an old and a new shape together may.
+    """
     nodes, graph = observed.nodes, TopologicalSorter[Unit]()
     for unit, members in held.items():
         names = (name for member in members for name in others_named(member))

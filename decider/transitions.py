@@ -67,7 +67,7 @@ TRIAL_TIME = timedelta(seconds=5)
 
 
 def refusal(state: ClusterState, action: NodeAction) -> str | None:
-    """Why the action is stale, or None if it may be applied."""
+    """Return why the action is stale, or None if it may be applied."""
     node = state.nodes.get(action.node)
     if type(action) is Insert:
         if node is not None:
@@ -144,7 +144,10 @@ def _allocator_refusal(state: ClusterState, attempt: NodeAttemptId) -> str | Non
 def apply(
     node: ManagedNode | None, action: NodeAction, now: datetime, retry: RetryPolicy
 ) -> ManagedNode | None:
-    """The node after the action, or None when it is removed.  The action must have no `refusal`."""
+    """Return the node after the action, or None when it is removed.
+
+    The action must have no `refusal`.
+    """
     if type(action) is Insert:
         return fresh_node(action.attempt, action.desired, now)
     assert node is not None, f"{action}: only Insert meets an empty slot"
@@ -224,7 +227,7 @@ def _apply_to_life(
 
 
 def _carried_over(life: Life, *, renews: bool) -> Life:
-    """What a node takes to its next machine."""
+    """Return the parts of a life that the node keeps on its next machine."""
     resumes = life.goes_on_from
     carried = Life(life.number, resumes=resumes, origin=resumes and life.origin)
     if resumes and life.saved_to:
@@ -238,7 +241,7 @@ def _carried_over(life: Life, *, renews: bool) -> Life:
 
 
 def fresh_node(attempt: NodeAttemptId, desired: LogicalNodeSpec, now: datetime) -> ManagedNode:
-    """A new attempt for this spec."""
+    """Return a new attempt for this spec."""
     record = NodeRecord(
         desired.logical_node_id, desired.run_id, desired.group_id, desired.role, desired
     )
@@ -247,9 +250,12 @@ def fresh_node(attempt: NodeAttemptId, desired: LogicalNodeSpec, now: datetime) 
 
 
 def _begin_delete(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """The pending operation stays, so that its result is taken in.  An old backoff is dropped, as
-    it must not delay the cleanup; but it stays before the search for an operation's unknown
-    result."""
+    """Mark the node as being deleted.
+
+    The pending operation stays, so that its result is still applied.  An old backoff is dropped
+    because it must not delay the cleanup, except before the search for an operation's unknown
+    result.
+    """
     if node.life is not None and node.life.runs:
         ended = replace(node.life, end=Ending(EndCause.STOPPED, now))
         node = replace(without_session(node), life=ended)
@@ -279,8 +285,10 @@ def _mark_destroyed(node: ManagedNode, now: datetime) -> ManagedNode:
 
 
 def _restart(node: ManagedNode, action: Restart, now: datetime) -> ManagedNode:
-    """The new attempt takes over only the failure counts, the last error, a slot for its repair,
-    and a part of its life."""
+    """Return a new attempt that keeps the old one's failure history and saved progress.
+
+    It also keeps a repair slot.
+    """
     retry = RetryState(
         node.retry.consecutive_failures,
         last_error=node.retry.last_error,
@@ -302,8 +310,11 @@ def _restart(node: ManagedNode, action: Restart, now: datetime) -> ManagedNode:
 def _on_trial(
     new: ManagedNode, old: ManagedNode, action: Restart, retry: RetryPolicy
 ) -> ManagedNode:
-    """A command that ends soon after it is ready must not spread through its group.  The failures
-    of an outdated attempt say nothing about the new one."""
+    """Set how long a new attempt must stay ready before a rolling update moves on.
+
+    This keeps a command that crashes early from spreading through its group.  The failures of an
+    outdated attempt are dropped, because they say nothing about the new one.
+    """
     if action.cause == "change":
         time = _trial_of_change(old, action.desired, retry)
         return replace(new, retry=RetryState(), trial_time=time, failed_rentals=0)

@@ -1,5 +1,4 @@
-"""A queue of limited length with a thread of its own, so that only this thread waits for whoever
-reads: a terminal, a disk, a log sink."""
+"""A bounded queue with its own thread, so that a slow terminal, disk or log blocks no caller."""
 
 from collections.abc import Callable
 from threading import Condition, Thread, current_thread
@@ -24,9 +23,11 @@ class Backlog(Generic[Item]):
         missing: Callable[[int], Item] | None = None,
         tick_s: float | None = None,
     ) -> None:
-        """`handle` gets the new items and must not raise.  `missing` makes the item that stands
-        where this many are missing.  With `tick_s`, the thread stays, and `handle` gets an empty
-        list when there was no item for so long."""
+        """Create a queue whose thread passes batches of items to `handle`, which must not raise.
+
+        `missing` builds a placeholder for a number of dropped items.  With `tick_s` the thread
+        keeps running, and `handle` gets an empty list after that many idle seconds.
+        """
         self._name = name
         self._handle = handle
         self._capacity = capacity
@@ -35,21 +36,23 @@ class Backlog(Generic[Item]):
         self.reset()
 
     def reset(self) -> None:
-        """Forget everything, also the thread: for a process that was forked and hasn't got it."""
+        """Forget all items and the thread, as a forked child process must."""
         self._items: list[Item] = []
         self._sizes = [0, 0]
-        """Of the usual items, and of the bulk."""
+        """The total sizes of the queued normal items and of the queued bulk items."""
         self._dropped = 0
         self._is_settling = False
         self._thread: Thread | None = None
         self._is_idle = False
         """Whether the thread must be woken."""
         self._change = Condition()
-        """Guards all of them.  Its thread may enter it again, as a signal's handler does."""
+        """The lock for all fields.  It is reentrant, because a signal handler may call `put`."""
 
     def put(self, item: Item, size: int = 1, *, is_bulk: bool = False) -> bool:
-        """Have the item handled soon.  False: it does not fit, and it is dropped and counted.
-        A size of 0 always fits.  Bulk has as much capacity again, and takes no other."""
+        """Queue an item.  Return False if it does not fit, in which case it is counted as dropped.
+
+        A size of 0 always fits.  Bulk items have a separate capacity of the same size.
+        """
         with self._change:
             taken = self._sizes[is_bulk]
             if size and taken and taken + size > self._capacity:
@@ -66,8 +69,7 @@ class Backlog(Generic[Item]):
             return True
 
     def start(self) -> None:
-        """Start the thread before the first item.  If there can't be one now, the next item tries
-        again."""
+        """Start the handler thread.  If that fails, the next `put` tries again."""
         with self._change:
             self._thread = Thread(target=self._run, name=self._name, daemon=True)
             try:
@@ -76,7 +78,7 @@ class Backlog(Generic[Item]):
                 self._thread = None
 
     def settle(self, seconds: float) -> bool:
-        """End the thread when all is handled.  Returns whether that is within this time."""
+        """Wait until all items are handled and the thread has ended.  Return False on a timeout."""
         with self._change:
             if self._items and self._thread is None:
                 self.start()

@@ -49,7 +49,11 @@ T = TypeVar("T")
 
 
 class Capabilities(Struct, frozen=True):
-    """A field with the type of a protocol is the provider itself, or None if it lacks a member."""
+    """The optional features that one provider supports.
+
+    A field whose type is a protocol holds the provider if it implements that protocol, or else
+    None.
+    """
 
     amendments: HearsAmendments | None = None
     avoidance: AvoidsHosts | None = None
@@ -84,23 +88,24 @@ class Capabilities(Struct, frozen=True):
     usage: MeasuresNodes | None = None
 
     boot_options: Collection[str] = ()
-    """See `HasBootOptions`."""
+    """The optional `BootSpec` settings that the provider implements, such as "stop_signal"."""
     prices: Prices = "unknown"
-    """Its attribute `machine_prices`.  A budget refuses "unknown"."""
+    """Whether the provider's machines are free or have known prices.  A budget refuses "unknown".
+    """
     prepare_lease: (
         Callable[[AttemptIdentity, LogicalNodeSpec, float], CreateDeferred | None] | None
     ) = None
-    """See `Rents`.  It is called also if the provider lacks the other methods."""
+    """The provider's `prepare_lease` method, which is used even without the rest of `Rents`."""
     first_offers: Callable[[DesiredNodeShape, int], Sequence[Offer]] | None = None
-    """As `Rents.list_offers`, but it may end after so many."""
+    """The provider's method that lists offers, but may stop after the given number."""
     send_unread_to: Callable[[Callable[[AttemptIdentity, str, int, str], None]], None] | None = None
-    """Its argument gets the last lines of each node that this process has never followed."""
+    """Registers a callback for the last output lines of nodes that this process never followed."""
     reads_ended_machines: bool = False
-    """Those lines come also from a machine that has ended."""
+    """Whether `send_unread_to` also delivers the output of machines that have ended."""
 
     @staticmethod
     def of(provider: object) -> "Capabilities":
-        """What this provider has.  It is tested for the protocols at the first call only."""
+        """Detect a provider's capabilities.  The protocol checks are cached for each provider."""
         parts: dict[str, Any] = dict.fromkeys(_implemented_by(provider), provider)
         prices: Any = getattr(provider, "machine_prices", None)
         return Capabilities(
@@ -115,7 +120,7 @@ class Capabilities(Struct, frozen=True):
 
     @property
     def is_paid(self) -> bool:
-        """Whether its machines may cost money."""
+        """Return whether the provider's machines may cost money."""
         return self.prices != "free"
 
 
@@ -134,7 +139,7 @@ class MachinesCapabilities(Struct, frozen=True):
 
     @staticmethod
     def of(machines: object) -> "MachinesCapabilities":
-        """What this one has."""
+        """Detect which optional methods a `Machines` object has."""
         names = MachinesCapabilities.__struct_fields__
         counted = names if traits_of(machines) else ("diagnose",)
         return MachinesCapabilities(
@@ -148,10 +153,13 @@ PROTOCOLS: dict[str, type] = {
     for part in get_args(annotation)
     if getattr(part, "_is_protocol", False)
 }
-"""By the field of `Capabilities`."""
+"""The protocol class of each optional feature, by its field name in `Capabilities`."""
 
 _implemented: dict[int, list[str]] = {}
-"""By `id`, since a provider may be unhashable.  Only names, so that it keeps no provider alive."""
+"""A cache of the names of the protocols that each provider implements.
+
+The key is the provider's `id`, since it may be unhashable and must not be kept alive.
+"""
 
 
 def _implemented_by(provider: object) -> list[str]:
@@ -166,6 +174,6 @@ def _implemented_by(provider: object) -> list[str]:
 def by_kind(
     providers: Iterable[Provider], part: Callable[[Capabilities], T | None]
 ) -> dict[str, T]:
-    """This part of each provider that has it."""
+    """Return one capability of each provider that has it, by the provider's kind."""
     parts = {provider.kind: part(Capabilities.of(provider)) for provider in providers}
     return {kind: found for kind, found in parts.items() if found is not None}

@@ -13,34 +13,44 @@ COPY_NAME = r"\d{8}-\d{6}-[0-9a-f]{12}"
 
 
 def name_of_copy(mark: str) -> str:
-    """For twelve hexadecimal digits.  A folder with another name is the user's, and stays."""
+    """Return the folder name for a checkpoint copy: the time, then `mark` (twelve hex digits).
+
+    A folder with any other form of name is the user's, and is never removed.
+    """
     return f"{time.strftime('%Y%m%d-%H%M%S')}-{mark}"
 
 
 class CopyOrder(Struct, frozen=True):
-    """What to copy, and where to."""
+    """A request to copy a running command's checkpoints to the reconciler's disk."""
 
     life: int
     paths: tuple[str, ...]
     home: str
-    """Each copy is a new folder in it, with a `name_of_copy`."""
+    """The local folder in which each copy becomes a new subfolder, named by `name_of_copy`."""
     last: str
-    """The node's newest copy, or empty."""
+    """The path of the node's newest checkpoint copy, or empty if there is none."""
     patience: float
-    """For how many seconds to wait until the files are at rest."""
+    """How many seconds to wait for the checkpoint files to stop changing."""
     cancelled: Event
     prune: Callable[[str], None]
-    """Call it with the new copy.  It removes older ones."""
+    """A callback that takes the path of the new copy, and removes older copies."""
 
 
 @runtime_checkable
 class CopiesCheckpoints(Protocol):
-    """Optional: without it, `checkpoints` are only more `outputs`.  These calls may run beside any
-    other, but not beside each other for one life.  They raise ProviderError."""
+    """Optional: a provider that can copy `checkpoints` while their command runs.
+
+    Without it, checkpoints are fetched only at the end, like other outputs.  The methods may run
+    concurrently with any other call, but not with each other for one life.  They raise
+    ProviderError.
+    """
 
     def has_new_checkpoints(self, identity: AttemptIdentity, order: CopyOrder) -> bool:
-        """Whether the life has written others than those in `last`.  It is asked every few
-        seconds, also while no copy is due.  False if the machine does not answer."""
+        """Return whether the command has written checkpoints that differ from `order.last`.
+
+        This is called every few seconds, even while no copy is due.  Return False if the machine
+        does not answer.
+        """
 
     def copy_checkpoints(self, identity: AttemptIdentity, order: CopyOrder) -> Saved:
-        """Returns when a whole copy is synced to the disk, and raises soon after a cancel."""
+        """Copy the checkpoints, and return once they are on disk.  Raise soon after a cancel."""

@@ -45,26 +45,26 @@ from cluster_reconciler.messages import LifeSpec
 
 SUFFIX = ".tar.gz"
 CHANGES = Changed, FileNotFoundError
-"""What reading the content of a tree raises if its folder has changed."""
+"""The exceptions that mean that a folder has changed while its files were being read."""
 TRIES = 5
 
 T = TypeVar("T")
 
 
 def fingerprint(folder: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None) -> str:
-    """See `fingerprints`, and `copied_files` for `left_out`."""
+    """Return a hash of the files that `copy` sends from the folder, except those in `left_out`."""
     return tree_in(folder, left_out, stop=stop)[0]
 
 
 def fingerprint_in(name: str) -> str:
-    """The fingerprint in the path or name of a snapshot."""
+    """Return the fingerprint in the path or name of a snapshot."""
     return os.path.basename(name).removesuffix(SUFFIX)
 
 
 def tree_in(
     folder: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None
 ) -> tuple[str, Tree]:
-    """The fingerprint and the tree of the folder as it is now.  Keys are hashes of the content."""
+    """Scan the folder, and return its fingerprint and its file tree, keyed by content hashes."""
     with explained():
         reading = _read(folder, left_out, stop)
         return reading.fingerprint(), reading.tree
@@ -73,8 +73,11 @@ def tree_in(
 def frozen_tree_in(
     folder: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None
 ) -> tuple[str, Tree]:
-    """The same after one of `CHANGES`, as when a log grows in the folder.  It is a temporary
-    snapshot, which lasts while its `sources` are referred to."""
+    """Return the fingerprint and tree of a temporary snapshot of a folder that keeps changing.
+
+    Use this after one of `CHANGES`, as when a log grows in the folder.  The snapshot is removed
+    when the tree's `sources` are garbage-collected.
+    """
     with explained():
         into = tempfile.mkdtemp(prefix="cluster-reconciler-")
     try:
@@ -91,9 +94,12 @@ def _read(folder: Folder, left_out: Sequence[str], stop: Event | None) -> Readin
 
 
 def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None = None) -> Tree:
-    """The content of `resumes` with that of `shared`, and over it each of `inputs` as
-    `outputs/NODE`, as far as they exist; and over that the `named_inputs`, whose places stay free
-    if they `are_linked`.  No file is read: a key stands for one version of one file."""
+    """Return the tree of the files, apart from its code, that a node needs before it starts.
+
+    Later sources override earlier ones: first `resumes` merged with `shared`, then each existing
+    folder of `inputs` as `outputs/NODE`, then `named_inputs`.  With `are_linked`, the paths of the
+    named inputs are left free.  No file is read: a key stands for one version of one file.
+    """
     found: dict[str, str] = {}
 
     def put(path: str, full: str) -> None:
@@ -107,7 +113,7 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
             put(above + path, f"{folder}/{path}")
 
     def place(folder: str) -> str:
-        """Another run may have fetched into it since the start was asked for."""
+        """Return where the fetched files are now, since another run may have moved them."""
         if folder not in life.origins:
             return folder
         if (moved := origins.find(folder, life.origins[folder])) is None:
@@ -123,7 +129,7 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
             if not os.path.isdir(folder := place(given)):
                 continue
             if not is_folder(found.get("outputs", "")):
-                put("outputs", os.path.realpath(folder))  # It lends its mode and time.
+                put("outputs", os.path.realpath(folder))  # Only its mode and time are used.
             put(top := f"outputs/{os.path.basename(given)}", os.path.realpath(folder))
             put_content(f"{top}/", folder)
         # A fetched file may be a hard link to that of a local node, which is removed meanwhile.
@@ -144,7 +150,7 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
 
 
 def until_steady(work: Callable[[], T]) -> T:
-    """Do it again after one of `CHANGES`, a few times."""
+    """Call `work`, and retry it a few times if files change while it reads them."""
     for _ in range(TRIES - 1):
         with suppress(*CHANGES):
             return work()
@@ -182,7 +188,10 @@ def snapshot(
 
 
 def _store_content(reading: Reading, draft: Draft, stop: Event | None) -> None:
-    """A file that may have changed since its hash is copied as it is, and `reading` corrected."""
+    """Copy the files that the snapshot store lacks into the draft.
+
+    A file that may have changed since it was hashed is hashed again, and `reading` is corrected.
+    """
     for index, entry in enumerate(reading.tree.entries):
         if not entry.key or not draft.lacks(entry):
             continue
@@ -208,12 +217,12 @@ def _store_content(reading: Reading, draft: Draft, stop: Event | None) -> None:
 
 
 def is_saved(path: str) -> bool:
-    """Whether this snapshot exists."""
+    """Return whether this snapshot exists."""
     return snapshot_store.has(path) or os.path.exists(path)
 
 
 def saved_tree(path: str) -> Tree:
-    """That of `LifeSpec.code`.  It is not pruned while its `sources` are referred to."""
+    """Load the file tree of a code snapshot, which is not pruned while its `sources` are in use."""
     with _unreadable():
         if not snapshot_store.has(path):
             _convert(path)
@@ -230,7 +239,7 @@ def _unreadable() -> Iterator[None]:
 
 
 def _convert(path: str) -> None:
-    """Earlier releases saved a tar.gz.  It stays, in case one of them runs again."""
+    """Import a tar.gz snapshot of an earlier release, and keep the file for that release."""
     folder, name = os.path.split(path)
     with open(path, "rb") as file, snapshot_store.draft(folder) as draft:
         if snapshot_store.has(path):
@@ -251,7 +260,7 @@ def _convert(path: str) -> None:
 
 
 def make_archive(path: str) -> None:
-    """Write the file of a snapshot, for a provider that knows no trees."""
+    """Write a snapshot as a tar.gz file, for a provider that cannot read the snapshot store."""
     if os.path.exists(path) or not snapshot_store.has(path):
         return
     tree, folder = saved_tree(path), os.path.dirname(path)
@@ -280,7 +289,10 @@ def add_to_tar(
     has_links: bool = True,
     progress: Progress | None = None,
 ) -> None:
-    """Add these entries.  Without `has_links`, a hard link is a copy.  Raises OSError."""
+    """Add these paths of the tree to a tar archive, or raise OSError.
+
+    Without `has_links`, hard links are stored as separate copies.
+    """
     files = {entry.path: entry for entry in tree.entries}
     first_names: dict[str, str] = {}
     progress = progress or Progress()

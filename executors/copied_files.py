@@ -1,8 +1,8 @@
-"""Which files of the folder of `copy` travel.
+"""Selects the files of the `copy` folder that are sent to nodes.
 
 Left out is `left_out`: globs relative to the folder, as in `outputs`, or absolute paths.  A glob
 that matches every name, such as "." or "*", leaves nothing out.  Of the rest, all that git tracks
-travels.  Other files do unless they are generated or a `.gitignore` matches them.
+is copied.  So are other files, unless they are generated or a `.gitignore` matches them.
 
 Functions are safe for threads.  They raise ProviderError, also soon after `stop` is set.
 """
@@ -23,7 +23,7 @@ from cluster_reconciler.executors.provider import ProviderError
 
 GIT_S = 60.0
 MIRRORED, MIRRORED_COMMIT = ".git/mirrored-files", ".git/mirrored-commit"
-"""In a folder that was mirrored to a controller, these stand for its repository."""
+"""The files that hold the tracked paths and the commit of a folder mirrored to a controller."""
 
 Folder = str | os.PathLike[str]
 
@@ -35,14 +35,14 @@ def paths_in(
     asks_git: bool = True,
     stop: Event | None = None,
 ) -> list[str]:
-    """The relative paths of all that is copied, sorted, each folder before its content."""
+    """Return the sorted relative paths of all that is copied, each folder before its content."""
     folder = os.path.abspath(folder)
     is_left_out = _matcher(folder, left_out)
 
     def chosen(
         here: str, above: str, rules: list[gitignore.Rule] | None, tracked: _Tracked
     ) -> Iterator[str]:
-        """With `rules` None, the folder is here only for its tracked files."""
+        """Yield the paths to copy from one folder; if `rules` is None, only those git tracks."""
         rules = None if rules is None else rules + gitignore.rules_in(here)
         entries = _entries_in(here)
         if asks_git and any(entry.name == ".git" for entry in entries):
@@ -72,7 +72,7 @@ def paths_in(
 
 
 def all_in(folder: str, stop: Event | None = None) -> Iterator[str]:
-    """Like `paths_in`, but nothing is left out.  Raises OSError."""
+    """Yield the relative paths of everything in the folder, parents first, or raise OSError."""
     for entry in _entries_in(folder):
         raise_if_set(stop)
         yield entry.name
@@ -86,7 +86,7 @@ def _entries_in(folder: str) -> list[os.DirEntry[str]]:
 
 
 def _is_generated(entry: os.DirEntry[str]) -> bool:
-    is_file = entry.is_file(follow_symlinks=False)  # That saves a look at the disk for each.
+    is_file = entry.is_file(follow_symlinks=False)  # This saves a system call per file.
     return entry.name == "__pycache__" if is_file else is_generated(entry.path)
 
 
@@ -101,7 +101,7 @@ def _globs_in(left_out: Sequence[str]) -> list[str]:
 
 
 def links_outside(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
-    """The relative paths of the links that will not lead to the same file in a copy."""
+    """Return the relative paths of the links that will not lead to the same file in a copy."""
     with explained():
         real, found = os.path.realpath(folder), []
         for path in paths_in(folder, left_out):
@@ -114,13 +114,13 @@ def links_outside(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
 
 
 def files_in(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
-    """`paths_in` without the folders."""
+    """Return the relative paths of the files and links that are copied, without folders."""
     paths = ((path, os.path.join(folder, path)) for path in paths_in(folder, left_out))
     return [path for path, full in paths if os.path.islink(full) or not os.path.isdir(full)]
 
 
 def matching(paths: Iterable[str], outputs: Sequence[str]) -> list[str]:
-    """Those of these relative paths that a copy lacks because of these `outputs`."""
+    """Return the paths that `copy` leaves out because they match these `outputs`."""
     globs = _globs_in(outputs)
     return [path for path in paths if any(covers(one, path) for one in globs)]
 
@@ -133,14 +133,14 @@ class _Refused(OSError):
 
 
 class _Tracked:
-    """git is asked only once a file would be left out."""
+    """Lazily lists the files that git tracks, so that git runs only if a file would be ignored."""
 
     def __init__(self, folder: str, outer: "_Tracked | None") -> None:
         self._folder, self._outer = folder, outer
 
     @cached_property
     def paths(self) -> set[str]:
-        """Absolute, with the folders above them."""
+        """Return the absolute paths of the tracked files and of their parent folders."""
         found = set(self._outer.paths if self._outer else ())
         with suppress(_Refused):  # See `Differences.refusals`.
             for file in (_listed_by_git(self._folder) or ()) if self._folder else ():
@@ -152,17 +152,20 @@ class _Tracked:
 
 
 class Differences(Struct, frozen=True):
-    """Between the files that travel and those that git tracks or would add."""
+    """The differences between the files that are copied and those that git tracks or would add."""
 
     ignored: list[str]
-    """They travel, though git ignores them."""
+    """The files that are copied although git ignores them."""
     missing: list[str]
     refusals: list[str]
-    """What git has said of repositories that it does not read."""
+    """The error messages of git for repositories that it refuses to read."""
 
 
 def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> Differences:
-    """The innermost repository judges a file.  There are none without git."""
+    """Compare the copied files with git's view, using the innermost repository for each file.
+
+    Without git there are no differences.
+    """
     folder = os.path.abspath(folder)
     found, is_left_out = Differences([], [], []), _matcher(folder, left_out)
     ours = set(files_in(folder, left_out))
@@ -198,7 +201,9 @@ def _is_below_repository(folder: str) -> bool:
 
 
 def run_git(folder: str, *words: str, seconds: float) -> subprocess.CompletedProcess[bytes]:
-    """Raises OSError or TimeoutExpired.
+    """Run git in the folder, without running any program that the repository configures.
+
+    This raises OSError or TimeoutExpired.
 
     A repository's config could run programs here as a file system monitor, as a hook, or to fetch
     a missing object.  Variables such as GIT_DIR, which hooks set, would name another repository.
@@ -219,7 +224,10 @@ def run_git(folder: str, *words: str, seconds: float) -> subprocess.CompletedPro
 
 
 def _listed_by_git(folder: str, *options: str) -> list[str] | None:
-    """The tracked files, and what the options add.  None: git is not installed.  Raises OSError."""
+    """Return the output of `git ls-files --cached` with these options, or None without git.
+
+    A failure of git raises OSError.
+    """
     with suppress(FileNotFoundError, NotADirectoryError):
         return os.fsdecode(Path(folder, MIRRORED).read_bytes()).split("\0")[:-1]
     try:
@@ -236,14 +244,14 @@ def _listed_by_git(folder: str, *options: str) -> list[str] | None:
 
 
 def raise_if_set(stop: Event | None) -> None:
-    """Raises OSError."""
+    """Raise InterruptedError, which is an OSError, if the `stop` event is set."""
     if stop is not None and stop.is_set():
         raise InterruptedError("it was stopped")
 
 
 @contextmanager
 def explained() -> Iterator[None]:
-    """Turns an OSError into a ProviderError."""
+    """Turn an OSError into a ProviderError that says that the folder cannot be copied."""
     try:
         yield
     except OSError as error:

@@ -8,11 +8,17 @@ from typing import Final, Literal
 EXPECTED = 'a duration such as "500ms", "10s", "2m" or "1h", or a number of seconds'
 
 DRAIN_TIMEOUT = timedelta(minutes=2)
-"""The default limit of a drain.  This very object means that none was given, so it may grow."""
+"""The default time limit of a drain.
+
+Callers compare by identity: this object means that the user gave no limit, so it may be extended.
+"""
 
 FINISH: Final = "finish"
 Unattended = timedelta | Literal["finish"]
-"""As the user gives it.  Further in, `finishes_jobs` stands beside the period of the services."""
+"""The type of the `unattended` setting as the user writes it: a duration, or "finish".
+
+Internally it is split into a duration and the flag `finishes_jobs`.
+"""
 
 _PART = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h)\s*", re.ASCII)
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
@@ -25,7 +31,7 @@ def duration(
     least: timedelta | None = timedelta(0),
     above: timedelta | None = None,
 ) -> timedelta:
-    """The value as a timedelta.
+    """Return the value as a timedelta.
 
     It must be at least `least` or, if `above` is given, longer than that.  With `least=None` it may
     be negative.
@@ -49,7 +55,7 @@ def duration(
 
 
 def _seconds(value: object) -> timedelta | None:
-    """None if the value is no number that a timedelta can hold.  A bool is no number here."""
+    """Convert seconds to a timedelta.  Return None for a bool, a non-number or an overflow."""
     if not isinstance(value, int | float) or isinstance(value, bool):
         return None
     try:

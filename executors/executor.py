@@ -1,4 +1,4 @@
-"""The path of `executors.operations.executor` in version 0.1.0."""
+"""Re-exports `Executors` under its import path of version 0.1.0."""
 
 from cluster_reconciler.executors.operations.executor import Executors
 

@@ -28,7 +28,7 @@ from cluster_reconciler.executors.node.trees.listing import (
 )
 
 SETTLED_NS = 50_000_000
-"""A file that has changed so recently may change again without getting another time."""
+"""The age below which a file's hash is not reused, as it could change with the same timestamp."""
 SHAPE_FILE_BYTES_MAX = 1024 * 1024
 _SHAPE_FILE_SIGNS = (
     re.compile(rb"""^[ \t]*\[groups[.\]]|^groups\s*[:.=]|"groups"\s*:\s*\{""", re.MULTILINE),
@@ -36,41 +36,47 @@ _SHAPE_FILE_SIGNS = (
 )
 
 LISTINGS_MAX, LISTED_PATHS_MAX = 16, 20_000
-"""So many versions of folders are remembered for `changed_between`, if they are no larger."""
+"""How many folder versions `changed_between` remembers, and the most paths that each may have."""
 
 _listings: dict[str, dict[str, int]] = {}
-"""By fingerprint, the least recently used first: a hash for each path."""
+"""For each recent fingerprint, a hash of each of its paths.  The least recently used is first."""
 _listings_lock = Lock()
 
 shape_files: set[str] = set()
-"""The real paths of the files that runs were started from, as far as this process knows.  Providers
-take fingerprints too, and do not know the run's file."""
+"""The real paths of the shape files known to this process, which fingerprints leave out.
+
+This is global because providers take fingerprints too, and do not know the run's file.
+"""
 
 
 class Content(Struct, frozen=True, gc=False):
-    """Of one version of a file."""
+    """The hash of one version of a file, and whether the file looks like a shape file."""
 
     digest: bytes
     is_like_shape: bool
     version: tuple[int, ...] = ()
-    """Empty if the file may change without getting another."""
+    """The `stat` values that identify this version, or empty if the file is too new to trust them.
+    """
 
     @property
     def key(self) -> str:
-        """See `Entry.key`."""
+        """Return the shortened hash under which trees store this content."""
         return self.digest.hex()[:32]
 
 
 class Reading(Struct, frozen=True):
-    """A folder at one time."""
+    """The result of scanning a folder: its file tree, and the hash of each file."""
 
     folder: str
     tree: Tree
     contents: dict[str, Content]
-    """By the path of each file, except further names of a hard link."""
+    """The hash of each file by its path.  A hard link appears only under its first name."""
 
     def fingerprint(self, shapes: Collection[str] | None = shape_files) -> str:
-        """With `shapes` None, every file that looks like a shape file is one."""
+        """Return the hash of the folder, leaving out the shape files whose paths are in `shapes`.
+
+        If `shapes` is None, every file that looks like a shape file is left out.
+        """
         total, real = _Sum(), os.path.realpath(self.folder)
         for entry in self.tree.entries:
             if not stat.S_ISREG(entry.mode):
@@ -86,7 +92,8 @@ class Reading(Struct, frozen=True):
 
 
 def read(folder: str, paths: Iterable[str], stop: Event | None = None) -> Reading:
-    """Only changed files are read a second time.  One that has vanished is left out."""
+    """Scan and hash these paths, reusing the hashes of unchanged files and skipping
+    vanished ones."""
     lister, known, reading = Lister(), _known(folder), Reading(folder, Tree([], {}), {})
     for path in paths:
         try:
@@ -115,7 +122,7 @@ def read(folder: str, paths: Iterable[str], stop: Event | None = None) -> Readin
 
 
 def writable(entry: Entry) -> Entry:
-    """A command can write into every folder that it is given."""
+    """Give the owner full access if the entry is a folder, so that a command can write into it."""
     return entry._replace(mode=entry.mode | 0o700) if stat.S_ISDIR(entry.mode) else entry
 
 
@@ -141,8 +148,11 @@ class _Sum:
 
 
 def changed_between(old: str, new: str) -> tuple[str, ...]:
-    """The paths in which the folders with these fingerprints differ.  Empty if this process does
-    not remember both: to read a snapshot of gigabytes for it would hold up a status."""
+    """Return the paths that differ between the folder versions with these fingerprints.
+
+    The result is empty unless this process remembers both, because reading a large snapshot would
+    delay the status.
+    """
     with _listings_lock:
         if old not in _listings or new not in _listings:
             return ()
@@ -152,7 +162,7 @@ def changed_between(old: str, new: str) -> tuple[str, ...]:
 
 
 def is_like_shape(full: str) -> bool:
-    """By its name and content."""
+    """Return whether the file looks like a shape file, judging by its name and content."""
     if not full.endswith((".toml", ".yaml", ".yml", ".json")):
         return False
     with open(full, "rb") as file:
@@ -161,7 +171,7 @@ def is_like_shape(full: str) -> bool:
 
 
 def digest_of(full: str, stop: Event | None) -> bytes:
-    """Of a file."""
+    """Return the SHA-256 digest of the file at this path."""
     content = hashlib.sha256()
     with open(full, "rb", buffering=0) as file:
         while data := file.read(PIECE_BYTES):
@@ -172,5 +182,5 @@ def digest_of(full: str, stop: Event | None) -> bytes:
 
 @lru_cache(maxsize=32)
 def _known(_folder: str) -> dict[str, Content]:
-    """By path."""
+    """Return the folder's cache of file hashes, by relative path."""
     return {}

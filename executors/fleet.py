@@ -1,4 +1,4 @@
-"""Optional methods of a provider that has a list of hosts, on which the verb `hosts` is built."""
+"""Optional methods of a provider that has a list of hosts.  The subcommand `hosts` uses them."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Literal, Protocol, runtime_checkable
@@ -14,23 +14,28 @@ from cluster_reconciler.messages import (
 )
 
 Cordon = Literal["drained", "gone"]
-"""What a person has declared.  Either keeps new nodes off the host.  "gone" also says that nothing
-runs there any more, so nobody waits for its answer."""
+"""A mark with which the user keeps new nodes off a host.
+
+"gone" also declares that nothing runs there any more, so the reconciler stops waiting for the host.
+"""
 
 HostState = Literal["up", "connecting", "unreachable", "draining", "drained", "gone", "removed"]
-"""A drained host is "draining" while it has nodes of the run.  A "removed" one has left the list,
-and is shown until its nodes have."""
+"""The state of a host, as the subcommand `hosts` shows it.
+
+A drained host is "draining" while it has nodes of the run.  A "removed" host is no longer in the
+list, and is shown until its nodes are gone.
+"""
 
 
 class SshHost(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """An entry of `hosts` that has settings of its own."""
 
     host: str
-    """As for `ssh`, or a range such as "gpu[01-16]"."""
+    """The host as `ssh` takes it, or a range such as "gpu[01-16]"."""
     slots: int | None = None
-    """None: those of the provider."""
+    """How many nodes the host runs at once, or None for the provider's `slots`."""
     address: str = ""
-    """Where other nodes reach it.  Empty: where it has accepted the login."""
+    """The address at which other nodes reach the host.  Default: that of the SSH login."""
     labels: tuple[str, ...] = ()
 
 
@@ -40,30 +45,30 @@ class HostGpu(Struct, frozen=True):
     index: int
     model: str
     used_by: str = ""
-    """A node of the run, "another run" or "another process".  Empty: it is free."""
+    """Who uses the GPU: a node's name, "another run" or "another process".  Empty if it is free."""
 
 
 class HostReport(Struct, frozen=True):
     """One host, as it was last seen."""
 
     name: str
-    """As `hosts` has it.  The ids of its leases are `NAME/SLOT`."""
+    """The host's name in the list `hosts`.  The ids of its leases are `NAME/SLOT`."""
     state: HostState
     cause: str = ""
-    """Why it does not answer, whatever its state is.  Empty: it answers."""
+    """Why the host does not answer, whatever its state is, or empty if it answers."""
     address: str = ""
-    """Where other nodes reach it.  Empty: not known yet."""
+    """The address at which other nodes reach the host, or empty if that is not known yet."""
     labels: tuple[str, ...] = ()
     slots: int = 0
     nodes: tuple[AttemptIdentity, ...] = ()
-    """Those of the run that have a slot there."""
+    """The run's nodes that have a slot on this host."""
     kept_for: tuple[str, ...] = ()
     """Nodes of the run that are restarting, and whose slots wait for them."""
     others: int = 0
     """How many slots other runs hold."""
     gpus: tuple[HostGpu, ...] = ()
     slots_taken: int = 0
-    """By all runs.  A node that only its GPUs limit takes none."""
+    """The number of slots used by all runs.  A node that is limited only by GPUs uses none."""
 
 
 @runtime_checkable
@@ -75,17 +80,16 @@ class HasHosts(Protocol):
     """
 
     def list_hosts(self, run_id: RunId) -> Sequence[HostReport]:
-        """In the order of the list.  A silent host delays the answer by a few seconds at most."""
+        """Return a report for each host, in list order.  Wait only seconds for a silent host."""
 
     def marks(self, run_id: RunId) -> Mapping[str, Cordon]:
-        """By host; answer at once."""
+        """Return the "drained" or "gone" mark of each marked host, without blocking."""
 
     def removed_hosts(self) -> Collection[str]:
-        """Those that have left the list, and still have nodes; answer at once."""
+        """Return the hosts that have left the list but still have nodes, without blocking."""
 
     def with_capacity(self, nodes: Mapping[AttemptIdentity, LogicalNodeSpec]) -> Collection[str]:
-        """Which of these nodes the hosts in use could take now, if they came in this order.  It
-        claims nothing."""
+        """Return which of these nodes would fit on the hosts now, in order.  Reserve nothing."""
 
     def mark_host(self, run_id: RunId, host: str, mark: Cordon | None) -> Sequence[str]:
         """Set the mark of each host that matches this name, pattern or label; None puts them back
@@ -96,17 +100,19 @@ class HasHosts(Protocol):
 
 
 class Demand(Protocol):
-    """What a provider knows of the run's needs.  For any thread; never blocks."""
+    """Tells a provider which nodes the run needs.  It is thread-safe and never blocks."""
 
     def groups(self) -> Sequence[RunNodeGroupSpec]:
-        """Those of the present shape."""
+        """Return the groups of the current shape."""
 
     def is_idle(self, node: LogicalNodeId) -> bool:
-        """Whether no command or setup of the node runs, or is being started."""
+        """Return whether no command or setup of the node runs, or is being started."""
 
     def needs_slot(self, node: LogicalNodeId, provider: str) -> bool:
-        """Whether the node runs at this provider, or is going to start there again.  Not while it
-        is queued behind other nodes, which may need its slot."""
+        """Return whether the node runs at this provider, or is going to start there again.
+
+        This is False while it is queued behind other nodes, which may need its slot.
+        """
 
 
 @runtime_checkable
@@ -114,11 +120,11 @@ class KeepsSlots(Protocol):
     """Optional: a provider that keeps the slot of a node from one attempt to the next."""
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:
-        """Called once, before the first create."""
+        """Receive the view of the run's needs.  This is called once, before the first create."""
 
 
 Avoided = Callable[[LogicalNodeId], frozenset[str]]
-"""The hosts that a node should not get now.  For any thread; never blocks."""
+"""A function that returns the hosts that a node should avoid.  It is thread-safe and fast."""
 
 
 @runtime_checkable
@@ -127,7 +133,7 @@ class AvoidsHosts(Protocol):
     keep a new machine off some hosts.  It uses one of those only if it has no other to wait for."""
 
     def watch_avoided_hosts(self, avoided: Avoided) -> None:
-        """Called once, before the first create."""
+        """Receive the function that names hosts to avoid.  Called once, before the first create."""
 
 
 @runtime_checkable
@@ -135,4 +141,5 @@ class ChangesSettings(Protocol):
     """Optional: a provider that takes some settings while it runs.  See `Key.is_live`."""
 
     def change_settings(self, settings: Mapping[str, object]) -> None:
-        """Gets all such settings that the file has.  Return at once."""
+        """Apply the current values of all settings that can change at run time,
+        without blocking."""

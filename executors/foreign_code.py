@@ -17,7 +17,7 @@ _NOT_THEIRS = frozenset(
 
 
 def named(expected: object) -> str:
-    """A type in words: `LeaseCreated or None`, `int (NodeAttemptId)`."""
+    """Describe a type in words, such as `LeaseCreated or None` or `int (NodeAttemptId)`."""
     if expected in (None, NoneType):
         return "None"
     if get_origin(expected) in (Union, UnionType):
@@ -31,12 +31,12 @@ def named(expected: object) -> str:
 
 
 def kind_of(value: object) -> str:
-    """The name of the value's class."""
+    """Return the name of the value's class."""
     return "None" if value is None else type(value).__name__
 
 
 def field_fault(value: object) -> str | None:
-    """Which field of a Struct is wrong, and how; None if each field alone is right."""
+    """Return which field of a Struct is wrong, and how; None if each field alone is right."""
     path: list[str] = []
     expected: object = None
     while isinstance(value, msgspec.Struct) and (wrong := _wrong_field(value)):
@@ -48,7 +48,7 @@ def field_fault(value: object) -> str | None:
 
 
 def _wrong_field(value: msgspec.Struct) -> tuple[str, object, object] | None:
-    """The first that cannot be encoded, and decoded as its type."""
+    """Return the name, type and value of the first field that does not fit its declared type."""
     for field in msgspec.structs.fields(type(value)):
         held = getattr(value, field.name)
         try:
@@ -59,8 +59,11 @@ def _wrong_field(value: msgspec.Struct) -> tuple[str, object, object] | None:
 
 
 def misfit(value: object, expected: object) -> str:
-    """The value's class.  If that is right, the value itself cannot be encoded: half a character, a
-    number that is too large."""
+    """Describe a rejected value for an error message, without showing the value.
+
+    If its class is right, the value itself cannot be encoded, like a lone surrogate or a huge
+    number.
+    """
     name = kind_of(value)
     if name in (part.split(" (")[0] for part in named(expected).replace(" or ", ", ").split(", ")):
         article = "an" if name[0] in "aeiouAEIOU" else "a"
@@ -73,7 +76,7 @@ def _or(names: list[str]) -> str:
 
 
 def where_raised(error: BaseException) -> str:
-    """The first foreign file and its last line, in brackets behind a blank; or nothing."""
+    """Return " (FILE, line N)" for where the user's code raised the error, or "" if it did not."""
     theirs = [
         (frame.f_code.co_filename, line)
         for frame, line in walk_tb(error.__traceback__)

@@ -20,7 +20,7 @@ class Rule(Struct, frozen=True):
 
 
 def is_ignored(entry: os.DirEntry[str], rules: list[Rule]) -> bool:
-    """The last rule that matches counts."""
+    """Return whether the rules ignore this file or folder.  The last matching rule decides."""
     is_dir = entry.is_dir(follow_symlinks=False)
     for rule in reversed(rules):
         if (is_dir or not rule.only_folders) and rule.path.fullmatch(entry.path):
@@ -29,7 +29,7 @@ def is_ignored(entry: os.DirEntry[str], rules: list[Rule]) -> bool:
 
 
 def rules_above(folder: str) -> list[Rule]:
-    """Those of the repository around the folder, if there is one.  Raises OSError."""
+    """Return the ignore rules that the folder inherits from its repository, or raise OSError."""
     chain = [Path(folder), *Path(folder).parents]
     for height, top in enumerate(chain):
         if os.path.exists(top / ".git"):
@@ -39,7 +39,7 @@ def rules_above(folder: str) -> list[Rule]:
 
 
 def rules_in(folder: str, name: str = ".gitignore") -> list[Rule]:
-    """Those of one file, which may be missing.  Raises OSError."""
+    """Parse the folder's ignore file, which may be missing.  Raise OSError if it is unreadable."""
     file = Path(folder, name)
     text = file.read_text("utf-8-sig", "surrogateescape") if file.is_file() else ""
     lines = (re.sub(r"(?<!\\) +$", "", line) for line in text.split("\n"))

@@ -1,4 +1,4 @@
-"""What a provider of containers offers, so that a tag that is built anew counts as edited code."""
+"""Optional methods of a container provider, with which a rebuilt image counts as changed code."""
 
 from collections.abc import Callable
 from typing import NewType, Protocol, runtime_checkable
@@ -8,36 +8,37 @@ from msgspec import Struct
 from cluster_reconciler.messages import NodeGroupId, RunNodeGroupSpec
 
 ImageId = NewType("ImageId", str)
-"""Stands for the content of an image, as its name does not."""
+"""An id for the content of a container image, which unlike its name never changes."""
 IMAGE = "image"
 """The key under which `describe_node` gives a node's `ImageId`."""
 
 
 class Image(Struct, frozen=True):
-    """What a name stands for at present."""
+    """A container image's name, with the id that the name currently refers to."""
 
     name: str
     id: ImageId
 
 
 class ImagePins(Protocol):
-    """The images with which groups with a lifecycle have begun.  For any thread."""
+    """Remembers the image with which each group with a lifecycle began.  It is thread-safe."""
 
     def choose(
         self, group: NodeGroupId, latest: ImageId, is_there: Callable[[ImageId], bool]
     ) -> ImageId:
-        """The image for a new container of this group."""
+        """Return the image for a new container of this group."""
 
     def adopt(self, group: NodeGroupId, used: ImageId) -> None:
-        """A container of this group was found.  Its image counts if the group has none yet."""
+        """Pin the image of an existing container for its group,
+        unless the group has one already."""
 
 
 @runtime_checkable
 class RunsImages(Protocol):
-    """Optional: a provider whose nodes start from images with names that can move."""
+    """Optional: a provider whose nodes start from images whose tags can point to new content."""
 
     def image_of(self, group: RunNodeGroupSpec) -> Image | None:
-        """None if that is not known.  Answer within a few seconds, and pull nothing."""
+        """Return the group's current image, or None if unknown.  Take seconds, and pull nothing."""
 
     def pin_images_in(self, pins: ImagePins) -> None:
-        """Called once, before the first create."""
+        """Receive the store of pinned images.  This is called once, before the first create."""

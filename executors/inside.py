@@ -34,7 +34,7 @@ class Terminal(Struct, frozen=True):
     rows: int = 24
     columns: int = 80
     name: str = "xterm"
-    """Its TERM."""
+    """The terminal's type, as in the variable TERM."""
 
 
 class Run(Struct, frozen=True, tag="run"):
@@ -44,7 +44,7 @@ class Run(Struct, frozen=True, tag="run"):
     words: tuple[bytes, ...] = ()
     """The program and its arguments, which no shell splits or expands.  Empty: a shell."""
     terminal: Terminal | None = None
-    """With one, standard error is part of standard output."""
+    """The terminal to allocate, if any.  With one, standard error is part of standard output."""
 
 
 class Connect(Struct, frozen=True, tag="connect"):
@@ -54,15 +54,19 @@ class Connect(Struct, frozen=True, tag="connect"):
 
 
 class Read(Struct, frozen=True, tag="read"):
-    """Send a file or folder; see `Visit.receive_files`.  A relative path begins in the node's
-    folder, and `~/` in its user's home."""
+    """A request to download a file or folder from a node; see `Visit.receive_files`.
+
+    A relative path begins in the node's folder, and `~/` in its user's home.
+    """
 
     path: bytes
 
 
 class Write(Struct, frozen=True, tag="write"):
-    """Take a file or folder; see `Visit.send_files`.  It goes into `path` if that is a folder, and
-    otherwise gets that name."""
+    """A request to upload a file or folder to a node; see `Visit.send_files`.
+
+    It goes into `path` if that is a folder, and otherwise gets that name.
+    """
 
     path: bytes
 
@@ -71,15 +75,15 @@ Request = Run | Connect | Read | Write
 
 
 class Sync(Struct, frozen=True, tag="sync"):
-    """A `Read` or `Write` of only what the target lacks; see `node/sync.py`."""
+    """A request to upload or download only the files that the receiver lacks (`node/sync.py`)."""
 
     path: bytes
     name: bytes = b""
-    """What the client's file or folder is called.  Empty: the node sends."""
+    """The name of the file or folder that the client uploads, or empty for a download."""
     is_lenient: bool = False
-    """See `sync.Sender`."""
+    """Whether a file that changes during the download is sent anyway, up to its listed size."""
     is_large: bool = False
-    """It should not share a connection with heartbeats."""
+    """Whether the transfer is so large that it should not share a connection with heartbeats."""
 
 
 @runtime_checkable
@@ -97,24 +101,25 @@ class OpensNodes(Protocol):
 
 @runtime_checkable
 class SyncsNodes(Protocol):
-    """For the built-in providers that run our own program on a node."""
+    """Optional: a built-in provider that can copy just the changed files to and from a node."""
 
     def sync_node(self, identity: AttemptIdentity, request: Sync) -> socket.socket:
-        """As `open_node`."""
+        """Begin a file sync with the node and return its socket, under the rules of `open_node`."""
 
 
 class VisitFailed(PicklableError):
-    """The text gives the cause, then what to do."""
+    """An exec, copy or port-forward session has failed.  The text gives the cause and advice."""
 
 
 class VisitBroken(VisitFailed):
-    """It has ended without a last frame."""
+    """The connection of a session with a node has ended before its final frame."""
 
 
 class Visit:
-    """The client's end.  One thread reads; any thread may send or close.
+    """The client's end of an exec, copy or port-forward session with a node.
 
-    Sending blocks while the node takes nothing, and never raises: the reader learns of each end.
+    One thread reads, and any thread may send or close.  Sending blocks while the node takes
+    nothing, and never raises, because the reader learns of every failure.
     """
 
     def __init__(self, connection: socket.socket) -> None:
@@ -129,15 +134,15 @@ class Visit:
         self.close()
 
     def send(self, data: bytes) -> bool:
-        """Give it input.  False: the session is over."""
+        """Send input to the node, and return False if the session is over."""
         return self._send(Kind.DATA, data)
 
     def end_input(self) -> None:
-        """No more input follows."""
+        """Tell the node that no more input follows."""
         self._send(Kind.END)
 
     def resize(self, rows: int, columns: int) -> None:
-        """The terminal has another size."""
+        """Tell the node the new size of the client's terminal."""
         self._send(Kind.RESIZE, SIZE.pack(rows, columns))
 
     def signal(self, name: str) -> None:
@@ -145,7 +150,7 @@ class Visit:
         self._send(Kind.SIGNAL, name.encode())
 
     def output(self) -> Iterator[tuple[bool, bytes]]:
-        """Each piece until the end, and whether it is of standard error.  Raises VisitFailed."""
+        """Yield (is standard error, data) until the session ends, or raise VisitFailed."""
         for kind, data in frames_of(self._connection):
             if kind in {Kind.DATA, Kind.STDERR}:
                 yield kind == Kind.STDERR, data
@@ -159,8 +164,11 @@ class Visit:
     def receive_files(
         self, source: bytes, path: str | os.PathLike[str], progress: Callable[[int], object] = int
     ) -> tuple[int, int]:
-        """After `Read(source)`: put what comes at this path, by the rule of `Write`.  Returns the
-        number of files and their bytes; `progress` gets the bytes so far.  Raises VisitFailed."""
+        """Save the files of a `Read(source)` request at `path`, or inside it if it is a folder.
+
+        Return the number of files and of bytes.  `progress` is called with the bytes so far.  A
+        failure raises VisitFailed.
+        """
         from cluster_reconciler.executors.node import copies  # noqa: PLC0415 - `exec` starts faster
 
         pieces, name = (data for _, data in self.output()), copies.name_of(os.fsdecode(source))
@@ -172,8 +180,11 @@ class Visit:
     def send_files(
         self, path: str | os.PathLike[str], progress: Callable[[int], object] = int
     ) -> tuple[int, int]:
-        """After a `Write`: send this file or folder, or with `FOLDER/.` what is in it.  Otherwise
-        like `receive_files`."""
+        """Send a file or folder for a `Write` request.  `FOLDER/.` sends the folder's content.
+
+        Return the number of files and of bytes.  `progress` is called with the bytes so far.  A
+        failure raises VisitFailed.
+        """
         from cluster_reconciler.executors.node import copies  # noqa: PLC0415 - as above
 
         try:
@@ -187,7 +198,7 @@ class Visit:
         return packed.files, packed.size
 
     def close(self) -> None:
-        """Hang up.  May be called again."""
+        """Close the session's connection.  This may be called more than once."""
         with suppress(OSError):
             self._connection.shutdown(socket.SHUT_RDWR)  # This wakes the other threads.
         self._connection.close()

@@ -1,4 +1,4 @@
-"""The path of `executors.operations.ledger` in version 0.1.0."""
+"""Re-exports `executors.operations.ledger` under its import path of version 0.1.0."""
 
 from cluster_reconciler.executors.operations.ledger import (
     OperationLedger,

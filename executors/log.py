@@ -27,16 +27,16 @@ if TYPE_CHECKING:
     from loguru import Record
 
 MESSAGES_MAX = 10_000
-"""How many messages wait for a sink that blocks."""
+"""The most log messages that are queued while a sink blocks."""
 
 COMPLETE_S = 1.0
-"""How long the end of a cluster, of a command and of the process waits for such a sink."""
+"""The seconds to wait for a blocked log sink when a cluster, a command or the process ends."""
 
 _LEVELS = ("TRACE", "DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 _numbers = {level: loguru.logger.level(level).no for level in _LEVELS}
 
 _core = getattr(loguru.logger, "_core", None)
-"""Three private names are read of it.  If they go one day, all works as before, but slower."""
+"""The internals of loguru, read to skip unwanted messages.  Without them logging is just slower."""
 
 
 class _Message(Struct, frozen=True):
@@ -53,7 +53,7 @@ class _Message(Struct, frozen=True):
 
 
 class Log:
-    """Has loguru's methods, as far as this package uses them.  They never block."""
+    """A non-blocking logger with the methods of loguru that this package uses."""
 
     def __init__(self) -> None:
         self._messages = Backlog("log", _write_all, MESSAGES_MAX, _missing)
@@ -68,42 +68,42 @@ class Log:
         self._put(level, text, values, extra)
 
     def trace(self, text: str, /, *values: object, **extra: object) -> None:
-        """See `log`."""
+        """Log a message at the level TRACE."""
         self._put("TRACE", text, values, extra)
 
     def debug(self, text: str, /, *values: object, **extra: object) -> None:
-        """See `log`."""
+        """Log a message at the level DEBUG."""
         self._put("DEBUG", text, values, extra)
 
     def info(self, text: str, /, *values: object, **extra: object) -> None:
-        """See `log`."""
+        """Log a message at the level INFO."""
         self._put("INFO", text, values, extra)
 
     def warning(self, text: str, /, *values: object, **extra: object) -> None:
-        """See `log`."""
+        """Log a message at the level WARNING."""
         self._put("WARNING", text, values, extra)
 
     def error(self, text: str, /, *values: object, **extra: object) -> None:
-        """See `log`."""
+        """Log a message at the level ERROR."""
         self._put("ERROR", text, values, extra)
 
     def critical(self, text: str, /, *values: object, **extra: object) -> None:
-        """See `log`."""
+        """Log a message at the level CRITICAL."""
         self._put("CRITICAL", text, values, extra)
 
     def wants(self, level: str) -> bool:
-        """Whether a sink takes this level.  To ask is cheaper than to make a text for nobody."""
+        """Return whether any sink takes this level, so that callers can skip building a message."""
         # loguru has no public way to ask.  If this name is gone one day, everything is wanted.
         if _numbers[level] < getattr(_core, "min_level", 0):
             return False
         return level not in self.first_sink_hides or [*getattr(_core, "handlers", ())] != [0]
 
     def complete(self, seconds: float = COMPLETE_S) -> bool:
-        """Wait until everything is written.  Returns whether it is, within this time."""
+        """Wait until all queued messages are written, and return False on a timeout."""
         return self._messages.settle(seconds)
 
     def _end(self) -> None:
-        """The end of the process.  loguru would wait for ever for a sink that blocks."""
+        """Flush the log at exit, and keep loguru from waiting for ever for a sink that blocks."""
         if not self.complete():
             atexit.unregister(loguru.logger.remove)
 
@@ -162,7 +162,7 @@ _call = lambda log, level, text: log(level, text)  # noqa: E731  all on one line
 
 @lru_cache(maxsize=1_000)
 def _called_from(code: CodeType, line: int, module: str) -> Callable[..., None]:
-    """Return `_call` as if it stood in that line: loguru looks at the function that calls it."""
+    """Return a logging function that loguru attributes to this source line and module."""
     there = _call.__code__.replace(
         co_filename=code.co_filename, co_name=code.co_name, co_firstlineno=line
     )

@@ -19,7 +19,7 @@ from cluster_reconciler.executors.renting import Offer
 from cluster_reconciler.messages import DesiredNodeShape, WaitKind
 
 ENDED_AFTER_SUCCESS = "its machine has ended after its command had succeeded"
-"""The reason for the end of an attempt that is no failure."""
+"""The reason given when a machine ends after its command has succeeded, which is not a failure."""
 
 
 class SshAddress(Struct, frozen=True):
@@ -31,13 +31,15 @@ class SshAddress(Struct, frozen=True):
     key_file: str | None = None
     """The private key to log in with."""
     host_key: str | None = None
-    """Its public key, as in `ssh-ed25519 AAAA...`.  None: it must be in `known_hosts`."""
+    """The host's public key, as in `ssh-ed25519 AAAA...`.  With None it must be in `known_hosts`.
+    """
     trust_first_key: bool = False
-    """For clouds that cannot tell the host key: accept the first one seen, and then only that."""
+    """Whether to accept the first host key seen, and then only that, if the cloud reports none."""
     peer_host: str | None = None
-    """Where other nodes reach it.  None: the address at which it has received the login."""
+    """The address at which other nodes reach the machine.  None means that of the SSH login."""
     ports: tuple[tuple[int, int], ...] = ()
-    """Behind NAT: ports of the machine, each with the port of `peer_host` that leads to it."""
+    """The NAT mapping: pairs of a machine's own port and the port of `peer_host` that leads to it.
+    """
 
 
 class CommandAddress(Struct, frozen=True):
@@ -49,18 +51,20 @@ class CommandAddress(Struct, frozen=True):
 
     words: tuple[str, ...]
     peer_host: str = "127.0.0.1"
-    """Where other nodes reach it."""
+    """The address at which other nodes reach the machine."""
     name: str = ""
-    """What messages and the status call it, such as "pod web-0".  Default: `peer_host`."""
+    """The machine's name in messages and the status, such as "pod web-0".  Default: `peer_host`."""
     login: SshAddress | None = None
     """The host on which the program runs.  None: this machine."""
     is_relayed: bool = False
-    """The program goes through a server, so its end does not mean that the reconciler has died.
-    Nodes wait for `lost_after` then."""
+    """Whether the program connects through a server, which may drop the connection.
+
+    Its end then does not mean that the reconciler has died, so nodes wait for `lost_after`.
+    """
     unset: str = ""
     """A regular expression for the whole names of variables that the program must not inherit."""
     if_silent: str = ""
-    """The likely cause if the program neither connects nor ends, and what to do."""
+    """The likely cause and advice to show if the program neither connects nor exits."""
 
 
 Address = SshAddress | CommandAddress
@@ -73,60 +77,77 @@ class Machine(Struct, frozen=True):
     name: str
     tags: Mapping[str, str]
     alive: bool = True
-    """False: it exists but has stopped for good.  A machine that is still booting is alive."""
+    """Whether the machine is running or booting.  False if it exists but has stopped for good."""
     waiting: str = ""
-    """Why it cannot be used yet, for the status, such as "the host pulls the image"."""
+    """Why the machine cannot be used yet, for the status, such as "the host pulls the image"."""
     is_queued: bool = False
-    """That wait is the service's own and is worth waiting for, so `endpoint_timeout` pauses."""
+    """Whether the machine waits in the service's queue, which pauses `endpoint_timeout`."""
     cause: str = ""
-    """Why it is not alive, such as "it was outbid"."""
+    """Why the machine is not alive, such as "it was outbid"."""
     address: Address | None = None
-    """See `Traits.lists_addresses`."""
+    """How to reach the machine.  This is used if `Traits.lists_addresses` is set."""
     host: str = ""
-    """See `Offer.host`.  Without `Traits.sells` it needs the method of `Avoids`."""
+    """The name of the physical host.  Avoiding it needs `Traits.sells` or the method of `Avoids`.
+    """
     price: float | None = None
-    """US dollars per hour while it runs.  None: that of its offer."""
+    """The running machine's price in US dollars per hour, or None for that of its offer."""
     price_now: float | None = None
-    """If it costs less at present, as while it boots or is stopped."""
+    """The current hourly price if it is lower than `price`, as while booting or stopped."""
     rented_at: datetime | None = None
-    """When it was created, with a time zone."""
+    """When the machine was created, with a time zone."""
     waits_at_most: float | None = None
-    """The seconds after which you give `waiting` up, for the status."""
+    """The seconds after which the provider gives up the wait in `waiting`, for the status."""
     can_resume: bool = False
-    """It is not alive, but keeps its disk and can be started again.  If it may hold outputs, it is
-    kept for their `fetch_timeout`.  See `Resumes`."""
+    """Whether the stopped machine keeps its disk and can be started again; see `Resumes`.
+
+    If it may hold outputs, it is kept for their `fetch_timeout`.
+    """
     is_offline: bool = False
-    """It is not alive only because the service has lost contact with it, or it comes back just to
-    hand its outputs over.  Its address is still tried, and it gets `lost_after` to answer."""
+    """Whether the machine may still answer although it is not listed as alive.
+
+    The service has lost contact with it, or it is coming back just to hand over its outputs.  Its
+    address is still tried, and it gets `lost_after` to answer.
+    """
     never_starts: bool = False
-    """What it is `waiting` for will not happen until the user changes something."""
+    """Whether the machine will keep waiting until the user changes something."""
     time_left: float | None = None
-    """The seconds after which the service ends it, as at a wall time.  Its command is stopped and
-    its outputs are fetched before that."""
+    """The seconds until the service ends the machine, as at a wall time.
+
+    The command is stopped and its outputs are fetched before that.
+    """
     is_over: bool = False
-    """It is not alive and holds nothing any more: the service only remembers it, with its `cause`.
-    It is no leftover."""
+    """Whether the machine is gone, and the service only remembers it with its `cause`.
+
+    Such a machine does not count as a leftover.
+    """
     is_placed: bool = False
-    """With `is_queued`: it has its resources and is being prepared, as while its image is pulled.
-    Its gang does not lack it."""
+    """Whether the queued machine has its resources and is being prepared, as by an image pull.
+
+    Its gang then counts it as present.
+    """
     last_words: str = ""
-    """What its first process has printed at its end, which may tell how its command has ended."""
+    """The last output of the machine's first process, which may show how its command has ended."""
     wait_kind: WaitKind | None = None
-    """With `is_queued`, at a scheduler: QUEUE, or SCHEDULER once only its start is left.  None: see
-    `Wait.kind`."""
+    """The wait of a machine at a scheduler: QUEUE, or SCHEDULER once only its start is left.
+
+    It is used with `is_queued`.  With None the kind is derived from the text.
+    """
     price_stopped: float | None = None
-    """See `Offer.price_stopped`.  None: that of its offer."""
+    """The stopped machine's price in US dollars per hour, or None for that of its offer."""
     exit_code: int | None = None
-    """Of its first process, if that has ended by itself."""
+    """The exit code of the machine's first process, if that has ended by itself."""
     price_limit: float | None = None
-    """If `price` drifts: the price of its order, which is what counts against a budget."""
+    """The highest price ordered for a machine whose price varies.  This counts against a budget."""
 
 
 class Pace(Struct, frozen=True):
-    """The least seconds between two calls of each method.  Nothing waits inside your methods."""
+    """The minimum seconds between two calls of each `Machines` method.
+
+    The caller enforces them.
+    """
 
     create: float = 0.0
-    """Also for `rent`."""
+    """The minimum number of seconds between two calls of `create` or `rent`."""
     list: float = 0.0
     address: float = 0.0
     destroy: float = 0.0
@@ -138,28 +159,40 @@ class Traits(Struct, frozen=True):
 
     pace: Pace = Pace()
     lists_addresses: bool = False
-    """`list` fills in `Machine.address`, so `address` is not called."""
+    """Whether `list` fills in `Machine.address`, so that `address` is not called."""
     sells: bool = False
-    """It has the methods of `Sells`, and `rent` is called in place of `create`."""
+    """Whether the class has the methods of `Sells`, so that `rent` is called in place of `create`.
+    """
     is_free: bool = False
-    """Its machines cost nothing, so a budget allows them."""
+    """Whether the machines cost nothing, so that a budget allows them."""
     self_destruct: str = ""
-    """With `sells`: a shell command line with which a machine destroys itself.  It runs as root,
-    in the environment of `Order.script`, and is repeated while the machine exists."""
+    """A shell command line with which a rented machine destroys itself.  It needs `sells`.
+
+    It runs as root, in the environment of `Order.script`, and is repeated while the machine exists.
+    """
     lists_ends: bool = False
-    """A scheduler owns the machines, and its listing is believed; see docs/extending/machines.md.
-    `destroy` need not look: False says that the request was accepted, and the machine is gone once
-    `list` lacks it or has it as `Machine.is_over`.  Many machines then cost one listing."""
+    """Whether a scheduler owns the machines, and its listing reliably shows their end.
+
+    `destroy` then need not check: False says that the request was accepted, and the machine is gone
+    once `list` lacks it or has it as `Machine.is_over`.  Many machines then cost one listing.  See
+    docs/extending/machines.md.
+    """
     shared_disk: Address | None = None
-    """Where the state directory of its machines may be reached after their end, as on the login
-    node of a cluster with a shared home.  Outputs and results are read there, then removed."""
+    """The address of a host that sees the machines' state directory after they have ended.
+
+    An example is the login node of a cluster with a shared home.  Outputs and results are read
+    there, and then removed.
+    """
     noun: str = "its machine"
-    """What messages put before a machine's id, such as "pod"."""
+    """The word that messages put before a machine's id, such as "pod"."""
     self_stop: str = ""
-    """As `self_destruct`, but the machine stops and keeps its disk.  It needs the methods of
-    `Resumes` and `Stops`, and is used where an order has `keeps_disk`."""
+    """A shell command line with which a machine stops itself and keeps its disk.
+
+    It runs like `self_destruct`, for orders with `keeps_disk`.  It needs the methods of `Resumes`
+    and `Stops`.
+    """
     cause_delay: float = 0.0
-    """With `lists_ends`: the seconds for which a listing may not show that a machine got TERM."""
+    """How many seconds a listing may take to show that a machine got TERM, with `lists_ends`."""
 
 
 class Order(Struct, frozen=True):
@@ -174,22 +207,26 @@ class Order(Struct, frozen=True):
     for `Traits.self_destruct` in the background, and has no secret.  It is at most 2500 bytes long,
     or 2800 with `keeps_disk` or a command of more than 1300 bytes."""
     keeps_disk: bool = False
-    """Its script may run `Traits.self_stop`.  Never set for a spot offer."""
+    """Whether the machine's timer may stop it with `Traits.self_stop`.  Never set for spot offers.
+    """
 
 
 class Starter(Struct, frozen=True):
     """What a scheduler's machine runs at its start, so that its job needs no reconciler."""
 
     script: str
-    """For /bin/sh, beside the machine's first process.  Its arguments are the node's folder, and
-    then the words that have the first process run a command.  Its input is two lines: `private`,
-    and the end of the wall time in seconds since 1970, or nothing."""
+    """A /bin/sh script that starts the job, and runs beside the machine's first process.
+
+    Its arguments are the node's folder, and then the words that have the first process run a
+    command.  Its input is two lines: `private`, and the end of the wall time in seconds since 1970,
+    or nothing.
+    """
     folder: str
-    """The machine's id completes it."""
+    """The path of the node's folder, to which the machine's id must be appended."""
     private: str
     """One line with secrets.  It must not be on a command line or on the shared disk."""
     tag: str
-    """Tells these variables from others.  It is among the machine's tags."""
+    """An id for the variables in `private`, which is also stored among the machine's tags."""
 
     def __repr__(self) -> str:
         return f"Starter({self.tag})"
@@ -207,7 +244,7 @@ class Throttled(ProviderError):
 
 
 class Machines(Protocol):
-    """What the author of a kind of machine writes.
+    """The four methods that add a cloud or scheduler: create, list, address and destroy.
 
     Optional are `settle_time`, the seconds for which a new machine may be missing from `list` (60
     if there is none); `traits`, a `Traits`; `close()`; and the method of `renting.Diagnoses`.
@@ -218,47 +255,64 @@ class Machines(Protocol):
         has booted, and do not let a client library repeat the order."""
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
-        """The machines that have all these tags, also those that another process made.  Raise if
-        you cannot tell."""
+        """Return the machines that have all these tags, also those that another process made.
+
+        Raise if you cannot tell.
+        """
 
     def address(self, machine: str) -> Address | None:
-        """How to reach the machine with this id.  None: not yet, or not any more."""
+        """Return how to reach the machine with this id, or None if it has no address now."""
 
     def destroy(self, machine: str) -> bool:
-        """True if it is gone, or never existed.  False if it still exists: you are asked again."""
+        """Destroy the machine.
+
+        Return True if it is gone or never existed, or False to be retried.
+        """
 
 
 class Sells(Protocol):
     """The further methods of a `Machines` whose `Traits.sells` is set."""
 
     def offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
-        """What fits the shape and its `max_price`, the best first.  One answer serves many
-        machines.  If nothing fits, raise a `ProviderError` that names the strictest requirement.
+        """Return the offers that fit the shape and its `max_price`, the best first.
+
+        One answer serves many machines.  If nothing fits, raise a `ProviderError` that names the
+        strictest requirement.
         """
 
     def rent(self, order: Order) -> str:
-        """As `Machines.create`, for this offer and at no more than its price."""
+        """Rent the order's offer at no more than its price, and return the machine's id.
+
+        The rules of `Machines.create` apply.
+        """
 
 
 class SearchesSparingly(Protocol):
-    """Optional for a `Machines` that sells, if its service has a quota of the offers it tells."""
+    """Optional: a `Machines` that can list just a few offers,
+    to save its service's search quota."""
 
     def first_offers(self, shape: DesiredNodeShape, count: int) -> Sequence[Offer]:
-        """As `Sells.offers`, but it may end after `count`.  With fewer, there are no more."""
+        """Return the best offers, stopping after `count` if possible.
+
+        Fewer means no more exist.
+        """
 
 
 class Avoids(Protocol):
-    """Optional for a `Machines` with `Traits` that fills in `Machine.host`."""
+    """Optional: a `Machines` that can avoid given hosts.  It needs `Traits` and `Machine.host`."""
 
     def create_avoiding(
         self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
     ) -> str:
-        """As `Machines.create`, but on none of these hosts, unless there is no other."""
+        """Create a machine on none of these hosts, unless there is no other, and return its id."""
 
 
 class StartsAlone(Protocol):
-    """Optional for a `Machines` with `Traits.lists_ends` and `Traits.shared_disk`, whose machines
-    have the first process of `executors/node/batch`."""
+    """Optional: a `Machines` whose queued jobs can start without a reconciler.
+
+    It needs `Traits.lists_ends` and `Traits.shared_disk`, and its machines must have the first
+    process of `executors/node/batch`.
+    """
 
     def create_with_starter(
         self,
@@ -268,11 +322,11 @@ class StartsAlone(Protocol):
         hosts: Collection[str],
         starter: Starter,
     ) -> str:
-        """As `Avoids.create_avoiding`, where `hosts` may be empty."""
+        """Create a machine that runs `starter`, avoiding any `hosts`, and return its id."""
 
 
 class Resumes(Protocol):
-    """Optional for a `Machines` with `Traits`."""
+    """Optional: a `Machines` with `Traits` that can start a stopped machine again."""
 
     def resume(self, machine: str) -> None:
         """Ask for the start of a machine that `can_resume`, and do not wait.  It is repeated while
@@ -280,36 +334,41 @@ class Resumes(Protocol):
 
 
 class Stops(Protocol):
-    """For a `Machines` with `Traits.self_stop`."""
+    """A `Machines` that can stop a machine and keep its disk.  `Traits.self_stop` requires this."""
 
     def stop(self, machine: str) -> None:
-        """Ask for its stop with its disk, and do not wait.  It is repeated while it is alive."""
+        """Request that the machine stops with its disk kept, and do not wait.
+
+        The call is repeated while the machine is alive.
+        """
 
 
 @runtime_checkable
 class Prepaid(Protocol):
-    """Optional for a `Machines` with `Traits`, and for a provider."""
+    """Optional: a provider, or a `Machines` with `Traits`, that reports its account's credit."""
 
     def credit(self) -> float | None:
-        """The US dollars after which the service stops the machines.  None: it does not."""
+        """Return the US dollars left before the service stops machines, or None for no limit."""
 
 
 class HasAccountKeys(Protocol):
-    """Optional for a `Machines` with `Traits`."""
+    """Optional: a `Machines` with `Traits` that names its credentials, to keep them off nodes."""
 
     def account_keys(self) -> Sequence[str]:
-        """The secrets that act on the account.  They are blanked in what `copy` sends."""
+        """Return the account's credentials, which are blanked in the files that `copy` sends."""
 
 
 class HasBootLog(Protocol):
-    """Optional for a cloud's `Machines` with `Traits`."""
+    """Optional: a cloud's `Machines` with `Traits` that can read a machine's boot output."""
 
     def boot_log(self, machine: str) -> str:
-        """The last lines that a machine has printed, without secrets.  They are shown if a new one
-        allows no login."""
+        """Return the last lines that a machine has printed, without secrets.
+
+        They are shown if a new one allows no login.
+        """
 
 
 def traits_of(machines: object) -> Traits | None:
-    """None also if a plug-in uses the name `traits` for something of its own."""
+    """Return the object's `Traits`, or None if its `traits` is missing or of another type."""
     traits: object = getattr(machines, "traits", None)
     return traits if isinstance(traits, Traits) else None

@@ -16,19 +16,24 @@ from cluster_reconciler.messages import BootSpec
 
 
 def no_code(boot: BootSpec) -> list[str]:
-    """What `copy` leaves out because of `inputs` and `env_file`.  The names are among it, so that
-    no code is ever written through a local node's link."""
+    """Return the paths that `copy` must leave out because they are `inputs` or in `env_file`.
+
+    The inputs' names are included, so that no code is ever written through a local node's link.
+    """
     inputs = boot.lifecycle.inputs if boot.lifecycle else {}
     return [*map(glob.escape, inputs), *inputs.values(), *boot.env_file]
 
 
 def above(name: str) -> list[str]:
-    """The folders that hold this name, the outermost first."""
+    """Return the parent folders of a relative path, the outermost first."""
     return [str(folder) for folder in PurePosixPath(name).parents][-2::-1]
 
 
 def add_to(lister: Lister, inputs: Mapping[str, str], stop: Event | None = None) -> None:
-    """A source that is a link is followed.  The links in it stay links."""
+    """Add the inputs to a file listing.
+
+    A linked source is followed; links inside it stay links.
+    """
     folders = {entry.path for entry in lister.tree.entries if stat.S_ISDIR(entry.mode)}
     for name, source in sorted(inputs.items()):
         about = _about(source)
@@ -50,7 +55,7 @@ def _about(source: str) -> os.stat_result:
 
 
 def content_of(source: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
-    """All that is in it, if it is a folder, with relative paths.  A folder precedes its content."""
+    """Yield everything in a folder with its relative path, parents first; nothing for a file."""
     waiting = [("", source)] if os.path.isdir(source) else []
     while waiting:
         prefix, folder = waiting.pop()
@@ -61,7 +66,7 @@ def content_of(source: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
 
 
 def links_outside(source: str, stop: Event) -> Iterator[str]:
-    """The links in it that will not lead to the same file on another machine."""
+    """Yield the links that point outside the folder, and so would break on another machine."""
     for path, found in content_of(source):
         if stop.is_set():
             return
@@ -72,7 +77,10 @@ def links_outside(source: str, stop: Event) -> Iterator[str]:
 
 
 def in_the_way(workdir: str, name: str, source: str) -> str | None:
-    """What has this name in the user's own folder, and is not the source."""
+    """Describe the file, folder or link that occupies an input's name in `workdir`, if any.
+
+    Return None if the name is free, or already leads to the input's source.
+    """
     place = os.path.normpath(os.path.join(workdir, name))
     if not os.path.lexists(place) or os.path.realpath(place) == os.path.realpath(source):
         return None
@@ -82,7 +90,10 @@ def in_the_way(workdir: str, name: str, source: str) -> str | None:
 
 
 def link_in(workdir: str, inputs: Mapping[str, str]) -> None:
-    """Nothing there is replaced: a folder above a name may be a link to the user's data."""
+    """Create a symbolic link in `workdir` for each input.
+
+    Nothing is replaced, because a parent folder may be a link to the user's data.
+    """
     for name, source in inputs.items():
         _about(source)
         os.makedirs(os.path.dirname(place := os.path.join(workdir, name)), exist_ok=True)

@@ -23,7 +23,7 @@ ATTRIBUTE, BESIDE, EARLIER = "user.cluster-reconciler.origin", ".origins", "earl
 IDS_MAX = 20
 
 Listing = Callable[[str], list[str]]
-"""`names_in`, or a cache of it for a search of many folders."""
+"""A function that lists a folder: `names_in`, or a cached version for many searches."""
 
 
 class Commit(Struct, frozen=True):
@@ -31,14 +31,14 @@ class Commit(Struct, frozen=True):
 
     id: str
     is_dirty: bool
-    """Files that git tracks in the copied folder differed from the commit."""
+    """Whether tracked files in the copied folder differed from the commit."""
 
 
 class Origin(Struct, frozen=True, kw_only=True, tag_field="type", tag="origin"):
-    """What has made a fetched folder.  Programs rely on it: fields may only be added."""
+    """The run, node and command that produced a fetched folder.  Fields may only be added."""
 
     ids: tuple[str, ...]
-    """That of the fetch, and then those of earlier fetches that brought the very same files."""
+    """The id of this fetch, followed by those of earlier fetches that brought the same files."""
     run: str
     run_id: int
     file: str = ""
@@ -46,7 +46,7 @@ class Origin(Struct, frozen=True, kw_only=True, tag_field="type", tag="origin"):
     attempt: int
     fetched_at: datetime
     began_at: datetime | None = None
-    """Of the latest start of the command, which the fields below describe."""
+    """When the command last started.  The following fields describe that start."""
     exit_code: int | None = None
     provider: str = ""
     image: str = ""
@@ -55,7 +55,7 @@ class Origin(Struct, frozen=True, kw_only=True, tag_field="type", tag="origin"):
     args: tuple[str, ...] = ()
     env: dict[str, str] = {}
     env_file: tuple[str, ...] = ()
-    """The paths alone, because the values of such a file are stored nowhere."""
+    """The paths of the `.env` files.  Their values are not stored anywhere."""
     inputs: dict[str, str] = {}
     count: int = 0
     source: str = ""
@@ -68,7 +68,7 @@ class Origin(Struct, frozen=True, kw_only=True, tag_field="type", tag="origin"):
 
 
 def read(folder: str) -> Origin | None:
-    """None: the folder is missing, or has no record that can be read."""
+    """Return the origin record of a fetched folder, or None if it is missing or unreadable."""
     with suppress(OSError, AttributeError, ValueError):  # Python has these calls only on Linux.
         return msgspec.json.decode(os.getxattr(folder, ATTRIBUTE), type=Origin)
     with suppress(OSError, ValueError), open(_file_of(folder), "rb") as file:
@@ -77,7 +77,10 @@ def read(folder: str) -> Origin | None:
 
 
 def write(folder: str, origin: Origin, *, beside: str = "") -> None:
-    """`beside`: the path that a staged folder will get.  Raises OSError."""
+    """Store the origin record of a folder, or raise OSError.
+
+    For a staged folder, `beside` is the path that it will be moved to.
+    """
     record = msgspec.json.encode(_as_text(msgspec.to_builtins(origin)))
     with suppress(OSError, AttributeError):
         return os.setxattr(folder, ATTRIBUTE, record)
@@ -92,13 +95,16 @@ def write(folder: str, origin: Origin, *, beside: str = "") -> None:
 
 
 def drop_file(folder: str, *, beside: str = "") -> None:
-    """Before a folder is removed, since another may get its inode.  Raises OSError."""
+    """Delete a folder's record in `.origins/`, or raise OSError.
+
+    Call this before the folder is removed, since another folder may get its inode.
+    """
     with suppress(FileNotFoundError):
         os.unlink(_file_of(folder, beside))
 
 
 def _as_text(value: object) -> object:
-    """A path or a variable may have bytes that are not UTF-8."""
+    """Escape the non-UTF-8 bytes in all strings of a value, so that it can be written as JSON."""
     if isinstance(value, dict):
         return {_as_text(key): _as_text(one) for key, one in value.items()}
     if isinstance(value, tuple | list):
@@ -116,14 +122,14 @@ def _file_of(folder: str, beside: str = "") -> str:
 
 
 def names_in(folder: str) -> list[str]:
-    """Sorted.  Empty if the folder cannot be listed."""
+    """Return the sorted names in a folder, or an empty list if it cannot be listed."""
     with suppress(OSError):
         return sorted(os.listdir(folder))
     return []
 
 
 def places(folder: str, listed: Listing = names_in) -> Iterator[str]:
-    """A node's folder, and then those to which its content may have moved, the latest first."""
+    """Yield a node's output folder, and then its older versions in `earlier/`, the latest first."""
     yield folder
     above, name = os.path.split(folder)
     names = listed(f"{above}/{EARLIER}")
@@ -132,10 +138,10 @@ def places(folder: str, listed: Listing = names_in) -> Iterator[str]:
 
 
 def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
-    """Where the files are now that the fetch with this id has put into the folder.  None: gone.
+    """Return the folder that now holds the files of the fetch with this id, or None.
 
-    Failing that, a folder without a record counts.  The user has made it, or has copied it with a
-    tool that drops the record.
+    If no record matches, `folder` counts provided that it has no record.  The user has made it, or
+    has copied it with a tool that drops the record.
     """
     for place in places(folder, listed):
         if (origin := read(place)) and fetch in origin.ids:
@@ -144,22 +150,25 @@ def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
 
 
 class Stamp:
-    """Gives the folders of one fetch their record.  Methods raise OSError."""
+    """Writes the origin record on the folders of one fetch.  Its methods raise OSError."""
 
     def __init__(self, describe: Callable[[str], Origin]) -> None:
-        """`describe` gets the id.  It is called only if there is a folder."""
+        """Choose an id for the fetch.  `describe` builds the record from it, only when needed."""
         self.id, self._describe = os.urandom(6).hex(), describe
         self._placed: set[str] = set()
 
     def own(self, folder: str) -> Iterator[str]:
-        """The `places` of the folder that hold what this very job has made."""
+        """Yield the current and earlier versions of the folder that this same job has produced."""
         for place in places(folder):
             if (found := read(place)) and job_of(found) == job_of(self._describe(self.id)):
                 yield place
 
     @contextmanager
     def placing(self, staged: str, folder: str) -> Iterator[None]:
-        """Around the sync of `staged` and its move to `folder`, which so never lacks its record."""
+        """Record the origin on `staged` before the `with` body syncs it and moves it to `folder`.
+
+        So the folder never appears without its record.
+        """
         write(staged, self._describe(self.id), beside=folder)
         yield
         if os.path.lexists(staged):  # The folder has these files already.
@@ -168,8 +177,10 @@ class Stamp:
         self._placed.add(os.path.abspath(folder))
 
     def put(self, folder: str) -> None:
-        """For a folder that is in its place.  Does nothing after `placing`, because another run may
-        have taken that place since."""
+        """Record the origin on a folder that is already at its final path.
+
+        This does nothing after `placing`, because another run may have taken that path since.
+        """
         if os.path.abspath(folder) not in self._placed:
             before = origin.ids if (origin := read(folder)) else ()
             write(folder, replace(self._describe(self.id), ids=(self.id, *before)[:IDS_MAX]))
@@ -177,14 +188,17 @@ class Stamp:
 
 
 def job_of(origin: Origin) -> object:
-    """Equal for all folders of one job."""
+    """Return a key that is equal for all folders that the same job has produced."""
     return _as_text((origin.run, origin.file, origin.run_id, origin.node))
 
 
 def placing(stamp: Stamp | None, staged: str, folder: str) -> AbstractContextManager[None]:
-    """See `Stamp.placing`.  A fetch that no run has asked for leaves no record."""
+    """Return `stamp.placing(...)`, or a context that records no origin if `stamp` is None."""
     return stamp.placing(staged, folder) if stamp else nullcontext()
 
 
 STAMP: ContextVar[Stamp | None] = ContextVar("stamp", default=None)
-"""Set during a call to a provider that may begin a fetch.  The arguments of that call are fixed."""
+"""The origin writer for a fetch that the current provider call may begin.
+
+It is a context variable because the arguments of that call cannot be extended.
+"""

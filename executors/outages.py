@@ -12,26 +12,26 @@ DECLARE_GONE = "hosts gone"
 
 
 class Unchecked(Struct, frozen=True):
-    """A reason why the end of a run cannot say that nothing is left."""
+    """A note about a host that could not be checked for leftover nodes at the end of a run."""
 
     text: str
     """What was not checked, and what to do about it."""
     is_doubtful: bool = True
-    """False: the run is not known to have had anything there, or a person has vouched for it."""
+    """Whether nodes may be left there.  False if none are known, or the user has vouched for it."""
 
 
 class Silence(Struct, frozen=True):
-    """The host of a node does not answer."""
+    """Records that a node's host does not answer."""
 
     host: str
     seconds: float
-    """For how long so far."""
+    """How long the host has been silent so far."""
     may_finish: bool = False
-    """The node is a job that goes on without a reconciler, beyond the usual time."""
+    """Whether the node is a job that keeps running without a reconciler, beyond the usual time."""
 
 
 class Login(Struct, frozen=True):
-    """All that it takes to reach the nodes of a host, without their provider."""
+    """The settings needed to reach the nodes of a host without their provider."""
 
     host: str
     python: str
@@ -44,7 +44,7 @@ class GivenUp(Struct, frozen=True):
 
     login: Login
     root: str
-    """The folder of the host's node directories.  Empty: the host had not answered that process."""
+    """The folder of the host's node directories, or empty if the host had never answered."""
     name: str
     tags: dict[str, str]
 
@@ -56,7 +56,7 @@ class ReadsEnds(Protocol):
     def read_ends(
         self, leases: Mapping[AttemptIdentity, LeaseFacts]
     ) -> Mapping[AttemptIdentity, LifeEnd]:
-        """Of those that have ended.  It changes nothing, and needs no lock of the run."""
+        """Return how each ended command has ended.  This changes nothing, and needs no run lock."""
 
 
 @runtime_checkable
@@ -64,7 +64,10 @@ class KeepsOutputs(Protocol):
     """Optional: a provider that spares working folders whose outputs were never fetched."""
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
-        """Those of this run: PATH, HOST:PATH or CONTAINER:PATH.  It may run beside other calls."""
+        """Return the run's working folders that were kept for their unfetched outputs.
+
+        Each is PATH, HOST:PATH or CONTAINER:PATH.  This may run concurrently with other calls.
+        """
 
 
 @runtime_checkable
@@ -77,24 +80,29 @@ class RescuesFiles(Protocol):
 
 @runtime_checkable
 class HasOutages(Protocol):
-    """Optional.  The methods may run beside any other call."""
+    """Optional: a provider that tracks unreachable hosts.  Its methods may run beside any call."""
 
     def silent_nodes(self) -> Mapping[AttemptIdentity, Silence]:
-        """Those that wait for their host, because they may still run there."""
+        """Return the nodes that wait for an unreachable host, because they may still run there."""
 
     def give_up(self, identity: AttemptIdentity) -> None:
-        """Wait no longer for this node's host, unless it answers by now.  If it ever does, end the
-        node there and keep its outputs."""
+        """Stop waiting for this node's host, unless it answers by now.
+
+        If the host answers later, end the node there and keep its outputs.
+        """
 
     def kept_outputs(self) -> Mapping[str, Sequence[str]]:
-        """By host, the folders with outputs that were never fetched.  It asks the hosts, and first
-        lets them remove the nodes that were given up."""
+        """Ask the hosts for their folders with unfetched outputs, and return those by host.
+
+        The hosts first remove the nodes that were given up.
+        """
 
     def owns(self, place: GivenUp) -> bool:
-        """Whether `unchecked` names it."""
+        """Return whether this provider already reports the abandoned directory in `unchecked`."""
 
     def tries(self, login: Login) -> bool:
-        """Whether it keeps trying this login, and so removes what was given up there."""
+        """Return whether the provider keeps retrying this login,
+        to remove abandoned nodes there."""
 
     def unchecked(self, run_id: RunId) -> Sequence[Unchecked]:
-        """The hosts for which `list_leases` cannot speak."""
+        """Return notes on the hosts that `list_leases` could not check."""

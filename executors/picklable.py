@@ -12,7 +12,7 @@ class PicklableError(Exception):
 
 
 def restored(kind: type[Exception], args: tuple[object, ...]) -> Exception:
-    """The exception, without a call of its constructor.  Pickles hold this function's name."""
+    """Rebuild an exception without calling its constructor.  Pickles hold this function's name."""
     error = kind.__new__(kind)
     error.args = args
     return error

@@ -60,7 +60,7 @@ from cluster_reconciler.messages.uncoded import Advised, split_advice
 
 
 class ProviderError(PicklableError):
-    """Raise this when you know what a failure means.
+    """A failure of a provider call whose consequences the provider knows.
 
     The disposition says it:
 
@@ -88,7 +88,7 @@ class ProviderError(PicklableError):
         is_away: bool = False,
         advice: str = "",
     ) -> None:
-        """Raises ValueError: `retry_after` is neither a timedelta nor a number of seconds."""
+        """Create the error.  Raise ValueError if `retry_after` is not a timedelta or a number."""
         if advice:
             self._advised, reason = Advised(reason, advice), f"{reason}; {advice}"
         super().__init__(reason)
@@ -99,19 +99,19 @@ class ProviderError(PicklableError):
         )
 
     def cause_and_advice(self) -> Advised:
-        """Without `advice`, the reason may hold some after its last semicolon."""
+        """Return the cause and the advice.  Without `advice`, split at the last semicolon."""
         return self._advised or split_advice(str(self))
 
 
 class MachineOff(ProviderError):
-    """From `stop_command`: nothing runs, but the life's end is on the disk of a stopped machine.
+    """Raised by `stop_command` if the machine is stopped, with the command's result on its disk.
 
     The call is repeated only if that end matters.  Start the machine then.
     """
 
 
 class MachineSpoiled(ProviderError):
-    """From `destroy_lease` of a place: it cannot be removed, or its machine is of no further use.
+    """Raised by `destroy_lease` for a pooled task if its machine cannot be cleaned or reused.
 
     The machine is destroyed then, and after that the call is repeated.
     """
@@ -129,7 +129,7 @@ class SwarmTicket(Struct, frozen=True, gc=False):
     heartbeat: timedelta = timedelta(seconds=1)
 
     def __repr__(self) -> str:
-        """Without the token, because logs show reprs."""
+        """Show the ticket without its token, because logs show reprs."""
         return f"SwarmTicket({self.address!r}, token hidden)"
 
 
@@ -141,11 +141,11 @@ class Stream(StrEnum):
 
 
 GAP_NUMBER = -1
-"""For `BootstrapContext.output`: the line is a note that the provider has skipped some."""
+"""The line number that marks an output line as a note that the provider has skipped lines."""
 
 
 class BootstrapContext(Struct, frozen=True):
-    """What `start_bootstrap` gets beside the session's spec.
+    """The secrets and callbacks that `start_bootstrap` gets together with the session's spec.
 
     `report`, `lost` and `output` may be called from any thread.  They never block and never raise.
 
@@ -160,13 +160,14 @@ class BootstrapContext(Struct, frozen=True):
     """`BootSpec.env` with its secrets, and the variables of `env_file`.  Never log or store it."""
     ticket: SwarmTicket
     report: Callable[[SessionObservation], None]
-    """Call it when the session reaches a stage, joins, fails or closes."""
+    """The callback to call when the session reaches a stage, joins, fails or closes."""
     lost: Callable[[str], None]
-    """Call it when the node has ended, with the reason: how it ended, its last lines.  To give the
-    exit code as a number, first report a `BootstrapFailed` that has it."""
+    """The callback to call when the node has ended, with how it ended and its last lines.
+
+    To give the exit code as a number, first report a `BootstrapFailed` that has it.
+    """
     output: Callable[[Stream, int, str], None]
-    """Call it for each line that the node prints.  The number counts the lines of one stream,
-    from 1."""
+    """The callback for each line that the node prints.  Each stream's lines are numbered from 1."""
 
 
 class LeaseState(StrEnum):
@@ -174,7 +175,7 @@ class LeaseState(StrEnum):
 
     LIVE = auto()
     DEAD = auto()
-    """Certainly nothing runs there.  The next process of the run removes it without asking."""
+    """Nothing runs on the machine.  The run's next reconciler removes it without asking."""
 
 
 class ListedLease(Struct, frozen=True, gc=False):
@@ -184,13 +185,13 @@ class ListedLease(Struct, frozen=True, gc=False):
     lease: LeaseFacts
     state: LeaseState = LeaseState.LIVE
     detail: str = ""
-    """Shown to people: where the lease is, and since when."""
+    """A description for the user of where the machine is, and since when."""
     digest: str = ""
-    """`digest_of` the spec that it was made for, if the machine carries that."""
+    """The digest of the spec that the machine was created for, if the machine stores it."""
     out_of_reach: bool = False
-    """This process can neither take it over nor end it.  It is named, and left alone."""
+    """Whether this process can neither adopt nor end the machine.  It is then only reported."""
     turn: Turn | None = None
-    """Of a pool's machine; see `LendsMachines`."""
+    """The task that occupies this machine, if it belongs to a pool; see `LendsMachines`."""
 
 
 class Provider(Protocol):
@@ -198,11 +199,11 @@ class Provider(Protocol):
 
     @property
     def kind(self) -> str:
-        """The name by which shapes choose this provider.  It never changes."""
+        """Return the name by which shapes choose this provider.  It never changes."""
 
     @property
     def settle_time(self) -> timedelta:
-        """How long a new machine or session may be missing from your answers.
+        """Return how long a new machine or session may be missing from your answers.
 
         Until this time has passed since the end of a creation, the reconciler does not believe a
         `find_lease`, `find_bootstrap` or `lookup_endpoint` that finds nothing.  It is read once,
@@ -248,7 +249,7 @@ class Provider(Protocol):
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """The node has joined.  You may close the session, but the node must keep running.
+        """Acknowledge that the node has joined.  You may close the session, but not stop the node.
 
         Succeed also if the session has ended.
         """
@@ -283,16 +284,24 @@ class DescribesNodes(Protocol):
     """Optional: a provider that can say where a person finds a node's logs and processes."""
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Names and places, shown in the status.  Answer at once, and nothing secret."""
+        """Return details for the status, such as log paths.
+
+        Do not block, and include no secret.
+        """
 
 
 @runtime_checkable
 class KnowsExitCodes(Protocol):
-    """Optional, for nodes that join with their ticket: the swarm may notice the end of such a node
-    before its provider has reported it."""
+    """Optional: a provider that can be asked for a node's exit code.
+
+    If a node joins with its ticket, the swarm may notice its end before the provider reports it.
+    """
 
     def exit_code_of(self, identity: AttemptIdentity) -> int | None:
-        """See `BootstrapFailed.exit_code`.  Answer at once: this may run beside any other call."""
+        """Return the exit code of the node's command if it has exited by itself, or else None.
+
+        Answer at once: this may run beside any other call.
+        """
 
 
 @runtime_checkable
@@ -314,10 +323,13 @@ class FinishesJobs(Protocol):
 
     @property
     def finishes_jobs(self) -> bool:
-        """Whether it does.  Their results and outputs then wait for the next reconciler."""
+        """Return whether jobs run to their end without a reconciler.
+
+        Their results and outputs then wait for the next reconciler.
+        """
 
     def finish_jobs(self, finishes: bool) -> None:
-        """Change that, also for the jobs that run.  Return at once."""
+        """Set whether jobs, including running ones, finish without a reconciler.  Do not block."""
 
 
 @runtime_checkable
@@ -330,14 +342,14 @@ class KeepsNodes(Protocol):
 
     @property
     def unattended(self) -> timedelta:
-        """For how long its nodes go on without a reconciler."""
+        """Return how long the provider's nodes keep running without a reconciler."""
 
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """What is known of an attempt of an earlier process, before any other call for it.
+        """Register an attempt of an earlier reconciler.  This precedes every other call for it.
 
-        Its node may run.  If its machine does not answer, it is not absent for that reason.
+        Its node may be running, so a machine that does not answer must not count as absent.
         Without a `lease_id` no command was started.  Return at once.
         """
 
@@ -376,7 +388,7 @@ class LendsMachines(Protocol):
     """Optional: a `RunsLives` whose machines take one task after another.  `reuse` needs it.
 
     The machine belongs to a node of the group's pool, which has run the `setup` there.  While a
-    task has its place, no call comes for that node, unless the place is spoiled.
+    task is assigned to the machine, no call comes for that node, unless the machine is spoiled.
 
     All other methods work for the task as if the machine were its own, and its lease is listed
     while the machine is.  Its lives have their own record, and run in the folder of the setup.
@@ -386,22 +398,26 @@ class LendsMachines(Protocol):
     """
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
-        """The task has this place from now on.  It is called again after a takeover, which gives
-        the task no `expect`.  Return at once."""
+        """Assign a pool machine to a task, without blocking.
+
+        This is called again after a takeover, in place of `expect`.
+        """
 
 
 @runtime_checkable
 class HearsAmendments(Protocol):
-    """Optional: a provider whose machines act on `outputs` or `fetch_timeout` by themselves."""
+    """Optional: a provider that must learn of changed `outputs` or `fetch_timeout` of a node."""
 
     def amend_lifecycle(self, identity: AttemptIdentity, lifecycle: Lifecycle) -> None:
-        """The attempt has this lifecycle from now on, also for a command that runs or is about to
-        start.  Return at once: this may run beside any other call."""
+        """Apply a changed lifecycle to the attempt, even if its command is running or starting.
+
+        Return at once: this may run beside any other call.
+        """
 
 
 @runtime_checkable
 class FetchesOutputs(Protocol):
-    """Optional: a provider that brings a node's files home.  Groups with `outputs` need it."""
+    """Optional: a provider that copies a node's files to the reconciler.  `outputs` needs it."""
 
     def fetch_outputs(
         self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
@@ -419,19 +435,21 @@ class FetchesOutputs(Protocol):
 
 @runtime_checkable
 class HasBootOptions(Protocol):
-    """Optional: a provider that implements parts of a `BootSpec` which others need not know.  A
-    group that sets one is refused on those, so that it is never ignored."""
+    """Optional: a provider that declares which optional `BootSpec` settings it implements.
+
+    A group that uses any other is refused, so that no setting is silently ignored.
+    """
 
     @property
     def boot_options(self) -> Collection[str]:
-        """Any of "ready.http", "stop_signal", "before_stop" and "inputs"."""
+        """Return which of "ready.http", "stop_signal", "before_stop" and "inputs" are supported."""
 
 
 class RunLock(Protocol):
     """A held lock."""
 
     def close(self) -> None:
-        """Release it.  May be called again."""
+        """Release the lock.  This may be called more than once."""
 
 
 @runtime_checkable
@@ -447,30 +465,30 @@ class ListsRuns(Protocol):
     """Optional: a provider at which `gc` finds the machines of forgotten runs."""
 
     def list_runs(self) -> Sequence[RunId]:
-        """The runs that have machines with this user's mark.  Raise if you cannot tell."""
+        """Return the runs that have machines with this user's mark.  Raise if you cannot tell."""
 
 
 class Wait(Struct, frozen=True, gc=False):
     """What a node waits for, as only its provider knows it."""
 
     what: str
-    """It follows the words "waits for"."""
+    """The text that follows "waits for" in the node's status."""
     seconds: float | None = None
-    """How long from now at most.  None: until the reconciler's own limit.  Infinite: no limit."""
+    """The longest remaining wait.  None means the reconciler's own limit, and infinity no limit."""
     unreachable: bool = False
-    """Its machine does not answer, so nobody knows whether it still runs."""
+    """Whether the node's machine does not answer, so that it is unknown if the node still runs."""
     in_line: bool = False
-    """It waits for capacity that others use.  Its timeline shows that time as queued."""
+    """Whether the node waits for capacity that others use.  Its timeline shows that as queued."""
     kind: WaitKind | None = None
-    """None: `what` is one of the texts that stood for a kind before, or else the kind is OTHER."""
+    """The code of the wait.  With None it is derived from the text in `what`, or else is OTHER."""
     starts_alone: bool = False
-    """When this wait ends, its command starts, also if no reconciler runs."""
+    """Whether the command starts when this wait ends, even if no reconciler is running."""
     obstacle: str = ""
-    """With NEVER_STARTS: the cause, if no call is left that could fail with it."""
+    """Why the machine cannot start, for a NEVER_STARTS wait that no failing call can explain."""
 
 
 def scheduler_wait(what: str, kind: WaitKind | None, *, unreachable: bool = False) -> Wait:
-    """A wait for a scheduler.  `kind` is QUEUE or SCHEDULER, or `Machine.wait_kind`."""
+    """Build a `Wait` for a scheduler.  `kind` is QUEUE or SCHEDULER, or `Machine.wait_kind`."""
     return Wait(f"the scheduler: {what}", unreachable=unreachable, kind=kind)
 
 
@@ -484,40 +502,43 @@ class Notices(Protocol):
         """Print one line about slow work, or about the end of a fault."""
 
     def waits(self, identity: AttemptIdentity, wait: Wait | None) -> None:
-        """Show this in the node's status until it gets another wait, or None."""
+        """Show what the node waits for in its status, until another wait or None replaces it."""
 
 
 @runtime_checkable
 class HearsLosses(Protocol):
-    """Optional for `Notices`."""
+    """Optional: a `Notices` that accepts reports of machines lost before their node started."""
 
     def lost(self, identity: AttemptIdentity, reason: str) -> None:
-        """As `BootstrapContext.lost`, for a machine on which nothing was started yet."""
+        """Report the loss of a machine on which nothing has been started yet."""
 
 
 class NoNotices:
-    """The `Notices` of a provider that no cluster uses yet."""
+    """A `Notices` that discards everything, for a provider that no cluster uses yet."""
 
     def warn(self, topic: str, text: str | None) -> None:
-        """Does nothing."""
+        """Discard the warning."""
 
     def progress(self, text: str) -> None:
-        """Does nothing."""
+        """Discard the progress line."""
 
     def waits(self, identity: AttemptIdentity, wait: Wait | None) -> None:
-        """Does nothing."""
+        """Discard the wait."""
 
 
 @runtime_checkable
 class GivesNotices(Protocol):
-    """Optional: a provider that has something to tell between calls."""
+    """Optional: a provider that reports warnings, progress and waits between calls."""
 
     def send_notices_to(self, notices: Notices) -> None:
-        """Called once, after the first listing.  Repeat the warnings that hold already."""
+        """Send all future notices to this object, and repeat the current warnings.
+
+        This is called once, after the first listing.
+        """
 
 
 class Mailbox(Protocol):
-    """Takes messages."""
+    """Accepts messages for an actor."""
 
     def tell(self, message: object) -> None:
         """Put the message into the mailbox and return.  Never blocks, never raises."""

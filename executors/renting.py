@@ -24,7 +24,7 @@ from cluster_reconciler.messages import (
 Prices = Literal["free", "known", "unknown"]
 
 FEW_OFFERS = 10
-"""So many more than are needed are asked for, where a service counts them."""
+"""How many spare offers to request from a service that has a quota for search results."""
 
 BY_ITS_TIMER = (
     "its timer has probably destroyed it, with its files, because the reconciler was away for "
@@ -37,53 +37,56 @@ class Offer(Struct, frozen=True):
 
     id: str
     price: float | None
-    """US dollars per hour while it runs, with its disk.  None: the service does not tell."""
+    """The price of the running machine with its disk, in US dollars per hour, or None if unknown.
+    """
     machine: str = ""
-    """Such as "1x RTX 4090, 16 CPUs, 64 GB"."""
+    """A description of the hardware, such as "1x RTX 4090, 16 CPUs, 64 GB"."""
     place: str = ""
-    """Its region or zone."""
+    """The region or zone of the offered machine."""
     host: str = ""
-    """Names the hardware, so that a host whose machines or jobs fail is avoided."""
+    """The name of the physical host, used to avoid a host whose machines or jobs fail."""
     is_spot: bool = False
-    """The service may take the machine back at any time."""
+    """Whether the service may take the machine back at any time."""
     is_single: bool = True
-    """False: the offer can be rented many times, as an instance type can."""
+    """Whether the offer is one machine.  False if it can be rented often, like an instance type."""
     details: Mapping[str, str] = {}
-    """Further columns for people, such as the price of traffic."""
+    """Extra columns for the table of offers, such as the price of traffic."""
     price_stopped: float | None = None
-    """US dollars per hour for its disk while it is stopped."""
+    """The price of the stopped machine's disk, in US dollars per hour."""
     price_limit: float | None = None
-    """For a price that drifts, and ends the machine when it passes the order's: the order gets a
-    `price` of up to so much, as far as the budget allows."""
+    """The highest price to bid, if the budget allows, for a machine whose price varies.
+
+    The service ends such a machine when its price rises above that of the order.
+    """
 
     def with_limit(self, share: float) -> Self:
-        """With as much room for a drift of its price as `Spending.share` leaves."""
+        """Return the offer with its price raised towards `price_limit`, but not beyond `share`."""
         if self.price is None or self.price_limit is None:
             return self
         return replace(self, price=max(self.price, min(self.price_limit, share)))
 
 
 class Finding(Struct, frozen=True):
-    """The result of one check.  It has no secret."""
+    """The result of one check by `doctor`.  It must contain no secret."""
 
     topic: str
-    """Such as "credentials", "credit", "quota", "offers" or "host gpu1"."""
+    """What was checked, such as "credentials", "credit", "quota", "offers" or "host gpu1"."""
     level: Literal["ok", "warning", "error"]
     text: str
     advice: str = ""
-    """What to do.  Required unless the level is "ok"."""
+    """What the user should do.  It is required unless the level is "ok"."""
 
 
 def failed_check(
     topic: str, error: ProviderError, advice: str, *, is_passing: bool = False
 ) -> Finding:
-    """The finding for an error.  `advice` counts if the error has none."""
+    """Turn a provider's error into a finding, using `advice` if the error has none of its own."""
     said = error.cause_and_advice()
     return Finding(topic, "warning" if is_passing else "error", said.cause, said.advice or advice)
 
 
 def without_limit(group: str) -> str:
-    """Why a job cannot be left alone on a rented machine."""
+    """Return the error message for an unattended job on a rented machine that has no cost limit."""
     return (
         f'with unattended = "finish", nothing would end the bill of a hanging job of {group}; '
         "set budget.total, or give the group a time_limit"
@@ -104,26 +107,31 @@ class RefusesGroups(Protocol):
     """Optional: a provider that knows before it rents that some groups cannot work on it."""
 
     def refuses(self, group: RunNodeGroupSpec) -> str | None:
-        """The cause and what to do, or None.  Asked for groups with a lifecycle; return at once."""
+        """Return why the group cannot run on this provider and what to do, or None if it can.
+
+        This is called for groups with a lifecycle, and must not block.
+        """
 
 
 class Alone(Struct, frozen=True):
-    """What the timer of a job's machine does without a reconciler."""
+    """Describes how a job's rented machine shuts itself down when no reconciler is running."""
 
     lets_finish: bool
-    """The job runs to its end first."""
+    """Whether the job may run to its end before the machine shuts down."""
     keeps_disk: bool
-    """The machine then stops, and does not destroy itself."""
+    """Whether the machine stops and keeps its disk, instead of destroying itself."""
     after: timedelta
-    """From the end of that job, or else from the reconciler's."""
+    """The delay of the shutdown: from the job's end if it may finish, else from the reconciler's.
+    """
 
 
 @runtime_checkable
 class HasTimers(Protocol):
-    """Optional: a provider that `Rents`, and tells more than `ends_after`."""
+    """Optional: a renting provider that describes how its machines shut down without a
+    reconciler."""
 
     def left_alone(self, spec: LogicalNodeSpec) -> Alone | None:
-        """None: it is no job, or its machine has no timer."""
+        """Return what a job's machine does without a reconciler; None for a service or no timer."""
 
 
 class Namesake(Struct, frozen=True):
@@ -142,85 +150,93 @@ class FindsNamesakes(Protocol):
 
     @property
     def kind(self) -> str:
-        """See `Provider`."""
+        """Return the name by which shapes choose this provider."""
 
     def list_namesakes(self, shape: ClusterShape) -> Sequence[Namesake]:
-        """Raise if you cannot tell."""
+        """List other owners' machines in runs of the same name.  Raise if you cannot tell."""
 
     def destroy_namesake(self, machine: str) -> bool:
-        """See `Machines.destroy`."""
+        """Destroy another owner's machine, and return whether it is gone."""
 
 
 class Spending(Protocol):
-    """What a provider knows of the run's budget.  For any thread; never blocks.
+    """Gives a provider access to the run's budget.  It is thread-safe and never blocks.
 
-    The first three methods are enough: see `completed`.
+    An implementation needs only the first three methods: `completed` supplies the others.
     """
 
     def is_limited(self) -> bool:
-        """Whether the run has a budget.  No machine of an unknown price may be rented then."""
+        """Return whether the run has a budget.
+
+        No machine of an unknown price may be rented then.
+        """
 
     def seconds_left(self) -> float | None:
-        """Until `total` is reached, if every waiting node gets its machine.  None: never.
+        """Return the seconds until the budget's `total` is spent, or None for never.
 
-        It looks at all nodes, so ask once for all machines.
+        This assumes that every waiting node gets its machine.  It scans all nodes, so call it once
+        for all machines.
         """
 
     def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
-        """The machine is billed at this rate from now on, as when it has booted or was stopped."""
+        """Report the machine's hourly rate from now on, as when it has booted or was stopped."""
 
     def affords(self, identity: AttemptIdentity, per_hour: float) -> bool:
-        """Whether the hourly limit holds if the attempt's machine has this price."""
+        """Return whether the hourly limit holds if the attempt's machine has this price."""
 
     def has_total(self) -> bool:
-        """Whether the run's budget has a `total`."""
+        """Return whether the run's budget has a `total`."""
 
     def share(self, spec: LogicalNodeSpec) -> float:
-        """The hourly price that each such machine can have without holding up another."""
+        """Return the highest hourly price per machine of this spec that leaves budget for all."""
 
     def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
-        """As `costs`, with what else the machine has told."""
+        """Report a machine's hourly rate, together with its own corrections of the estimate."""
 
     def doubts(self, identity: AttemptIdentity) -> bool:
-        """Whether the estimate waits for `RateObserved.has_told` of this machine."""
+        """Return whether the cost estimate waits for this machine to confirm how long it
+        has run."""
 
 
 class NoSpending:
-    """The `Spending` of a provider that no cluster uses yet."""
+    """A `Spending` without any budget, for a provider that no cluster uses yet."""
 
     def is_limited(self) -> bool:
-        """False."""
+        """Return False, because there is no budget."""
         return False
 
     def seconds_left(self) -> None:
-        """None."""
+        """Return None, because there is no total that could be reached."""
 
     def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
-        """Does nothing."""
+        """Ignore the machine's new rate."""
 
     def affords(self, identity: AttemptIdentity, per_hour: float) -> bool:  # noqa: ARG002
-        """True."""
+        """Return True, because there is no hourly limit."""
         return True
 
     def has_total(self) -> bool:
-        """False."""
+        """Return False, because there is no budget."""
         return False
 
     def share(self, spec: LogicalNodeSpec) -> float:  # noqa: ARG002
-        """0."""
+        """Return 0, which allows no bid above an offer's current price."""
         return 0.0
 
     def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
-        """Does nothing."""
+        """Ignore the machine's correction of its cost."""
 
     def doubts(self, identity: AttemptIdentity) -> bool:  # noqa: ARG002
-        """False."""
+        """Return False, because there is no cost estimate to confirm."""
         return False
 
 
 def completed(spending: Spending) -> Spending:
-    """With the methods of `NoSpending` for those that it lacks, or only inherits from the protocol.
-    It may have been written for an earlier release."""
+    """Return a `Spending` in which the defaults of `NoSpending` replace any missing methods.
+
+    The object may have been written for an earlier release.  A method that it only inherits from
+    the protocol counts as missing.
+    """
     whole = NoSpending()
     for name in (name for name in vars(NoSpending) if not name.startswith("_")):
         method = getattr(spending, name, None)
@@ -239,7 +255,9 @@ class Rents(Protocol):
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """Called before each `create_lease`.  It makes nothing, so every error is definite.
+        """Decide whether a machine can be rented now.  This is called before each `create_lease`.
+
+        It creates nothing, so every error is definite.
 
         None: `create_lease` follows at once, and must rent for at most `price_max` per hour.
         Otherwise say what the cheapest machine costs, and when to ask again.  The first call for an
@@ -247,12 +265,18 @@ class Rents(Protocol):
         """
 
     def list_offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
-        """What fits, in the order in which it would be rented.  Raises ProviderError if nothing
-        fits.  Empty: this provider has no offers to show."""
+        """Return the offers that fit the shape, in the order in which they would be rented.
+
+        Raise ProviderError if nothing fits.  An empty result means that this provider does not show
+        offers.
+        """
 
     def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
-        """How long such a machine lasts at most without a reconciler, if the budget does not end it
-        sooner.  None: it stays until somebody destroys it.  `UNTIL_SPENT`: only the budget does."""
+        """Return how long a machine of this spec lasts at most without a reconciler.
+
+        The budget may end it sooner.  None means that it stays until it is destroyed, and
+        `UNTIL_SPENT` that only the budget ends it.
+        """
 
     def watch_spending(self, spending: Spending) -> None:
-        """Called once, before the first create."""
+        """Receive access to the run's budget.  This is called once, before the first create."""

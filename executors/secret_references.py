@@ -1,4 +1,4 @@
-"""The path of `executors.redaction.secret_references` in version 0.1.0."""
+"""Re-exports `executors.redaction.secret_references` under its import path of version 0.1.0."""
 
 from cluster_reconciler.executors.redaction.secret_references import (
     HiddenValues,

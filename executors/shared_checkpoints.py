@@ -15,8 +15,11 @@ from cluster_reconciler.executors.node.trees.delivery import is_folder
 def merged(
     own: dict[str, str], folders: Sequence[str], globs: Sequence[str], stop: Event | None
 ) -> dict[str, str]:
-    """`own`, with the newest file of each path that the globs match in these folders.  Both map a
-    path to its place here, each folder before its content.  Raises OSError."""
+    """Return the node's `own` files, updated with the newest checkpoint files in `folders`.
+
+    `globs` selects the checkpoints.  Both dicts map relative paths to local paths, with each folder
+    before its content.  This raises OSError.
+    """
     found = dict(own)
     for folder in filter(os.path.isdir, folders):
         for path in all_in(folder, stop):
@@ -36,8 +39,10 @@ def _time_of(full: str) -> int:
 
 
 def _incomplete(found: dict[str, str]) -> Iterator[str]:
-    """The last numbered folders, while they have only a part of the files of an earlier one.  The
-    member with the rest was lost before its copy, and a program would try to load them."""
+    """Yield the newest numbered checkpoint folders that lack files which an earlier one has.
+
+    The member with those files was lost before its copy, and a program would try to load the rest.
+    """
     content: defaultdict[str, set[str]] = defaultdict(set)
     series: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
     for path, full in found.items():

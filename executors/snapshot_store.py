@@ -24,7 +24,7 @@ TREES, CONTENT, LIST = "trees", "content", ".list"
 
 
 class _Sources(dict[str, Source]):
-    """While it is referred to, as by an upload, its snapshot is not removed."""
+    """The file sources of a loaded snapshot, which is not pruned while this object is alive."""
 
     snapshot = ""
 
@@ -35,17 +35,17 @@ _writing_locks: dict[str, threading.RLock] = {}
 
 
 def writing(folder: str) -> threading.RLock:
-    """Held while the folder is changed."""
+    """Return the lock that must be held to change the snapshots in this folder."""
     return _writing_locks.setdefault(folder, threading.RLock())
 
 
 def has(snapshot: str) -> bool:
-    """Whether it was saved."""
+    """Return whether the snapshot has been saved."""
     return os.path.exists(_list_of(snapshot))
 
 
 def is_whole(snapshot: str) -> bool:
-    """Whether it was saved, and nothing of it is lost or cut short."""
+    """Return whether the snapshot is saved, and none of its files is missing or truncated."""
     with suppress(OSError):
         entries, sources = load(snapshot)
         return all(os.stat(sources[one.key].path).st_size == one.size for one in entries if one.key)
@@ -53,7 +53,7 @@ def is_whole(snapshot: str) -> bool:
 
 
 def load(snapshot: str) -> Tree:
-    """Its content stays for as long as the tree's `sources` are referred to."""
+    """Load a snapshot's file tree.  It is not pruned while the tree's `sources` are in use."""
     sources = _Sources()
     sources.snapshot = snapshot
     with _read_lock:
@@ -70,17 +70,17 @@ class Draft:
     def __init__(self, folder: str, scratch: str) -> None:
         self._folder, self._content = folder, os.path.join(folder, TREES, CONTENT)
         self.scratch = scratch
-        """A folder that goes with the draft.  New content is written there, named by its key."""
+        """The draft's temporary folder.  New content is written there, named by its key."""
 
     def lacks(self, entry: Entry) -> bool:
-        """Whether its content has to be written."""
+        """Return whether the entry's content is in neither the store nor the draft yet."""
         with suppress(FileNotFoundError):
             if os.stat(f"{self._content}/{entry.key}").st_size == entry.size:
                 return False
         return not os.path.exists(f"{self.scratch}/{entry.key}")
 
     def commit(self, name: str, entries: Collection[Entry]) -> None:
-        """When it returns, the snapshot outlasts a crash of the machine."""
+        """Save the draft as a snapshot with this name, synced so that it survives a crash."""
         if is_whole(os.path.join(self._folder, name)):
             return  # Somebody may be reading it.
         records = zlib.compress(b"".join(listing.packed(entries)), 1)
@@ -97,7 +97,7 @@ class Draft:
 
 @contextmanager
 def draft(folder: str) -> Iterator[Draft]:
-    """Nothing stays of one that is not committed."""
+    """Lock the folder and yield a new draft, which is discarded unless it is committed."""
     with writing(folder):
         os.makedirs(folder, 0o700, exist_ok=True)
         os.makedirs(os.path.join(folder, TREES, CONTENT), 0o700, exist_ok=True)
@@ -106,7 +106,7 @@ def draft(folder: str) -> Iterator[Draft]:
 
 
 def prune(folder: str, used: Iterable[str]) -> None:
-    """Remove all but these snapshots and those that are being read, and what a kill has left."""
+    """Remove the snapshots that are neither in `used` nor being read, and any abandoned drafts."""
     trees = os.path.join(folder, TREES)
     with writing(folder):
         with _read_lock:

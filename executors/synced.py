@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 SINGLY_MAX = 32
-"""For more files, one wait for their whole file system is shorter than one for each."""
+"""The most files to sync one by one.  For more, syncing their whole file system is faster."""
 
 
 def write_synced(path: Path | str, flags: int, data: bytes) -> None:
@@ -45,7 +45,7 @@ def sync_files(paths: Sequence[str]) -> None:
 
 
 def _sync_file_system(descriptor: int) -> bool:
-    """False: this system has no such call."""
+    """Sync the file system that holds this file.  Return False if the system lacks `syncfs`."""
     import ctypes  # noqa: PLC0415  # slow
 
     syncfs = getattr(ctypes.CDLL(None, use_errno=True), "syncfs", None)

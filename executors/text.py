@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 
 
 def printable(text: str) -> str:
-    """The text with control characters escaped."""
+    """Return the text with control characters escaped."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
@@ -25,7 +25,7 @@ def quoted(text: str) -> str:
 
 
 def some(names: Sequence[str], most: int = 5, between: str = ", ") -> str:
-    """The first few, and how many more there are."""
+    """Join the first few names, and say how many more there are."""
     more = len(names) - most
     if more <= 0:
         return between.join(names)
@@ -34,5 +34,5 @@ def some(names: Sequence[str], most: int = 5, between: str = ", ") -> str:
 
 
 def shortened(text: str, length: int = 60) -> str:
-    """The text, with dots in place of its end if it is too long."""
+    """Return the text, with dots in place of its end if it is too long."""
     return text if len(text) <= length else f"{text[: length - 3]}..."

@@ -12,28 +12,34 @@ Bytes = Annotated[int, Meta(ge=0)]
 
 
 class GpuReading(Struct, frozen=True, gc=False):
-    """One device of a node.  None: it does not tell."""
+    """The load and memory use of one GPU.  A field is None if the device does not report it."""
 
     percent: Annotated[float, Meta(ge=0, le=100)] | None = None
     memory: Bytes | None = None
 
 
 class Reading(Struct, frozen=True, gc=False):
-    """One node at one moment.  None: not known."""
+    """One measurement of a node's CPU, memory and GPU use.  A field is None if it is unknown."""
 
     at: Seconds
-    """By any steady clock.  It is compared only with the node's previous reading."""
+    """The time of the reading on any monotonic clock.  It is compared only with the previous one.
+    """
     cpu_seconds: Seconds | None = None
-    """A counter of the time of all its processes, also of those that have ended."""
+    """The total CPU time of all the node's processes, including those that have ended."""
     memory: Bytes | None = None
     gpus: tuple[GpuReading, ...] = ()
-    """If it has devices that cannot be asked, give one empty reading: without any, an idle CPU
-    makes it count as idle."""
+    """The readings of the node's GPUs.
+
+    If they cannot be queried, give one empty reading.  Without any, an idle CPU makes the node
+    count as idle.
+    """
     age: Seconds | None = None
-    """For how long `cpu_seconds` has counted.  With it, one reading gives a figure."""
+    """The time over which `cpu_seconds` was counted, so that a single reading gives a load."""
     computes: bool = False
-    """A process uses the CPU or waits for it right now.  Then the CPU does not count as idle, even
-    if the counter misses that process."""
+    """Whether a process of the node uses the CPU or waits for it right now.
+
+    The CPU then does not count as idle, even if `cpu_seconds` misses that process.
+    """
 
 
 @runtime_checkable
@@ -43,5 +49,8 @@ class MeasuresNodes(Protocol):
     def measure_nodes(
         self, identities: Collection[AttemptIdentity]
     ) -> Mapping[AttemptIdentity, Reading]:
-        """Leave out those that do not run or do not answer.  It may block for up to 30 seconds, and
-        runs beside any other call, but never twice at once."""
+        """Measure the resource use of these nodes, omitting any that do not run or answer.
+
+        This may block for up to 30 seconds.  It runs beside any other call, but never twice at
+        once.
+        """

@@ -1,4 +1,4 @@
-"""How one node names another in its `env`, as `address:scheduler-0`, and which names are wrong."""
+"""Parses and checks references to other nodes in `env`, such as `address:scheduler-0`."""
 
 import re
 from collections.abc import Container, Mapping
@@ -12,52 +12,54 @@ PREFIX = "address:"
 _REFERENCE = rf"{PREFIX}([^\s/]+-[0-9]{{1,18}})(?::([1-9][0-9]{{0,4}}))?"
 
 References = tuple[tuple[str, LogicalNodeId], ...]
-"""Sorted: variables, each with the node that it names."""
+"""Sorted pairs of an environment variable and the node whose address it asks for."""
 Addresses = tuple[tuple[str, str], ...]
-"""The same variables, each with the host of that node, and its port if one was named."""
+"""Pairs of an environment variable and its resolved address, as `host` or `host:port`."""
 
 
 def is_host(text: str) -> bool:
-    """Whether the text can be a host name or an IP address, without a port."""
+    """Return whether the text can be a host name or an IP address, without a port."""
     return re.fullmatch(r"\w[\w.-]*|([\dA-Fa-f]*:){2,}[\dA-Fa-f.]*(%[\w.-]+)?", text) is not None
 
 
 def named_node(value: str) -> LogicalNodeId | None:
-    """The node that a value names.  None for plain text, such as "address: 1 Main St"."""
+    """Return the node in an `address:` value, or None for text such as "address: 1 Main St"."""
     found = value.startswith(PREFIX) and re.fullmatch(_REFERENCE, value)
     return LogicalNodeId(found[1]) if found else None
 
 
 def named_port(value: str) -> int | None:
-    """The port in "address:server-0:8000"."""
+    """Return the port in a value such as "address:server-0:8000", or None if it has none."""
     found = re.fullmatch(_REFERENCE, value)
     return int(found[2]) if found and found[2] else None
 
 
 def references_in(env: Mapping[str, str]) -> References:
-    """The variables that have the form of a reference.  See also `references_among`."""
+    """Return the variables of the form `address:NODE` with their nodes, which need not exist."""
     return tuple(sorted((name, node) for name in env if (node := named_node(env[name]))))
 
 
 def stays_text(value: str, groups: Container[NodeGroupId]) -> bool:
-    """Whether the value has a port and names none of these groups.  Version 0.2.0 passed such a
-    value on as it is, but refused one without a port."""
+    """Return whether an `address:NODE:PORT` value is plain text because its group is unknown.
+
+    Version 0.2.0 passed such a value on unchanged, but refused one without a port.
+    """
     found = re.fullmatch(_REFERENCE, value)
     return bool(found and found[2] and group_of(found[1]) not in groups)
 
 
 def references_among(env: Mapping[str, str], groups: Container[NodeGroupId]) -> References:
-    """The variables that name a node in a shape with these groups."""
+    """Return the variables that count as `address:` references in a shape with these groups."""
     return tuple(pair for pair in references_in(env) if not stays_text(env[pair[0]], groups))
 
 
 def group_of(node: str) -> NodeGroupId:
-    """The group in a node's name."""
+    """Return the group part of a node's name, such as "worker" for "worker-1"."""
     return NodeGroupId(node.rpartition("-")[0])
 
 
 def why_unknown(node: LogicalNodeId, counts: Mapping[NodeGroupId, int]) -> str | None:
-    """Why groups of these sizes have no such node, or None if they have it."""
+    """Return why the node does not exist, given each group's count, or None if it does."""
     group, index = group_of(node), int(node.rpartition("-")[2])
     count = counts.get(group)
     if count is None:
@@ -70,8 +72,11 @@ def why_unknown(node: LogicalNodeId, counts: Mapping[NodeGroupId, int]) -> str |
 
 
 def circle_in(references: Mapping[NodeGroupId, References]) -> list[LogicalNodeId]:
-    """Nodes of which each waits for the next, and the first again; empty if there are none.  A
-    node that names itself does not wait: it knows its own address before its command starts."""
+    """Return a cycle of nodes that wait for each other's addresses, or [] if there is none.
+
+    The first node is repeated at the end.  A node that refers to itself does not wait, because it
+    knows its own address before its command starts.
+    """
     done: set[LogicalNodeId] = set()
     way: dict[LogicalNodeId, None] = {}
     # No recursion: a chain of groups may be longer than Python's stack.

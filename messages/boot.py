@@ -10,16 +10,16 @@ from msgspec.structs import asdict, astuple, replace
 from cluster_reconciler.messages.lifecycle import Lifecycle, faults_of_lifecycle
 
 LITERAL = "literal:"
-"""What follows this in a value of `env` is plain text, whatever it looks like."""
+"""The prefix that marks the rest of an `env` value as plain text, whatever it looks like."""
 
 DEFAULT_STOP_TIME = timedelta(seconds=10)
 KILL_TIME = timedelta(seconds=4)
-"""What a provider may need after `stop_time`, to kill a node and to see that it is gone."""
+"""The time that a provider may need after `stop_time` to kill a node and see that it is gone."""
 NO_TIME = timedelta(0)
 LEFT_TO_COMMAND = timedelta(seconds=2)
-"""The end of `stop_time`, which `before_stop` cannot use up."""
+"""The last part of `stop_time`, which is reserved for the command and not for `before_stop`."""
 TIME_MAX = timedelta(days=7)
-"""A longer time is probably a mistake in the unit."""
+"""The longest duration that a setting may have.  A longer one is probably in the wrong unit."""
 TIMES = frozenset(
     {
         "stop_time",
@@ -52,7 +52,7 @@ STOP_SIGNALS = (
     "ABRT",
     "KILL",
 )
-"""Only names are allowed, because the numbers differ between machines."""
+"""The allowed values of `stop_signal`.  Numbers are refused, as they differ between machines."""
 URL_MAX = 2000
 _LOCAL_URL = (
     r"(?P<origin>(?ai:http(?P<tls>s)?://(?:[^/?#@\[\]]*@)?"
@@ -68,30 +68,33 @@ class ProviderMount(Struct, frozen=True, gc=False):
     container_path: str
     readonly: bool = False
     options: tuple[str, ...] = ()
-    """Further words of `docker run -v`, such as "z"."""
+    """Additional mount options for `docker run -v`, such as "z"."""
 
 
 class ReadyCheck(Struct, frozen=True, gc=False):
     """When a node counts as ready.  Give one of `port`, `http`, `command` and `output`."""
 
     port: int | None = None
-    """It accepts connections on localhost.  A port that is taken before the start is an error."""
+    """The port on which a ready node accepts connections on localhost.
+
+    It is an error if the port is taken before the start.
+    """
     command: str = ""
-    """This shell command line exits with 0."""
+    """A shell command line that exits with 0 when the node is ready."""
     output: str = ""
-    """A line of the node's output contains this plain text."""
+    """Plain text that marks the node as ready when it appears in a line of its output."""
     timeout: timedelta = timedelta(minutes=5)
-    """A node that is not ready so long after its command started is restarted."""
+    """How long after its command's start a node may take to get ready before it is restarted."""
     every: timedelta | None = None
-    """How often a ready node is checked again; None: never.  Not with `output`."""
+    """How often a ready node is checked again, or None for never.  `output` cannot be repeated."""
     failures: int = 3
-    """A ready node that fails so many checks in a row is restarted."""
+    """The number of failed checks in a row after which a ready node is restarted."""
     check_time: timedelta = timedelta(seconds=30)
-    """The limit of one run of `command`, or of one request."""
+    """The time limit for one run of `command`, or for one HTTP request."""
     http: str = ""
-    """A GET of this URL on the node's localhost is answered with a status from 200 to 399."""
+    """A URL on the node's localhost that answers GET with a status of 200 to 399 when ready."""
     port_step: int = 0
-    """Each node adds this, times its index, to the port of `port` or `http`."""
+    """The offset between the checked ports of consecutive nodes, for `port` or `http`."""
 
 
 class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no hash either
@@ -120,14 +123,16 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     stop_time: timedelta = DEFAULT_STOP_TIME
     """The time between TERM, or the start of `before_stop`, and KILL."""
     verify_time: timedelta | None = None
-    """The limit of each verify command.  None: the provider's own, 60 s for `ProcessProvider`."""
+    """The time limit of each verify command.  None: the provider's, 60 s for `ProcessProvider`."""
     shell: str = ""
-    """What runs the command lines, such as "bash" or "bash -l"; it gets `-c`.  Default: /bin/sh."""
+    """The shell that runs the command lines with `-c`, such as "bash -l".  Default: /bin/sh."""
     lifecycle: Lifecycle | None = None
-    """None: whenever the command ends, the node restarts on a new machine."""
+    """The rules for restarts and outputs.  With None, the node always restarts on a new machine."""
     stop_signal: str = ""
-    """Such as "SIGQUIT" or "INT".  The command's main process gets it, and the other processes get
-    TERM when that has ended.  Default: all get TERM at once."""
+    """The signal that stops the command's main process, such as "SIGQUIT" or "INT".
+
+    The other processes get TERM when that has ended.  By default all get TERM at once.
+    """
     before_stop: str = ""
     """A shell command line that runs once before a running command gets its signal, for at most
     `time_before_stop`.  The stop goes on whatever its result.  A setup has none."""
@@ -136,7 +141,10 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     later one overrides an earlier one, and `env` overrides all."""
 
     def __eq__(self, other: object) -> bool:
-        """Compare the values as they are, so that what is stored and summed keeps its order."""
+        """Compare two specs, ignoring the order of their mounts and output sources.
+
+        The values are not sorted, so that stored data and checksums keep their order.
+        """
         if Struct.__eq__(self, other) is True:
             return True  # The rest takes ten times as long, and most specs are equal to the letter.
         if type(other) is not type(self):
@@ -149,35 +157,35 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
 
 
 def time_to_verify(boot: BootSpec) -> timedelta:
-    """What the spec grants all its verify commands together."""
+    """Return the total time that the spec allows for all its verify commands."""
     return NO_TIME if boot.verify_time is None else boot.verify_time * len(boot.verify_commands)
 
 
 def time_to_get_ready(boot: BootSpec) -> timedelta:
-    """What the spec grants its command to become ready."""
+    """Return the timeout of the spec's ready check, or zero if it has none."""
     return NO_TIME if boot.ready is None else boot.ready.timeout
 
 
 def time_before_stop(boot: BootSpec) -> timedelta:
-    """What the spec grants `before_stop`.  It is a part of `stop_time`, so no deadline moves."""
+    """Return the time limit of the `before_stop` command, which is a part of `stop_time`."""
     return boot.stop_time - min(LEFT_TO_COMMAND, boot.stop_time / 2)
 
 
 def signs_of(ready: ReadyCheck) -> list[str]:
-    """Which of `port`, `http`, `command` and `output` are given."""
+    """Return which of `port`, `http`, `command` and `output` are given."""
     signs = ("port", "http", "command", "output")
     return [name for name in signs if getattr(ready, name) not in {None, ""}]
 
 
 def port_of(ready: ReadyCheck) -> int | None:
-    """The port of localhost that the check uses, by its number or in its URL."""
+    """Return the port of localhost that the check uses, by its number or in its URL."""
     if url := re.fullmatch(_LOCAL_URL, ready.http):
         return int(url["port"] or (443 if url["tls"] else 80))
     return ready.port
 
 
 def ready_of(ready: ReadyCheck, node: str) -> ReadyCheck:
-    """The check of one node, with its own port."""
+    """Return the ready check for one node, with `port_step` applied to its port."""
     if not ready.port_step or (first := port_of(ready)) is None:
         return ready
     port = first + ready.port_step * int(node.rpartition("-")[2])
@@ -187,7 +195,7 @@ def ready_of(ready: ReadyCheck, node: str) -> ReadyCheck:
 
 
 def expected_url(url: str) -> str | None:
-    """What `ready.http` should be, if this text is not allowed."""
+    """Describe what `ready.http` must be if this URL is invalid, or return None if it is valid."""
     if len(url) > URL_MAX:
         return f"a URL of at most {URL_MAX} characters"
     if " " in url or not url.isprintable():
@@ -200,26 +208,27 @@ def expected_url(url: str) -> str | None:
 
 
 def signal_name(text: str) -> str:
-    """One spelling for each signal: "QUIT" for "SIGQUIT" and "quit"."""
+    """Normalise the name of a signal: "SIGQUIT" and "quit" both become "QUIT"."""
     return text.upper().removeprefix("SIG")
 
 
 def expected_signal(text: str) -> str | None:
-    """What `stop_signal` should be, if this text is not allowed."""
+    """Describe what `stop_signal` must be if this text is invalid,
+    or return None if it is valid."""
     if not text or signal_name(text) in STOP_SIGNALS:
         return None
     return f"the name of a signal ({', '.join(STOP_SIGNALS)})"
 
 
 def expected_time(field: str, value: timedelta) -> str | None:
-    """What one of `TIMES` should be, if this value is not allowed."""
+    """Describe the field's allowed range if this duration is outside it, or else return None."""
     if field in {"stop_time", "replace_after", "idle_timeout"}:
         return None if NO_TIME <= value <= TIME_MAX else "a duration from 0 to 7 days"
     return None if NO_TIME < value <= TIME_MAX else "a duration above 0 and of at most 7 days"
 
 
 def faults_of(boot: BootSpec) -> Iterator[str]:
-    """Why a spec whose values have the right types cannot be used."""
+    """Yield an error message for each invalid value in a spec whose types are correct."""
     ready, lifecycle = boot.ready, boot.lifecycle
     for prefix, table in ("", boot), ("ready.", ready), ("", lifecycle):
         for field, value in asdict(table).items() if table else ():
@@ -269,7 +278,10 @@ IN_ANY_ORDER = frozenset({"mounts", "stdout_sources", "stderr_sources"})
 
 
 def _has_same_items(one: object, other: object) -> bool:
-    """Whether two tuples differ only in their order.  A caller's values may be of any type."""
+    """Return whether two tuples differ only in their order.
+
+    A caller's values may be of any type.
+    """
     if not (isinstance(one, tuple) and isinstance(other, tuple) and len(one) == len(other)):
         return False
     return all(one.count(item) == other.count(item) for item in one)

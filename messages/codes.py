@@ -1,4 +1,4 @@
-"""The codes that stand beside the texts of waits and events.  Decide by these, never by a text.
+"""Machine-readable codes for waits and events.  Programs should use these, never the texts.
 
 Their values are stored and printed as JSON: they may be added to, but not renamed.
 """
@@ -11,86 +11,86 @@ class WaitKind(StrEnum):
 
     OTHER = auto()
     POLL = auto()
-    """The next question to its provider, or the answer to one that is asked again and again."""
+    """The node waits for the next poll of its provider, or for the answer to a poll."""
     TURN = auto()
-    """Its turn under a limit on starts, repairs or replacements."""
+    """The node waits for its turn under a limit on starts, repairs or replacements."""
     RESTART = auto()
-    """The end of the pause after a failure."""
+    """The node waits for the end of the backoff after a failure."""
     AFTER = auto()
-    """The success of the jobs in its `after`."""
+    """The node waits for the jobs in its `after` to succeed."""
     PARALLEL = auto()
-    """Its turn under `parallel`."""
+    """The node waits for its turn under `parallel`."""
     NAMED_NODES = auto()
-    """The nodes whose addresses it needs."""
+    """The node waits for the nodes whose addresses it needs."""
     GANG = auto()
     FETCH = auto()
-    """A fetch of its outputs that is under way."""
+    """The node waits while its outputs are fetched."""
     LOG = auto()
-    """The rest of its log.  Its command has ended, and the result follows the last line."""
+    """The node's command has ended, and its result waits until the rest of its log has arrived."""
     QUEUE = auto()
-    """Its turn in a scheduler's queue, or under a quota."""
+    """The node waits in a scheduler's queue, or under a quota."""
     SCHEDULER = auto()
-    """News from a scheduler, or the preparation of a machine that has left its queue."""
+    """The node waits for a scheduler to answer, or to prepare a machine that has left the queue."""
     NEVER_STARTS = auto()
-    """A change by the user, without which its machine cannot start."""
+    """The node's machine cannot start until the user changes something."""
     SLOT = auto()
-    """A free slot on a host."""
+    """The node waits for a free slot on a host."""
     CORDONED_SLOT = auto()
-    """A free slot, which `hosts resume` would give it."""
+    """The node waits for a free slot, and `hosts resume` would provide one."""
     GPUS = auto()
-    """Devices that others use."""
+    """The node waits for GPUs that others are using."""
     CORDONED_GPUS = auto()
-    """Free devices, which `hosts resume` would give it."""
+    """The node waits for free GPUs, and `hosts resume` would provide them."""
     ATTEMPT_ID = auto()
-    """An attempt id.  The run has used up all of them, so the wait never ends."""
+    """The run has used up all attempt ids, so the node waits for ever."""
     GIVEN_UP = auto()
-    """Nothing: `up --once` does not start it again."""
+    """The node waits for nothing, because `up --once` does not start it again."""
     POOL = auto()
     """With `reuse`: a task waits for a machine of its pool, or such a machine for a task."""
 
 
 AT_SCHEDULER = frozenset({WaitKind.QUEUE, WaitKind.SCHEDULER})
-"""These may take any time, and no default limit ends them."""
+"""The waits for a scheduler.  They may take any time, and no default limit ends them."""
 FOR_GPUS = frozenset({WaitKind.GPUS, WaitKind.CORDONED_GPUS})
 FOR_CAPACITY = FOR_GPUS | {WaitKind.SLOT, WaitKind.CORDONED_SLOT}
 CORDONED = frozenset({WaitKind.CORDONED_SLOT, WaitKind.CORDONED_GPUS})
 
 
 class Step(StrEnum):
-    """What an event tells, where its kind does not say enough."""
+    """A code that says in more detail than an event's kind what has happened."""
 
     OTHER = auto()
     QUEUED = auto()
     LEFT_QUEUE = auto()
-    """Its turn in the queue has come."""
+    """The node's turn in the queue has come."""
     UNQUEUED = auto()
-    """It has left the queue without a start."""
+    """The node has left the queue without starting."""
     MACHINE_CREATED = auto()
     MACHINE_REACHABLE = auto()
     NEVER_STARTS = auto()
-    """Its present machine cannot start, which says nothing about the next one."""
+    """The node's current machine cannot start, although a new machine might."""
     START_BEGINS = auto()
     SETUP_BEGINS = auto()
     SETUP_DONE = auto()
     COMMAND_RUNS = auto()
     DONE_BEFORE_GANG = auto()
-    """Its command has succeeded, and its result depends on the other members."""
+    """The node's command has succeeded, but its result depends on the rest of its gang."""
     STOPPING = auto()
     SAVED = auto()
-    """A copy of its checkpoints has arrived."""
+    """A copy of the node's checkpoints has arrived."""
     FETCHING = auto()
     FETCH_FAILED = auto()
-    """The fetch of its outputs is tried again."""
+    """The fetch of the node's outputs has failed, and will be tried again."""
     OUTPUTS_LOST = auto()
-    """The fetch of its outputs is given up."""
+    """The fetch of the node's outputs has been given up."""
     TRANSIENT_FAILURE = auto()
     """A failure of the network, or of a provider that is slow.  It may pass by itself."""
     CONVERGED_WITH_JOBS = auto()
     OUTPUT_DROPPED = auto()
-    """All the missing events are lines of output."""
+    """Events were dropped, and all of them were lines of output."""
     REDRAWN = auto()
-    """This line of output is a state of a progress bar.  The next one of its stream replaces it."""
+    """The line is an update of a progress bar, which the next line of its stream replaces."""
     GAP = auto()
-    """This is no output of the node, but a note that its provider has skipped some lines."""
+    """The line is a note that the provider has skipped some of the node's output."""
     NAME_COLLISION = auto()
-    """Another owner has machines of a run like this one.  They outlast `down`."""
+    """Another owner has machines of a run with the same name.  `down` does not remove them."""

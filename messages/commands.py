@@ -33,11 +33,18 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     addresses: Addresses = ()
     """The variables of `boot.env` that were filled in with a node's host.  They are no secrets."""
     life: LifeSpec | None = None
-    """Set if `boot` has a lifecycle.  Only a provider that `RunsLives` gets such a session."""
+    """The details of this start of the command, or None if `boot` has no lifecycle.
+
+    Only a provider that implements `RunsLives` gets a session with a life.
+    """
 
     @property
     def boot_without_addresses(self) -> BootSpec:
-        """What may have secrets.  A host comes from a provider, so it must never name one."""
+        """Return `boot` without the variables that hold other nodes' addresses.
+
+        Secrets are resolved only in the rest.  An address comes from a provider, so it must never
+        be read as the name of a secret.
+        """
         if not self.addresses:
             return self.boot
         env, filled = self.boot.env, dict(self.addresses)
@@ -51,9 +58,10 @@ class CreateLease(Struct, frozen=True, gc=False, tag=True):
     spec: LogicalNodeSpec
     adopt_only: bool = False
     price_max: float = 0.0
-    """US dollars per hour.  A provider whose machine costs more answers `CreateDeferred`."""
+    """The highest price in US dollars per hour.  Above it, the provider answers `CreateDeferred`.
+    """
     place: Place | None = None
-    """Of a task with `reuse`: nothing is rented, and its lease is a place on this machine."""
+    """The pool machine on which a task with `reuse` runs.  If it is set, nothing is rented."""
 
 
 @final
@@ -99,12 +107,12 @@ class StopCommand(Struct, frozen=True, gc=False, tag=True):
 
     lease: LeaseFacts
     life: int
-    """No life up to this number may start afterwards."""
+    """The number of the life to stop.  No life up to this number may start afterwards."""
 
 
 @final
 class FetchOutputs(Struct, frozen=True, gc=False, tag=True):
-    """Begin to bring the node's outputs into `folder`, or ask how far that is."""
+    """Start fetching the node's outputs into `folder`, or ask for the progress of that fetch."""
 
     lease: LeaseFacts
     paths: tuple[str, ...]
@@ -124,7 +132,7 @@ NodeManagerCommand = (
 
 
 class OperationKind(StrEnum):
-    """One kind for each command."""
+    """The type of a call to a provider.  Each command class has its own kind."""
 
     CREATE_LEASE = auto()
     LOOKUP_ENDPOINT = auto()
@@ -149,17 +157,17 @@ _KINDS: dict[type[NodeManagerCommand], OperationKind] = {
 
 
 def kind_of(command: NodeManagerCommand) -> OperationKind:
-    """The kind of operation that runs this command."""
+    """Return the kind of operation that runs this command."""
     return _KINDS[type(command)]
 
 
 def is_adopt_only(command: NodeManagerCommand) -> bool:
-    """Whether the command may only look for what an earlier one made."""
+    """Return whether the command only searches for an existing machine or session."""
     return (type(command) is CreateLease or type(command) is StartBootstrap) and command.adopt_only
 
 
 class PlannedEffect(Struct, frozen=True, gc=False):
-    """A command for one node.  Its operation id is recorded first, and its result carries that."""
+    """A provider command for one node, with the operation id that its result will carry."""
 
     node: LogicalNodeId
     operation: OperationId

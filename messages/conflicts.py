@@ -18,7 +18,7 @@ _MAKE_A_JOB = 'restart = "on-failure" or "never"'
 
 
 class Conflict(Struct, frozen=True, gc=False):
-    """One such combination.  `key` is the one to point at."""
+    """A combination of a group's keys that cannot work.  `key` is the key to show in the error."""
 
     group: NodeGroupId
     key: str
@@ -27,7 +27,7 @@ class Conflict(Struct, frozen=True, gc=False):
 
 
 def conflicts_in(groups: Sequence["RunNodeGroupSpec"]) -> Iterator[Conflict]:
-    """All of them, within groups and between groups."""
+    """Yield every combination of keys that cannot work, within groups and between groups."""
     if not any(
         g.boot.lifecycle or g.after or g.parallel is not None or g.gather_timeout or g.matrix
         for g in groups
@@ -42,7 +42,7 @@ def conflicts_in(groups: Sequence["RunNodeGroupSpec"]) -> Iterator[Conflict]:
 
 
 def lifecycle_of(group: "RunNodeGroupSpec") -> Lifecycle:
-    """That of a service if it has none."""
+    """Return the group's lifecycle, or that of a service if it has none."""
     return group.boot.lifecycle or Lifecycle()
 
 
@@ -120,7 +120,7 @@ def _between(
 
 
 def _circle(groups: Sequence["RunNodeGroupSpec"]) -> Iterator[Conflict]:
-    """A group waits for its `after`, and for the groups whose addresses it needs."""
+    """Yield a conflict if groups wait for each other in a cycle, through `after` or addresses."""
     waits = {
         g.group_id: [
             *g.after,

@@ -16,7 +16,7 @@ from cluster_reconciler.messages.shape import ClusterShape
 
 @final
 class UpdateDesired(Struct, frozen=True, gc=False, tag=True):
-    """Ask for another shape."""
+    """Asks the driver to replace the desired shape."""
 
     shape: ClusterShape
 
@@ -35,27 +35,29 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     verb: Literal["restart", "stop", "start", "rerun", "update", "move", "evict", "resume", "anew"]
     names: tuple[str, ...]
     code: dict[NodeGroupId, str] = {}
-    """New entries for `ClusterShape.code`."""
+    """New code snapshots by group, to be added to `ClusterShape.code`."""
     unfit: tuple[LogicalNodeId, ...] = ()
-    """Nodes whose machine has an older image, or cannot start.  Those of them that restart get a
-    new one."""
+    """The nodes that get a new machine if they restart: theirs has an old image or cannot start."""
     shape: ClusterShape | None = None
-    """It is accepted first, and no node takes a step in between."""
+    """A new shape to accept just before the order, with no step of any node in between."""
     stale: tuple[LogicalNodeId, ...] = ()
-    """With `shape`: the nodes of pools that repeat their setup."""
+    """The pool nodes that must repeat their setup.  It is used only together with `shape`."""
 
 
 @final
 class Drain(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Ask for no nodes at all, in a new generation, and refuse every later shape."""
+    """Asks the driver to remove all nodes, in a new generation, and to refuse every later shape."""
 
     wait: timedelta | None = None
-    """How long from now a node may wait for those that name it to stop.  None: their own limits."""
+    """The longest time that a node waits for the users of its address to stop first.
+
+    With None, only the stop limits of those nodes apply.
+    """
 
 
 @final
 class NodeObserved(Struct, frozen=True, gc=False, tag=True):
-    """News of one attempt that answers no operation."""
+    """Reports an observation about one attempt that is not the result of an operation."""
 
     node: LogicalNodeId
     attempt: NodeAttemptId
@@ -64,7 +66,7 @@ class NodeObserved(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class Trigger(Struct, frozen=True, gc=False, tag=True):
-    """Something may have changed."""
+    """Asks the driver for a pass, because something may have changed."""
 
 
 @final
@@ -74,15 +76,18 @@ class RunPass(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class DeadlineDue(Struct, frozen=True, gc=False, tag=True):
-    """A deadline has passed.  The driver then sends itself a second one, with `judged`, and only at
-    that one fails what is overdue: results that are in the mailbox already are in time."""
+    """Notifies the driver that a deadline has passed.
+
+    The driver sends itself a second message with `judged` set, and only then fails what is overdue.
+    So results that are already in the mailbox count as in time.
+    """
 
     judged: bool = False
 
 
 @final
 class SafetyTick(Struct, frozen=True, gc=False, tag=True):
-    """Comes at a fixed interval, in case a pass was missed."""
+    """Asks the driver for a pass at a fixed interval, in case one was missed."""
 
 
 DriverMessage = (

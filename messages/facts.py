@@ -61,7 +61,7 @@ class BootstrapStage(StrEnum):
     STREAM_ERROR = auto()
     CANCELLED = auto()
     COPYING = auto()
-    """More of the node's files have arrived.  It may come again and again, and is no step."""
+    """More of the node's files have been copied.  This may repeat, and is not an ordered step."""
 
 
 class NodeIntent(StrEnum):
@@ -92,42 +92,43 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
 
     @property
     def host(self) -> str | None:
-        """The machine's name."""
+        """Return the machine's name."""
         return self.texts.get("host")
 
     @property
     def address(self) -> str | None:
-        """Where other nodes reach a local node."""
+        """Return where other nodes reach a local node."""
         return self.texts.get("address")
 
     @property
     def price(self) -> float | None:
-        """The full price per hour.  None: it is not told.  0: it is unusable."""
+        """Return the full hourly price, None if the lease has none,
+        or 0 if the value is invalid."""
         return as_price(self.texts[PRICE]) if PRICE in self.texts else None
 
     @property
     def stopped_price(self) -> float | None:
-        """Per hour; see `KEEPS_DISK`.  None: it keeps no disk.  0: the price is unknown."""
+        """Return the hourly price while stopped: None if no disk is kept, and 0 if unknown."""
         return as_price(self.texts[KEEPS_DISK]) if KEEPS_DISK in self.texts else None
 
     @property
     def is_rented(self) -> bool:
-        """Whether the machine may cost money."""
+        """Return whether the machine may cost money."""
         return RENTED_AT in self.texts
 
     @property
     def is_free(self) -> bool:
-        """Whether the machine is borrowed at no cost, as from a shared cluster."""
+        """Return whether the machine is borrowed at no cost, as from a shared cluster."""
         return IS_FREE in self.texts
 
     @property
     def starts_alone(self) -> bool:
-        """See `STARTS_ALONE`."""
+        """Return whether the machine can start its command without a reconciler."""
         return STARTS_ALONE in self.texts
 
     @property
     def rented_at(self) -> datetime | None:
-        """None also for a time without a zone."""
+        """Return when the machine was rented, or None if that is missing or has no time zone."""
         try:
             since = datetime.fromisoformat(self.texts.get(RENTED_AT, ""))
         except ValueError:
@@ -143,9 +144,9 @@ class LeaseFacts(Struct, frozen=True, gc=False):
     provider_contract_id: str | None = None
     offer_id: str | None = None
     destroy_handle: DestroyHandle | None = None
-    """None: `handle` makes one of this lease's fields."""
+    """The data needed to end the lease.  With None, `handle` builds it from the other fields."""
     provider_metadata: dict[str, str] = {}
-    """A "host" in it is shown as the machine's name, even before there is an endpoint."""
+    """Extra details from the provider.  A "host" entry is shown as the machine's name at once."""
 
     if TYPE_CHECKING:  # Providers may write plain strings for the ids.
 
@@ -161,12 +162,12 @@ class LeaseFacts(Struct, frozen=True, gc=False):
 
     @property
     def metadata(self) -> LeaseMetadata:
-        """What the reconciler reads of `provider_metadata`."""
+        """Return a typed view of the entries of `provider_metadata` that the reconciler uses."""
         return LeaseMetadata(self.provider_metadata)
 
     @property
     def handle(self) -> DestroyHandle:
-        """What a provider needs to end this lease."""
+        """Return what a provider needs to end this lease."""
         return self.destroy_handle or DestroyHandle(
             self.provider, self.lease_id, self.provider_contract_id
         )
@@ -193,14 +194,16 @@ class HostEndpoint(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     host: str
     # Defaults are not encoded, so the checksums in older traces stay valid.
     machine: str | None = None
-    """What the user calls the machine that it runs on."""
+    """The name by which the user knows the machine that the node runs on."""
     ports: tuple[str, ...] = ()
-    """Its ports that are published on that machine, such as "0.0.0.0:8080->80/tcp"."""
+    """The node's ports that are published on its machine, such as "0.0.0.0:8080->80/tcp"."""
     peer_ports: tuple[tuple[int, int], ...] = ()
-    """Behind NAT: its ports, each with the port of `host` at which other nodes reach it."""
+    """The NAT mapping: pairs of the node's own port and the port of `host` that others use."""
     hardware: str | None = None
-    """The physical host, which other machines may be on too.  Only from a provider that
-    `AvoidsHosts`."""
+    """The name of the physical host, which several machines may share.
+
+    Only a provider that implements `AvoidsHosts` sets it.
+    """
 
 
 Endpoint = SshEndpoint | LocalEndpoint | HostEndpoint
@@ -215,7 +218,7 @@ class BootstrapFacts(Struct, frozen=True, gc=False):
     last_stderr_seq: int | None = None
     last_observed_at: datetime | None = None
     furthest_stage: BootstrapStage = BootstrapStage.CREATED
-    """The furthest of the steps.  Unlike `last_stage`, it is never one of the ways to end."""
+    """The furthest normal stage that was reached.  Unlike `last_stage`, it is never a failure."""
 
 
 class SwactorFacts(Struct, frozen=True, gc=False):
@@ -224,7 +227,7 @@ class SwactorFacts(Struct, frozen=True, gc=False):
     swactor_id: SwactorId
     joined_at: datetime
     handed_off_at: datetime | None = None
-    """When the provider was told of the join.  It is told once."""
+    """When the provider was notified that the node has joined, which happens once."""
 
 
 class NodeRecord(Struct, frozen=True, gc=False):
@@ -235,7 +238,7 @@ class NodeRecord(Struct, frozen=True, gc=False):
     group_id: NodeGroupId
     role: RoleId
     desired: LogicalNodeSpec
-    """What this attempt was started for.  A node whose shape now says otherwise is replaced."""
+    """The spec that this attempt was started with.  If the shape differs, the node is replaced."""
     stage: NodeStage = NodeStage.NEW
     ready: bool = False
     lease: LeaseFacts | None = None

@@ -30,7 +30,7 @@ class OperationId(Struct, frozen=True, order=True, gc=False):
 
 
 class AttemptIdentity(Struct, frozen=True, order=True, gc=False):
-    """Providers derive the names of machines and sessions from this, to find them again."""
+    """Identifies one attempt of a node in a run.  Providers name machines and sessions after it."""
 
     run_id: RunId
     node: LogicalNodeId
@@ -41,19 +41,22 @@ class AttemptIdentity(Struct, frozen=True, order=True, gc=False):
 
 
 def surplus_id(node: LogicalNodeId, attempt: NodeAttemptId) -> LogicalNodeId:
-    """The slot in which a second machine of a node is removed.  No shape has such an id."""
+    """Return the temporary node id under which a node's duplicate machine is cleaned up.
+
+    No shape can contain such an id.
+    """
     return LogicalNodeId(f"{node}~{attempt}")
 
 
 def identity_in(run_id: RunId, slot: LogicalNodeId, attempt: NodeAttemptId) -> AttemptIdentity:
-    """How its provider knows the attempt in this slot, which may be a `surplus_id`."""
+    """Return the identity by which the provider knows an attempt, without a `surplus_id` suffix."""
     return AttemptIdentity(run_id, LogicalNodeId(slot.removesuffix(f"~{attempt}")), attempt)
 
 
 POOL = ".pool"
-"""It follows the name of a group in that of its pool.  No group with `reuse` may end with it."""
+"""The suffix that turns a group's name into its pool's.  No group with `reuse` may end with it."""
 
 
 def pool_of(group: str) -> NodeGroupId:
-    """The name of this group's pool.  See `pools.py`."""
+    """Return the name of this group's pool.  See `pools.py`."""
     return NodeGroupId(group + POOL)

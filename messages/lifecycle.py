@@ -16,17 +16,25 @@ SETUP_TIME = timedelta(hours=1)
 FETCH_TIMEOUT = timedelta(hours=1)
 CHECKPOINT_EVERY = timedelta(minutes=10)
 CHECKPOINTS = "checkpoints"
-"""The folder of their copies in `outputs_to`.  That of a node ends with a number."""
+"""The subfolder of `outputs_to` for copies of checkpoints.
+
+It cannot collide with a node's folder, whose name ends with a number.
+"""
 GATHER_TIMEOUT = timedelta(minutes=15)
 RETRIES = 3
 FREE_TRIES = 100
-"""So many lost machines of a node may use no try.  Its program may never load its checkpoints."""
+"""How many machines a job with checkpoints may lose without using up a try.
+
+There is a limit because the program may never load its checkpoints.
+"""
 ALL_MADE = ".cluster-reconciler-made*"
-"""Among the paths of a fetch it stands for the other files that the command has made.  For a
-provider that does not know it, it is a glob that matches nothing.  Followed by `/NAME`, it names an
-input, which is none of those files."""
+"""A special path in a fetch that stands for all other files that the command has created.
+
+A provider that does not know it sees a glob that matches nothing.  With `/NAME` appended, it
+excludes the input of that name.
+"""
 GANG_MAX = 2_000
-"""Each member gets the addresses of all in one variable, and Linux limits that to 128 KiB."""
+"""The largest gang.  All members' addresses must fit in one variable of at most 128 KiB."""
 
 RestartPolicy = Literal["always", "on-failure", "never"]
 RestartPlace = Literal["same-machine", "new-machine"]
@@ -36,78 +44,88 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """How a node's command ends and starts again.  In a shape, durations may also be seconds."""
 
     restart: RestartPolicy = "always"
-    """With "on-failure" or "never" the node is a job: it is done when its command succeeds."""
+    """When the command restarts.  "on-failure" and "never" make the node a job, which can end."""
     restart_on: RestartPlace = "same-machine"
     retries: int = RETRIES
     """How often an "on-failure" job is tried again."""
     setup: str = ""
     """A shell command line that must succeed once on each machine, before the command."""
     time_limit: timedelta | None = None
-    """A command that runs for longer is stopped, and has failed."""
+    """How long the command may run before it is stopped and counts as failed."""
     together: bool = False
-    """The group is a gang: its nodes start, fail and succeed as one."""
+    """Whether the group is a gang, whose nodes start, fail and succeed together."""
     outputs: tuple[str, ...] = ()
-    """Files, folders and globs in the working folder.  They are fetched before the machine goes."""
+    """The files, folders and globs in the working folder to fetch before the machine is released.
+    """
     outputs_to: str = ""
-    """An absolute path on the reconciler's machine.  Each node gets a subfolder with its name."""
+    """The absolute local path for fetched outputs.  Each node gets a subfolder with its name."""
     fetch_timeout: timedelta = FETCH_TIMEOUT
-    """When a fetch makes no progress for so long, the machine is given up without its outputs."""
+    """How long a fetch may make no progress before the machine is given up without its outputs."""
     setup_time: timedelta | None = None
     """The time limit of `setup`.  None: `SETUP_TIME`."""
     inputs: dict[str, str] = {}
-    """For each name in the working folder, the absolute path of a file or folder on the
-    reconciler's machine.  A machine gets them once, before `setup`, so a change needs a new one."""
+    """Files and folders to copy to the node: name in the working folder -> absolute local path.
+
+    A machine gets them once, before `setup`, so a change needs a new machine.
+    """
     checkpoints: tuple[str, ...] = ()
-    """Those of `outputs` that are also copied while the command runs."""
+    """The entries of `outputs` that are also copied from the machine while the command runs."""
     checkpoint_every: timedelta | None = None
-    """The age of the copied files at which newer ones are copied.  None: `CHECKPOINT_EVERY`."""
+    """How old the last copy of the checkpoints may get.  None means `CHECKPOINT_EVERY`."""
     summary: str = ""
-    """The one of `outputs` that is a JSON file with the job's numbers."""
+    """The entry of `outputs` that is a JSON file with the job's metrics."""
     reuse: bool = False
-    """The tasks take turns on the machines of a pool.  See `pools.py`."""
+    """Whether the tasks take turns on the machines of a pool.  See `pools.py`."""
 
     def __hash__(self) -> int:
-        """It was released as hashable, which `inputs` is not."""
+        """Keep the class hashable, as it was released, although `inputs` is a dict."""
         return self.retries
 
     @property
     def time_to_set_up(self) -> timedelta:
-        """`setup_time`, or its default."""
+        """Return the time limit of `setup`: `setup_time`, or its default."""
         return self.setup_time or SETUP_TIME
 
     @property
     def shares_checkpoints(self) -> bool:
-        """Whether each start of the gang gets the checkpoints of all members.  On a machine that
-        stays they would be mixed with newer files."""
+        """Return whether each start of the gang gets the checkpoints of all members.
+
+        This needs new machines, because on a kept machine they would be mixed with newer files.
+        """
         return self.together and bool(self.checkpoints) and self.restart_on == "new-machine"
 
     @property
     def resume_timeout(self) -> timedelta:
-        """How long the start of a stopped machine is waited for.  Without outputs the wait is
-        short, because there are none that the user could abandon to end it."""
+        """Return how long to wait for a stopped machine to start again.
+
+        Without outputs the wait is short, because the user cannot end it by abandoning them.
+        """
         return self.fetch_timeout if self.outputs else min(self.fetch_timeout, timedelta(minutes=5))
 
     @property
     def is_job(self) -> bool:
-        """Whether the command is meant to end."""
+        """Return whether the command is meant to end."""
         return self.restart != "always"
 
     @property
     def tries(self) -> int:
-        """After so many failures a job has failed."""
+        """Return the number of failed tries after which a job has failed for good."""
         return 1 if self.restart == "never" else self.retries + 1
 
     @property
     def names_results(self) -> bool:
-        """Whether it says which files matter.  If not, any file of a job may be its result."""
+        """Return whether `outputs` lists more than the summary.
+
+        If not, any file may be a result.
+        """
         return bool(self.without_summary(self.outputs))
 
     def without_summary(self, missing: Iterable[str]) -> tuple[str, ...]:
-        """The outputs that count as missing.  The table of results names a missing summary."""
+        """Return the paths except the summary, whose absence the table of results reports."""
         return tuple(path for path in missing if path != self.summary)
 
     def of_the_command(self) -> "Lifecycle":
-        """Without the fields that matter only before or after it, and so restart nothing."""
+        """Return a copy with defaults in the fields whose change does not restart the command."""
         return replace(
             self,
             retries=RETRIES,
@@ -122,12 +140,12 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 def folder_name(node: str) -> str:
-    """The name of a node's folder in `outputs_to`.  A group's name may be any text."""
+    """Return the name of a node's folder in `outputs_to`, with unsafe characters escaped."""
     return node.replace("%", "%25").replace("/", "%2F").replace("\0", "%00")
 
 
 def why_no_output(path: str) -> str | None:
-    """Why the text cannot name outputs, or None if it can."""
+    """Return why the path is not a valid entry of `outputs`, or None if it is valid."""
     if not path.strip() or "\0" in path:
         return "it is empty or has a NUL character"
     if path.startswith(("/", "~")) or ".." in path.split("/"):
@@ -136,13 +154,13 @@ def why_no_output(path: str) -> str | None:
 
 
 def tidy_name(name: str) -> str:
-    """One spelling for the name of an input: "data" for "./data/"."""
+    """Normalise the name of an input: "./data/" becomes "data"."""
     parts = [part for part in name.split("/") if part not in {"", "."}]
     return "/" * name.startswith("/") + "/".join(parts)
 
 
 def why_no_input(name: str, others: Iterable[str]) -> str | None:
-    """Why the text cannot name an input beside these, or None if it can."""
+    """Return why an input's name is invalid or overlaps with `others`, or None if it is fine."""
     if not tidy_name(name):
         return "an input cannot be the working folder itself"
     if why := why_no_output(name):
@@ -158,7 +176,7 @@ def why_no_input(name: str, others: Iterable[str]) -> str | None:
 
 
 def faults_of_lifecycle(lifecycle: Lifecycle) -> Iterator[str]:
-    """Why a value whose fields have the right types cannot be used."""
+    """Yield an error message for each invalid value in a lifecycle whose types are correct."""
     if lifecycle.retries < 0:
         yield f"retries must be at least 0, found {lifecycle.retries}"
     if "\0" in lifecycle.setup:

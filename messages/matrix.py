@@ -17,30 +17,30 @@ _RESERVED = "CLUSTER_RECONCILER_"
 
 
 def identity_of(row: Mapping[str, str]) -> frozenset[tuple[str, str]]:
-    """The order of the names does not count."""
+    """Return a hashable key for a matrix row that ignores the order of its variables."""
     return frozenset(row.items())
 
 
 def extended(known: Rows, rows: Rows) -> Rows:
-    """The known rows at their indexes, and then the new ones."""
+    """Return the known rows in their order, followed by those of `rows` that are new."""
     seen = set(map(identity_of, known))
     return (*known, *(row for row in rows if identity_of(row) not in seen))
 
 
 def indexes_in(known: Rows, rows: Rows) -> list[int]:
-    """Where the rows are among the known ones, in ascending order."""
+    """Return the indexes that `rows` have in `known`, in ascending order."""
     wanted = set(map(identity_of, rows))
     return [index for index, row in enumerate(known) if identity_of(row) in wanted]
 
 
 def row_text(row: Mapping[str, str]) -> str:
-    """Such as `lr=1e-3 note='a b'`."""
+    """Format a matrix row for display, such as `lr=1e-3 note='a b'`."""
     texts = (value if _WORD.fullmatch(value) else repr(value) for value in row.values())
     return " ".join(f"{name}={text}" for name, text in zip(row, texts, strict=True))
 
 
 def why_no_matrix(rows: Sequence[Row], env: Mapping[str, str]) -> tuple[str, str] | None:
-    """The first cause for which these rows cannot be used, and its remedy."""
+    """Return the first problem with these matrix rows and its remedy, or None if they are valid."""
     for name in dict.fromkeys(name for row in rows for name in row):
         if not _NAME.fullmatch(name):
             return f"{name!r} cannot be a variable", "use letters, digits and _, no digit first"

@@ -13,15 +13,23 @@ DOLLARS_MAX = 1_000_000_000
 PRICE = "price_per_hour"
 """The key of `LeaseFacts.provider_metadata` that has the machine's full price."""
 RENTED_AT = "rented_at"
-"""The key that has the time of its create, in ISO 8601 with an offset.  It marks a rented lease."""
+"""The metadata key for when a machine was rented, in ISO 8601 with an offset.
+
+Its presence marks a lease as rented.
+"""
 IS_FREE = "is_free"
-"""The key that a rented lease has if it costs nothing, as on a shared cluster."""
+"""The metadata key that marks a lease as costing nothing, as on a shared cluster."""
 KEEPS_DISK = "keeps_disk"
-"""The key that a lease has if its machine stops, and is never given up, while it holds a job's
-result.  Its value is the hourly price of the stopped machine, or empty if that is unknown."""
+"""The metadata key that marks a machine that is stopped, not destroyed, while it holds a result.
+
+Its value is the hourly price of the stopped machine, or empty if that is unknown.
+"""
 STARTS_ALONE = "starts_alone"
-"""The key that a lease has if its machine can begin a life without a reconciler.  It has an
-endpoint while it is still queued, and its `setup` is a part of each life that needs it."""
+"""The metadata key that marks a machine that can start its command without a reconciler.
+
+Such a machine has an endpoint while it is still queued, and runs `setup` as a part of each life
+that needs it.
+"""
 MAX_PRICE = "max_price"
 """The key of `DesiredNodeShape.options` that has the highest price of one machine."""
 
@@ -29,16 +37,16 @@ MARGIN = timedelta(minutes=5)
 UNTIL_SPENT = timedelta(days=3650)
 """How long a machine lasts without a reconciler if only `total` limits its job."""
 RENTALS_MAX = 3
-"""After so many unusable machines in a row, a job fails and a service pauses."""
+"""The number of unusable rented machines in a row after which a job fails and a service pauses."""
 
 
 class Budget(Struct, frozen=True, gc=False, omit_defaults=True):
     """The limits for all rented machines of a run."""
 
     per_hour: float | None = None
-    """No machine is rented that would raise the sum of the prices above this."""
+    """The limit on the sum of all machines' hourly prices.  No machine is rented beyond it."""
     total: float | None = None
-    """Before the estimated spend reaches this, the run fetches its outputs and ends."""
+    """The limit on the run's estimated spend.  The run fetches its outputs and ends before it."""
     margin: timedelta | None = None
     """How long before `total` is reached the run stops.  Default: 5 minutes and the longest
     `stop_time`, but at most a fifth of the time that `total` pays for.  Large outputs add to it."""
@@ -48,32 +56,32 @@ class Spend(Struct, frozen=True, gc=False):
     """The estimated costs of a run.  It leaves out what is not billed by the hour, like traffic."""
 
     total: float
-    """So far, also under earlier reconcilers."""
+    """The estimated cost so far, including the time under earlier reconcilers."""
     per_hour: float
     """The full prices of all machines that exist or may exist."""
     machines: int
     unpriced: int = 0
-    """Further rented machines, whose price is unknown."""
+    """The number of additional rented machines whose price is unknown."""
     budget: Budget | None = None
     stops_in: timedelta | None = None
-    """When the budget stops the run, if the rate stays as it is."""
+    """The time until the budget stops the run, at the current rate."""
     is_spent: bool = False
-    """The budget has stopped the run."""
+    """Whether the budget has stopped the run."""
     keep_disks: int = 0
-    """How many machines stop with their disks when no reconciler is there; see `KEEPS_DISK`."""
+    """The number of machines that stop and keep their disks when no reconciler is running."""
     disks_per_day: float = 0.0
-    """What they cost then, as far as that is known."""
+    """The known daily cost of the disks that stopped machines would keep."""
 
 
 def dollars(amount: float) -> str:
-    """Such as "$1.25", or "$0.085" where cents are too coarse."""
+    """Format an amount of US dollars, such as "$1.25", or "$0.085" where cents are too coarse."""
     text = f"{amount:,.4f}" if amount < 0.01 else f"{amount:,.3f}" if amount < 1 else ""
     whole, _, part = (text.rstrip("0") or f"{amount:,.2f}").partition(".")
     return f"${whole}.{part:0<2}"
 
 
 def as_price(value: str | float | None) -> float:
-    """A price that a provider has told.  0 if it is missing or unusable."""
+    """Parse a price that a provider has reported.  Return 0 if it is missing or invalid."""
     try:
         price = float(value or 0)
     except ValueError:
@@ -82,13 +90,13 @@ def as_price(value: str | float | None) -> float:
 
 
 def expected_dollars(amount: float) -> str | None:
-    """What a limit should be, if this value is not allowed."""
+    """Describe what an amount must be if this one is invalid, or return None if it is valid."""
     is_allowed = math.isfinite(amount) and 0 < amount <= DOLLARS_MAX
     return None if is_allowed else "an amount of US dollars above 0, such as 2.50"
 
 
 def faults_of_budget(budget: Budget) -> Iterator[str]:
-    """Why a budget whose values have the right types cannot be used."""
+    """Yield an error message for each invalid value in a budget whose types are correct."""
     if budget.per_hour is None and budget.total is None:
         yield "budget sets no limit; give per_hour, total or both"
     for name, amount in ("per_hour", budget.per_hour), ("total", budget.total):

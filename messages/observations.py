@@ -13,7 +13,7 @@ from cluster_reconciler.messages.outcomes import EffectError, OperationOutcome
 
 @final
 class OperationSucceeded(Struct, frozen=True, gc=False, tag=True):
-    """The operation has an outcome.  It may be of the wrong kind."""
+    """Reports an operation's outcome, which is not yet checked to fit the kind of operation."""
 
     operation: OperationId
     outcome: OperationOutcome
@@ -21,7 +21,7 @@ class OperationSucceeded(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class OperationFailed(Struct, frozen=True, gc=False, tag=True):
-    """The operation ended without an outcome."""
+    """Reports that an operation has ended with an error."""
 
     operation: OperationId
     error: EffectError
@@ -38,7 +38,7 @@ class BootstrapObserved(Struct, frozen=True, gc=False, tag=True):
     marker: str | None = None
     """Details from the node, such as the check that failed."""
     endpoint: Endpoint | UnsetType = UNSET
-    """Where its machine has turned out to be, if that was still queued at the start."""
+    """The machine's real endpoint, if the machine was still queued when the session started."""
 
 
 @final
@@ -49,8 +49,10 @@ class BootstrapFailed(Struct, frozen=True, gc=False, tag=True, omit_defaults=Tru
     reason: str
     # The default is not encoded, so the checksums in older traces stay valid.
     exit_code: int | None = None
-    """Of the node's command, if its end is the cause: not of a check, nor of a command that was
-    stopped.  Signal N is 128 + N, or -N as `subprocess` gives it."""
+    """The exit code of the node's command, if its own exit caused the failure.
+
+    It is None after a failed check or a stop.  Signal N is 128 + N, or -N as `subprocess` gives it.
+    """
 
 
 @final
@@ -74,27 +76,29 @@ class BootstrapClosed(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class CommandEnded(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """The session's life has ended, and its machine is still usable.  It counts after the hand-over
-    too."""
+    """Reports that a session's command has ended, and that its machine is still usable.
+
+    This report is also accepted after the hand-over.
+    """
 
     session_id: BootstrapSessionId
     end: LifeEnd
     needs_stop: bool = True
-    """False: the end is recorded and no process is left, so `stop_command` need not be called."""
+    """Whether `stop_command` must be called.  False if the end is stored and no process is left."""
 
 
 @final
 class NodeLost(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """The node has ended or left the swarm: the node or its machine says so itself."""
+    """Reports that a node has ended or left the swarm, as confirmed by the node or its machine."""
 
     reason: str
     exit_code: int | None = None
-    """See `BootstrapFailed`."""
+    """The exit code of the node's command, if it exited by itself.  Signal N is 128 + N or -N."""
 
 
 @final
 class NodeMissing(Struct, frozen=True, gc=False, tag=True):
-    """A listing lacks the node's machine, or the swarm misses the node; neither is proof."""
+    """Reports a suspicion that a node is gone: its machine is not listed, or the node is silent."""
 
     reason: str
 
@@ -108,36 +112,36 @@ class OutputsAbandoned(Struct, frozen=True, gc=False, tag=True, omit_defaults=Tr
 
 @final
 class CleanupUnblocked(Struct, frozen=True, gc=False, tag=True):
-    """What has made the node's cleanup fail is over, so it need not wait for its next try."""
+    """Reports that the cause of a failed cleanup is gone, so that it can be retried at once."""
 
 
 @final
 class RateObserved(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """The node's machine costs so many US dollars per hour from now on."""
+    """Reports the hourly cost of a node's machine from now on, in US dollars."""
 
     per_hour: float
     unseen: timedelta = timedelta(0)
-    """It has also been billed for this time, during which the driver's clock stood still."""
+    """Additional billed time that the driver's clock has missed, as while the computer slept."""
     so_far: float | None = None
-    """What it has cost until now, if its own record of its stops corrects the estimate."""
+    """The machine's cost until now, if its own record of its stops corrects the estimate."""
     fetch_s: int | None = None
-    """The seconds that a fetch of its outputs would take now, if they have been measured."""
+    """The seconds that a fetch of the node's outputs would take now, or None if not measured."""
     has_told: bool = False
-    """The machine has answered, so nothing of its cost is in doubt any more."""
+    """Whether the machine has answered, so that no part of its cost is unconfirmed any more."""
 
 
 @final
 class Saved(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """A whole copy of the `checkpoints` that this life has written is on the reconciler's disk."""
+    """Reports that a complete copy of a node's `checkpoints` is on the reconciler's disk."""
 
     life: int
     folder: str
     ago: timedelta = timedelta(0)
-    """The time since the command wrote them."""
+    """The time since the command wrote the copied checkpoints."""
 
 
 def shell_code(code: int | None) -> int | None:
-    """An exit code as a shell gives it: 128 + N for signal N."""
+    """Return an exit code as a shell gives it: 128 + N for signal N."""
     return code if code is None or code >= 0 else 128 - code
 
 

@@ -21,33 +21,38 @@ class LeaseCreated(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class LeaseAbsent(Struct, frozen=True, gc=False, tag=True):
-    """The provider lists no lease of this attempt.  `conclusive`: it would list one by now."""
+    """Reports that the provider lists no machine of this attempt.
+
+    `conclusive` means that enough time has passed for an existing machine to be listed.
+    """
 
     conclusive: bool = True
 
 
 @final
 class EndpointLookup(Struct, frozen=True, gc=False, tag=True):
-    """The machine's address; None: it has none yet."""
+    """The result of asking for a machine's address.  `endpoint` is None if it has none yet."""
 
     endpoint: Endpoint | None = None
     is_queued: bool = False
-    """The machine waits in a queue of its provider, so `endpoint_timeout` begins anew."""
+    """Whether the machine waits in its provider's queue, which restarts `endpoint_timeout`."""
     is_placed: bool = False
-    """With `is_queued`: it has its resources already, and is being prepared."""
+    """Whether the queued machine has been given its resources, and is being prepared."""
     wait: timedelta | None = None
-    """Without an endpoint: when the provider will know more.  None: `endpoint_probe_interval`."""
+    """How long to wait before asking again.  None means `endpoint_probe_interval`."""
 
 
 @final
 class CreateDeferred(Struct, frozen=True, gc=False, tag=True):
-    """Nothing was rented, and nothing has failed: it is not this attempt's turn, or the cheapest
-    machine costs more than the plan has allowed."""
+    """Reports that a create was postponed, which is not a failure.
+
+    Either it is not this attempt's turn, or the cheapest machine costs more than the plan allows.
+    """
 
     wait: timedelta = timedelta(0)
-    """Until the next try."""
+    """How long to wait before the create is tried again."""
     price: float = 0.0
-    """Per hour, of the machine that it would get now.  0: it is free, or its price is unknown."""
+    """The hourly price of the machine that is available now, or 0 if it is free or unknown."""
 
 
 @final
@@ -59,7 +64,10 @@ class BootstrapStarted(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class BootstrapAbsent(Struct, frozen=True, gc=False, tag=True):
-    """No session of this attempt was ever started.  `conclusive`: it would show by now."""
+    """Reports that no session of this attempt was ever started.
+
+    `conclusive` means that enough time has passed for an existing session to be found.
+    """
 
     conclusive: bool = True
 
@@ -71,18 +79,21 @@ class BootstrapConvergenceAccepted(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class BootstrapCancelled(Struct, frozen=True, gc=False, tag=True):
-    """There is no session of this attempt."""
+    """Reports that a cancel has succeeded, so that the attempt has no session any more."""
 
 
 @final
 class LeaseDestroyed(Struct, frozen=True, gc=False, tag=True):
-    """`confirmed`: the lease is gone.  Otherwise its end was requested, and it is still there."""
+    """The result of a destroy.
+
+    Unless `confirmed`, the request was made but the machine remains.
+    """
 
     confirmed: bool = True
     requested_for: timedelta = timedelta(0)
-    """If it is still there: how long ago its end was requested for the first time."""
+    """The time since the destroy was first requested, if the machine still exists."""
     spoiled: str = ""
-    """If it is still there: why this place can only go with its machine."""
+    """Why a pooled task can be cleaned up only by destroying its machine, or else empty."""
 
 
 OperationOutcome = (
@@ -101,8 +112,10 @@ OperationOutcome = (
 
 
 def id_in(outcome: OperationOutcome) -> str:
-    """The id of what exists according to the outcome; empty: nothing.  If the outcome is refused, a
-    person can find the machine by it in the provider's console."""
+    """Return the lease or session id in an outcome as text for a message, or "" if it has none.
+
+    If the outcome is refused, the user can find the machine by this id in the provider's console.
+    """
     match outcome:
         case LeaseCreated(lease):
             return f"lease_id {lease.lease_id}"
@@ -116,11 +129,11 @@ class Disposition(StrEnum):
     """Whether a failed operation had an effect."""
 
     DEFINITE = auto()
-    """It had none."""
+    """The failed operation had no effect."""
     AMBIGUOUS = auto()
-    """It may have had one."""
+    """The failed operation may have had an effect."""
     ATTEMPT_ENDING = auto()
-    """It had none, and a retry in the same attempt would fail too."""
+    """The failed operation had no effect, and a retry in the same attempt would fail too."""
 
 
 class EffectError(Struct, frozen=True, gc=False):
@@ -129,18 +142,21 @@ class EffectError(Struct, frozen=True, gc=False):
     reason: str
     disposition: Disposition = Disposition.DEFINITE
     retry_after: timedelta | None = None
-    """The provider asks for a pause of this length."""
+    """The pause that the provider requests before the next try."""
     not_run: bool = False
-    """The operation was withdrawn before it began.  It is tried again, and says nothing about
-    whether an earlier one had an effect."""
+    """Whether the operation was withdrawn before it began.
+
+    It is then tried again, and says nothing about whether an earlier operation had an effect.
+    """
     needs_user: bool = False
-    """No retry helps until somebody acts."""
+    """Whether retries cannot succeed until the user acts."""
     is_away: bool = False
-    """Of a fetch or a stop: the service does not answer, so a destroy would fail as well."""
+    """Whether a fetch or stop failed because the provider is down, so a destroy would fail too."""
     never_starts: bool = False
-    """With `needs_user`: the cause is in the node's present machine, which is kept."""
+    """Whether the node's current machine cannot start until the user acts.  The machine is kept."""
     is_held: bool = False
-    """Of a destroy: the provider was not asked, because a success is not stored yet."""
+    """Whether a destroy was not sent to the provider because the job's success is not stored yet.
+    """
 
 
 @final

@@ -1,8 +1,8 @@
 """The names and values of `reuse`: machines are the nodes of a pool, and tasks take turns on them.
 
 A group with `reuse` has a second group beside it, its pool, which nobody declares.  A pool's node
-owns a machine, with its tags, bill and timer, and runs only the `setup`.  A task's lease is a place
-on such a machine.  See "Pools" in docs/design.md.
+owns a machine, with its tags, bill and timer, and runs only the `setup`.  A task's lease is its
+assignment to such a machine.  See "Pools" in docs/design.md.
 """
 
 from msgspec import Struct
@@ -20,44 +20,44 @@ from cluster_reconciler.messages.shape import LogicalNodeSpec
 
 
 class Place(Struct, frozen=True, gc=False, omit_defaults=True):
-    """The machine on which a task has its turn."""
+    """The assignment of a task with `reuse` to one machine of its pool."""
 
     node: LogicalNodeId
-    """Of the pool."""
+    """The id of the pool's node that owns the machine."""
     attempt: NodeAttemptId
     lease_id: str
-    """Of that attempt."""
+    """The id of the pool machine's lease."""
     metadata: dict[str, str] = {}
-    """Of that lease, without its price: only the pool's node has a bill."""
+    """The metadata of the machine's lease, without the price: only the pool's node has a bill."""
     is_later: bool = False
-    """Other tasks have used the machine before, and so a part of its wall time."""
+    """Whether other tasks have used the machine before, and with it a part of its wall time."""
     spoiled: str = ""
-    """Why the place cannot be removed.  It then goes with its machine."""
+    """Why the task can be cleaned up only by destroying the machine, or else empty."""
 
     def lease_of(self, provider: ProviderKind, task: NodeAttemptId) -> LeaseFacts:
-        """The task's own lease."""
+        """Return the lease that stands for this task's use of the pool machine."""
         return LeaseFacts(provider, f"{self.lease_id}#{task}", provider_metadata=self.metadata)
 
 
 class Turn(Struct, frozen=True, gc=False):
-    """Which task has a machine.  Its provider knows that also without the state file."""
+    """A provider's record of which task occupies a pool machine, known without the state file."""
 
     task: AttemptIdentity
     digest: str
-    """Of the task's spec."""
+    """The digest of the task's spec."""
     place: Place
 
 
 def served_by(group: str) -> NodeGroupId:
-    """The group whose pool this is.  Any other name stays as it is."""
+    """Return the name of the group that a pool serves.  Any other name is returned unchanged."""
     return NodeGroupId(group.removesuffix(POOL))
 
 
 def is_pool(spec: LogicalNodeSpec) -> bool:
-    """Whether the node holds a machine for tasks."""
+    """Return whether the node belongs to a pool, and so holds a machine for tasks."""
     return (one := spec.boot.lifecycle) is not None and one.reuse and spec.group_id.endswith(POOL)
 
 
 def is_pooled(spec: LogicalNodeSpec) -> bool:
-    """Whether the node is a task that takes its turn on a pool's machine."""
+    """Return whether the node is a task that takes its turn on a pool's machine."""
     return (one := spec.boot.lifecycle) is not None and one.reuse and not is_pool(spec)

@@ -1,4 +1,4 @@
-"""How long to wait for what: a value that a caller may choose."""
+"""Defines the backoff delays and timeouts that a caller can configure."""
 
 from datetime import timedelta
 
@@ -6,12 +6,12 @@ from msgspec import Struct
 
 
 class RetryPolicy(Struct, frozen=True, gc=False):
-    """How long to wait for what.  Raises ValueError for an impossible value."""
+    """The backoff delays and timeouts of a cluster.  An invalid value raises ValueError."""
 
     initial_delay: timedelta = timedelta(seconds=1)
     max_delay: timedelta = timedelta(seconds=60)
     jitter: float = 0.5
-    """From 0 to 1: each wait is between delay * (1 - jitter) and delay."""
+    """The largest fraction, from 0 to 1, by which each backoff is shortened at random."""
     operation_timeout: timedelta = timedelta(seconds=120)
     endpoint_probe_interval: timedelta = timedelta(seconds=2)
     endpoint_timeout: timedelta = timedelta(seconds=600)
@@ -21,7 +21,7 @@ class RetryPolicy(Struct, frozen=True, gc=False):
     least_delay: timedelta = timedelta(milliseconds=10)
     """The shortest retry, probe or timeout: no policy can make the driver loop without a pause."""
     seed: int = 0
-    """With 0 a runtime chooses a seed when it starts, and logs it.  A stepped cluster uses 0."""
+    """The seed for the jitter.  With 0 a runtime picks and logs one; a stepped cluster uses 0."""
 
     def __post_init__(self) -> None:
         """Check every field."""

@@ -43,7 +43,7 @@ DEFAULT_IN_FLIGHT = 64
 REPAIR_SHARE = 1 / 3
 
 OF_ITS_SHAPE = RunId(-1)
-"""The run of a group that names none."""
+"""The default `run_id` of a group, which stands for the id of the shape that contains it."""
 
 _COUNT_MISSING = -(2**64)  # No written shape can have it: that is beyond 64 bits.
 
@@ -51,13 +51,16 @@ _SECONDS_MAX = -timedelta.min.total_seconds()
 
 
 ALL_LIVES = -1
-"""In `restart_lives`: the node must give up its machine."""
+"""The value in `restart_lives` that requests a restart on a new machine."""
 EVICTED = -2
-"""The same at once, and as if the machine had been lost without a failure: a job keeps its tries,
-its code and its result, and the rest of its gang their machines.  Also for nodes without lives."""
+"""The value in `restart_lives` that takes a node's machine away at once, without a failure.
+
+A job keeps its tries, code and result, and the rest of its gang keep their machines.  It also works
+for nodes without a lifecycle.
+"""
 
 NEXT_GENERATION = -1
-"""The default: the cluster counts generations by itself, from 1 on, one for each change."""
+"""The default `generation`, with which the cluster numbers its shapes itself, from 1 on."""
 
 
 class ShapeRefused(Exception):
@@ -85,7 +88,7 @@ class ContentChanged(ShapeRefused):
 
 
 class DesiredNodeShape(Struct, frozen=True, gc=False):
-    """The machine for a node.  Providers ignore what they don't know."""
+    """The requirements for a node's machine.  Providers ignore fields that they do not know."""
 
     image: str = ""
     disk_gb: int = 0
@@ -108,7 +111,7 @@ class SwarmJoinTemplate(Struct, frozen=True, gc=False):
 
 
 class SwarmJoinSpec(Struct, frozen=True, gc=False):
-    """A `SwarmJoinTemplate` for one node."""
+    """The address, token reference and node id with which one node joins the swarm."""
 
     orch_swactor_addr: str = ""
     join_token_ref: str = ""
@@ -130,27 +133,37 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
     boot: BootSpec = BootSpec()
     swarm_join: SwarmJoinTemplate = SwarmJoinTemplate()
     repair_share: float = REPAIR_SHARE
-    """How much of the group may be replaced at the same time because its nodes were lost, from 0 to
-    1; one node always may.  A change of this replaces nothing."""
+    """The fraction of the group, from 0 to 1, that may be replaced at once after nodes are lost.
+
+    One node may always be replaced.  Changing this value restarts nothing.
+    """
     max_unavailable: int | None = None
-    """A change takes a running node down only while fewer nodes of the group than this are not
-    running.  Default: all are replaced at once.  A change of this replaces nothing."""
+    """The most nodes that may be down at once during a rolling update.
+
+    By default all are replaced at once.  Changing this value restarts nothing.
+    """
     parallel: int | None = None
-    """Of a job: how many of its nodes may have a machine at the same time.  Default: all."""
+    """How many nodes of a job may have a machine at the same time.  Default: all."""
     after: tuple[NodeGroupId, ...] = ()
     """Jobs that must succeed before this group gets a machine.  It needs a lifecycle for that."""
     replace_after: timedelta | None = None
-    """On SSH hosts: start a node elsewhere once its host has been silent for so long, although it
-    may still run there.  Default: only when it has certainly stopped.  A change of this replaces
-    nothing."""
+    """How long an SSH host may be silent before its nodes start elsewhere.
+
+    They may then still be running on that host.  By default they move only when they have certainly
+    stopped.  Changing this value restarts nothing.
+    """
     gather_timeout: timedelta | None = None
-    """How long a gang may hold machines while it lacks others.  Default: 15 minutes.  A change of
-    this replaces nothing."""
+    """How long a gang may hold some machines while it waits for the others.
+
+    The default is 15 minutes.  Changing this value restarts nothing.
+    """
     matrix: Rows = ()
     """The variables of each task, for a job whose tasks differ.  `count` is their number."""
     idle_timeout: timedelta | None = None
-    """With `reuse`: how long a machine without a task is kept.  Default: not at all.  A change of
-    this replaces nothing."""
+    """How long a group with `reuse` keeps a machine that has no task.
+
+    By default it is released at once.  Changing this value restarts nothing.
+    """
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -180,13 +193,16 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
 
     @property
     def at_once(self) -> int:
-        """How many of its nodes may have a machine at the same time."""
+        """Return how many of the group's nodes may have a machine at the same time."""
         return min(self.count, self.parallel or self.count)
 
     @property
     def pool(self) -> "RunNodeGroupSpec | None":
-        """With `reuse`: the group of its machines.  Their specs are those of its tasks, so that a
-        provider gives them the same timers.  Even an empty setup brings the files there."""
+        """Return the implicit group that holds the machines for `reuse`, or None without `reuse`.
+
+        Its specs are those of the tasks, so that a provider gives them the same timers.  It always
+        has a setup, because that brings the files to the machine.
+        """
         if (job := self.boot.lifecycle) is None or not job.reuse:
             return None
         # The default's own object: msgspec omits it by identity, and traces sum what it writes.
@@ -199,7 +215,7 @@ _GROUPS_MISSING = (RunNodeGroupSpec(count=0),)
 
 
 class LogicalNodeSpec(Struct, frozen=True, gc=False):
-    """What one node should be.  Without a lifecycle, a change of any field replaces the node."""
+    """The desired state of one node.  Without a lifecycle, any change replaces the node."""
 
     run_id: RunId
     logical_node_id: LogicalNodeId
@@ -210,11 +226,11 @@ class LogicalNodeSpec(Struct, frozen=True, gc=False):
     boot: BootSpec = BootSpec()
     swarm_join: SwarmJoinSpec = SwarmJoinSpec()
     values: Row = {}
-    """Its row of the group's `matrix`."""
+    """The node's row of the group's `matrix`."""
 
     @property
     def boot_with_values(self) -> BootSpec:
-        """With its `values` as variables.  In `env`, they override an `env_file`."""
+        """Return `boot` with the node's matrix values in `env`, where they override `env_file`."""
         if not self.values:
             return self.boot
         texts = {name: LITERAL + one if ":" in one else one for name, one in self.values.items()}
@@ -244,7 +260,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
     restarts: dict[LogicalNodeId, NodeAttemptId] = {}
     """Nodes whose restart was asked for, each with the attempt that must end."""
     restart_lives: dict[LogicalNodeId, int] = {}
-    """For those of them that have a lifecycle: the life that must end, `ALL_LIVES` or `EVICTED`."""
+    """For each requested restart, the number of the life to end, or `ALL_LIVES` or `EVICTED`."""
     code: dict[NodeGroupId, str] = {}
     """The latest snapshot of each group's `copy`.  A cluster fills it in.  A change of it alone
     restarts nothing."""
@@ -275,7 +291,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
             raise TypeError("a shape needs groups; `groups=()` asks for no node at all")
 
     def expand(self) -> dict[LogicalNodeId, LogicalNodeSpec]:
-        """The nodes by id, also the stopped ones.  Raises `ShapeError`."""
+        """Return the nodes by id, also the stopped ones.  Raises `ShapeError`."""
         shape = self.canonical()
         nodes: dict[LogicalNodeId, LogicalNodeSpec] = {}
         for group in shape.with_pools():
@@ -289,22 +305,22 @@ class ClusterShape(Struct, frozen=True, gc=False):
         return nodes
 
     def with_pools(self) -> tuple[RunNodeGroupSpec, ...]:
-        """Its groups, and then their pools."""
+        """Return the shape's groups, followed by the implicit pool of each group with `reuse`."""
         return *self.groups, *filter(None, (group.pool for group in self.groups))
 
     def tasks_of(self, group: RunNodeGroupSpec) -> dict[LogicalNodeId, Row]:
-        """The nodes of one of its groups in the order of their indexes, each with its values."""
+        """Return the ids of the group's nodes in index order, each with its matrix values."""
         if not group.matrix:
             return {node_name(group.group_id, index): {} for index in range(group.count)}
         known = extended(self.rows.get(group.group_id, ()), group.matrix)
         return {node_name(group.group_id, n): known[n] for n in indexes_in(known, group.matrix)}
 
     def specs_of(self, group: RunNodeGroupSpec) -> tuple[LogicalNodeSpec, ...]:
-        """The specs of these nodes."""
+        """Return the specs of the group's nodes in index order."""
         return tuple(_node(group, name, row) for name, row in self.tasks_of(group).items())
 
     def with_rows(self, known: Mapping[NodeGroupId, Rows]) -> "ClusterShape":
-        """This shape, in which the known rows keep their indexes."""
+        """Return the shape with `rows` filled in, so that known matrix rows keep their indexes."""
         if not (known or self.rows or any(group.matrix for group in self.groups)):
             return self
         known, grids = {**self.rows, **known}, (group for group in self.groups if group.matrix)
@@ -312,18 +328,20 @@ class ClusterShape(Struct, frozen=True, gc=False):
         return replace(self, rows=rows)
 
     def group_ids(self) -> set[NodeGroupId]:
-        """Also of the groups without nodes."""
+        """Return the names of all groups, including those without nodes."""
         return {group.group_id for group in self.groups}
 
     def references(self) -> dict[NodeGroupId, References]:
-        """What each group names in its `env`.  A group without nodes names nothing."""
+        """Return the `address:` references in each group's `env`, skipping groups without nodes."""
         used = (group for group in self.groups if group.count and group.boot.env)
         ids = self.group_ids()
         return {g.group_id: found for g in used if (found := references_among(g.boot.env, ids))}
 
     def with_orders_of(self, other: "ClusterShape") -> "ClusterShape":
-        """This shape with the other one's stops, restarts and rows, and its code where this has
-        none."""
+        """Return this shape with the stopped nodes, requested restarts and rows of `other`.
+
+        Code snapshots are taken from `other` where this shape has none.
+        """
         code = other.code | self.code if isinstance(self.code, dict) else self.code
         return replace(
             self,
@@ -335,8 +353,10 @@ class ClusterShape(Struct, frozen=True, gc=False):
         )
 
     def canonical(self) -> "ClusterShape":
-        """A checked copy with its defaults filled in.  It shares no dict or list with this one.
-        Raises `ShapeError`."""
+        """Return a checked copy with its defaults filled in.
+
+        It shares no dict or list with this one.  Raises `ShapeError`.
+        """
         try:
             copy = msgspec.convert(_plain(self), ClusterShape)
         except (msgspec.ValidationError, TypeError, OverflowError, RecursionError) as error:
@@ -355,7 +375,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
 
 
 def _without_old_orders(shape: ClusterShape) -> ClusterShape:
-    """An order ends when its node is removed, and a restart also when its node is stopped."""
+    """Drop the stops and restarts of removed nodes, and the restarts of stopped nodes."""
     nodes = {node for group in shape.with_pools() for node in shape.tasks_of(group)}
     stopped = with_their_gangs({node for node in shape.stopped if node in nodes}, shape)
     restarts = {n: at for n, at in shape.restarts.items() if n in nodes and n not in stopped}
@@ -369,15 +389,17 @@ def _without_old_orders(shape: ClusterShape) -> ClusterShape:
 
 
 def with_their_gangs(nodes: set[LogicalNodeId], shape: ClusterShape) -> set[LogicalNodeId]:
-    """These nodes, and all others of their gangs: an order for one member is for all."""
+    """Return these nodes together with all other members of their gangs."""
     named = set(map(group_of, nodes))
     gangs = (g for g in shape.groups if g.boot.lifecycle and g.boot.lifecycle.together)
     return nodes.union(*(shape.tasks_of(gang) for gang in gangs if gang.group_id in named))
 
 
 def _plain(value: object) -> object:
-    """Structs as dicts and tuples as lists.  `msgspec.to_builtins` would also turn bytes and dates
-    into text, and give a set some order.  Raises TypeError for a set."""
+    """Convert structs to dicts and tuples to lists, recursively.  Raise TypeError for a set.
+
+    `msgspec.to_builtins` would also turn bytes and dates into text, and give a set some order.
+    """
     if isinstance(value, Struct):
         return {field: _field(field, getattr(value, field)) for field in value.__struct_fields__}
     if isinstance(value, dict):
@@ -390,7 +412,10 @@ def _plain(value: object) -> object:
 
 
 def _field(name: str, value: object) -> object:
-    """`_plain`, with seconds as a duration.  Raises TypeError."""
+    """Convert a field's value to plain data, reading a number in a duration field as seconds.
+
+    Raise TypeError if the value cannot be converted.
+    """
     if name not in TIMES or value is None or isinstance(value, timedelta):
         return _plain(value)
     if isinstance(value, int | float) and not isinstance(value, bool) and abs(value) < _SECONDS_MAX:
@@ -399,17 +424,17 @@ def _field(name: str, value: object) -> object:
 
 
 def expand_node_group(group: RunNodeGroupSpec) -> tuple[LogicalNodeSpec, ...]:
-    """The group's nodes, called `{group_id}-{index}` from 0 on."""
+    """Return the group's nodes, called `{group_id}-{index}` from 0 on."""
     return ClusterShape(groups=()).specs_of(group)
 
 
 def first_node(group: RunNodeGroupSpec) -> LogicalNodeSpec:
-    """It stands for all nodes of the group in a comparison, also if there are none."""
+    """Return a spec for node 0 that represents the group in comparisons, even if its count is 0."""
     return _node(group, node_name(group.group_id, 0), {})
 
 
 def node_name(group: str, index: int) -> LogicalNodeId:
-    """The name of a node."""
+    """Return the name of the group's node with this index, such as "worker-1"."""
     return LogicalNodeId(f"{group}-{index}")
 
 

@@ -1,4 +1,4 @@
-"""What it takes to bring a node from one spec to another."""
+"""Decides whether a change of a node's spec needs a restart or a new machine."""
 
 from enum import StrEnum, auto
 
@@ -21,7 +21,7 @@ COPY = "copy"
 """The key of `shape.options` that names the folder with the node's code."""
 
 OF_THE_NEXT_MACHINE = (MAX_PRICE, "rent_max_traffic_price", "rent_exclude_hosts")
-"""The keys of `shape.options` that only choose the next machine."""
+"""The keys of `shape.options` that affect only future rentals, so a change restarts nothing."""
 _RESOURCES = (
     "cpus",
     "memory",
@@ -44,11 +44,11 @@ _RESOURCES = (
 )
 """The keys of `shape.options` that say what a job may use, and not what it does."""
 _ENABLE = "enable"
-"""The option that names those others that count."""
+"""The key of `shape.options` whose value lists the other options that are switched on."""
 
 
 class SpecChange(StrEnum):
-    """From the smallest to the largest."""
+    """How much a change of a node's spec disrupts the node, from least to most."""
 
     NONE = auto()
     IN_PLACE = auto()
@@ -59,7 +59,7 @@ class SpecChange(StrEnum):
 
 
 def change_between(old: LogicalNodeSpec, new: LogicalNodeSpec) -> SpecChange:
-    """The smallest change that is enough."""
+    """Return the least disruptive way to bring a node from the old spec to the new one."""
     if old is new or old == new:
         return SpecChange.NONE
     was, now = old.boot.lifecycle, new.boot.lifecycle
@@ -72,7 +72,8 @@ def change_between(old: LogicalNodeSpec, new: LogicalNodeSpec) -> SpecChange:
 
 
 def is_same_work(old: LogicalNodeSpec, new: LogicalNodeSpec) -> bool:
-    """Whether a job's success under one spec holds for the other: only its resources differ."""
+    """Return whether a job's success under one spec holds for the other: only its
+    resources differ."""
     change = change_between(_without_resources(old), _without_resources(new))
     return change in {SpecChange.NONE, SpecChange.IN_PLACE}
 
@@ -88,7 +89,7 @@ def _without_resources(spec: LogicalNodeSpec) -> LogicalNodeSpec:
 
 
 def code_that_stays(old: ClusterShape, new: ClusterShape) -> dict[NodeGroupId, str]:
-    """The snapshots of the groups whose command goes on.  A changed one gets the latest code."""
+    """Return the old code snapshots of the groups that the new shape does not restart."""
     before = {group.group_id: group for group in old.groups if group.group_id in old.code}
     return {
         group.group_id: old.code[group.group_id]
@@ -100,13 +101,16 @@ def code_that_stays(old: ClusterShape, new: ClusterShape) -> dict[NodeGroupId, s
 
 
 def command_of(group: RunNodeGroupSpec) -> LogicalNodeSpec:
-    """For a group with a lifecycle: it stays equal as long as `code_that_stays` keeps its code."""
+    """Return the parts of a group's spec whose change restarts the command and renews its code.
+
+    The group must have a lifecycle.
+    """
     assert group.boot.lifecycle is not None, f"{group.group_id}: its machine keeps the whole spec"
     return _of_the_command(first_node(group), group.boot.lifecycle)
 
 
 def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:
-    """Only the parts of a spec with a lifecycle that a machine keeps for good."""
+    """Return the parts of a spec whose change needs a new machine.  It must have a lifecycle."""
     boot = spec.boot
     assert boot.lifecycle is not None, f"{spec.logical_node_id}: its machine keeps the whole spec"
     lifecycle = Lifecycle(restart_on=boot.lifecycle.restart_on, inputs=boot.lifecycle.inputs)

@@ -1,4 +1,4 @@
-"""Reads the texts that come without a code.  No other module may decide by our own words.
+"""Classifies messages that have no machine-readable code.  No other module may parse our texts.
 
 They come from older journals and reconcilers, from plug-ins, and from keepers, whose packets and
 whose stored reasons must stay as they are.  The words here are those that were released, so they do
@@ -34,7 +34,7 @@ _WAITS = {
     WaitKind.AFTER: "(?!its ready command ).* to succeed$",
     WaitKind.NAMED_NODES: ".* to be running$",
 }
-"""The first that matches the beginning counts."""
+"""The pattern for the beginning of each kind of wait's text.  The first match counts."""
 
 _TRANSIENT = (
     "failed: (no heartbeat|its (connection|machine|provider)|it did not) "
@@ -70,7 +70,7 @@ _STEPS = {
     "blocked": {Step.NEVER_STARTS: "its machine cannot start: "},
     "converged": {Step.CONVERGED_WITH_JOBS: ".*, queued or done"},
 }
-"""By the event's kind."""
+"""For each kind of event, the patterns that identify its steps by the event's text."""
 
 _SHOWN = {
     # Who has noticed the end; the cause follows.
@@ -95,8 +95,11 @@ _ENDS_OF_COMMANDS = ("exited with ", "was ended by ", "was stopped ", "`setup` "
 
 
 def translator(stages: Mapping[Any, str], calls: Mapping[Any, str]) -> Callable[[str], str]:
-    """Puts parts of reasons and waits into the words that people know.  The texts themselves stay
-    as they are: older traces hold checksums of the reasons, and programs read `waits_for`."""
+    """Return a function that rewrites internal reasons and waits in words for users.
+
+    The original texts must stay as they are, because older traces hold checksums of the reasons,
+    and programs read `waits_for`.
+    """
     shown = _SHOWN | {
         **{f"the bootstrap failed: {stage}": text for stage, text in stages.items()},
         **{f", its bootstrap is at {at}": f", last step: {text}" for at, text in stages.items()},
@@ -108,38 +111,39 @@ def translator(stages: Mapping[Any, str], calls: Mapping[Any, str]) -> Callable[
 
 
 def wait_kind_of(what: str) -> WaitKind:
-    """For the wait of a plug-in, or in the status of an older reconciler."""
+    """Classify a wait by its text, for plug-ins and older reconcilers that send no code."""
     return next((kind for kind, words in _WAITS.items() if re.match(words, what)), WaitKind.OTHER)
 
 
 def reason_in_queue(what: str) -> str:
-    """The scheduler's own words in a wait of the kind QUEUE."""
+    """Return the scheduler's own reason from the text of a wait in its queue."""
     return what.removeprefix(_SCHEDULER)
 
 
 def without_operation(what: str) -> str:
-    """A wait without the id of its operation, which programs expect in `waits_for`."""
+    """Remove the operation id from a wait's text.  Programs expect the id in `waits_for`."""
     return what.partition(", op(")[0]
 
 
 def step_of(kind: str, text: str) -> Step:
-    """For an event of an older reconciler, or one that quotes a stored reason."""
+    """Classify an event by its text, if it is from an older reconciler or quotes a
+    stored reason."""
     steps = _STEPS.get(kind, {})
     return next((step for step, words in steps.items() if re.match(words, text)), Step.OTHER)
 
 
 def names_silent_host(warning: str) -> bool:
-    """For a warning in the status of an older reconciler: whether nodes wait for a silent host."""
+    """Return whether an older reconciler's warning says that nodes wait for a silent host."""
     return "`hosts gone " in warning
 
 
 def is_not_understood(error: str) -> bool:
-    """Whether an older reconciler has refused a request that it does not know."""
+    """Return whether an older reconciler has refused a request that it does not know."""
     return error.startswith("the reconciler does not understand the request")
 
 
 def cause_in_event(text: str) -> str:
-    """For a failure that an older reconciler has told: without the time of the next try."""
+    """Return the cause from an older reconciler's failure event, without the next try's time."""
     return re.split(rf"{_COMMAND}| \(restart |, next try in ", text)[0]
 
 
@@ -152,63 +156,66 @@ class Reason(NamedTuple):
 
 
 def split_reason(reason: str) -> Reason:
-    """For a reason as a keeper, a provider or a store gives it."""
+    """Split a failure's reason into its cause and the details about the command and its output."""
     cause, mark, details = reason.partition(_COMMAND)
     return Reason(cause, mark + details)
 
 
 def is_end_of_command(cause: str) -> bool:
-    """Whether the cause says how the command has ended."""
+    """Return whether the cause says how the command has ended."""
     return cause.startswith(_ENDS_OF_COMMANDS)
 
 
 def is_own_exit(reason: str) -> bool:
-    """Whether a keeper's reason is that its command has ended, and not that it was stopped."""
+    """Return whether a keeper's reason says that the command ended without being stopped."""
     return reason.startswith(("exited with ", "was ended by "))
 
 
 def repeats_cause(earlier: str, later: str) -> bool:
-    """Whether the later reason for an end has no cause that the earlier one lacks."""
+    """Return whether a later failure reason only repeats the cause in an earlier one."""
     return split_reason(earlier).cause.startswith(split_reason(later).cause)
 
 
 def is_wall_time(reason: str) -> bool:
-    """Whether a command was stopped because its machine's wall time is near."""
+    """Return whether a command was stopped because its machine's wall time is near."""
     return reason.removeprefix("`setup` ").startswith("was stopped before its machine's wall time")
 
 
 def may_be_end_of_machine(reason: str) -> bool:
-    """Whether a keeper's end may have been caused by that of its machine."""
+    """Return whether a keeper's reason suggests that the whole machine was shutting down."""
     return reason.startswith(("its machine is being ended", "its keeper"))
 
 
 def is_end_after_success(reason: str) -> bool:
-    """Whether an attempt has ended with its machine after its command had succeeded."""
+    """Return whether an attempt has ended with its machine after its command had succeeded."""
     return reason == "its machine has ended after its command had succeeded"
 
 
 def is_unattended_end(cause: str) -> bool:
-    """For `Machine.cause`, which a plug-in may give."""
+    """Return whether a `Machine.cause` says that the machine ended for lack of a reconciler."""
     return cause == "it has ended by itself, because no reconciler was there within `unattended`"
 
 
 def without_reason(described: str) -> str:
-    """For a message of a trace: what it reports, such as `lost`."""
+    """Return a traced message's description up to its first colon, such as `lost`."""
     return described.partition(": ")[0]
 
 
 def after_operation(described: str, operation: str | None) -> str:
-    """For a message of a trace, which begins with its operation if it has one."""
+    """Return a traced message's description without the operation id at its beginning."""
     return described.removeprefix(f"{operation} ")
 
 
 def cause_of_refusal(text: str) -> str:
-    """For the event of a traced message that the driver has ignored."""
+    """Return why the driver ignored a traced message, given the text of that event."""
     return text.partition(" refused, ")[2] or text
 
 
 def short_refusal(described: str, why: str) -> str:
-    """One failure is reported in several ways.  The report that was accepted shows the details."""
+    """Describe a refused message briefly, with the reason for the refusal.
+
+    One failure is reported in several ways, and the accepted report already shows the details.
+    """
     # The node may have been ready.
     said = re.sub("^its start failed: ", "a failure is reported: ", split_reason(described).cause)
     why = without_reason(why) if why.startswith("it has failed already: ") else why
@@ -216,28 +223,32 @@ def short_refusal(described: str, why: str) -> str:
 
 
 def node_in_failure(failure: str) -> str:
-    """For a run's first failure, which begins with `NODE: ` or `NODE failed first: `."""
+    """Return the node's name from a text that begins with `NODE: ` or `NODE failed first: `."""
     return failure.partition(" ")[0].removesuffix(":")
 
 
 def is_kept_for_outputs(left: str) -> bool:
-    """For a machine that a drain has left, as the run's record stores it."""
+    """Return whether the stored note on a leftover machine says that it was kept for its
+    outputs."""
     return "outputs" in left
 
 
 def devices_in(gpus: str) -> str:
-    """For a provider's detail `gpus`, such as `0,1 (A100)`."""
+    """Return the device list from a provider's `gpus` detail: `0,1` from `0,1 (A100)`."""
     return gpus.partition(" (")[0]
 
 
 def is_about_offers(topic: str) -> bool:
-    """For a finding in the diagnosis of a provider."""
+    """Return whether a topic in a provider's diagnosis concerns offers or prices."""
     return topic.startswith(("offers", "price"))
 
 
 def command_and_output(details: str, cause: str = "") -> tuple[str, list[str]]:
-    """The parts of `Reason.details`.  Left out are the lines that are blank or only underline
-    another, and the last one if `cause` quotes it."""
+    """Split `Reason.details` into the command and the last lines of its output.
+
+    Lines that are blank or only underline another are dropped, and so is the last line if `cause`
+    quotes it.
+    """
     command, _, output = details.removeprefix(_COMMAND).partition(_OUTPUT)
     lines = [line for line in output.split(" | ") if line.strip(" ~^")]
     if lines and cause.endswith(f": {lines[-1].strip()}"):
@@ -258,25 +269,25 @@ def is_own_note(line: str) -> bool:
 
 
 def is_stored_gap_note(text: str) -> bool:
-    """For a record of output in a journal of version 0.2.0."""
+    """Return whether an output line in a journal of version 0.2.0 is a note about dropped lines."""
     return text.startswith("[lines that were not kept: ")
 
 
 class Advised(NamedTuple):
-    """The parts of an error's message."""
+    """An error message, split into its cause and its advice."""
 
     cause: str
     advice: str
-    """What to do.  It may be empty."""
+    """The part of an error message that tells the user what to do.  It may be empty."""
 
 
 def split_advice(text: str) -> Advised:
-    """For a message that ends with a semicolon and what to do, if it gives any advice."""
+    """Split an error message into cause and advice at its last semicolon."""
     cause, _, advice = text.rpartition("; ")
     return Advised(cause, advice) if cause else Advised(text, "")
 
 
 def split_cause(text: str) -> Advised:
-    """The same where only the advice may have further semicolons."""
+    """Split an error message into cause and advice at its first semicolon."""
     cause, _, advice = text.partition("; ")
     return Advised(cause, advice)

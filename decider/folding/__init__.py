@@ -1,1 +1,1 @@
-"""Takes an observation into the state of one node."""
+"""Applies ("folds") observations to the state of one node."""

@@ -1,4 +1,4 @@
-"""Counts failures and ends waits.
+"""Counts a node's failures, schedules its retries, and fails waits that take too long.
 
 An attempt fails once: later reports change neither its reason nor its restart deadline ‡.  A
 failure of the session or machine of a node that is being deleted is not counted.
@@ -24,7 +24,7 @@ from cluster_reconciler.messages import EffectError, EndCause, RetryPolicy
 from cluster_reconciler.messages.money import RENTALS_MAX
 
 RENTAL_PAUSE = timedelta(hours=1)
-"""After `RENTALS_MAX` unusable machines a service rents one more only so often."""
+"""The time that a service waits between rentals after `RENTALS_MAX` unusable machines in a row."""
 
 
 def fail_attempt(
@@ -58,20 +58,26 @@ def fail_attempt(
 
 
 def preempted(node: ManagedNode) -> ManagedNode:
-    """Its machine has gone under its command.  In a gang that may show only after the command was
-    told to stop, because another member has noticed it first."""
+    """Mark a node that has checkpoints as having lost its machine while its command ran.
+
+    In a gang the loss may show only after the command was asked to stop, because another member
+    noticed it first.
+    """
     if node.life is None or not lifecycle_of(node).checkpoints:
         return node
     return replace(node, life=replace(node.life, was_preempted=True))
 
 
 def is_rental(node: ManagedNode) -> bool:
-    """Whether it has a machine that may cost money."""
+    """Return whether the node has a machine that may cost money."""
     return node.record.lease is not None and node.record.lease.metadata.is_rented
 
 
 def _is_unused_rental(node: ManagedNode) -> bool:
-    """A machine that is lost during a takeover has no endpoint either, but was in use."""
+    """Return whether the node has a rented machine that has never been reachable.
+
+    A machine that is lost during a takeover has no endpoint either, but was in use.
+    """
     was_used = node.attach_until is not None or (node.life is not None and node.life.has_run)
     return is_rental(node) and node.record.connection is None and not was_used
 
@@ -79,8 +85,10 @@ def _is_unused_rental(node: ManagedNode) -> bool:
 def count_unusable(
     node: ManagedNode, reason: str, now: datetime
 ) -> tuple[ManagedNode, str, timedelta | None]:
-    """Count a rented machine that was of no use.  Also returns the reason to show, and the pause
-    before the next one."""
+    """Count one more rented machine that turned out to be unusable.
+
+    Return the updated node, the reason to show, and the pause before the next rental, if any.
+    """
     node = replace(node, failed_rentals=node.failed_rentals + 1)
     if node.failed_rentals < RENTALS_MAX:
         return node, reason, None
@@ -89,10 +97,10 @@ def count_unusable(
 
 
 def _without_tries(node: ManagedNode, reason: str, now: datetime) -> ManagedNode:
-    """A job fails, so that the rest of its gang is not paid for in vain."""
+    """Use up all tries of a job, so that it fails and the rest of its gang stops costing money."""
     if node.life is None or not lifecycle_of(node).is_job:
         return node
-    is_last = node.life.end is not None and node.life.end.is_last  # Or the stop would correct it.
+    is_last = node.life.end is not None and node.life.end.is_last  # Or the stop replaces this end.
     end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED, is_last=is_last)
     tries = lifecycle_of(node).tries + bool(lifecycle_of(node).checkpoints)  # One may be excused.
     return replace(node, life=replace(node.life, end=end, tries=tries))
@@ -109,7 +117,7 @@ def count_failure(
 
 
 def with_failures(node: ManagedNode, failures: int, reason: str) -> ManagedNode:
-    """The node with its new count and last error.  Any failure ends a repair."""
+    """Return the node with a new failure count and last error.  Any failure ends a repair."""
     retry = replace(node.retry, last_error=reason, last_error_attempt=node.attempt)
     return replace(node, retry=replace(retry, consecutive_failures=failures), under_repair=False)
 
@@ -121,8 +129,10 @@ def retry_at(
     retry: RetryPolicy,
     retry_after: timedelta | None,
 ) -> datetime:
-    """When to try again: after the backoff, and not before the provider's `retry_after`.  That one
-    gets a random addition, so that many nodes with the same `retry_after` do not retry together."""
+    """Return when to try again: after the backoff, and not before the provider's `retry_after`.
+
+    Jitter is added to `retry_after`, so that nodes with the same value do not retry together.
+    """
     record = node.record
     key = (record.run_id, record.logical_node_id, node.attempt, failures)
     wait = backoff(retry, *key)
@@ -132,8 +142,11 @@ def retry_at(
 
 
 def count_so_far(node: ManagedNode, now: datetime, retry: RetryPolicy) -> int:
-    """The failures so far.  Becoming ready resets the count, but a node that is lost within
-    `stable_after` continues the old one: a command that crashes after joining must back off too."""
+    """Return the number of consecutive failures from which the node's backoff continues.
+
+    Becoming ready resets the count, but a node that is lost within `stable_after` continues its old
+    count, because a command that crashes after joining must back off too.
+    """
     if node.ready_at is not None and now < later(node.ready_at, retry.stable_after):
         return node.failures_before_ready
     return node.retry.consecutive_failures
@@ -142,7 +155,10 @@ def count_so_far(node: ManagedNode, now: datetime, retry: RetryPolicy) -> int:
 def probe_later(
     node: ManagedNode, now: datetime, retry: RetryPolicy, least: timedelta = timedelta(0)
 ) -> ManagedNode:
-    """Ask again after the probe interval, and after `least`; this counts as no failure."""
+    """Delay the node's next call by the probe interval, or by `least` if that is longer.
+
+    No failure is counted.
+    """
     at = deadline_after(now, max(retry.endpoint_probe_interval, least), retry)
     return replace(node, retry=replace(node.retry, next_effect_at=at))
 
@@ -150,15 +166,18 @@ def probe_later(
 def look_later(
     node: ManagedNode, now: datetime, retry: RetryPolicy, retry_after: timedelta | None = None
 ) -> ManagedNode:
-    """Look for the missing machine again; this counts as no failure.  The wait grows with the time
-    for which the machine has been missing, because a provider may be out of order for hours."""
+    """Schedule another look-up of a missing machine, without counting a failure.
+
+    The wait grows with the time for which the machine has been missing, because a provider may be
+    down for hours.
+    """
     assert node.missing is not None, f"{node.record.logical_node_id}: nothing is missing"
     grown = min(now - node.missing.since, retry.max_delay)
     return probe_later(node, now, retry, max(grown, retry_after or grown))
 
 
 def progress_is_due(node: ManagedNode, now: datetime) -> bool:
-    """Whether the node has waited too long for its endpoint or join."""
+    """Return whether the node has waited too long for its endpoint or join."""
     return is_live(node) and node.progress is not None and node.progress.deadline <= now
 
 
@@ -182,6 +201,6 @@ def fail_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Manag
 
 
 def endpoint_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ProgressDeadline:
-    """A new deadline for the endpoint."""
+    """Return a new deadline by which the node's machine must have an endpoint."""
     at = deadline_after(now, retry.endpoint_timeout, retry)
     return ProgressDeadline(ProgressWait.ENDPOINT, max(at, node.attach_until or at))

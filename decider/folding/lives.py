@@ -1,7 +1,7 @@
-"""Takes in the end of a life, and the results of stops and fetches.
+"""Applies the end of a life, and the results of stops and fetches, to a node.
 
-When a life ends, its session is forgotten at once.  A stop needs no session, and tells the end
-again.  So an end that comes too late to be taken in as a report is not lost.
+When a life ends, its session is forgotten at once.  A stop needs no session, and its result reports
+the end again.  So an end is not lost if its own report comes too late.
 """
 
 from datetime import datetime, timedelta
@@ -46,25 +46,25 @@ from cluster_reconciler.messages import (
 )
 
 FETCH_POLL = timedelta(milliseconds=200)
-"""Between two questions about a fetch.  A provider waits for a few seconds before it answers."""
+"""The pause between polls of a running fetch.  The provider also blocks for a few seconds."""
 OFF_POLL_MAX = timedelta(seconds=5)
-"""Between two questions to a machine that is being started again."""
+"""The longest pause between polls of a stopped machine that is being started again."""
 AWAY_GRACE = timedelta(minutes=2)
-"""A fetch or a stop gets at least so long after a service was away."""
+"""The minimum time that a fetch or a stop gets after an outage of the provider."""
 BILLED_AWAY_MAX = timedelta(hours=24)
-"""A machine that costs money is kept at most so much longer than `fetch_timeout` for that."""
+"""How long beyond `fetch_timeout` a paid machine may be kept because its provider is down."""
 
 _OWN_ENDS = frozenset({EndCause.EXIT, EndCause.CHECK, EndCause.TIME_LIMIT})
 _UNHEARD = frozenset({EndCause.START, EndCause.LOST})
-"""These may hide an exit that only the machine knows of."""
+"""The end causes where the command may in fact have exited without the reconciler hearing it."""
 _FAILURES = _OWN_ENDS | _UNHEARD
 _OF_A_HOST = _OWN_ENDS | {EndCause.START}
-"""These may be the fault of the host.  A machine that is lost was more likely preempted."""
+"""The end causes that may be the host's fault.  A lost machine was more likely preempted."""
 _STAYS_OFF = "its stopped machine does not start"
 
 
 def end_life(node: ManagedNode, life: Life) -> ManagedNode:
-    """The node with this ended life, back where it was before the life's start."""
+    """Store the ended life in the node, and reset the node's session and readiness."""
     record = replace(node.record, ready=False, bootstrap=None, swactor=None)
     progress = node.progress
     if record.connection is not None:
@@ -83,13 +83,13 @@ def end_life(node: ManagedNode, life: Life) -> ManagedNode:
 def fold_end(
     node: ManagedNode, life: Life, end: LifeEnd, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """The node after its running life has ended without being asked to."""
+    """Return the node after its running command has ended without being asked to."""
     life = _with_end(node, life, end, now)
     assert life.end is not None, "it has just been set"
     reason, result, pause = life.end.reason, life.end.result, None
     has_begun = not life.is_setup and end.ran is not None
     if end.cause is EndCause.STOPPED and end.is_last and not has_begun and is_rental(node):
-        # It uses up no try, so nothing else would end the renting.
+        # Such an end uses up no try, so without this count the renting would never end.
         node, reason, pause = count_unusable(replace(node, life=life), reason, now)
         life = node.life or life
     elif not (life.is_setup and end.is_success):
@@ -105,6 +105,7 @@ def fold_end(
 
 
 def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Life:
+    """Return the life with its end recorded, and with one more try counted if it has failed."""
     lifecycle, result = lifecycle_of(node), None
     if end.is_success and (life.is_setup or lifecycle.is_job):
         result = JobResult.SUCCEEDED
@@ -147,25 +148,31 @@ def _is_preemption(node: ManagedNode, life: Life, end: LifeEnd) -> bool:
 
 
 def fold_saved(node: ManagedNode, life: Life, saved: Saved, now: datetime) -> ManagedNode:
-    """The node with a new copy of its checkpoints."""
+    """Record in the node that a new copy of its checkpoints has arrived."""
     at = now - max(timedelta(0), min(saved.ago, now - (life.began_at or now)))
     return replace(node, life=replace(life, saved_to=saved.folder, saved_at=at, has_progress=True))
 
 
 def fold_stopped(node: ManagedNode, life: Life, end: LifeEnd | None, now: datetime) -> ManagedNode:
-    """Nothing runs any more.  The machine may know that the command had ended by itself."""
+    """Record that the node's command has stopped.
+
+    `end` is the machine's report, which may show that the command had already ended by itself.
+    """
     assert life.end is not None, f"{node.record.logical_node_id}: stopped before its end"
     if end is not None and end.life == life.number and _corrects(node, life.end, end):
         uncounted = replace(life, tries=life.tries - (life.end.result is JobResult.FAILED))
-        if life.end.cause is EndCause.LOST and not end.is_last:  # It ended before its machine.
+        if life.end.cause is EndCause.LOST and not end.is_last:  # The command ended first.
             uncounted = replace(uncounted, was_preempted=False)
         life = _with_end(node, uncounted, end, now)
     return replace(node, life=replace(_caught_up(life, end), may_run=False, stuck_since=None))
 
 
 def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """The machine is stopped, and may know of a success.  The stop is repeated until the machine
-    runs again, so that the job is neither concluded nor tried again before that."""
+    """Return the node after a request to stop its command has found the machine switched off.
+
+    The disk may hold a success.  In that case the request is repeated until the machine runs again,
+    so that the job is neither concluded nor retried before then.
+    """
     if not _may_have_succeeded(node, life):
         return fold_stopped(node, life, None, now)
     since = life.stuck_since or now
@@ -186,7 +193,10 @@ def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -
 
 
 def _may_have_succeeded(node: ManagedNode, life: Life) -> bool:
-    """A job that was told to stop is asked only if its machine is started for outputs anyway."""
+    """Return whether a stopped machine should be started to ask if its job has succeeded.
+
+    For a job that was asked to stop, this holds only if its outputs or result are needed anyway.
+    """
     assert life.end is not None, f"{node.record.logical_node_id}: stopped before its end"
     if life.is_setup or not lifecycle_of(node).is_job or type(life.fetch) is NotFetched:
         return False
@@ -196,13 +206,17 @@ def _may_have_succeeded(node: ManagedNode, life: Life) -> bool:
 
 
 def _caught_up(life: Life, end: LifeEnd | None) -> Life:
-    """A machine that is ahead of the state file has run something, which may have left outputs."""
+    """Advance the life's number if the machine reports a later life than the state file knew.
+
+    Such a machine has run something, which may have left outputs.
+    """
     if end is None or end.life <= life.number:
         return life
     return replace(life, number=end.life, has_run=True)
 
 
 def _corrects(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:
+    """Return whether the end that the machine reports should replace the known end."""
     if end.is_last and not known.is_last and known.result is not JobResult.SUCCEEDED:
         return True
     if not lifecycle_of(node).is_job:
@@ -217,7 +231,10 @@ def _corrects(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:
 def fold_failed_stop(
     node: ManagedNode, life: Life, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """For a machine that is to stay.  It has the node's files, so it gets as long as a join."""
+    """Return the node after a failure to stop its command on a machine that it should keep.
+
+    The machine has the node's files, so the stop is retried for as long as `join_timeout`.
+    """
     since = life.stuck_since or now
     node = replace(node, life=replace(life, stuck_since=since))
     if now < later(later(since, retry.join_timeout), stop_allowance(node)) or not is_live(node):
@@ -228,7 +245,7 @@ def fold_failed_stop(
 def fold_fetch(
     node: ManagedNode, life: Life, answer: FetchAnswer, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """The node after an answer about its outputs."""
+    """Return the node updated with the progress or result of the fetch of its outputs."""
     if type(answer) is not Fetching:
         life = replace(life, fetch=answer, fetched_to="", stuck_since=None)
         if type(answer) is Fetched and answer.files:
@@ -237,7 +254,7 @@ def fold_fetch(
             return preempted(replace(node, life=life))
         return replace(node, life=_choose(node, life, answer) if type(answer) is Fetched else life)
     if type(life.fetch) is NotFetched:
-        return node  # They were abandoned while the question was out.
+        return node  # The outputs were abandoned while this poll was running.
     if answer.done > life.fetched_most:
         life = replace(life, fetched_most=answer.done, stuck_since=now)
     at = deadline_after(now, FETCH_POLL, retry)
@@ -246,7 +263,10 @@ def fold_fetch(
 
 
 def _choose(node: ManagedNode, life: Life, fetched: Fetched) -> Life:
-    """Between the copy and a fetch, which is never older, but may be torn or lack checkpoints."""
+    """Choose whether the job resumes from its fetched outputs or its last checkpoint copy.
+
+    Fetched files are never older, but their checkpoints may be partly written or missing.
+    """
     wanted = {*lifecycle_of(node).checkpoints}
     has_none = wanted <= {*fetched.missing}
     is_unfit = wanted and (fetched.is_cut is True or has_none)
@@ -256,7 +276,7 @@ def _choose(node: ManagedNode, life: Life, fetched: Fetched) -> Life:
     was_killed = life.exit_code is None or life.exit_code > 128
     if not (was_killed and fetched.files):
         return life
-    # What it began with is still whole.
+    # The checkpoints that this try started from are still complete.
     saved_to = life.saved_to or (life.resumes and fetched.earlier)
     return replace(life, saved_to=saved_to, is_torn=not has_none)
 
@@ -264,7 +284,7 @@ def _choose(node: ManagedNode, life: Life, fetched: Fetched) -> Life:
 def fold_failed_fetch(
     node: ManagedNode, life: Life, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """The machine stays, and the fetch is tried again."""
+    """Count a failed fetch, and keep the machine for a retry until `fetch_timeout` has passed."""
     if type(life.fetch) is NotFetched:
         return node
     reason = f"its outputs cannot be fetched: {error.reason}"
@@ -275,8 +295,11 @@ def fold_failed_fetch(
 
 
 def _with_grace(node: ManagedNode, life: Life, now: datetime) -> Life:
-    """To give up now would free nothing.  It would only have the machine destroyed as soon as it
-    can be reached again."""
+    """Extend the time limit of a fetch while the provider is unreachable.
+
+    Giving up now would free nothing.  The machine would only be destroyed as soon as it can be
+    reached again.
+    """
     timeout = lifecycle_of(node).fetch_timeout
     watched = now - (node.deleting_since or now) - timedelta(seconds=life.unwatched_s)
     if is_billed(node) and watched - BILLED_AWAY_MAX >= timeout:
@@ -288,12 +311,13 @@ def _with_grace(node: ManagedNode, life: Life, now: datetime) -> Life:
 
 
 def abandon_outputs(node: ManagedNode, life: Life, reason: str) -> ManagedNode:
-    """The cleanup goes on at once, without the outputs."""
+    """Give up fetching the node's outputs, so that its cleanup continues at once."""
     life = replace(life, fetch=NotFetched(reason), stuck_since=None)
     return replace(node, life=life, retry=replace(node.retry, next_effect_at=None))
 
 
 def _unless_stuck(node: ManagedNode, life: Life, why: str, now: datetime) -> ManagedNode:
+    """Store the life in the node, and give up its outputs if the fetch has stalled too long."""
     since, timeout = life.stuck_since or now, lifecycle_of(node).fetch_timeout
     if now < later(since, timeout) or keeps_disk(node):
         return replace(node, life=replace(life, stuck_since=since))

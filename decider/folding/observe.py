@@ -1,4 +1,4 @@
-"""Takes an observation into the state of one node.  It changes facts and decides nothing.
+"""Applies an observation to the state of one node.  This changes facts and decides nothing.
 
 `refusal` says whether an observation is ignored:
 
@@ -55,20 +55,20 @@ from cluster_reconciler.messages.money import DOLLARS_MAX
 from cluster_reconciler.messages.retry_policy import RetryPolicy
 
 KEPT_MAX = 16
-"""How many reports of unknown sessions are kept."""
+"""The most reports that are buffered for a node while its session's id is not known yet."""
 
 
 def observe(
     node: ManagedNode, observation: NodeObservation, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """The node after the observation; the same object when the observation is ignored."""
+    """Return the node after the observation, or the same object if the observation is ignored."""
     return node if refusal(node, observation) is not None else fold(node, observation, now, retry)
 
 
 def fold(
     node: ManagedNode, observation: NodeObservation, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """The node after an observation that has no `refusal`."""
+    """Apply an observation that `refusal` has accepted, and return the updated node."""
     if type(observation) is OperationSucceeded:
         return fold_success(node, observation.outcome, now, retry)
     if type(observation) is OperationFailed:
@@ -108,7 +108,7 @@ def _fold_rate(node: ManagedNode, observation: RateObserved, now: datetime) -> M
 
 
 def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
-    """Why the observation is ignored, or None if it is not."""
+    """Return why the observation is ignored, or None if it is not."""
     if type(observation) is OperationSucceeded or type(observation) is OperationFailed:
         return _result_refusal(node, observation.operation)
     if type(observation) is NodeLost:
@@ -132,7 +132,10 @@ def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
 
 
 def _saved_refusal(node: ManagedNode, saved: Saved) -> str | None:
-    """A copy that was whole just before its machine was lost still counts."""
+    """Return why the report of a checkpoint copy is ignored, or None if it is accepted.
+
+    A copy that was completed just before its machine was lost still counts.
+    """
     life = node.life
     if life is None or life.number != saved.life or life.is_setup or not life.has_run:
         return f"stale: the node's command is not at life {saved.life}"
@@ -195,7 +198,7 @@ def _session_refusal(node: ManagedNode, observation: SessionObservation) -> str 
 
 
 def _with_facts(node: ManagedNode, now: datetime) -> ManagedNode:
-    """A node that a caller made may have a session without facts: add them."""
+    """Add default `BootstrapFacts` if a caller built the node with a session but no facts."""
     if node.record.bootstrap is not None or node.active_bootstrap is None:
         return node
     facts = BootstrapFacts(node.active_bootstrap, last_observed_at=now)
@@ -207,7 +210,7 @@ def _is_copying(seen: SessionObservation) -> bool:
 
 
 def _renewed(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """A start that copies the node's files has no time limit while they arrive."""
+    """Extend the deadline of a pending start, because the node's files are still being copied."""
     assert node.pending is not None, "refusal lets it through only during a start"
     deadline = max(node.pending.deadline, deadline_after(now, retry.operation_timeout, retry))
     return replace(node, pending=replace(node.pending, deadline=deadline))
@@ -223,7 +226,7 @@ def _keep(node: ManagedNode, observation: SessionObservation) -> ManagedNode:
 
 
 def is_overdue(node: ManagedNode, now: datetime) -> bool:
-    """Whether `expire` would change the node."""
+    """Return whether the deadline of the node's pending operation or of its join has passed."""
     if node.pending is not None and node.pending.deadline <= now:
         return True
     return node.active_bootstrap is not None and progress_is_due(node, now)
@@ -232,10 +235,11 @@ def is_overdue(node: ManagedNode, now: datetime) -> bool:
 def expire(
     node: ManagedNode, now: datetime, retry: RetryPolicy, *, not_run: bool = False
 ) -> ManagedNode:
-    """The node after its passed deadlines took effect; the same object when none has passed.  The
-    deadline of the wait comes first: if the operation ends at the same time, that is one failure.
+    """Apply the node's passed deadlines as failures.  Return the same object if none has passed.
 
-    `not_run`: the executor has withdrawn the pending operation before it began."""
+    The join deadline comes first, so an operation that times out at the same moment counts as the
+    same failure.  `not_run` means that the executor withdrew the pending operation before it began.
+    """
     if node.active_bootstrap is not None and progress_is_due(node, now):
         node = fail_progress(node, now, retry)
     pending = node.pending

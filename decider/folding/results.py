@@ -1,4 +1,4 @@
-"""Takes in the result of the pending operation, and opens, corrects or closes the machine's bill.
+"""Applies the result of a node's pending operation, and opens, corrects or closes its bill.
 
 Whatever the result is, nothing is pending afterwards.  Once the attempt has failed or is being
 deleted, a result only adds the facts that cleanup needs ‡.  Its stage stays: otherwise a late
@@ -102,8 +102,10 @@ _RELEASING = frozenset({*_CANCELS, OperationKind.DESTROY_LEASE})
 def fold_success(
     node: ManagedNode, outcome: OperationOutcome, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """The node after its pending operation has succeeded.  An outcome of another kind of operation
-    counts as a failure."""
+    """Return the node after its pending operation has succeeded.
+
+    An outcome of another kind of operation counts as a failure.
+    """
     pending, state, life = node.pending, node.retry, node.life
     assert pending is not None, "refusal lets only the pending operation through"
     if type(outcome) not in _RIGHT_OUTCOMES[pending.kind]:
@@ -177,7 +179,11 @@ def _lease_created(
 def _deferred(
     node: ManagedNode, outcome: CreateDeferred, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """The executor defers only if it knows that no machine exists.  That settles a timeout too."""
+    """Schedule a new try of a deferred create, and store the quoted price.
+
+    The executor defers only if it knows that no machine exists, so this also settles an earlier
+    create that timed out.
+    """
     node = _unambiguous(node)
     if not is_live(node):
         return node
@@ -209,7 +215,7 @@ def _endpoint_looked_up(
 
 
 def _look_again(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """Ask again later, or fail the attempt if its wait is over."""
+    """Schedule another poll of the provider, or fail the attempt if its deadline has passed."""
     if progress_is_due(node, now):
         return fail_progress(node, now, retry)
     return probe_later(node, now, retry)
@@ -218,7 +224,10 @@ def _look_again(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Managed
 def _lease_gone(
     node: ManagedNode, conclusive: bool, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """A look-up found no lease.  The lease stays in the record until a destroy confirms it."""
+    """Return the node after a look-up has not found its machine.
+
+    The lease stays in the record until a destroy confirms that it is gone.
+    """
     if not is_live(node):
         return node
     missing = node.missing
@@ -239,8 +248,11 @@ def _absent(
     now: datetime,
     retry: RetryPolicy,
 ) -> ManagedNode:
-    """Nothing was found.  The next step starts at once only if this settles an unknown outcome;
-    else an executor that always answers "absent" would make the driver loop without a pause."""
+    """Return the node after the search for its machine or session has found nothing.
+
+    The next step starts at once only if this settles an unknown outcome.  Otherwise an executor
+    that always answers "absent" would make the driver loop without a pause.
+    """
     was_ambiguous = node.retry.ambiguous_operation is not None
     if conclusive:
         node = replace(node, kept=())
@@ -279,14 +291,17 @@ def _handed_over(node: ManagedNode, now: datetime) -> ManagedNode:
 
 
 def _lease_destroyed(node: ManagedNode) -> ManagedNode:
-    """The machine is gone, and so is every session on it."""
+    """Remove the lease, endpoint and session from a node whose machine was destroyed."""
     record = replace(node.record, lease=None, connection=None)
     life = node.life and replace(node.life, may_run=False)
     return replace(_unambiguous(node), record=record, active_bootstrap=None, kept=(), life=life)
 
 
 def _spoiled(node: ManagedNode, why: str) -> ManagedNode | None:
-    """The task, once its place can only go with its machine.  None: that is no news."""
+    """Record why a pooled task can be cleaned up only by destroying its machine.
+
+    Return None if there is nothing new to record.
+    """
     if not why or node.life is None or (place := node.life.place) is None or place.spoiled:
         return None
     return replace(node, life=replace(node.life, place=replace(place, spoiled=why)))
@@ -295,8 +310,11 @@ def _spoiled(node: ManagedNode, why: str) -> ManagedNode | None:
 def _still_there(
     node: ManagedNode, requested_for: timedelta, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """A machine that takes long is asked about less and less often, and its end is still noticed
-    soon, compared with the time that it has taken.  Other lost nodes wait for it only so long."""
+    """Schedule the next check of a machine whose destruction is not confirmed yet.
+
+    The pause grows with the time since the request.  At `cancel_deadline` the node gives up its
+    repair slot, so that other lost nodes stop waiting for it.
+    """
     if node.under_repair and due(node.cancel_deadline, now):
         node = replace(node, under_repair=False)
     return probe_later(node, now, retry, min(requested_for / 4, retry.max_delay))
@@ -305,7 +323,7 @@ def _still_there(
 def fold_failure(
     node: ManagedNode, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """The node after its pending operation failed, was refused or timed out."""
+    """Return the node after its pending operation failed, was refused or timed out."""
     return after_operation(_failure(node, error, now, retry), now)
 
 
@@ -342,7 +360,7 @@ def _failure(
 def _failure_of_life(
     node: ManagedNode, kind: OperationKind, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode | None:
-    """None: it means the same as for any other node."""
+    """Apply a failed operation to a node with a lifecycle, or return None for the usual rules."""
     life = node.life
     assert life is not None, f"{node.record.logical_node_id} has no lives"
     if kind is OperationKind.FETCH_OUTPUTS:
@@ -350,7 +368,7 @@ def _failure_of_life(
     if kind is OperationKind.STOP_COMMAND and node.deleting_since is None:
         return fold_failed_stop(node, life, error, now, retry)
     if kind is OperationKind.DESTROY_LEASE and due(node.cancel_deadline, now) and not error.is_held:
-        # Or a place that cannot be removed would keep its machine for ever, even beyond a budget.
+        # Otherwise a task that cannot be cleaned up would keep its machine, even beyond a budget.
         return _spoiled(node, f"a task's files cannot be removed: {error.reason}")
     if kind in _OF_A_SESSION and not life.runs:
         return node
@@ -368,8 +386,11 @@ def _failure_of_cleanup(
     now: datetime,
     retry: RetryPolicy,
 ) -> ManagedNode:
-    """While failed or deleting, only failures of what cleanup needs are counted and delay it ‡.
-    A backoff after any other, such as a look-up, would only keep the machine running longer."""
+    """Apply a failed operation to a node that has already failed or is being deleted.
+
+    Only failures of operations that the cleanup needs are counted and delay it ‡.  A backoff after
+    any other, such as a look-up, would only keep the machine running longer.
+    """
     kind = pending.kind
     leaves_ambiguity = kind in _CREATING and node.retry.ambiguous_operation is not None
     if kind not in _RELEASING and not pending.adopt_only and not leaves_ambiguity:
@@ -390,8 +411,10 @@ def _failure_of_cleanup(
 
 
 def _until_it_gives_way(node: ManagedNode, now: datetime) -> RetryState:
-    """The next cancel waits for its backoff, but not beyond `cancel_deadline`, when the lease is
-    destroyed instead."""
+    """Shorten the backoff of a failed cancel so that it ends no later than `cancel_deadline`.
+
+    At that deadline the machine is destroyed instead.
+    """
     deadline, next_effect_at = node.cancel_deadline, node.retry.next_effect_at
     if deadline is None or next_effect_at is None or not now < deadline < next_effect_at:
         return node.retry
@@ -414,7 +437,7 @@ def _unambiguous(node: ManagedNode) -> ManagedNode:
 
 
 def after_operation(node: ManagedNode, now: datetime) -> ManagedNode:
-    """A bill lasts exactly while the machine exists or may exist."""
+    """Open, confirm or close the node's bill, so that it has one only while a machine may exist."""
     lease, bill = node.record.lease, node.bill
     if lease is None:
         is_over = bill is not None and node.retry.ambiguous_operation is None
@@ -427,7 +450,7 @@ def after_operation(node: ManagedNode, now: datetime) -> ManagedNode:
 def _bill_of(lease: LeaseFacts, uncertain: Bill | None, now: datetime) -> Bill | None:
     price = lease.metadata.price
     if uncertain is not None:
-        # The provider may have told a lower rate before it has answered the create.
+        # The provider may have reported a lower rate before it has answered the create.
         price, is_full = price or uncertain.price, uncertain.rate == uncertain.price
         return replace(
             uncertain, price=price, rate=price if is_full else uncertain.rate, is_certain=True
@@ -438,6 +461,9 @@ def _bill_of(lease: LeaseFacts, uncertain: Bill | None, now: datetime) -> Bill |
 
 
 def bill_in(lease: LeaseFacts) -> Bill | None:
-    """For a machine that was found without the state file.  None: the lease does not tell."""
+    """Rebuild a machine's bill from its lease, or return None if that lacks a price or start.
+
+    This is for machines that were found without the state file.
+    """
     price, since = lease.metadata.price, lease.metadata.rented_at
     return Bill(price, price, since, is_certain=True) if price and since else None

@@ -1,4 +1,4 @@
-"""Takes in what a bootstrap session reports.
+"""Applies the reports of a bootstrap session to its node.
 
 Each function gets a node whose `active_bootstrap` is that session.  If the session ends before the
 node has joined the swarm, the attempt fails; if it ends after the join, the node becomes ready.  A
@@ -70,7 +70,7 @@ FAILED_STAGES = frozenset(
 def fold_session(
     node: ManagedNode, observation: SessionObservation, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """The node after a report of its session."""
+    """Apply a report of the node's active session, and return the updated node."""
     if type(observation) is SwactorJoined:
         return _join(node, SwactorFacts(observation.swactor_id, now), now, retry)
     if type(observation) is BootstrapClosed:
@@ -84,8 +84,11 @@ def fold_session(
 
 
 def fold_kept(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """The session has just become known: take in its kept reports, the join first, so that an end
-    that was reported earlier does not fail a node that has joined."""
+    """Apply the reports that were buffered before the id of the node's session was known.
+
+    The join comes first, so that an end that was reported earlier does not fail a node that has
+    joined.
+    """
     kept = [seen for seen in node.kept if seen.session_id == node.active_bootstrap]
     kept.sort(key=_fold_order)
     session, node = node.active_bootstrap, replace(node, kept=())
@@ -97,14 +100,14 @@ def fold_kept(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNo
 
 
 def _fold_order(observation: SessionObservation) -> int:
-    """The join comes first, then progress, then the end."""
+    """Return a sort key that puts a join first, then progress reports, then the session's end."""
     if isinstance(observation, SwactorJoined):
         return 0
     return 1 if is_mere_news(observation) else 2
 
 
 def is_mere_news(observation: SessionObservation) -> bool:
-    """Whether the report is neither a join nor an end of the session."""
+    """Return whether the report is neither a join nor an end of the session."""
     if not isinstance(observation, BootstrapObserved):
         return False
     stage = observation.stage
@@ -113,7 +116,7 @@ def is_mere_news(observation: SessionObservation) -> bool:
 
 
 def says_nothing_new(facts: BootstrapFacts, seen: BootstrapObserved) -> bool:
-    """Whether the report adds nothing to the known facts."""
+    """Return whether the report adds nothing to the known facts."""
     return (
         seen.stage is not _COPYING
         and seen.endpoint is UNSET
@@ -124,7 +127,7 @@ def says_nothing_new(facts: BootstrapFacts, seen: BootstrapObserved) -> bool:
 
 
 def become_ready(node: ManagedNode, now: datetime) -> ManagedNode:
-    """The node is ready, which resets its failures and waits."""
+    """Mark the node as ready, and reset its failure count and deadlines."""
     record, bootstrap = node.record, node.record.bootstrap
     assert record.swactor is not None, f"{record.logical_node_id}: ready without a join"
     assert bootstrap is not None, f"{record.logical_node_id}: ready without a bootstrap"
@@ -151,7 +154,7 @@ def become_ready(node: ManagedNode, now: datetime) -> ManagedNode:
 
 
 def end_session(node: ManagedNode, stage: BootstrapStage, now: datetime) -> ManagedNode:
-    """The session has ended; its facts are kept."""
+    """Mark the node's session as ended at this stage, and keep what is known about it."""
     return replace(_with_stage(node, stage, now), active_bootstrap=None)
 
 
@@ -212,7 +215,10 @@ def _with_stage(node: ManagedNode, stage: BootstrapStage, now: datetime) -> Mana
 
 
 def _moves_stage(facts: BootstrapFacts, stage: BootstrapStage) -> bool:
-    """Whether the stage is a later one, or a failure or interruption that was not reported last."""
+    """Return whether a reported stage should replace the session's `last_stage`.
+
+    It does if it is a later step, or a failure or interruption other than the one reported last.
+    """
     if stage in _RANK:
         return _is_strictly_later(facts, stage)
     return stage is not facts.last_stage and stage is not _COPYING
@@ -223,5 +229,5 @@ def _is_strictly_later(facts: BootstrapFacts, stage: BootstrapStage) -> bool:
 
 
 def _is_later(known: int | None, seen: int | None) -> bool:
-    """Whether `seen` is higher.  A number below 0 counts as none."""
+    """Return whether the line number `seen` is above `known`.  A negative one counts as None."""
     return seen is not None and seen > (known if known is not None else -1)

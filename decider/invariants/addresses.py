@@ -1,4 +1,4 @@
-"""Checks of a plan for the nodes that name other nodes."""
+"""Checks of a plan for the nodes whose `env` needs the addresses of other nodes."""
 
 from cluster_reconciler.decider.addresses import value_for
 from cluster_reconciler.decider.plan import BeginDelete, Dispatch, ExpandedShape, ReconcilePlan
@@ -10,7 +10,10 @@ from cluster_reconciler.messages.addresses import references_among
 def check_addresses(
     observed: ClusterState, desired: ExpandedShape, plan: ReconcilePlan, skipped: set[LogicalNodeId]
 ) -> tuple[set[LogicalNodeId], set[LogicalNodeId]]:
-    """Returns the nodes that must end and those that must wait because of a node that they name."""
+    """Check a plan's actions for the nodes that need other nodes' addresses.
+
+    Return the nodes that must be replaced, and those that must wait, because of such an address.
+    """
     naming = {n: node for n, node in observed.nodes.items() if node.record.desired.boot.env}
     naming = {n: node for n, node in naming.items() if n not in skipped}
     ending = {n for n, node in naming.items() if must_end(node, observed, desired)}
@@ -33,7 +36,8 @@ def check_addresses(
 
 
 def must_end(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
-    """Whether it has an old address, or is lost while a node that it names is down."""
+    """Return whether the node uses an old address, or is lost while a node that it needs
+    is down."""
     given = dict(node.addresses)
     return bool(given) and any(
         is_lost(node) if host is None else host != given[name]
@@ -53,7 +57,11 @@ def _must_wait(node: ManagedNode, observed: ClusterState, desired: ExpandedShape
 def _present(
     node: ManagedNode, observed: ClusterState, desired: ExpandedShape
 ) -> list[tuple[str, LogicalNodeId, str | None]]:
-    """Of a wanted attempt: each variable, the node that it names, and its host if it is ready."""
+    """Return (variable, referenced node, current address) for each `address:` value of a node.
+
+    The address is None unless the referenced node is ready.  The list is empty for an attempt that
+    is no longer wanted.
+    """
     spec = node.record.desired
     if node.intent is not ACTIVE or spec != desired.nodes.get(spec.logical_node_id):
         return []

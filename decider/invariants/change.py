@@ -66,7 +66,7 @@ def check_change(
 
 
 def _goes_on(old: ManagedNode, new: ManagedNode) -> bool:
-    """While one life runs with one spec, its node changes like any other."""
+    """Return whether the same life is running with the same spec before and after the change."""
     is_same = old.life == new.life and old.record.desired == new.record.desired
     return is_same and old.life is not None and old.life.runs
 
@@ -123,7 +123,7 @@ def _check_same_attempt(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNo
 
 
 def _check_begin_delete(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
-    """All else stays, so that the result of the pending operation is still taken in."""
+    """Check that `BeginDelete` changed only the expected fields, and kept a pending operation."""
     assert new.intent is NodeIntent.DELETING, f"{node_id}: deleting was undone"
     wait = old.retry.next_effect_at if old.retry.ambiguous_operation is not None else None
     expected = replace(
@@ -141,7 +141,7 @@ def _check_begin_delete(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNo
 
 
 def _check_mark_destroyed(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
-    """Nothing of the attempt may be left, known or of unknown outcome."""
+    """Check that a node was marked as destroyed only when nothing of its attempt could be left."""
     left = (old.record.lease, old.active_bootstrap, old.pending, old.retry.ambiguous_operation)
     assert left == (None, None, None, None), f"{node_id}: marked destroyed, but it held {left}"
     at = new.record.destroyed_at
@@ -156,7 +156,7 @@ def _check_mark_destroyed(node_id: LogicalNodeId, old: ManagedNode, new: Managed
 def _check_recorded(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, pending: PendingOperation
 ) -> None:
-    """A recorded operation must be the next one, and nothing else may change."""
+    """Check that a newly pending operation is the next in sequence, and changed nothing else."""
     assert old.pending is None, f"{node_id}: {pending.id} recorded, pending is {old.pending}"
     following = OperationId(old.attempt, old.next_operation_sequence)
     assert pending.id == following, f"{node_id}: {pending.id} is not the next operation {following}"
@@ -189,7 +189,7 @@ def _check_recorded(
 
 
 def _check_fold(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
-    """A result, a report or a passed deadline was taken in."""
+    """Check the change that a result, a report or a passed deadline has made to a node."""
     answered = old.pending if new.pending is None else None
     kept, found = _what_no_fold_changes(old), _what_no_fold_changes(new)
     assert found == kept, f"{node_id}: an observation changed fixed values: {found}, was {kept}"
@@ -247,7 +247,8 @@ def _check_lease(
 def _check_missing(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, kind: OperationKind | None
 ) -> None:
-    """A listing alone changes nothing else, and only a direct look settles what it said."""
+    """Check that marking a machine as missing changes nothing else,
+    and only a look-up undoes it."""
     if new.missing == old.missing:
         return
     if old.missing is None:
@@ -317,7 +318,7 @@ def _check_ready_move(
 def _check_ambiguity(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, answered: PendingOperation | None
 ) -> None:
-    """Only a later create or start, or the destroy of the machine, settles an unknown outcome."""
+    """Check that only the result of a create, start or destroy settles an unknown outcome."""
     was, now = old.retry.ambiguous_operation, new.retry.ambiguous_operation
     if now == was:
         return
@@ -343,7 +344,7 @@ def _check_first_failure(node_id: LogicalNodeId, old: ManagedNode, new: ManagedN
 def _check_counts(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, answered: PendingOperation | None
 ) -> None:
-    """A failure counts once, and only becoming ready resets the count."""
+    """Check that each failure is counted once, and that only becoming ready resets the count."""
     was, now = old.retry.consecutive_failures, new.retry.consecutive_failures
     becomes_ready = new.record.ready and not old.record.ready
     if is_live(old) and new.record.failed_at is not None:
@@ -372,7 +373,7 @@ def _check_counts(
 def _check_repair(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, kind: OperationKind | None
 ) -> None:
-    """A repair ends when the node is ready or something of it fails, and after a long destroy."""
+    """Check that a repair ends only with readiness, a failure, or a destroy that takes long."""
     if new.under_repair == old.under_repair:
         return
     assert old.under_repair, f"{node_id}: an observation has begun its repair"
@@ -384,8 +385,7 @@ def _check_repair(
 def _check_no_spin(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, answered: PendingOperation
 ) -> None:
-    """After a result that changes nothing there must be a wait, or the driver would ask the same
-    again without a pause."""
+    """Check that a result that changes nothing is followed by a wait, to prevent a busy loop."""
     looks = answered.kind is OperationKind.LOOKUP_ENDPOINT
     strives = is_live(old) and (looks or not old.record.ready)
     cancels = answered.kind is OperationKind.CANCEL_BOOTSTRAP
@@ -404,7 +404,7 @@ def _what_is_sought(node: ManagedNode) -> tuple[object, ...]:
 
 
 def _differing(expected: Struct, found: Struct) -> str:
-    """The fields that differ, with what was found."""
+    """Return the names and values of the fields in which `found` differs from `expected`."""
     return ", ".join(
         f"{name} {getattr(found, name)}"
         for name in expected.__struct_fields__

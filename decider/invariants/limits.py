@@ -29,12 +29,15 @@ _ACQUIRING = frozenset(
 _HAND_OVER = OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED
 
 Gate = tuple[ProviderKind, bool] | tuple[NodeGroupId, None]
-"""What a limit applies to: a provider, and whether the operation releases; or a group's repairs."""
+"""The key of a limit: (provider, whether it is for cleanup calls), or (group, None) for repairs."""
 
 
 def check_limits(observed: ClusterState, desired: ExpandedShape, plan: ReconcilePlan) -> None:
-    """No more operations than the limit, no node that waits although a slot is free, and the
-    nodes with the fewest failures and operations first."""
+    """Check that the plan obeys the concurrency limits, and holds back no node while a slot is
+    free.
+
+    The nodes with the fewest failures and operations must go first.
+    """
     out = Counter[Gate]()
     for node in observed.nodes.values():
         if node.pending is not None and node.pending.kind is not _HAND_OVER:
@@ -95,7 +98,7 @@ def _turn(node: ManagedNode) -> tuple[int, int, LogicalNodeId]:
 
 
 def awaits_repair(node: ManagedNode, spec: LogicalNodeSpec | None) -> bool:
-    """Whether the node was ready and is lost, and nothing else is to be changed about it."""
+    """Return whether the node was ready and is lost, and should be replaced with the same spec."""
     lost = node.record.failed_at is not None and node.ready_at is not None and not node.exited
     if (lifecycle := node.record.desired.boot.lifecycle) is not None:
         lost = lost and lifecycle.restart == "always" and not lifecycle.together
@@ -103,19 +106,19 @@ def awaits_repair(node: ManagedNode, spec: LogicalNodeSpec | None) -> bool:
 
 
 def only_looks(command: NodeManagerCommand) -> bool:
-    """Whether the command looks for what may exist, and makes nothing."""
+    """Return whether the command only searches for an existing machine or session."""
     return isinstance(command, CreateLease | StartBootstrap) and command.adopt_only
 
 
 def check_bill(node_id: LogicalNodeId, node: ManagedNode) -> None:
-    """A bill needs a machine that exists or may exist."""
+    """Check that the node has a bill only if its machine exists or may exist."""
     creates = node.pending is not None and node.pending.kind is OperationKind.CREATE_LEASE
     may_exist = node.record.lease or node.retry.ambiguous_operation or creates
     assert node.bill is None or may_exist, f"{node_id}: has no machine, but {node.bill}"
 
 
 def check_account(state: ClusterState) -> None:
-    """The sums must be those of the bills."""
+    """Check that the account's totals equal the sums of the nodes' bills."""
     bills = [(node.record.group_id, node.bill) for node in state.nodes.values() if node.bill]
     account = state.account
     found = account.prices, account.rate, {name: s.machines for name, s in account.groups.items()}
@@ -127,7 +130,7 @@ def check_account(state: ClusterState) -> None:
 def check_per_hour(
     observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
 ) -> set[LogicalNodeId]:
-    """Returns the nodes whose turn the budget decides."""
+    """Check that the plan stays within `per_hour`, and return the nodes subject to that limit."""
     budget, nodes, doubt = desired.shape.budget, observed.nodes, observed.account.doubt
     if budget is None or (budget.per_hour is None and not doubt):
         return set()
@@ -146,6 +149,6 @@ def check_per_hour(
 
 
 def would_buy(node: ManagedNode, now: datetime) -> bool:
-    """Whether its next create would rent at its quote."""
+    """Return whether the node's next create would rent a new machine at the quoted price."""
     is_new = node.bill is None and node.retry.ambiguous_operation is None and is_live(node)
     return is_new and node.quote is not None and now < node.quote.until

@@ -10,7 +10,7 @@
 - `parallel`, `after` and `max_unavailable` hold.
 - No member of a gang holds a machine in vain for longer than `gather_timeout`.
 - A member that was released gives its machine back at once, and asks for no other.
-- A place in a queue is not given up, nor the user's own machine on which the command has run.
+- A position in a queue is not given up, nor the user's own machine on which the command has run.
 """
 
 from collections import ChainMap, Counter
@@ -62,7 +62,7 @@ _ANEW = frozenset({SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE})
 
 
 def nodes_with_lives(observed: ClusterState, desired: ExpandedShape) -> set[LogicalNodeId]:
-    """All nodes of the groups that have a lifecycle, or a node from when they had one."""
+    """Return all nodes of the groups that have a lifecycle, in the shape or in an existing node."""
     groups = {n.record.group_id for n in observed.nodes.values() if n.life} | set(desired.lives)
     if not groups:
         return set()
@@ -71,7 +71,7 @@ def nodes_with_lives(observed: ClusterState, desired: ExpandedShape) -> set[Logi
 
 
 def check_life(node_id: LogicalNodeId, node: ManagedNode) -> None:
-    """Check one node."""
+    """Check that the node's life is consistent with its spec, session and stage."""
     life, record = node.life, node.record
     has_lifecycle = record.desired.boot.lifecycle is not None
     assert (life is not None) == has_lifecycle, f"{node_id}: life {life}, spec {record.desired}"
@@ -86,7 +86,7 @@ def check_life(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def check_life_change(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
-    """Check a step within one attempt."""
+    """Check that a change of the node's life within one attempt is allowed."""
     was, now = old.life, new.life
     assert was is not None, f"{node_id}: got lives within its attempt"
     assert now is not None, f"{node_id}: lost its lives within its attempt"
@@ -122,7 +122,7 @@ def check_life_change(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode
 
 
 def check_put_back(node_id: LogicalNodeId, was: Life | None, now: Life | None) -> None:
-    """Check the step from one attempt to the next."""
+    """Check that a new attempt resumes from the saved checkpoints, never from incomplete ones."""
     if was is not None and now is not None and was.saved_to and not was.has_succeeded:
         assert now.resumes == was.saved_to, f"{node_id}: gets {now.resumes!r}, not {was.saved_to}"
     if was is not None and now is not None and was.is_torn:
@@ -132,7 +132,7 @@ def check_put_back(node_id: LogicalNodeId, was: Life | None, now: Life | None) -
 def check_lives(
     observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
 ) -> None:
-    """Check a plan's actions for `nodes_with_lives`."""
+    """Check a plan's actions for the nodes of groups that have a lifecycle."""
     groups: dict[NodeGroupId, list[ManagedNode]] = {name: [] for name in desired.lives}
     for each in observed.nodes.values():
         groups.setdefault(each.record.group_id, []).append(each)
@@ -271,7 +271,7 @@ def _check_rolling_update(
 
 
 def why_unsettled(node_id: LogicalNodeId, node: ManagedNode | None, desired: ExpandedShape) -> str:
-    """Why a cluster with this node cannot be converged; empty if it may be."""
+    """Return why this node keeps the cluster from being converged, or "" if it does not."""
     if node is None or node.record.stage is DESTROYED:
         return ""
     life, record = node.life, node.record

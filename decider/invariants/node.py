@@ -29,7 +29,7 @@ from cluster_reconciler.messages import (
 )
 
 CREATING = frozenset({OperationKind.CREATE_LEASE, OperationKind.START_BOOTSTRAP})
-"""Only these make something, so only their outcome can be unknown."""
+"""The operations that create a machine or session.  Only their outcome can be unknown."""
 RELEASING = frozenset(OperationKind) - {
     *CREATING,
     OperationKind.LOOKUP_ENDPOINT,
@@ -98,7 +98,7 @@ _STAGE_OF_CLEANUP_NEEDS: dict[NodeStage, tuple[str, Fits]] = {
 
 
 def check_node(node_id: LogicalNodeId, node: ManagedNode, next_attempt_id: NodeAttemptId) -> None:
-    """Check one node."""
+    """Check that the fields of one node are consistent with each other."""
     _check_identity(node_id, node, next_attempt_id)
     _check_operations(node_id, node)
     _check_ambiguity(node_id, node)
@@ -285,8 +285,10 @@ def _check_stage(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def _stages_by_facts(node: ManagedNode) -> tuple[NodeStage, ...]:
-    """The stages that fit the facts of a live attempt.  It passes HANDED_OFF and DORMANT in one
-    step."""
+    """Return the stages at which a live attempt can be, given its lease, endpoint and session.
+
+    An attempt passes HANDED_OFF and reaches DORMANT in one step.
+    """
     record = node.record
     if record.lease is None:
         return (NodeStage.NEW, NodeStage.LEASE_REQUESTED)
@@ -309,7 +311,7 @@ def _check_progress(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def _waits_by_facts(node: ManagedNode) -> tuple[ProgressWait | None, ...]:
-    """The waits that fit the facts of a live attempt."""
+    """Return what a live attempt can be waiting for, given its lease, endpoint and session."""
     record = node.record
     if record.lease is None or record.ready:
         return (None,)
@@ -335,7 +337,7 @@ def _check_destroyed(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def facts_of(node: ManagedNode) -> str:
-    """The node's facts, for a message."""
+    """Describe the node's state for the message of a failed assertion."""
     record = node.record
     return (
         f"found {node.intent}, stage {record.stage}, lease {record.lease is not None}, "

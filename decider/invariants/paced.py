@@ -14,7 +14,8 @@ from cluster_reconciler.messages.shape import EVICTED
 
 
 class Paced:
-    """Sorts these nodes by the rule that holds for them."""
+    """Classifies the nodes of rolling updates and restarts,
+    and checks a plan's actions for them."""
 
     def __init__(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> None:
         self._observed, self._desired = observed, desired
@@ -22,7 +23,7 @@ class Paced:
         self.trials: list[tuple[datetime, LogicalNodeId]] = []
         self._spared: set[LogicalNodeId] = set()
         self._queued: set[LogicalNodeId] = set()
-        """The spared nodes that wait for nothing but their turn."""
+        """The outdated nodes that still run, and wait only for their turn to be replaced."""
         self._down = set(desired.paced)
         for node_id in desired.paced.keys() & observed.nodes.keys():
             self._sort(node_id, now)
@@ -54,12 +55,15 @@ class Paced:
             self._down.remove(node_id)
 
     def exempt_from_addresses(self) -> set[LogicalNodeId]:
-        """The outdated nodes, except those that stay and have no addresses yet."""
+        """Return the outdated nodes that `check_addresses` must skip.
+
+        Those that keep running and have no addresses yet are still checked.
+        """
         nodes = self._observed.nodes
         return self.outdated - {n for n in self._spared - self._queued if not nodes[n].addresses}
 
     def check(self, plan: ReconcilePlan) -> None:
-        """As many running nodes are taken down as each group allows, and the others wait."""
+        """Check that the plan takes down exactly as many running nodes as each group allows."""
         groups = self._desired.paced
         going = {action.node for action in plan.actions if isinstance(action, BeginDelete)}
         for group in sorted({groups[node_id] for node_id in self._queued}):
@@ -78,8 +82,11 @@ class Paced:
     def for_the_table(
         self, plan: ReconcilePlan
     ) -> tuple[ClusterState, ExpandedShape, ReconcilePlan]:
-        """The same as the other checks must see it: a node that stays is wanted as it is, one that
-        goes is not wanted, and the successor of an outdated one has no backoff."""
+        """Return the state, shape and plan, adjusted for checks that know no rolling updates.
+
+        A node that stays appears as wanted with its old spec, a node that goes appears as unwanted,
+        and the successor of an outdated node has no backoff.
+        """
         nodes, specs = dict(self._observed.nodes), dict(self._desired.nodes)
         staying = self._spared - self._queued.difference(plan.held_back)
         for node_id in self.outdated:

@@ -109,7 +109,9 @@ def check_actions(
 
 
 def _asks_provider(node_id: LogicalNodeId, observed: ClusterState) -> bool:
-    """Whether a node that is held back waits for something other than `parallel` or its turn."""
+    """Return whether a node that is held back waits for something other than `parallel` or its
+    turn.
+    """
     node = observed.nodes.get(node_id)
     if node is None or _is_destroyed(node):
         return False
@@ -117,7 +119,7 @@ def _asks_provider(node_id: LogicalNodeId, observed: ClusterState) -> bool:
 
 
 def _check_one_action_each(plan: ReconcilePlan) -> None:
-    """At most one action per node, in order of ids."""
+    """Check that the plan has at most one action per node, in order of node ids."""
     ids = [action.node for action in plan.actions]
     assert ids == sorted(set(ids)), f"actions are not one for each node, in order: {ids}"
     held = list(plan.held_back)
@@ -164,7 +166,7 @@ def _check_action(
 
 
 def _check_latest_spec(action: Insert | Restart, spec: LogicalNodeSpec | None) -> None:
-    """A new attempt must have the latest desired spec."""
+    """Check that a new attempt gets the latest desired spec."""
     name = f"{action.node}: {type(action).__name__}"
     assert action.desired == spec, f"{name} with an older spec {action.desired}"
 
@@ -194,12 +196,12 @@ def _check_dispatch(
 def _check_cleanup_order(
     node: ManagedNode, command: NodeManagerCommand, now: datetime, found: str
 ) -> None:
-    """A session must end before its machine."""
+    """Check that the command is the next step of the cleanup: a session ends before its machine."""
     assert _is_next_while_deleting(node, command, now), f"{found} while deleting; {facts_of(node)}"
 
 
 def _is_next_while_active(node: ManagedNode, command: NodeManagerCommand) -> bool:
-    """Whether this is the next effect of an active node."""
+    """Return whether the command is the correct next step for an active node."""
     record = node.record
     if only_looks(command):
         return False
@@ -218,14 +220,17 @@ def _is_next_while_active(node: ManagedNode, command: NodeManagerCommand) -> boo
 
 
 def _is_sought(node: ManagedNode) -> bool:
-    """Whether a listing lacks the machine of a node that would otherwise only wait."""
+    """Return whether a ready or joining node's machine is missing, and must be looked up."""
     waits = node.active_bootstrap is not None and node.record.swactor is None
     return node.missing is not None and (node.record.ready or waits)
 
 
 def _is_next_while_deleting(node: ManagedNode, command: NodeManagerCommand, now: datetime) -> bool:
-    """Whether this is the next effect of a cleanup.  First what an unknown outcome may have made is
-    looked for, then the session ends, then the lease; a cancel that fails too long is skipped."""
+    """Return whether the command is the correct next step for a node that is being deleted.
+
+    Cleanup first searches for anything that an operation of unknown outcome has made, then ends the
+    session, then the lease.  A cancel that keeps failing is skipped.
+    """
     record, unsure = node.record, node.retry.ambiguous_operation is not None
     if record.lease is None:
         return isinstance(command, CreateLease) and command.adopt_only and unsure
@@ -238,7 +243,7 @@ def _is_next_while_deleting(node: ManagedNode, command: NodeManagerCommand, now:
 
 
 def _commands(node: ManagedNode) -> list[NodeManagerCommand]:
-    """Every command that can be made from the facts of the node."""
+    """Return every provider command that can be built from the node's current state."""
     record, session = node.record, node.active_bootstrap
     looks = node.intent is NodeIntent.DELETING
     filled: list[NodeManagerCommand] = [CreateLease(record.desired, looks)]
@@ -267,7 +272,7 @@ def _check_nobody_is_forgotten(
     plan: ReconcilePlan,
     waiting: set[LogicalNodeId],
 ) -> None:
-    """Every node without an action must have something to wait for, as those `waiting` have."""
+    """Check that every node without an action has a reason to wait.  Skip those in `waiting`."""
     acting, held = {action.node for action in plan.actions}, set(plan.held_back)
     starved = []
     for node_id in sorted(desired.nodes.keys() - observed.nodes.keys() - acting - waiting):
@@ -340,7 +345,8 @@ def _check_allocated(observed: ClusterState, plan: ReconcilePlan) -> None:
 
 
 def _must_go(node: ManagedNode, spec: LogicalNodeSpec | None) -> bool:
-    """Whether an active attempt must be deleted: not desired, with another spec, or failed."""
+    """Return whether an active attempt must be deleted: not desired, with another spec,
+    or failed."""
     failed = node.record.failed_at is not None
     return node.intent is NodeIntent.ACTIVE and (node.record.desired != spec or failed)
 
@@ -350,7 +356,7 @@ def _is_destroyed(node: ManagedNode) -> bool:
 
 
 def _is_cleaned_up(node: ManagedNode) -> bool:
-    """Whether the cleanup is complete but the node is not yet marked as destroyed."""
+    """Return whether the cleanup is complete but the node is not yet marked as destroyed."""
     left = (node.record.lease, node.active_bootstrap, node.retry.ambiguous_operation)
     deleting = node.intent is NodeIntent.DELETING and not _is_destroyed(node)
     return deleting and left == (None, None, None)
@@ -371,8 +377,10 @@ def _check_requeue(
     trials: list[tuple[datetime, LogicalNodeId]],
     lives: set[LogicalNodeId],
 ) -> None:
-    """`requeue_at` must be the earliest deadline of all nodes.  It may have passed already: the
-    driver takes in waiting results first, and lets an operation time out after them."""
+    """Check that the plan's `requeue_at` is the earliest deadline of all nodes.
+
+    It may have passed already, because the driver handles waiting results before timeouts.
+    """
     waits = [
         (deadline, node_id)
         for node_id, node in observed.nodes.items()
@@ -391,7 +399,7 @@ def _check_requeue(
 
 
 def _waits(node: ManagedNode, spec: LogicalNodeSpec | None, now: datetime) -> Iterator[datetime]:
-    """The deadlines at which the node may need another step."""
+    """Yield the deadlines at which the node may need another step."""
     if _must_go(node, spec):
         if awaits_repair(node, spec) and node.pending is not None:
             yield node.pending.deadline
@@ -411,7 +419,10 @@ def _waits(node: ManagedNode, spec: LogicalNodeSpec | None, now: datetime) -> It
 def _check_stop_order(
     observed: ClusterState, now: datetime, plan: ReconcilePlan
 ) -> tuple[set[LogicalNodeId], list[tuple[datetime, LogicalNodeId]]]:
-    """Returns the nodes whose stop must wait, and the moments at which such waits end."""
+    """Check that no node stops before the nodes that use its address.
+
+    Return the nodes whose stop must wait, and the times at which those waits end.
+    """
     nodes = observed.nodes
     ends = [(at, n) for n, node in nodes.items() if (at := awaited_until(node, observed, now))]
     named = {name for _, node_id in ends for name in others_named(nodes[node_id])}
@@ -433,7 +444,7 @@ def _check_stop_order(
 
 
 def _can_end(observed: ClusterState, left: set[Unit]) -> bool:
-    """Whether these units can stop one after another."""
+    """Return whether these nodes and gangs can stop in some order, with no circular wait."""
     nodes = observed.nodes
     members = [node for node in nodes.values() if unit_of(node) in left]
     pairs = {

@@ -1,8 +1,8 @@
 """Checks for groups with `reuse`.
 
 - A machine has at most one task, and a task rents none.
-- A task gets its place only on a machine that is set up for it, and on which nothing runs.
-- While a task has its place, nothing is done to the machine, unless the place is spoiled.
+- A task is assigned only to a machine that is set up for it, and on which nothing runs.
+- While a task is assigned to a machine, nothing is done to that machine, unless it is spoiled.
 - A pool's node runs only its setup.
 """
 
@@ -15,7 +15,7 @@ from cluster_reconciler.messages.pools import is_pool, is_pooled
 
 
 def check_places(observed: ClusterState, plan: ReconcilePlan) -> None:
-    """Check the places that tasks have, and those that a plan gives them."""
+    """Check the current and planned assignments of tasks to the machines of their pools."""
     nodes = observed.nodes
     held = {name: place for name, node in nodes.items() if (place := place_of(node))}
     in_use = {place.attempt: name for name, place in held.items() if not place.spoiled}

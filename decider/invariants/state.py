@@ -30,7 +30,7 @@ from cluster_reconciler.messages import (
 
 
 def check_state(state: ClusterState) -> None:
-    """Check a state."""
+    """Check every node of the state, the uniqueness of attempt ids, and the cost totals."""
     owners: dict[NodeAttemptId, LogicalNodeId] = {}
     for node_id, node in state.nodes.items():
         check_node(node_id, node, state.next_attempt_id)
@@ -66,17 +66,17 @@ def check_plan(
 
 
 def _check_inputs_kept(same: bool) -> None:
-    """A decision must not change the state."""
+    """Fail if `reconcile` has modified its input."""
     assert same, "reconcile has changed its input"
 
 
 def _check_same_plan(plan: ReconcilePlan, again: ReconcilePlan) -> None:
-    """The same input must give the same plan."""
+    """Check that two plans made from the same input are equal."""
     assert again == plan, f"the same input gave two plans: {plan} and {again}"
 
 
 def check_owner(observed: ClusterState, put: Mapping[LogicalNodeId, ManagedNode]) -> None:
-    """Only the driver may write to the state: `put` is what it has written."""
+    """Check that only the driver has changed nodes.  `put` holds the values that it has written."""
     for node_id in {**observed.nodes, **put}:
         found, own = observed.nodes.get(node_id), put.get(node_id)
         assert found is own, (
@@ -87,8 +87,7 @@ def check_owner(observed: ClusterState, put: Mapping[LogicalNodeId, ManagedNode]
 def check_correlation(
     node_id: LogicalNodeId, node: ManagedNode, attempt: NodeAttemptId, observation: NodeObservation
 ) -> None:
-    """An observation must be of the node's current attempt, and a result of its pending
-    operation."""
+    """Check that an observation is for the node's current attempt and pending operation."""
     assert attempt == node.attempt, (
         f"{node_id}: news of attempt {attempt} folded into attempt {node.attempt}"
     )
@@ -99,7 +98,7 @@ def check_correlation(
 
 
 def check_dispatch(observed: ClusterState, effect: PlannedEffect) -> None:
-    """An effect must be recorded as pending before it is submitted."""
+    """Check that an effect was recorded as pending before it is submitted."""
     node = observed.nodes.get(effect.node)
     assert node is not None, f"{effect.node}: {effect.operation} for a node that does not exist"
     pending = node.pending
@@ -119,7 +118,7 @@ def check_dispatch(observed: ClusterState, effect: PlannedEffect) -> None:
 
 
 def check_converged(observed: ClusterState, desired: ExpandedShape) -> None:
-    """`is_converged` must be true exactly when nothing is left to do."""
+    """Check that `is_converged` is true exactly when nothing is left to do."""
     left = _left_to_do(observed, desired)
     if is_converged(observed, desired):
         assert left is None, f"is_converged is true, but {left}"
@@ -128,7 +127,7 @@ def check_converged(observed: ClusterState, desired: ExpandedShape) -> None:
 
 
 def _left_to_do(observed: ClusterState, desired: ExpandedShape) -> str | None:
-    """The first difference between the state and the desired one, if any."""
+    """Return the first difference between the state and the desired one, if any."""
     lives = nodes_with_lives(observed, desired)
     for node_id in sorted(lives):
         if why := why_unsettled(node_id, observed.nodes.get(node_id), desired):

@@ -28,24 +28,27 @@ ASKS = Gathering()
 
 
 def limit_of(group: RunNodeGroupSpec) -> timedelta:
-    """Its `gather_timeout`."""
+    """Return the group's `gather_timeout`, or the default if it sets none."""
     return group.gather_timeout or GATHER_TIMEOUT
 
 
 def has_given_up(gathering: Gathering) -> bool:
-    """Whether the gang has paid in vain so often that it rents nothing until somebody acts."""
+    """Return whether the gang has stopped renting, after too many paid rounds without a full set.
+
+    It rents again only when the user changes or restarts it.
+    """
     is_paid = bool(gathering.released) and gathering.pause is None
     return is_paid and gathering.rounds >= RENTALS_MAX
 
 
 def ends_at(gathering: Gathering, group: RunNodeGroupSpec) -> datetime | None:
-    """When the gang gives its machines back, or else asks again."""
+    """Return when an incomplete gang releases its machines or, if it has, requests them again."""
     wait = gathering.pause if gathering.released else limit_of(group)
     return None if gathering.since is None or wait is None else later(gathering.since, wait)
 
 
 def next_moment(gathering: Gathering, group: RunNodeGroupSpec) -> datetime | None:
-    """When `advance` must be asked again if no member changes."""
+    """Return the next deadline in a gang's wait for machines, at which `advance` must run."""
     if gathering.since is None or gathering.released or gathering.is_overlong:
         return ends_at(gathering, group)
     return later(gathering.since, _normal_start(group))
@@ -56,7 +59,11 @@ def _normal_start(group: RunNodeGroupSpec) -> timedelta:
 
 
 def taken_over(gathering: Gathering, group: RunNodeGroupSpec, now: datetime) -> Gathering:
-    """The clock has run on, but the gang gets a moment for machines that have come meanwhile."""
+    """Adjust an incomplete gang's timer after a takeover.
+
+    The time without a reconciler counts, but the gang gets a short grace period to find machines
+    that have arrived meanwhile.
+    """
     if gathering.since is None:
         return gathering
     since = min(gathering.since, now)
@@ -68,7 +75,7 @@ def taken_over(gathering: Gathering, group: RunNodeGroupSpec, now: datetime) -> 
 def advance(
     old: Gathering, name: NodeGroupId, groups: Groups, desired: ExpandedShape, now: datetime
 ) -> Gathering:
-    """The gang's state now.  `groups` must be up to date."""
+    """Return the new state of a gang's wait for machines.  `groups` must be up to date."""
     group = desired.lives.get(name)
     if group is None or groups.step(name, desired) is not GangStep.GATHER:
         return ASKS
@@ -109,7 +116,7 @@ def _released(
 def _paused(
     old: Gathering, group: RunNodeGroupSpec, groups: Groups, now: datetime
 ) -> Gathering | None:
-    """None: the released members ask again."""
+    """Update a gang that has released its machines, or return None if its pause is over."""
     name = group.group_id
     if groups.count(name, Condition.HOLDS):
         arrived = members_with(Condition.HOLDS, name, groups) - old.released
@@ -123,10 +130,10 @@ def _paused(
 
 
 def _is_news(gathering: Gathering, now: datetime) -> bool:
-    """Whether a member that gets its machine now shows that there is room.
+    """Return whether a member that gets a machine during the gang's pause proves free capacity.
 
-    Early in the pause it has probably got one of the gang's own.  If it kept that, two gangs could
-    pass their machines around among their own members for ever.
+    Early in the pause it has probably got one that the gang has just released.  If it kept that,
+    two gangs could pass their machines around among their own members for ever.
     """
     if gathering.pause is None:
         return True
@@ -136,14 +143,18 @@ def _is_news(gathering: Gathering, now: datetime) -> bool:
 def members_with(
     condition: Condition, name: NodeGroupId, groups: Groups
 ) -> frozenset[LogicalNodeId]:
-    """It looks at every member."""
+    """Return the nodes of the group that have this condition.  This scans the whole group."""
     return frozenset(node for node, has in groups.members[name].items() if condition in has)
 
 
 def after_change(
     gatherings: dict[NodeGroupId, Gathering], old: ClusterShape, new: ClusterShape
 ) -> dict[NodeGroupId, Gathering]:
-    """A gang that is changed or restarted asks at once.  Its clock runs on: it still holds."""
+    """Return the gangs' waits for machines, adjusted to a new shape.
+
+    A changed or restarted gang ends its pause at once.  If it still holds machines, its timer keeps
+    running.
+    """
     before, after = ({g.group_id: g for g in shape.groups} for shape in (old, new))
     ordered = {group_of(node) for node, _ in _restarts(new) - _restarts(old)}
     return {

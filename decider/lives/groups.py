@@ -1,5 +1,4 @@
-"""What a node's decision needs to know of its group: whether its gang is whole, and whether the
-jobs before it have succeeded.
+"""Summarises each group's state, such as whether a gang is complete or a job has succeeded.
 
 Each node has a `Condition`, and each group counts the conditions of its nodes.  So one event costs
 the same in a group of any size.  Both planners use this class: one fills a new one in each pass,
@@ -37,68 +36,71 @@ from cluster_reconciler.messages.spec_changes import SpecChange, change_between,
 
 
 class Condition(Enum):
-    """One thing that may be true of a node."""
+    """A property of a node that is counted for each group, such as having a machine."""
 
-    __hash__ = object.__hash__  # That of `Enum` is written in Python, and each event needs dozens.
+    __hash__ = object.__hash__  # `Enum.__hash__` is slow, and each event needs dozens of hashes.
 
     EXISTS = auto()
     WANTED = auto()
     NEEDS_MACHINE = auto()
     HAS_SLOT = auto()
-    """It counts against `parallel`."""
+    """The node counts against its group's `parallel`."""
     HAS_MACHINE = auto()
-    """Or may have one."""
+    """The node has a machine, or may have one."""
     AT_WORK = auto()
-    """It has a machine, and is a wanted job or a task whose row was removed."""
+    """The node has a machine, and is a wanted job or a task whose `matrix` row was removed."""
     UNSETTLED = auto()
-    """It keeps the cluster from being converged."""
+    """The node keeps the cluster from being converged."""
     OUTDATED = auto()
     BUSY = auto()
-    """A command or a setup may run."""
+    """The node's command or setup may be running."""
     IN_STEP = auto()
-    """Its command runs, has succeeded, or has a result that waits on a stopped machine."""
+    """The gang member's command runs, has succeeded, or has left a result on a stopped machine."""
     DONE = auto()
-    """Its command has succeeded, and nothing of it runs."""
+    """The gang member's command has succeeded, and none of its processes is left."""
     MAY_BE_DONE = auto()
-    """Its command has succeeded, or has not been stopped yet."""
+    """The gang member's command has succeeded, or may have because it is not stopped yet."""
     PREPARED = auto()
-    """Its command could start now."""
+    """The node's machine is set up and idle, so its command could start now."""
     EXHAUSTED = auto()
-    """It has used up its tries."""
+    """The gang member has used up its tries."""
     OVERDRAWN = auto()
-    """Even if one is excused."""
+    """The gang member has used up its tries, even if one is not counted because of a preemption."""
     HAS_PROGRESS = auto()
     WAS_PREEMPTED = auto()
     OWES_CHECKPOINTS = auto()
-    """Its gang shares them, and its machine may have newer ones than are known here."""
+    """The node's gang shares checkpoints, and its machine may have some that are not fetched yet.
+    """
     CONCLUDED = auto()
     SUCCEEDED = auto()
-    """This and FAILED also say that its machine is gone."""
+    """The job has succeeded, and its machine is gone."""
     FAILED = auto()
+    """The job has failed, and its machine is gone."""
     LEFT_OUT = auto()
-    """It has FAILED and is stopped, so later steps go on without it."""
+    """The job has failed and the user has stopped it, so later steps go on without it."""
     HOLDS = auto()
-    """This and the following are for members of a gang.  It has a machine that it can give back."""
+    """The gang member has a machine that it can give back."""
     KEEPS = auto()
-    """Its command has run on one of the user's own machines, whose files may be the only copy."""
+    """The gang member has run on the user's own machine, which may have the only copy of files."""
     LACKS = auto()
-    """It has no machine that could serve it, or is queued for one."""
+    """The gang member has no usable machine, or is queued for one."""
     MAY_HOLD = auto()
-    """None of these three is known yet."""
+    """It is not yet known whether the gang member has a usable machine."""
     LEAVES = auto()
-    """It LACKS, and its old machine is not gone yet."""
+    """The gang member has no usable machine, and its old machine is not gone yet."""
     PAYS = auto()
-    """It HOLDS, and that costs money."""
+    """The gang member holds a machine that costs money."""
     HAS_FILES = auto()
-    """It HOLDS, and its command has run there."""
+    """The gang member holds a machine on which its command has run."""
     POOLED = auto()
-    """A task with `reuse` that has a place, or may get one."""
+    """The node is a task with `reuse` that has a machine of its pool, or may get one."""
     WARM = auto()
-    """This and the following are for the nodes of a pool.  Its machine is set up."""
+    """The node belongs to a pool, and its machine is set up."""
     GOES = auto()
-    """Its machine takes no further task."""
+    """The node belongs to a pool, and its machine takes no further task."""
     UNACCOUNTED = auto()
-    """Its machine has done more than the stored state knows, so a task may run there."""
+    """The pool machine has done more than the stored state knows, so a task may be running on it.
+    """
 
 
 class GangStep(Enum):
@@ -110,8 +112,10 @@ class GangStep(Enum):
     """Members stop, and get their machines ready."""
     START = auto()
     STOP = auto()
-    """Members stop, and nothing begins: no try is left, or a stop may yet show that all have
-    succeeded."""
+    """The members stop, and none starts again for now.
+
+    Either no try is left, or the stops may yet show that all members have succeeded.
+    """
     FAIL = auto()
     SUCCEED = auto()
     REST = auto()
@@ -119,7 +123,8 @@ class GangStep(Enum):
 
 
 def is_outdated(node: ManagedNode, spec: LogicalNodeSpec, desired: ExpandedShape) -> bool:
-    """Whether the command must start anew with all its tries, whatever its result was."""
+    """Return whether a change or a requested restart makes the node run again with all
+    its tries."""
     if node.life is not None and node.life.is_overtaken:
         return True
     change = change_between(node.record.desired, spec)
@@ -132,25 +137,28 @@ def is_outdated(node: ManagedNode, spec: LogicalNodeSpec, desired: ExpandedShape
 
 
 def _success_holds(node: ManagedNode, spec: LogicalNodeSpec) -> bool:
-    """More time or memory for the rest of a sweep is no reason to repeat this job."""
+    """Return whether the job has succeeded, and the new spec changes only its resources.
+
+    More time or memory for the rest of a sweep is no reason to repeat the job.
+    """
     has_succeeded = node.life is not None and node.life.outcome is JobResult.SUCCEEDED
     return has_succeeded and is_same_work(node.record.desired, spec)
 
 
 def needs_setup(node: ManagedNode, life: Life) -> bool:
-    """Whether the next life on this machine is the setup."""
+    """Return whether the next life on this machine is the setup."""
     is_due = lifecycle_of(node).setup not in {"", life.set_up}
     return is_due and not (is_pooled(node.record.desired) or starts_alone(node))
 
 
 def must_move(node: ManagedNode, life: Life) -> bool:
-    """Whether the next life needs another machine."""
+    """Return whether the next life needs another machine."""
     is_used = life.has_run or (life.is_setup and not life.set_up)
     return is_used and lifecycle_of(node).restart_on == "new-machine"
 
 
 def must_leave(node: ManagedNode, life: Life, desired: ExpandedShape) -> bool:
-    """Whether the node gives up its machine at once, whatever its group does."""
+    """Return whether the node gives up its machine at once, whatever its group does."""
     is_used_up = life.end is not None and life.end.is_last
     is_unwanted = life.is_misplaced or life.leaves or life.is_overtaken
     is_unwanted = is_unwanted or (life.has_run and is_pool(node.record.desired))  # UNACCOUNTED
@@ -158,25 +166,26 @@ def must_leave(node: ManagedNode, life: Life, desired: ExpandedShape) -> bool:
 
 
 def is_borrowed(node: ManagedNode) -> bool:
-    """Whether its machine is rented or comes from a scheduler, and is not the user's own."""
+    """Return whether the node's machine is rented or comes from a scheduler."""
     told = node.record.lease.metadata if node.record.lease else None
     return node.bill is not None or (told is not None and (told.is_rented or told.is_free))
 
 
 def is_exhausted(node: ManagedNode, life: Life) -> bool:
-    """Whether a job has no try left."""
+    """Return whether a job has no try left."""
     lifecycle = lifecycle_of(node)
     tries = life.tries - is_excused(node, life)
     return lifecycle.is_job and tries >= lifecycle.tries and not life.has_succeeded
 
 
 def is_excused(node: ManagedNode, life: Life) -> bool:
-    """Whether its latest try does not count.  Each such try needs a new copy of its own."""
+    """Return whether the latest try is free, because it saved checkpoints and was then
+    preempted."""
     return life.has_progress and life.may_be_excused and lifecycle_of(node).restart != "never"
 
 
 class Groups:
-    """The conditions of all nodes that have lives."""
+    """Tracks the conditions of all nodes that have a lifecycle, and counts them by group."""
 
     def __init__(self) -> None:
         self.members: defaultdict[NodeGroupId, dict[LogicalNodeId, frozenset[Condition]]] = (
@@ -186,18 +195,21 @@ class Groups:
         self._group: dict[LogicalNodeId, NodeGroupId] = {}
         self._desired: ExpandedShape | None = None
         self._seen: dict[LogicalNodeId, ManagedNode] = {}
-        """The values behind the conditions that depend on nothing else but `_desired`."""
+        """The last evaluated value of each node, so that an unchanged node can be skipped.
+
+        Only nodes whose conditions depend on nothing but that value and `_desired` are here.
+        """
         self._needy: set[NodeGroupId] = set()
         """The groups in which a node needs a machine."""
         self.pooled: defaultdict[NodeGroupId, set[LogicalNodeId]] = defaultdict(set)
-        """The POOLED nodes of each group."""
+        """For each group with `reuse`, the tasks that have a pool machine or may get one."""
         self.total: Counter[Condition] = Counter()
         self.changed: set[NodeGroupId] = set()
         """The groups whose counts have changed since this was last cleared."""
 
     @classmethod
     def of(cls, observed: ClusterState, desired: ExpandedShape, now: datetime) -> "Groups":
-        """From all nodes."""
+        """Compute the conditions of all nodes from scratch."""
         groups, nodes = cls(), observed.nodes
         having = [node_id for node_id, node in nodes.items() if node.life is not None]
         wanted = desired.nodes if desired.lives else ()
@@ -217,7 +229,7 @@ class Groups:
         desired: ExpandedShape,
         now: datetime,
     ) -> None:
-        """Look at these nodes again."""
+        """Recompute the conditions of these nodes."""
         if desired is not self._desired:
             self._desired, self._seen = desired, {}
         for node_id in node_ids:
@@ -253,11 +265,11 @@ class Groups:
             del members[node_id], self._group[node_id]
 
     def count(self, group: NodeGroupId, condition: Condition) -> int:
-        """How many nodes of the group have it."""
+        """Return how many nodes of the group have the condition."""
         return self._counts[group][condition]
 
     def step(self, group: NodeGroupId, desired: ExpandedShape) -> GangStep:
-        """See `GangStep`."""
+        """Return what the gang must do next, or WHOLE if the group is not a gang."""
         spec, counts = desired.lives.get(group), self._counts[group]
         if spec is None or spec.boot.lifecycle is None or not spec.boot.lifecycle.together:
             return GangStep.WHOLE
@@ -277,13 +289,18 @@ class Groups:
         return GangStep.START if is_quiet and is_prepared else GangStep.GATHER
 
     def is_excused(self, gang: NodeGroupId) -> bool:
-        """`is_excused` for a gang.  Often one member saves, another is lost, and a third exits."""
+        """Return whether the gang's latest try is free, as it saved checkpoints and was preempted.
+
+        Often one member saves, another is lost, and a third exits.
+        """
         counts = self._counts[gang]
         return bool(counts[Condition.HAS_PROGRESS] and counts[Condition.WAS_PREEMPTED])
 
     def awaited_jobs(self, group: NodeGroupId, desired: ExpandedShape) -> list[NodeGroupId]:
-        """Those in the group's `after` that have not succeeded, and its pool if the setup has
-        failed for good on all its nodes."""
+        """Return the jobs in the group's `after` that have not succeeded.
+
+        The list includes the group's pool if the setup has failed for good on all its nodes.
+        """
         after = desired.lives[group].after if group in desired.lives else ()
         return [
             pool for pool in [desired.pools.get(group)] if pool and self._is_dry(pool, desired)
@@ -295,17 +312,21 @@ class Groups:
         ]
 
     def _is_dry(self, pool: NodeGroupId, desired: ExpandedShape) -> bool:
+        """Return whether tasks need the pool, but all its nodes have failed."""
         tasks = self._counts[served_by(pool)]
         is_needed = bool(tasks[Condition.NEEDS_MACHINE] or tasks[Condition.POOLED])
         return is_needed and 0 < desired.lives[pool].count <= self.count(pool, Condition.FAILED)
 
     def _left_out(self, job: NodeGroupId, desired: ExpandedShape) -> int:
-        """How many failures later steps overlook.  Never all: they would have nothing to use."""
+        """Return how many failed and stopped tasks of the job the later steps ignore.
+
+        If that would be all tasks, return 0, because later steps would have no input.
+        """
         count = self.count(job, Condition.LEFT_OUT)
         return count if count and count < desired.lives[job].count else 0
 
     def are_settled(self, desired: ExpandedShape) -> bool:
-        """Whether each node runs, has its result, or is queued."""
+        """Return whether each node runs, has its result, or is queued."""
         if self.total[Condition.UNSETTLED]:
             return False
         return all(self._is_queued(name, desired) for name in self._needy)
@@ -316,7 +337,7 @@ class Groups:
         return is_full or bool(self.awaited_jobs(name, desired))
 
     def skipped(self, desired: ExpandedShape) -> dict[NodeGroupId, NodeGroupId]:
-        """The groups that will get no machine, each with the failed job that is to blame."""
+        """Return the groups that will get no machine, each with the failed job that is to blame."""
         blamed: dict[NodeGroupId, NodeGroupId] = {}
         if not self.total[Condition.FAILED]:
             return blamed
@@ -333,7 +354,7 @@ class Groups:
         return blamed
 
     def have_finished(self, desired: ExpandedShape) -> bool:
-        """Whether there are jobs, and each has ended or is skipped."""
+        """Return whether there are jobs, and each has ended or is skipped."""
         if self.total[Condition.AT_WORK] or not self.total[Condition.CONCLUDED]:
             return False  # Most passes end here, without a look at each group.
         jobs = [g for g in desired.shape.groups if g.boot.lifecycle and g.boot.lifecycle.is_job]
@@ -451,8 +472,11 @@ def _holding(node: ManagedNode, has_machine: bool) -> list[Condition]:
 
 
 def is_kept(node: ManagedNode, desired: ExpandedShape) -> bool:
-    """Whether a node that is not desired stays in the state: `start`, or a row that comes back,
-    must not repeat a success, and gives unfinished work its outputs back."""
+    """Return whether a stopped or removed node must stay in the state for its result or outputs.
+
+    When it is started again, or its `matrix` row comes back, a success must not be repeated and
+    unfinished work must resume.
+    """
     life, node_id = node.life or Life(), node.record.logical_node_id
     has_history = life.result or life.has_succeeded or life.goes_on_from
     return bool(has_history) and (node_id in desired.stopped or node_id in desired.removed)

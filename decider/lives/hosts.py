@@ -1,4 +1,4 @@
-"""Judges the hosts of a group by its jobs: one rule for all kinds of machines.
+"""Detects faulty hosts from the results of a group's jobs, alike for all kinds of machines.
 
 Only failures since a host's latest success count against it, and only if another host does better.
 
@@ -9,7 +9,7 @@ Only failures since a host's latest success count against it, and only if anothe
 
 Both get no more jobs.  No job is moved while it has a try left, so none loses files that it would
 have kept.  One that has none left gets back those that it has used on BAD hosts.  If it has failed
-only on hosts that are in doubt, it gets one try on another, which shows who is at fault.  A job
+only on suspect hosts, it gets one try on another, which shows who is at fault.  A job
 with `retries = 0` or `restart = "never"` gets no try back.
 
 The evidence is in the jobs' lives, so the judgement needs nothing else to survive a takeover.  The
@@ -31,7 +31,7 @@ from cluster_reconciler.messages.pools import is_pool
 
 STRIKES = 3
 HOSTS_MAX = 2
-"""A job gets back at most the tries of so many hosts, so one that fails everywhere ends."""
+"""The most hosts for which a job gets its tries back, so that one that fails everywhere ends."""
 
 
 class Standing(Enum):
@@ -44,29 +44,35 @@ class Standing(Enum):
 class _Host:
     def __init__(self) -> None:
         self.succeeded_at: datetime | None = None
-        """Its latest success."""
+        """When a job last succeeded on this host."""
         self.failed: set[LogicalNodeId] = set()
-        """Since then: the jobs that have failed here, and nowhere else."""
+        """The jobs that have failed here since the host's latest success, and nowhere else."""
         self.proof: dict[LogicalNodeId, int] = {}
-        """Since then: the jobs that have succeeded elsewhere, with their failures here."""
+        """The failure counts of jobs that failed here and then succeeded on another host.
+
+        Only failures since this host's latest success count.
+        """
         self.debtors: set[LogicalNodeId] = set()
         """All jobs that have failed here, and have not succeeded."""
 
 
 class Judge:
-    """The hosts of one group.  An event costs the same in a group of any size, apart from the few
-    that change a judgement."""
+    """Decides which hosts a group should avoid, and which failed jobs get tries back.
+
+    An event takes the same time in a group of any size, except for the few that change a judgement.
+    """
 
     def __init__(self, lives: Mapping[LogicalNodeId, Life]) -> None:
         self._hosts: defaultdict[str, _Host] = defaultdict(_Host)
         self._proven: set[str] = set()
-        """A job has succeeded there."""
+        """The hosts on which a job has succeeded."""
         self._sound: set[str] = set()
-        """A job has begun there, and none has failed since the latest success."""
+        """The hosts on which a job has begun, and none has failed since the latest success."""
         self._failing: set[str] = set()
         self._bad: set[str] = set()
         self.due = {*lives}
-        """The jobs for which `revised` may have a new answer.  The caller clears it."""
+        """The jobs that may now be owed tries, to be checked by `revised`.  The caller clears it.
+        """
         past: list[tuple[datetime, LogicalNodeId, Life, Setback | None]] = []
         for node_id, life in lives.items():
             self._begun(life)
@@ -80,7 +86,7 @@ class Judge:
                 self._failed(node_id, life, setback.host)
 
     def note(self, node_id: LogicalNodeId, was: Life, now: Life) -> None:
-        """Take in a step of a job."""
+        """Record any start, failure or success between a job's old life and its new one."""
         self._begun(now)
         if now.setbacks and now.setbacks != was.setbacks:
             self._failed(node_id, now, now.setbacks[-1].host)
@@ -110,7 +116,7 @@ class Judge:
         self._sound.discard(name)
 
     def _withdraw(self, node_id: LogicalNodeId, life: Life) -> None:
-        """The job has failed on several hosts, which says nothing against any of them."""
+        """Stop counting a job's failures against hosts, because it has failed on several."""
         for one in life.setbacks:
             (failed := self._hosts[one.host].failed).discard(node_id)
             if len(failed) < STRIKES:
@@ -136,28 +142,31 @@ class Judge:
                     self.due |= host.debtors
 
     def standings(self) -> dict[str, Standing]:
-        """The hosts that get no more jobs.  Never all: a success clears its host."""
+        """Return the hosts that get no more jobs, each with the reason.
+
+        Some host always remains.
+        """
         failing = dict.fromkeys(self._failing if self._sound else (), Standing.FAILING)
         return failing | dict.fromkeys(self._bad, Standing.BAD)
 
     def witnesses(self, name: str) -> Collection[LogicalNodeId]:
-        """The jobs for whose sake the host is avoided."""
+        """Return the jobs whose failures are the reason why this host is avoided."""
         return self._hosts[name].proof if name in self._bad else self._hosts[name].failed
 
     def debtors(self) -> set[LogicalNodeId]:
-        """The jobs that have failed somewhere, and have not succeeded.  For any thread."""
+        """Return the jobs that have failed somewhere and not succeeded.  Any thread may call it."""
         return {job for host in self._hosts.copy().values() for job in host.debtors.copy()}
 
     def has_better(self, name: str) -> bool:
-        """Whether a job has succeeded on another host."""
+        """Return whether a job has succeeded on another host."""
         return len(self._proven) > (name in self._proven)
 
     def doubted(self, life: Life) -> list[str]:
-        """Of the hosts on which it has failed, those that may be at fault.  For any thread."""
+        """Return the hosts that may be at fault for the job's failures.  Any thread may call it."""
         return [one.host for one in life.setbacks if self.doubts(one.host)]
 
     def doubts(self, name: str) -> bool:
-        """Whether a job that has failed on this host should try another.  For any thread."""
+        """Return whether a job that failed on this host should try another.  Thread-safe."""
         is_unproven = name in self._hosts and name not in self._proven
         is_suspect = is_unproven or name in self._failing or name in self._bad
         return is_suspect and self.has_better(name)
@@ -184,19 +193,22 @@ class Judge:
 
 
 def is_judged(node: ManagedNode) -> bool:
-    """Whether it gives evidence, and follows the judgement."""
+    """Return whether the rules for faulty hosts apply to the node: it is a job,
+    and not in a gang."""
     return (lifecycle := lifecycle_of(node)).is_job and not lifecycle.together
 
 
 def unused_host(node: ManagedNode, life: Life) -> str:
-    """The host of a machine that it could give back without any loss.  Empty: it has none."""
+    """Return the host of the node's machine if that can be given back without loss, or else ""."""
     is_unused = is_live(node) and not (life.has_run or life.may_run or life.leaves or life.result)
     return hardware_of(node) if is_unused else ""
 
 
 def acquitting(node: ManagedNode, life: Life, hosts: Collection[str]) -> Life:
-    """The life without its evidence against these hosts.  A place in a scheduler's queue is given
-    up, because its request still excludes them."""
+    """Return the life without its recorded failures on these hosts.
+
+    A job in a scheduler's queue is marked to leave it, because its request still excludes them.
+    """
     lease = node.record.lease
     is_queued = bool(lease and lease.metadata.is_free and not node.record.connection)
     leaves = life.leaves or (is_queued and is_live(node) and not (life.has_run or life.may_run))

@@ -1,4 +1,4 @@
-"""A step's result stands only for the tasks of a `matrix` that it came after.
+"""Finds the jobs that must run again because a `matrix` job in their `after` has changed.
 
 A new shape may give the jobs before a step work to do, or other rows.  The step's nodes are then
 marked, which outdates them.  The mark is part of their lives, so it outlasts a stop and a kill.
@@ -23,7 +23,7 @@ _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
 
 def overtaken(nodes: _Nodes, old: ExpandedShape, new: ExpandedShape) -> list[LogicalNodeId]:
-    """The nodes that get `Life.is_overtaken` when `new` follows `old`.  A service is none."""
+    """Return the job nodes that must run again because the new shape changes jobs before them."""
     grids = (job for job in new.followers if new.lives[job].matrix)
     owing = {job: owed for job in grids if (owed := _owed(job, nodes, new))}
     changed = set(map(group_of, old.removed ^ new.removed))
@@ -35,13 +35,13 @@ def overtaken(nodes: _Nodes, old: ExpandedShape, new: ExpandedShape) -> list[Log
         if any(job in changed or (job in owing and job not in named) for job in steps[name]):
             begun = [node_id for node_id in new.members[name] if _is_open(nodes.get(node_id))]
             found += begun
-            if not new.nodes.keys().isdisjoint(begun):  # A stopped one does so at its `start`.
+            if not new.nodes.keys().isdisjoint(begun):  # A stopped job counts from its `start`.
                 changed.add(name)
     return found
 
 
 def marked(life: Life | None) -> Life | None:
-    """The life of such a node."""
+    """Return the life with `is_overtaken` set, which makes its job run again."""
     return life and replace(life, is_overtaken=True)
 
 
@@ -52,7 +52,7 @@ def _is_open(node: ManagedNode | None) -> bool:
 
 
 def _owed(job: NodeGroupId, nodes: _Nodes, desired: ExpandedShape) -> set[LogicalNodeId]:
-    """Its tasks that are wanted, and have no success that holds."""
+    """Return the job's wanted tasks that have not succeeded under the desired shape."""
 
     def holds(node_id: LogicalNodeId) -> bool:
         node = nodes.get(node_id)

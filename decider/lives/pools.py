@@ -2,7 +2,7 @@
 
 - A machine has at most one task, from that task's create until its attempt is destroyed.  Meanwhile
   its own node takes no step, so it is destroyed only after the task's stop and fetch.
-- The one exception is a place that cannot be removed.  The machine goes then, and the task waits
+- The one exception is a task whose cleanup fails.  The machine goes then, and the task waits
   for its confirmed end, so it never runs again while that machine may exist.
 - A pool has as many machines as there are due and unfinished tasks, up to `parallel`.  A spare one
   is given back after `idle_timeout`.
@@ -36,22 +36,25 @@ _Has = frozenset[Condition]
 
 
 class Pool(Struct, frozen=True, gc=False):
-    """One pool, as a pass sees it.  A look costs as much as `parallel` tasks and machines."""
+    """The assignment of a group's tasks to the machines of its pool, computed for one pass.
+
+    The work to compute it grows with `parallel`, not with the number of tasks.
+    """
 
     tasks: dict[LogicalNodeId, ManagedNode]
-    """By the node on whose machine each has its place."""
+    """The task that currently occupies each machine, by the id of the pool's node."""
     offers: dict[LogicalNodeId, Place]
-    """For the tasks that get a place now."""
+    """The machine that each waiting task gets in this pass, by the id of the task."""
     needed: frozenset[LogicalNodeId]
-    """The nodes without a task that are to have a machine."""
+    """The pool's nodes that have no task yet, but should keep or get a machine."""
     refused: frozenset[LogicalNodeId] = frozenset()
-    """Those whose machine is free, and on a host that all waiting tasks must leave."""
+    """The pool's nodes whose machine is free, but on a host that all waiting tasks must avoid."""
 
     @classmethod
     def of(
         cls, group: NodeGroupId, groups: Groups, observed: ClusterState, desired: ExpandedShape
     ) -> "Pool":
-        """That of this group of tasks."""
+        """Work out which task gets which machine in this group's pool."""
         nodes, members = observed.nodes, groups.members[pool_of(group)]
         at_work = sorted((nodes[one] for one in groups.pooled[group]), key=lambda one: one.attempt)
         tasks = {
@@ -80,7 +83,8 @@ class Pool(Struct, frozen=True, gc=False):
 
 
 def machine_of(task: ManagedNode, observed: ClusterState) -> ManagedNode | None:
-    """The node on whose machine it has its place.  None: it has none, or that machine is gone."""
+    """Return the pool's node whose machine the task uses,
+    or None if it has none or that is gone."""
     place = place_of(task)
     node = observed.nodes.get(place.node) if place else None
     is_there = node is not None and node.record.stage is not DESTROYED
@@ -88,12 +92,12 @@ def machine_of(task: ManagedNode, observed: ClusterState) -> ManagedNode | None:
 
 
 def _may_serve(has: _Has) -> bool:
-    """Whether the pool's node has a machine for tasks, or may get one."""
+    """Return whether the pool's node has a machine for tasks, or may get one."""
     return Condition.WANTED in has and has.isdisjoint((Condition.CONCLUDED, Condition.GOES))
 
 
 def _rank(name: LogicalNodeId, node: ManagedNode | None, has: _Has) -> tuple[object, ...]:
-    """Those that are nearest to their first task are the last to be given back."""
+    """Return a sort key that puts first the pool's nodes that could run a task soonest."""
     lacks = (one not in has for one in (Condition.PREPARED, Condition.WARM, Condition.BUSY))
     has_address = node is not None and node.record.connection is not None
     return *lacks, not has_address, Condition.HAS_SLOT not in has, len(name), name
@@ -114,8 +118,11 @@ def _offers(seekers: list[ManagedNode], ready: list[ManagedNode]) -> dict[Logica
 
 
 def _suits(machine: ManagedNode, task: ManagedNode) -> bool:
-    """A task that has got a try back for its host's sake needs another.  A machine that was made
-    while it waited is on that host only if the provider has no other."""
+    """Return whether the task may run on this pool machine.
+
+    A task that got a try back because of a suspect host needs another host.  A machine created
+    while the task waited always suits: it is on that host only if the provider has no other.
+    """
     life = task.life or Life()
     failed = (one.host for one in life.setbacks if life.returned)
     return machine.attempt > task.attempt or hardware_of(machine) not in failed
@@ -130,7 +137,7 @@ def _place_on(node: ManagedNode) -> Place:
 
 
 def idle_until(node: ManagedNode, desired: ExpandedShape) -> datetime | None:
-    """Until when the pool keeps this machine without a task.  None: it is not worth keeping."""
+    """Return until when the pool keeps this idle machine, or None if it is not worth keeping."""
     life, timeout = node.life or Life(), desired.lives[node.record.group_id].idle_timeout
     since = life.idle_since or (life.end.at if life.end else node.started_at)
     return later(since, timeout) if since and timeout and not needs_setup(node, life) else None
@@ -139,8 +146,10 @@ def idle_until(node: ManagedNode, desired: ExpandedShape) -> datetime | None:
 def at_turn(
     machine: ManagedNode, task: ManagedNode, now: datetime
 ) -> tuple[ManagedNode, float | None]:
-    """The pool's node after this task has got or lost its place there.  With the loss also what the
-    turn has cost."""
+    """Update a pool's node after a task was assigned to its machine or has left it.
+
+    Return the node and, if the task has left a billed machine, what its time there has cost.
+    """
     life, cost = machine.life or Life(), machine.bill.cost(now) if machine.bill else None
     if place_of(task) is not None:
         return replace(machine, life=replace(life, tries=0, billed=cost or 0.0)), None

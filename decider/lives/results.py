@@ -1,4 +1,4 @@
-"""Whether a job or a gang has succeeded.
+"""Decides whether a job or a gang has succeeded.
 
 A pass records `result_to_record`, but only for a node that is wanted, and only after its stop.  A
 drain or a kill may come before that, so the status, a drain and a stored run ask `results_of`,
@@ -20,11 +20,11 @@ from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, NotFetched
 
 
 class Result(Struct, frozen=True, gc=False):
-    """How a job has ended.  A success holds only once its outputs are fetched: `owes_outputs`."""
+    """The final result of a job.  A success is safe only once the job's outputs are fetched."""
 
     outcome: JobResult
     cause: str | NotFetched | None = None
-    """Why its command has failed, or else why its outputs are lost."""
+    """The reason why the job's command has failed, or else why its outputs are lost."""
 
 
 _SUCCESS = Result(JobResult.SUCCEEDED)
@@ -35,7 +35,10 @@ _Member = tuple[ManagedNode, Life]
 def result_to_record(
     node: ManagedNode, life: Life, step: GangStep, desired: ExpandedShape
 ) -> JobResult | None:
-    """For a wanted node on which nothing runs.  `step` is its group's.  None: it goes on."""
+    """Return the final result of a wanted node whose command has stopped, or None if it goes on.
+
+    `step` is the next step of the node's group.
+    """
     if lifecycle_of(node).together:
         return _OF_GANGS.get(step)
     if life.has_succeeded:
@@ -46,7 +49,7 @@ def result_to_record(
 def results_of(
     nodes: Iterable[ManagedNode], desired: ExpandedShape, until: datetime
 ) -> dict[LogicalNodeId, Result]:
-    """The jobs among the nodes that have ended for good.
+    """Return the results of those nodes that are jobs and have ended for good.
 
     A job that `desired` would run again, or does not have, has no result.  A shape without groups
     is that of a drain, and says nothing about that.
@@ -77,19 +80,20 @@ def results_of(
 
 
 def result_of(life: Life) -> Result:
-    """For a life that has its result or has succeeded.  It does not ask the rest of a gang."""
+    """Return the result of a life that is concluded or has succeeded,
+    ignoring other gang members."""
     if life.result is JobResult.FAILED:
         return Result(JobResult.FAILED, life.verdict)
     return Result(JobResult.FAILED, life.fetch) if type(life.fetch) is NotFetched else _SUCCESS
 
 
 def _is_member(node_id: LogicalNodeId, desired: ExpandedShape) -> bool:
-    """One that a smaller gang has left behind may still be stopping."""
+    """Return whether the node still belongs to its gang, and was not removed by a lower count."""
     return node_id in desired.nodes or node_id in desired.stopped or not desired.shape.groups
 
 
 def is_current(node: ManagedNode, desired: ExpandedShape) -> bool:
-    """Whether the shape has the node, and would not run it again."""
+    """Return whether the shape has the node, and would not run it again."""
     node_id = node.record.logical_node_id
     if spec := desired.nodes.get(node_id) or desired.stopped.get(node_id):
         return not is_outdated(node, spec, desired)
@@ -99,7 +103,7 @@ def is_current(node: ManagedNode, desired: ExpandedShape) -> bool:
 def _concluded(
     members: Sequence[_Member], desired: ExpandedShape, until: datetime
 ) -> list[_Member]:
-    """A single job or the members of a gang, as `Conclude` would leave them.  Empty: not yet."""
+    """Return a single job or a gang's members with their result set, or [] if there is none yet."""
     first, life = members[0]
     is_gang = lifecycle_of(first).together
     is_whole = not is_gang or len(members) == life.size

@@ -80,11 +80,11 @@ from cluster_reconciler.messages.pools import is_pool, is_pooled, served_by
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between
 
 WAITS = NodeDecision()
-"""For other nodes.  Not `NOTHING`, which says that the node is steady."""
+"""The decision to wait for other nodes.  Unlike `NOTHING`, it does not mean the node is steady."""
 
 
 class _Gang(Struct, frozen=True, gc=False):
-    """What only a look at all members tells.  It is needed when all of them take a step."""
+    """Values gathered from all members of a gang, for the steps that they take together."""
 
     number: int
     tries: int
@@ -94,7 +94,10 @@ class _Gang(Struct, frozen=True, gc=False):
 
 
 class LifeRules:
-    """The decisions of one pass.  `groups` must be up to date."""
+    """Decides the next steps of nodes with a lifecycle in one pass.
+
+    `groups` must be up to date.
+    """
 
     def __init__(
         self, observed: ClusterState, desired: ExpandedShape, groups: Groups, now: datetime
@@ -106,7 +109,7 @@ class LifeRules:
         self._pools: dict[NodeGroupId, Pool] = {}
 
     def decide(self, node_id: LogicalNodeId) -> NodeDecision:
-        """The node's next step."""
+        """Return the node's next step."""
         node, spec = self._observed.nodes.get(node_id), self._desired.nodes.get(node_id)
         decision = self._by_its_life(node_id, node, spec)
         if node is not None and is_pooled(node.record.desired):
@@ -144,12 +147,13 @@ class LifeRules:
     # -- with `reuse`: what becomes of the step that the node would take alone ---------------------
 
     def pool(self, group: NodeGroupId) -> Pool:
-        """Of this group of tasks."""
+        """Return the assignment of this group's tasks to pool machines, computed once per pass."""
         if group not in self._pools:
             self._pools[group] = Pool.of(group, self._groups, self._observed, self._desired)
         return self._pools[group]
 
     def _in_turn(self, task: ManagedNode, alone: NodeDecision) -> NodeDecision:
+        """Adjust a pooled task's decision, so that it gets a pool machine and rents none."""
         group, action = task.record.group_id, alone.action
         if place_of(task) is not None:
             return WAITS if is_spoiled(task) and machine_of(task, self._observed) else alone
@@ -167,6 +171,7 @@ class LifeRules:
     def _of_a_pool(
         self, node: ManagedNode | None, spec: LogicalNodeSpec, alone: NodeDecision
     ) -> NodeDecision:
+        """Adjust the decision of a pool's node to the tasks that use or need its machine."""
         pool, name, action = self.pool(served_by(spec.group_id)), spec.logical_node_id, alone.action
         if type(action) is Insert or type(action) is Restart:
             return alone if name in pool.needed else steps.NOTHING
@@ -189,7 +194,7 @@ class LifeRules:
     # -- by the node's state ----------------------------------------------------------------------
 
     def _without_life(self, node: ManagedNode | None, spec: LogicalNodeSpec) -> NodeDecision:
-        """A new node, or one from before its group had a lifecycle."""
+        """Decide the next step of a new node, or of one from before its group had a lifecycle."""
         observed, desired = self._observed, self._desired
         if node is None or node.record.stage is DESTROYED:
             if self._groups.awaited_jobs(spec.group_id, desired):
@@ -301,9 +306,10 @@ class LifeRules:
         return reconcile_node(node, node.record.desired, self._now)
 
     def _was_to_stay(self, node: ManagedNode, life: Life) -> bool:
-        """Whether it gives back a sound machine, on which its command expects to find its files.
+        """Return whether a gang member gives up a working machine that it would normally keep.
 
-        This does not ask `is_released`, which may end before the fetch begins.
+        Its command then expects to find all its files again.  This does not use `is_released`,
+        which may become false before the fetch begins.
         """
         spec, lifecycle = self._desired.nodes.get(node.record.logical_node_id), lifecycle_of(node)
         if spec is None or self._observed.gatherings is None or not is_borrowed(node):
@@ -313,7 +319,7 @@ class LifeRules:
         return stays and not (has_ended or self._is_unfit(node, spec))
 
     def _is_unfit(self, node: ManagedNode, spec: LogicalNodeSpec) -> bool:
-        """Whether its machine cannot run its next life."""
+        """Return whether a changed spec or a requested move needs a new machine for the node."""
         is_other = change_between(node.record.desired, spec) is SpecChange.NEW_MACHINE
         return is_other or is_asked_to_move(node, self._desired.shape)
 
@@ -352,7 +358,7 @@ class LifeRules:
         )
 
     def shared(self, group: NodeGroupId) -> tuple[str, ...]:
-        """See `LifeSpec.shared`."""
+        """Return the folders with each member's checkpoints, if the gang shares checkpoints."""
         if group not in self._shared:
             spec = self._desired.lives[group]
             shares = (spec.boot.lifecycle or Lifecycle()).shares_checkpoints
@@ -362,8 +368,7 @@ class LifeRules:
         return self._shared[group]
 
     def inputs(self, group: NodeGroupId) -> tuple[str, ...]:
-        """The folders that the jobs in the group's `after` have filled in this run.  What a failed
-        one has left is no result."""
+        """Return the output folders of the jobs in the group's `after`, except failed tasks."""
         if group not in self._inputs:
             jobs = self._desired.lives[group].after
             ids = (node_id for job in jobs for node_id in self._desired.members[job])

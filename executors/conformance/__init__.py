@@ -32,7 +32,7 @@ T = TypeVar("T", bound=Trial)
 
 
 def laws_of(*modules: ModuleType) -> dict[str, Callable[..., Any]]:
-    """By their names, in the order of the files."""
+    """Collect the `law_` functions of these modules by name, in the order of their definition."""
     found = (item for module in modules for item in vars(module).items())
     return {name.removeprefix("law_"): law for name, law in found if name.startswith("law_")}
 
@@ -40,17 +40,17 @@ def laws_of(*modules: ModuleType) -> dict[str, Callable[..., Any]]:
 LAWS: Mapping[str, Callable[[Trial], None]] = laws_of(
     machine_laws, node_laws, life_laws, stop_laws, output_laws, exec_laws
 )
-"""The docstring of each says why it matters."""
+"""All conformance checks by name.  The docstring of each says why it matters."""
 
 
 def require_known(names: Iterable[str], laws: Collection[str] = LAWS) -> None:
-    """Raises ValueError."""
+    """Raise ValueError if any of the names is not that of a law."""
     if unknown := sorted({*names} - {*laws}):
         raise ValueError(f"there is no law {unknown[0]!r}; choose from: {', '.join(laws)}")
 
 
 def outcome_of(name: str, law: Callable[[T], str | None], trial: T) -> BaseException | str | None:
-    """What a law returns or raises.  The cleanup must follow also after Ctrl-C."""
+    """Run a law, and return its result or its exception, so that cleanup follows even Ctrl-C."""
     __tracebackhide__ = True
     try:
         return law(trial)
@@ -90,7 +90,7 @@ def check(law: str, subject: Subject | Maker | Machines) -> None:
 
 
 class ProviderLaws:
-    """Has a test for each law.  Derive a class `Test...` from it, with a fixture `subject`.
+    """A pytest base class with one test for each law.  Give your subclass a fixture `subject`.
 
     The fixture gives a `Subject`, or only its function `make`.
     """

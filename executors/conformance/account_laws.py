@@ -17,9 +17,9 @@ from cluster_reconciler.executors.providers.remote.provider import MachinesProvi
 from cluster_reconciler.messages import Lifecycle, LifeSpec
 
 DEADLINE_S = 5.0
-"""Long enough for a renewal to reach the timer."""
+"""The seconds to which the tests shorten a machine's timer; enough for the change to arrive."""
 END_S = 600.0
-"""How long a machine is paid for after its deadline, at most."""
+"""The most seconds to wait, and pay, for a machine to end after its timer's deadline."""
 
 _GPUS = """
 import ctypes as c
@@ -33,11 +33,11 @@ try:
 except OSError as error:
     print("gpus", 0, error)
 """
-"""It asks CUDA, as a framework does: nvidia-smi also works on hosts on which CUDA does not."""
+"""A script that counts GPUs through CUDA, because nvidia-smi works even where CUDA is broken."""
 
 
 def law_a_new_machine_accepts_a_login(trial: PaidTrial) -> str:
-    """It needs the start script and an open port, and at EC2 the host key from the console."""
+    """A login needs a working start script, an open port, and at EC2 the console's host key."""
     _provider(trial)
     trial.endpoint(lease := trial.machine())
     machine = _listed(trial, lease)
@@ -49,7 +49,7 @@ def law_a_new_machine_accepts_a_login(trial: PaidTrial) -> str:
 
 
 def law_the_command_sees_its_gpus(trial: PaidTrial) -> str:
-    """Many programs go on without a GPU, slowly and at its price."""
+    """A program that finds no GPU often runs slowly on the CPU, while the GPU is still paid for."""
     command = f'"$(command -v python3 || echo python)" -c {shlex.quote(_GPUS)} || echo gpus 0'
     node = trial.start(trial.machine_for_lives(f"{command}; {STAY}"), life=LifeSpec(1))
     count, _, detail = trial.line_of(node, "gpus ").partition(" ")
@@ -61,7 +61,7 @@ def law_the_command_sees_its_gpus(trial: PaidTrial) -> str:
 
 
 def law_the_timer_destroys_its_machine(trial: PaidTrial) -> str:
-    """Otherwise a machine bills without end when the reconciler is away."""
+    """Without a working timer, a machine is billed for ever when the reconciler is away."""
     has_timer = _provider(trial).ends_after(trial.spec(trial.identity(), BOOT)) is not None
     need(has_timer, "has no Traits.self_destruct")
     trial.endpoint(lease := trial.machine())
@@ -109,7 +109,7 @@ def _listed(trial: PaidTrial, lease: Lease) -> Machine | None:
 def _run_out(
     trial: PaidTrial, lease: Lease, has_ended: Callable[[Machine | None], bool], otherwise: str
 ) -> float:
-    """Let its timer end the machine.  Returns how long that took after the deadline."""
+    """Let the machine's timer expire, and return the seconds from its deadline to its end."""
     deadline, limit = trial.subject.now() + DEADLINE_S, min(trial.subject.time_limit, END_S)
 
     def look() -> bool:
@@ -124,7 +124,7 @@ def _run_out(
 
 
 def _is_gone(machine: Machine | None) -> bool:
-    """EC2 lists an instance after its end, at no price."""
+    """Return whether the machine has ended.  EC2 still lists an ended instance, at a price of 0."""
     if machine is None or machine.is_over:
         return True
     return machine.price_now == 0 and not (

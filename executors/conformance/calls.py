@@ -36,7 +36,7 @@ class CallRaised(LawBroken):
 
 
 class Call:
-    """A call that has begun."""
+    """Runs one call to a provider on its own thread, with a time limit."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class Call:
         call: Callable[[], object],
         go_on: Callable[[], None] = lambda: None,
     ) -> None:
-        """What `go_on` raises ends the wait for the answer."""
+        """Start the call.  `go_on` is polled during `answer`, and can abort the wait by raising."""
         self._subject, self._name, self._go_on = subject, name, go_on
         self._future: Future[object] = Future()
         self._deadline = subject.now() + subject.time_limit
@@ -74,7 +74,7 @@ class Call:
         return self.late_answer()
 
     def late_answer(self) -> Any:  # noqa: ANN401  as above
-        """The answer of a call that has ended, however long it took.  Raises LawBroken."""
+        """Return the checked answer of an ended call, however long it took, or raise LawBroken."""
         if (error := self._future.exception()) is not None:
             raise CallRaised(f"{self._name} raised {said(error)}") from error
         answer = self._future.result()

@@ -11,7 +11,7 @@ from cluster_reconciler.messages import AttemptIdentity
 
 
 def clean_up(trial: Trial, *, has_passed: bool) -> str:
-    """Returns what a person must see to; nothing if all is gone."""
+    """Destroy all that the trial has created.  Return a description of any failures, or ""."""
     trial.provider = trial.open[0]  # The oldest object has the sessions.
     for lease, life in trial.lives.values():
         with suppress(LawBroken):
@@ -50,7 +50,10 @@ def _destroy_all(trial: Trial) -> list[str]:
 
 
 def _ask_closed_objects(trial: Trial) -> None:
-    """If a provider keeps its state in memory, only the maker of a machine can destroy it."""
+    """Ask the closed provider objects to destroy the machines too.
+
+    If a provider keeps its state in memory, only the object that created a machine can destroy it.
+    """
     for provider in trial.closed:
         trial.provider = provider
         for identity, order in trial.orders:
@@ -60,7 +63,7 @@ def _ask_closed_objects(trial: Trial) -> None:
 
 
 def _undo(trial: Trial, identity: AttemptIdentity, order: Call) -> None:
-    """A creation that has failed, or answers late, may have made a machine too."""
+    """Destroy any machine that a create call has made, even if the call failed or was late."""
     trial.until(lambda: order.ended_at is not None, f"create_lease still runs for {identity}")
     created = None
     with suppress(LawBroken):
@@ -76,7 +79,7 @@ def _undo(trial: Trial, identity: AttemptIdentity, order: Call) -> None:
 
 
 def _sweep(trial: Trial) -> None:
-    """Raises LawBroken unless the listings were empty."""
+    """Destroy the trial's machines that are still listed, and raise LawBroken if there were any."""
     left = [
         entry
         for run in {identity.run_id for identity in trial.identities}

@@ -27,7 +27,7 @@ ODD = "-a 'b\" $(c) *\\n\nü"
 
 
 def law_a_visit_runs_as_the_node_does(trial: Trial) -> None:
-    """`exec` has the node's folder and secrets, and passes on words, bytes and the exit code."""
+    """`exec` must use the node's folder and secrets, and keep arguments, data and the exit code."""
     secret, data = secrets.token_hex(16), bytes(range(256))
     lease = _running(trial, {"LAW_SECRET": secret})
     script = 'cat mark -; printf %s "$LAW_SECRET $0" >&2; kill -KILL $$'
@@ -68,7 +68,7 @@ def law_a_visit_ends_with_its_client_or_its_node(trial: Trial) -> None:
 
 
 def law_files_are_copied_after_a_crash(trial: Trial) -> None:
-    """That is when people want to look.  Names, modes and links arrive as they are, both ways."""
+    """Users need a node's files most after a crash.  Names, modes and links must stay intact."""
     need(trial.can.exec is not None, "is no OpensNodes")
     lease = trial.machine_for_lives("mkdir logs; echo last > logs/words; exit 1")
     trial.run_life(lease, 1)
@@ -90,7 +90,7 @@ def law_files_are_copied_after_a_crash(trial: Trial) -> None:
 
 
 def _running(trial: Trial, env: dict[str, str] | None = None) -> Lease:
-    """A node that need not have joined yet."""
+    """Start a node and wait for its first output, but not for its join."""
     need(trial.can.exec is not None, "is no OpensNodes")
     lease = trial.machine(boot=trial.boot(f"echo here > mark; echo started; {STAY}"))
     trial.line_of(trial.start(lease, env), "started")
@@ -112,7 +112,7 @@ def _within(trial: Trial, work: Callable[[], T]) -> T:
 def _result(
     trial: Trial, lease: Lease, run: Run, data: bytes = b""
 ) -> tuple[bytes, bytes, int | None]:
-    """Its standard output, standard error and exit code."""
+    """Run a command in the node, and return its standard output, standard error and exit code."""
     with _open(trial, lease, run) as session:
         session.send(data)
         session.end_input()

@@ -16,7 +16,7 @@ FIRST = LifeSpec(1)
 
 
 def law_the_end_of_a_life_keeps_the_machine(trial: Trial) -> None:
-    """Only CommandEnded tells a job's result.  A failed bootstrap or a loss gives up its files."""
+    """Report a job's end as CommandEnded.  Any other report makes it lose its machine and files."""
     lease = trial.machine_for_lives("exit $LAW_CODE")
     for number, code in ((1, 3), (2, 0)):
         end = trial.run_life(lease, number, {"LAW_CODE": str(code)})
@@ -76,7 +76,7 @@ def law_a_life_gets_its_variables(trial: Trial) -> None:
 
 
 def law_a_stopped_life_never_starts(trial: Trial) -> None:
-    """A start that arrives after its stop would run beside the next epoch of its gang."""
+    """A delayed start must not run after its stop, or it would overlap with its gang's restart."""
     lease = trial.machine_for_lives("exit 0")
     trial.endpoint(lease)
     trial.stop(lease, 2)
@@ -87,7 +87,7 @@ def law_a_stopped_life_never_starts(trial: Trial) -> None:
 
 
 def law_another_command_is_outdated(trial: Trial) -> None:
-    """Without its state file, the reconciler would count an old success for a new command."""
+    """A different command must be reported as OUTDATED, or an old success could count for it."""
     lease = trial.machine_for_lives("exit 0")
     end = trial.run_life(lease, ANY_LIFE)
     require(end.cause is EndCause.OUTDATED, f"there is no life to attach to, but it reports {end}")
@@ -100,20 +100,20 @@ def law_another_command_is_outdated(trial: Trial) -> None:
 
 
 def law_a_life_ends_at_its_time_limit(trial: Trial) -> None:
-    """The machine keeps the limit, because a job may hang while no reconciler runs."""
+    """The machine must enforce the time limit, because a job may hang while no reconciler runs."""
     lease = trial.machine_for_lives(STAY, Lifecycle(time_limit=timedelta(milliseconds=200)))
     end = trial.run_life(lease, 1)
     require(end.cause is EndCause.TIME_LIMIT, f"expected the cause TIME_LIMIT, found {end}")
 
 
 def law_a_stopped_life_is_no_success(trial: Trial) -> None:
-    """Many programs save a checkpoint at TERM and exit with 0.  Their work is not done."""
+    """Many programs exit with 0 at TERM although their work is not done.  That is not a success."""
     lease = trial.machine_for_lives(f"trap 'exit 0' TERM; echo started; {STAY} & wait")
     trial.require_stopped(lease)
 
 
 def law_a_stop_ends_every_process(trial: Trial) -> None:
-    """What is left of a life holds the ports and the GPU that the next one needs."""
+    """A leftover process would hold the ports and the GPU that the next command needs."""
     lease = trial.machine_for_lives(trial.child_command())
     trial.line_of(trial.start(lease, life=FIRST), "started")
     trial.need_visible_child()

@@ -15,7 +15,7 @@ from cluster_reconciler.messages import Disposition, LeaseAbsent, LeaseFacts
 
 
 def law_kind_and_settle_time_are_valid(trial: Trial) -> None:
-    """Shapes choose the provider by its kind, also after a restart."""
+    """kind must be a stable name, as shapes refer to it.  settle_time must not be negative."""
     kind, settle = trial.provider.kind, getattr(trial.provider, "settle_time", None)
     require(isinstance(kind, str) and kind, f"kind must be a name, found {kind!r}")
     require(
@@ -27,13 +27,13 @@ def law_kind_and_settle_time_are_valid(trial: Trial) -> None:
 
 
 def law_a_lease_names_its_provider(trial: Trial) -> None:
-    """The name in the lease says who can destroy the machine."""
+    """A lease must carry its provider's kind, which tells the reconciler who can destroy it."""
     facts, kind = trial.create().facts, trial.provider.kind
     require(facts.provider == facts.handle.provider == kind, f"{kind!r} has answered {facts}")
 
 
 def law_looking_makes_no_machine(trial: Trial) -> None:
-    """The reconciler also looks for machines that it does not want any more."""
+    """find_lease must create nothing, because the reconciler also looks for unwanted machines."""
     identity = trial.identity()
     found = trial.call("find_lease", identity)
     trial.subject.sleep(trial.settle)
@@ -48,7 +48,7 @@ def law_a_lost_reply_is_adopted(trial: Trial) -> None:
 
 
 def law_a_second_create_gives_the_same_machine(trial: Trial) -> None:
-    """A second machine of one attempt would run unseen."""
+    """A repeated create must return the same machine, because a duplicate would run unnoticed."""
     lease = trial.machine()
     trial.listed(lease)
     _require_same(lease, trial.create().facts, "the second create_lease")
@@ -73,7 +73,7 @@ def law_two_runs_never_share_a_machine(trial: Trial) -> None:
 
 
 def law_creates_may_run_at_once(trial: Trial) -> None:
-    """Each attempt calls from a thread of its own, and listings run beside them."""
+    """A provider must be thread-safe, because creates and listings run concurrently."""
     orders = [trial.order(trial.identity(f"parallel-{n}", n + 1)) for n in range(3)]
     trial.call("list_leases", trial.run)
     _require_distinct([order.answer().lease for order in orders])
@@ -107,7 +107,7 @@ def law_a_listing_has_every_machine(trial: Trial) -> None:
 
 
 def law_a_listing_has_no_other_run(trial: Trial) -> None:
-    """The reconciler destroys listed machines that it does not need."""
+    """A listing must omit other runs, as the reconciler destroys unneeded listed machines."""
     trial.listed(trial.create())
     # The id of the second run is the beginning of ours.
     for run in (trial.run + 1, trial.run // 10):
@@ -147,14 +147,14 @@ def law_a_new_object_lists_the_old_machines(trial: Trial) -> None:
 
 
 def law_a_new_object_reaches_the_old_machines(trial: Trial) -> None:
-    """A machine that lookup_endpoint does not know counts as gone."""
+    """After a restart lookup_endpoint must know the existing machines, or they count as gone."""
     lease = trial.machine()
     trial.use_new_object()
     trial.endpoint(lease)
 
 
 def law_a_new_object_destroys_the_old_machines(trial: Trial) -> None:
-    """The next process removes what the last one has left."""
+    """A new reconciler process must be able to destroy the machines of the previous one."""
     lease = trial.machine()
     trial.listed(lease)
     trial.use_new_object(close_old=True)
@@ -175,7 +175,7 @@ def law_close_keeps_the_machines(trial: Trial) -> None:
 
 
 def law_a_destroyed_machine_is_gone(trial: Trial) -> None:
-    """After True nobody asks again.  Answer False while the machine exists."""
+    """destroy_lease must answer False while the machine exists.  After True nobody asks again."""
     lease = trial.machine()
     trial.listed(lease)
     trial.destroy(lease)
@@ -193,19 +193,19 @@ def law_a_destroyed_machine_is_absent(trial: Trial) -> None:
 
 
 def law_destroy_can_be_repeated(trial: Trial) -> None:
-    """The first answer may be lost."""
+    """A second destroy must succeed too, because the answer to the first may be lost."""
     lease = trial.machine()
     trial.destroy(lease)
     trial.destroy(lease)
 
 
 def law_destroying_an_unknown_machine_succeeds(trial: Trial) -> None:
-    """Services forget ended machines.  Their cleanup must end all the same."""
+    """Services forget ended machines, so destroying an unknown machine must count as a success."""
     trial.destroy(Lease(trial.identity(), LeaseFacts(trial.provider.kind, trial.word)))
 
 
 def law_destroy_spares_other_machines(trial: Trial) -> None:
-    """The name of one machine may be the beginning of another's."""
+    """A destroy must match the whole name, because one name may be a prefix of another."""
     first, second = (trial.machine(trial.identity(f"w-{n}", n)) for n in (1, 10))
     trial.destroy(first)
     trial.unlisted(first)
@@ -213,7 +213,7 @@ def law_destroy_spares_other_machines(trial: Trial) -> None:
 
 
 def law_a_name_can_be_used_again(trial: Trial) -> None:
-    """A new start counts attempts from 1.  Make a new machine, or raise with ATTEMPT_ENDING."""
+    """A new run may reuse an old name.  Make a new machine, or raise with ATTEMPT_ENDING."""
     old = trial.machine()
     trial.destroy(old)
     trial.unlisted(old)
@@ -241,7 +241,7 @@ def law_a_run_has_one_lock(trial: Trial) -> None:
 
 
 def law_a_closed_lock_is_free(trial: Trial) -> None:
-    """Otherwise the run can never be started again."""
+    """Closing a run's lock must release it, or the run can never be started again."""
     need(trial.can.locks is not None, "has no lock_run")
     for _ in range(2):
         trial.call("lock_run", trial.run).close()

@@ -11,9 +11,9 @@ from msgspec import Struct
 from cluster_reconciler.messages import AttemptIdentity
 
 AT_ONCE = 3
-"""No law has more machines at a time."""
+"""The largest number of machines that any law uses at the same time."""
 BILLED_MIN_S = 60.0
-"""Some services bill a machine for a minute at least."""
+"""The fewest seconds counted for a machine, because some services bill a minute at least."""
 
 
 class _Bill(Struct):
@@ -26,17 +26,23 @@ class _Bill(Struct):
 
 
 class Meter:
-    """A `Spending`, for any thread.  A machine counts in full from its order to its sure end."""
+    """Tracks the cost of a paid conformance run.  It implements `Spending`, and is thread-safe.
+
+    A machine counts at its full price from its order until its end is confirmed.
+    """
 
     def __init__(self, amount: float, ceiling: float, now: Callable[[], float] = time.time) -> None:
-        """`ceiling` is the highest price of one machine.  `now` must go on in a laptop's sleep."""
+        """Create a meter with `amount` dollars to spend, and at most `ceiling` per machine-hour.
+
+        The clock `now` must keep running while a laptop sleeps.
+        """
         self.amount, self.ceiling, self.rented = amount, ceiling, 0
         self._now, self._lock = now, threading.Lock()
         self._bills: dict[AttemptIdentity, _Bill] = {}
         self._settled, self._timers_end_at, self._per_hour = 0.0, math.inf, math.inf
 
     def open(self, identity: AttemptIdentity, price: float, per_hour: float) -> bool:
-        """Count a machine from now on.  False: all would cost more than `per_hour` with it."""
+        """Start billing a machine, or return False if the sum of prices would exceed `per_hour`."""
         with self._lock:
             self._per_hour = per_hour
             if identity not in self._bills:
@@ -47,63 +53,64 @@ class Meter:
             return True
 
     def name(self, identity: AttemptIdentity, machine: str) -> None:
-        """The order has been answered."""
+        """Record the machine's id once its order has been answered."""
         if bill := self._bills.get(identity):
             bill.machine = machine
 
     def cancel(self, identity: AttemptIdentity) -> None:
-        """The order has certainly made nothing."""
+        """Drop the bill of an order that has certainly created no machine."""
         with self._lock:
             if (bill := self._bills.get(identity)) and bill.machine is None:
                 del self._bills[identity]
                 self.rented -= 1
 
     def close(self, identity: AttemptIdentity) -> None:
-        """The machine is gone."""
+        """Stop billing a machine that is gone, and keep its cost in the total."""
         with self._lock:
             if bill := self._bills.pop(identity, None):
                 self._settled += bill.cost(self._now())
 
     def machines(self) -> dict[AttemptIdentity, str | None]:
-        """Those that may exist.  None: its order was not answered."""
+        """Return the id of each machine that may exist, or None where the order has no answer."""
         return {identity: bill.machine for identity, bill in self._bills.copy().items()}
 
     def spent(self) -> float:
-        """In US dollars."""
+        """Return the estimated cost so far, in US dollars."""
         with self._lock:
             return self._settled + sum(bill.cost(self._now()) for bill in self._bills.values())
 
     def is_limited(self) -> bool:
-        """See `Spending`."""
+        """Return True, because a paid conformance run always has a budget."""
         return True
 
     def affords(self, identity: AttemptIdentity, per_hour: float) -> bool:
-        """See `Spending`.  The limit is that of the latest `open`."""
+        """Return whether a machine at this price fits the hourly limit of the latest `open`."""
         others = (bill.price for one, bill in self._bills.copy().items() if one != identity)
         return per_hour + sum(others) <= self._per_hour
 
     def has_total(self) -> bool:
-        """See `Spending`."""
+        """Return True, because a paid conformance run always has a total limit."""
         return True
 
     def share(self, spec: object) -> float:  # noqa: ARG002
-        """See `Spending`.  A test ends before a price drifts."""
+        """Return 0, which leaves no room for a rising price: a test ends before prices drift."""
         return 0.0
 
     def corrects(self, identity: AttemptIdentity, observed: object) -> None:
-        """See `Spending`.  The estimate stays on the high side."""
+        """Ignore a machine's correction of its cost, so that the estimate stays on the
+        high side."""
 
     def doubts(self, identity: AttemptIdentity) -> bool:  # noqa: ARG002
-        """See `Spending`."""
+        """Return False, because the meter never waits for a machine to confirm its cost."""
         return False
 
     def seconds_left(self) -> float:
-        """See `Spending`."""
+        """Return the seconds after which the machines' timers should end them."""
         return min(self.seconds_paid(), max(0.0, self._timers_end_at - self._now()))
 
     @contextmanager
     def ending_timers(self, seconds: float) -> Iterator[None]:
-        """Meanwhile, providers believe that the amount ends after these seconds."""
+        """Make providers believe, within this context, that the money runs out in `seconds`."""
         self._timers_end_at = self._now() + seconds
         try:
             yield
@@ -111,12 +118,18 @@ class Meter:
             self._timers_end_at = math.inf
 
     def seconds_paid(self) -> float:
-        """How long the amount lasts.  Many laws never log in, so a timer cannot be shortened when
-        the next machine comes.  Each is set as if the most machines ran at the highest price."""
+        """Return how many seconds the remaining money lasts in the worst case.
+
+        That assumes the most machines at the highest price.  Many laws never log in, so a machine's
+        timer cannot be shortened when the next machine comes.
+        """
         highest = max([self.ceiling, *(bill.price for bill in self._bills.copy().values())])
         return max(0.0, self.amount - self.spent()) / (AT_ONCE * highest) * 3600
 
     def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
-        """See `Spending`.  A lower rate is ignored, so the estimate errs on the high side."""
+        """Record a machine's new hourly rate.
+
+        A lower one is ignored, to keep the estimate high.
+        """
         if bill := self._bills.get(identity):
             bill.price = max(bill.price, per_hour)

@@ -24,7 +24,10 @@ _End = BootstrapClosed | BootstrapFailed | CommandEnded
 
 
 class Node:
-    """One session, with a swarm listener of its own.  Other threads only append to its lists."""
+    """Records the reports and output of one test session, and runs a swarm listener for it.
+
+    Other threads only append to its lists.
+    """
 
     def __init__(
         self, identity: AttemptIdentity, session: BootstrapSessionId, env: dict[str, str], host: str
@@ -34,7 +37,7 @@ class Node:
         self.losses: list[str] = []
         self.lines: list[tuple[Stream, int, str]] = []
         self.has_left = False
-        """Whether its connection to the swarm has ended, and it has made no new one."""
+        """Whether the node's connection to the swarm has ended, and it has made no new one."""
         family, shown = (socket.AF_INET6, f"[{host}]") if ":" in host else (socket.AF_INET, host)
         self._listener = socket.create_server((host, 0), family=family)
         self._listener.settimeout(0.2)  # Only on Linux does a shutdown end the wait for a client.
@@ -53,23 +56,23 @@ class Node:
         self._accepting.start()
 
     def joins(self) -> list[SwactorJoined]:
-        """Its joins, by either way."""
+        """Return the node's joins, whether made with its ticket or reported by its provider."""
         return [one for one in self.reports if isinstance(one, SwactorJoined)]
 
     def ends(self) -> list[_End]:
-        """The reports that its session has ended."""
+        """Return the reports that say that the node's session has ended."""
         return [one for one in self.reports if isinstance(one, _End)]
 
     def exit_codes(self) -> set[int | None]:
-        """What those reports give."""
+        """Return the exit codes in the reports of the session's end."""
         return {shell_code(getattr(end, "exit_code", None)) for end in self.ends()}
 
     def is_lost(self) -> bool:
-        """Whether a reconciler would have learnt that the node has ended."""
+        """Return whether a reconciler would have learnt that the node has ended."""
         return bool(self.losses) or self.has_left
 
     def printed(self, start: str) -> list[str]:
-        """Its lines that begin with this text."""
+        """Return the node's output lines that begin with this text."""
         return [line for _, _, line in self.lines if line.startswith(start)]
 
     def __str__(self) -> str:

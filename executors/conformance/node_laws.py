@@ -24,7 +24,7 @@ REFERENCE = {"LAW_SECRET": "env:LAW_SECRET"}
 
 
 def law_no_session_is_found_before_a_start(trial: Trial) -> None:
-    """The reconciler would wait for a node that nobody has started."""
+    """find_bootstrap must answer None before a start, or the reconciler waits for no real node."""
     lease = trial.machine()
     trial.endpoint(lease)
     for identity in (lease.identity, trial.identity("w-1", 2)):
@@ -38,7 +38,7 @@ def law_a_lost_start_is_adopted(trial: Trial) -> None:
 
 
 def law_the_latest_session_is_found(trial: Trial) -> None:
-    """A machine may get a new session after the first was cancelled."""
+    """find_bootstrap must answer the newest session, since a cancelled one may precede it."""
     lease = trial.machine()
     trial.cancel(trial.start(lease))
     _require_found(trial, trial.start(lease))
@@ -52,7 +52,7 @@ def law_a_node_joins(trial: Trial) -> None:
 
 
 def law_reports_name_their_session(trial: Trial) -> None:
-    """Reports of a wrong type or another session are dropped."""
+    """A report must have the right type and session_id, or the reconciler drops it."""
     node = trial.node(trial.boot("exit 3"))
     trial.ended(node)
     for report in node.reports:
@@ -61,7 +61,7 @@ def law_reports_name_their_session(trial: Trial) -> None:
 
 
 def law_a_start_does_not_wait_for_the_node(trial: Trial) -> None:
-    """While start_bootstrap runs, a node that hangs cannot be cancelled."""
+    """start_bootstrap must return early, because a hanging node cannot be cancelled until then."""
     node = trial.node(trial.boot(STAY, verify_commands=(STAY,)))
     require(not node.ends(), f"start_bootstrap returned only after the session's end: {node}")
 
@@ -86,7 +86,7 @@ def law_a_failed_check_stops_the_start(trial: Trial) -> None:
 
 
 def law_a_node_joins_only_when_ready(trial: Trial) -> None:
-    """Otherwise a node that does not work is shown as ready."""
+    """A node must pass its ready check before it joins, or a broken node is shown as ready."""
     node = trial.node(trial.boot(f"echo started; {STAY}", ready=ReadyCheck(command="exit 1")))
     trial.line_of(node, "started")
     trial.subject.sleep(trial.subject.quiet_time)
@@ -94,7 +94,7 @@ def law_a_node_joins_only_when_ready(trial: Trial) -> None:
 
 
 def law_a_node_joins_only_when_its_url_answers(trial: Trial) -> None:
-    """A server listens long before it has loaded its model.  `ready.http` asks on its loopback."""
+    """A node must not join until `ready.http` succeeds: a server may listen before it is ready."""
     trial.need_option("ready.http")
     node = _web_server(trial, "/")
     if not _joins_before_its_end(trial, node):
@@ -106,7 +106,7 @@ def law_a_node_joins_only_when_its_url_answers(trial: Trial) -> None:
 
 
 def law_a_running_node_is_not_listed_dead(trial: Trial) -> None:
-    """The next process destroys a DEAD machine without asking."""
+    """A running node must be listed as LIVE, because the next reconciler destroys DEAD machines."""
     lease = trial.machine()
     trial.joined(trial.start(lease))
     require(trial.listed(lease).state is LeaseState.LIVE, "its machine is listed as DEAD")
@@ -129,7 +129,7 @@ def law_output_is_numbered_by_stream(trial: Trial) -> None:
 
 
 def law_variables_arrive_unchanged(trial: Trial) -> None:
-    """The node gets context.env.  boot.env has only the names of secrets."""
+    """The node must get context.env unchanged.  boot.env has only the names of secrets."""
     command = f'echo "length ${{#LAW_SECRET}}"; printf "got %s\\n" "$LAW_TEXT"; {STAY}'
     lease = trial.machine(boot=trial.boot(command, env={"LAW_TEXT": AWKWARD, **REFERENCE}))
     node = trial.start(lease, _secret())
@@ -151,7 +151,7 @@ def law_an_end_is_reported(trial: Trial) -> None:
 
 
 def law_an_end_is_reported_again(trial: Trial) -> None:
-    """The first report may have come before the reconciler knew the session."""
+    """find_bootstrap must report an end again, because the first report may have come too early."""
     node = trial.node(trial.boot("exit 3"))
     trial.ended(node)
     node.reports.clear()
@@ -160,7 +160,7 @@ def law_an_end_is_reported_again(trial: Trial) -> None:
 
 
 def law_an_exit_code_is_that_of_the_command(trial: Trial) -> None:
-    """Programs act on it.  Signal N is 128 + N, and a failed verify command gives none."""
+    """exit_code must be the command's own, never a verify command's.  Signal N is 128 + N."""
     _, exited = trial.exited(trial.boot("exit 3"))
     boots = trial.boot("kill -KILL $$"), trial.boot("kill -KILL $$", verify_commands=("exit 4",))
     killed, unfit = (
@@ -175,7 +175,7 @@ def law_an_exit_code_is_that_of_the_command(trial: Trial) -> None:
 
 
 def law_an_end_after_the_hand_over_is_noticed(trial: Trial) -> None:
-    """Otherwise a dead node is shown as ready.  Who reports SwactorJoined must call lost too."""
+    """A provider that reports SwactorJoined must also call lost, or a dead node looks ready."""
     # The command must outlast the join, and only a try tells how long that takes.
     for seconds in (1, 4, 16, 64):
         boot = trial.boot(f"sleep {seconds}; exit 3")
@@ -198,14 +198,14 @@ def law_the_hand_over_keeps_the_node(trial: Trial) -> None:
 
 
 def law_an_ended_session_can_be_handed_over(trial: Trial) -> None:
-    """A session may end between the join and accept_convergence."""
+    """accept_convergence must succeed even if the session has ended since the node joined."""
     node = trial.node(trial.boot("exit 3"))
     trial.ended(node)
     trial.call("accept_convergence", node.identity, node.session, "a node")
 
 
 def law_cancel_needs_no_session(trial: Trial) -> None:
-    """The cleanup of an attempt must end, also if its start has never arrived."""
+    """A cancel must succeed without a session, because the start may never have arrived."""
     trial.call("cancel_bootstrap", trial.identity("w-1", 2), 1)
     lease = trial.machine()
     trial.endpoint(lease)
@@ -213,7 +213,7 @@ def law_cancel_needs_no_session(trial: Trial) -> None:
 
 
 def law_cancel_can_be_repeated(trial: Trial) -> None:
-    """The first answer may be lost."""
+    """A second cancel must succeed too, because the answer to the first may be lost."""
     node = trial.node()
     trial.cancel(node)
     trial.cancel(node)
@@ -241,7 +241,7 @@ def law_a_node_that_ignores_term_is_killed(trial: Trial) -> None:
 
 
 def law_destroy_ends_every_process(trial: Trial) -> None:
-    """After the hand-over nobody calls cancel_bootstrap."""
+    """destroy_lease must end the processes, as a ready node gets no cancel_bootstrap before it."""
     lease, node = _with_child(trial)
     trial.hand_over(node)
     trial.destroy(lease)
@@ -265,7 +265,7 @@ def law_a_secret_is_in_no_error(trial: Trial) -> None:
 
 
 def law_a_secret_is_in_no_answer(trial: Trial) -> None:
-    """Leases and endpoints are written to the trace, and shown."""
+    """Leases and endpoints must hold no secret, because they are shown and written to the trace."""
     lease = trial.machine(boot=replace(BOOT, env=REFERENCE))
     trial.joined(trial.start(lease, _secret()))
     _require_no_secret(trial, trial.found(lease), "the answer of find_lease")
@@ -281,7 +281,7 @@ def law_a_secret_is_on_no_command_line(trial: Trial) -> None:
 
 
 def law_a_description_is_text_without_secrets(trial: Trial) -> None:
-    """The status shows it, also for a node that has no machine yet."""
+    """describe_node must answer strings without secrets for the status, even before a create."""
     need(trial.can.descriptions is not None, "has no describe_node")
     before = trial.call("describe_node", trial.identity())
     trial.joined(trial.start(trial.machine(boot=replace(BOOT, env=REFERENCE)), _secret()))
@@ -294,7 +294,7 @@ def law_a_description_is_text_without_secrets(trial: Trial) -> None:
 
 
 def law_a_listing_has_the_digest(trial: Trial) -> None:
-    """By the digest the next process tells whether a machine still fits."""
+    """A listing must give the spec's digest, so the next reconciler can tell if a machine fits."""
     _need_takeover(trial)
     lease = trial.machine()
     found, wanted = trial.listed(lease).digest, digest_of(trial.spec(lease.identity, lease.boot))
@@ -302,7 +302,7 @@ def law_a_listing_has_the_digest(trial: Trial) -> None:
 
 
 def law_an_expected_machine_may_be_gone(trial: Trial) -> None:
-    """What the earlier process knew counts only while the service does not answer."""
+    """A destroyed machine must not be listed just because it was announced with expect."""
     _need_takeover(trial)
     lease = trial.machine()
     trial.destroy(lease)
@@ -321,7 +321,7 @@ def law_a_running_node_is_taken_over(trial: Trial) -> None:
 
 
 def law_a_node_with_another_boot_is_lost(trial: Trial) -> None:
-    """It would go on with an old address of another node."""
+    """A running node whose boot differs must be reported as lost, or it keeps old addresses."""
     lease = _left_running(trial)
     node = trial.start(replace(lease, boot=replace(lease.boot, env={"LAW_PEER": "moved"})))
     trial.until(lambda: node.losses or node.joins(), "the node is not reported as lost")
@@ -329,7 +329,7 @@ def law_a_node_with_another_boot_is_lost(trial: Trial) -> None:
 
 
 def law_an_ended_command_is_not_run_again(trial: Trial) -> None:
-    """The next process must learn of the end.  Otherwise work is repeated, and nobody is told."""
+    """After a takeover the command's earlier end must be reported, or its work is repeated."""
     _need_takeover(trial)
     trial.need_lasting_nodes()
     boot = trial.boot('printf "got %s\\n" "$LAW_TEXT"; exit 3')
@@ -353,7 +353,10 @@ def _need_takeover(trial: Trial) -> None:
 
 
 def _left_running(trial: Trial) -> Lease:
-    """`context.env` is no part of `boot`, so it can tell two starts apart."""
+    """Start a node, and then switch to a new provider object while the node keeps running.
+
+    `LAW_TEXT` goes in `context.env`, which is not part of `boot`, so it can tell two starts apart.
+    """
     _need_takeover(trial)
     trial.need_lasting_nodes()
     lease = trial.machine(boot=trial.boot(f'printf "got %s\\n" "$LAW_TEXT"; {STAY}'))
@@ -382,7 +385,7 @@ def _require_valid(node: Node, report: object) -> None:
 
 
 def _web_server(trial: Trial, path: str) -> Node:
-    """Machines may share their ports, so each server has one of its own."""
+    """Start a web server node on a random port, with an HTTP ready check of `path`."""
     port = 20_000 + secrets.randbelow(10_000)
     serve = f"python3 -m http.server {port} -b 127.0.0.1 || httpd -f -p 127.0.0.1:{port}"
     ready = ReadyCheck(http=f"http://localhost:{port}{path}")

@@ -14,7 +14,7 @@ from cluster_reconciler.messages import Fetched, Fetching, Lifecycle, NotFetched
 
 
 def law_outputs_are_fetched(trial: Trial) -> None:
-    """Files, folders and globs keep their paths.  After Fetched, the machine is destroyed."""
+    """All outputs must arrive under their paths before Fetched, as the machine goes next."""
     names = "model.pt", "runs/a.json", "logs/deep/b", "runs/c.txt", "step-9"
     files = "; ".join(f"echo {name} > {name}" for name in names)
     command = f"mkdir -p runs logs/deep; {files}; ln -s step-9 latest; exit 3"
@@ -51,7 +51,7 @@ def law_earlier_outputs_are_never_overwritten(trial: Trial) -> None:
 
 
 def law_no_output_leads_out_of_its_folder(trial: Trial) -> None:
-    """A node may leave any link.  Through one, a later write would change the user's own files."""
+    """A fetched link must stay inside its folder, or a later write could change other files."""
     with home_folder(trial) as home:
         (own := home / "own").write_text("mine\n")
         links = f"ln -s {shlex.quote(str(own))} logs/far; ln -s ../../../own logs/up"
@@ -65,7 +65,7 @@ def law_no_output_leads_out_of_its_folder(trial: Trial) -> None:
 
 
 class EndedJob(Struct, frozen=True):
-    """A machine whose life has ended."""
+    """A test job whose command has ended, and whose outputs can be fetched."""
 
     trial: Trial
     lease: Lease
@@ -73,7 +73,7 @@ class EndedJob(Struct, frozen=True):
     folder: Path
 
     def answer(self) -> Fetched | NotFetched:
-        """Fetch its outputs, and wait for the end of that."""
+        """Fetch the job's outputs, and wait for the final answer."""
 
         def look() -> list[Fetched | NotFetched]:
             asked = self.lease.identity, self.lease.facts, self.paths, str(self.folder)
@@ -83,7 +83,7 @@ class EndedJob(Struct, frozen=True):
         return self.trial.until(look, "fetch_outputs keeps answering Fetching")[0]
 
     def fetched(self) -> Fetched:
-        """As `answer`, which must be a success."""
+        """Fetch the job's outputs, and raise LawBroken unless that succeeds."""
         if isinstance(answer := self.answer(), NotFetched):
             raise LawBroken(f"the machine has its outputs, but fetch_outputs answers {answer}")
         return answer
@@ -91,7 +91,7 @@ class EndedJob(Struct, frozen=True):
 
 @contextmanager
 def home_folder(trial: Trial) -> Iterator[Path]:
-    """Stands for the folder of the user's shape file."""
+    """Provide a temporary folder that stands for the folder of the user's shape file."""
     need(trial.can.outputs is not None, "is no FetchesOutputs")
     with TemporaryDirectory(prefix=trial.word, ignore_cleanup_errors=True) as folder:
         yield Path(folder).resolve()
@@ -105,5 +105,5 @@ def _job(trial: Trial, home: Path, command: str, *paths: str) -> EndedJob:
 
 
 def text_of(file: Path) -> str | None:
-    """None: there is no such file."""
+    """Return the file's stripped text, or None if there is no such file."""
     return file.read_text(errors="replace").strip() if file.is_file() else None

@@ -45,8 +45,11 @@ FIRST = (
     "a_secret_is_in_no_answer",
     "a_destroyed_machine_is_absent",
 )
-"""What tells most about a service: that its machines end, work, and are found again.  The other
-laws about machines follow, and then those about nodes, whose code is the same for all services."""
+"""The laws that a paid run checks first: that machines end, work, and are found again.
+
+The other laws about machines follow, and then those about nodes, whose code is the same for all
+services.
+"""
 
 SKIPPED = dict.fromkeys(
     (
@@ -61,39 +64,39 @@ SKIPPED = dict.fromkeys(
     ),
     "the processes of a rented machine cannot be seen from here",
 )
-"""They would find that out only after a boot."""
+"""The laws that cannot work on rented machines, skipped in advance to save a paid boot."""
 
 BROKEN_MAX = 3
-"""So many broken laws in a row have a common cause, which further machines do not mend."""
+"""The number of broken laws in a row that stops a paid run, as they probably share a cause."""
 
 
 class Verdict(Struct, frozen=True):
-    """What became of one law."""
+    """The result of checking one law."""
 
     law: str
     result: Literal["held", "broken", "skipped", "not run"]
     text: str = ""
-    """Why it has not held, or else what was seen."""
+    """Why the law has not held, or else what was observed."""
     seconds: float = 0.0
     spent: float = 0.0
-    """The estimate for this law and those before it."""
+    """The estimated cost of this law and those before it, in US dollars."""
 
 
 def laws_in_order(only: Sequence[str] = (), first: str | None = None) -> list[str]:
-    """The most telling come first.  Raises ValueError."""
+    """Return the laws to run, the most informative first.  An unknown name raises ValueError."""
     require_known([*only, first] if first else only, PAID_LAWS)
     laws = [*dict.fromkeys((*FIRST, *LAWS))]
     return [law for law in laws[laws.index(first) if first else 0 :] if not only or law in only]
 
 
 class PaidRun:
-    """For one thread, apart from `stop`."""
+    """Checks laws on rented machines within a spending limit.  Only `stop` is thread-safe."""
 
     def __init__(self, subject: Subject, meter: Meter, per_hour: float) -> None:
-        """`per_hour` limits all machines together."""
+        """Prepare a run whose machines together may cost at most `per_hour`."""
         self._subject, self._meter, self._per_hour = subject, meter, per_hour
         self.stopped: str | None = None
-        """Why it has ended early."""
+        """The reason why the run has ended early, or None."""
         self.cleanup_fault = ""
 
     def stop(self, reason: str) -> None:
@@ -101,7 +104,7 @@ class PaidRun:
         self.stopped = self.stopped or reason
 
     def verdicts(self, laws: Sequence[str]) -> Iterator[Verdict]:
-        """Each comes when the machines of its law are destroyed.  Ends early if `stopped`."""
+        """Check the laws, and yield each verdict once its machines are gone, until `stopped`."""
         broken = 0
         for law in laws:
             if broken == BROKEN_MAX:
@@ -115,7 +118,7 @@ class PaidRun:
             yield replace(verdict, seconds=time.monotonic() - began, spent=self._meter.spent())
 
     def _verdict(self, law: str) -> Verdict | None:
-        """None: the run has been stopped."""
+        """Check one law and clean up.  Return None if the run was stopped meanwhile."""
         if law in SKIPPED:
             return Verdict(law, "skipped", SKIPPED[law])
         try:

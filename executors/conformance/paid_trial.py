@@ -27,32 +27,32 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.money import dollars
 
 WIND_DOWN_S = 60.0
-"""Beyond `settle_time`, for destroying the machines of a law that is cut short."""
+"""The seconds, beyond `settle_time`, reserved to destroy the machines of an aborted law."""
 CLEANUP_S = 120.0
-"""The time limit of the cleanup.  That of the laws is long enough for a boot."""
+"""The cleanup's time limit in seconds.  It is shorter than the laws', which must allow a boot."""
 LOOK_S = 0.1
 USED_UP = "the amount is nearly used up"
 
 
 class Heard:
-    """`Notices` that keeps what the status of a run would show, which often explains a failure."""
+    """Collects a provider's current warnings and waits, which often explain a broken law."""
 
     def __init__(self) -> None:
         self._texts: dict[object, str | None] = {}
 
     def warn(self, topic: str, text: str | None) -> None:
-        """See `Notices`."""
+        """Store the warning for this topic, or clear it if `text` is None."""
         self._texts[topic] = text and f"Warning: {text}"
 
     def progress(self, text: str) -> None:
-        """See `Notices`.  It explains nothing."""
+        """Ignore a progress line, because it would not explain a failure."""
 
     def waits(self, identity: AttemptIdentity, wait: Wait | None) -> None:
-        """See `Notices`."""
+        """Store what the node waits for, or clear that if `wait` is None."""
         self._texts[identity] = f"It was waiting for {wait.what}" if wait else None
 
     def lines(self) -> list[str]:
-        """What stands now."""
+        """Return the current warnings and waits as lines of text."""
         return [text for text in self._texts.copy().values() if text]
 
 
@@ -61,21 +61,27 @@ class Stopped(Exception):
 
 
 def least_seconds(settle: float) -> float:
-    """What the meter must have left for a further machine."""
+    """Return how many seconds the remaining money must cover before another machine is rented."""
     return settle + WIND_DOWN_S + BILLED_MIN_S
 
 
 class PaidTrial(Trial):
-    """The meter admits each machine, and the law can be cut short.  Providers must be `Rents`."""
+    """Checks one law on rented machines, and aborts it before the money runs out.
+
+    The provider must implement `Rents`.
+    """
 
     def __init__(
         self, subject: Subject, meter: Meter, per_hour: float, why_stop: Callable[[], str | None]
     ) -> None:
-        """`per_hour` limits all machines together.  A text from `why_stop` ends the law."""
+        """Prepare a trial whose machines together may cost at most `per_hour`.
+
+        The law is aborted as soon as `why_stop` returns a reason.
+        """
         self.meter, self._per_hour, self._why_stop = meter, per_hour, why_stop
         self._is_over, self.heard = False, Heard()
         self.halt: Stopped | SkipTest | None = None
-        """Why the law was cut short.  It counts more than what the law makes of that."""
+        """Why the law was aborted.  This is reported in place of the error that the law raises."""
 
         def make() -> Provider:
             cast("Rents", made := subject.make()).watch_spending(meter)
@@ -102,7 +108,7 @@ class PaidTrial(Trial):
             time.sleep(min(left, LOOK_S))
 
     def begin(self, method: str, *arguments: object) -> Call:
-        """See `Trial`."""
+        """Start a provider call without waiting, and meter it if it creates or destroys."""
         self._go_on()
         metered: dict[str, Callable[..., object]] = {
             "create_lease": partial(self._rent, self.provider),
@@ -132,7 +138,7 @@ class PaidTrial(Trial):
                 return created
 
     def _admit(self, provider: Rents, identity: AttemptIdentity, spec: LogicalNodeSpec) -> None:
-        """Returns when it is the machine's turn, and it is counted."""
+        """Wait until the provider and the budget allow another machine, and start its bill."""
         meter, price = self.meter, 0.0
         while not (self.halt or self._is_over):
             if meter.seconds_paid() < least_seconds(self.settle):
@@ -157,7 +163,7 @@ class PaidTrial(Trial):
         return is_gone
 
     def finish(self) -> str:
-        """Destroy all machines.  Returns what a person must see to."""
+        """Destroy all machines.  Return a description of any failures, or ""."""
         self._is_over = True
         limit = min(self.subject.time_limit, CLEANUP_S)
         self.subject = replace(self.subject, time_limit=limit)

@@ -19,10 +19,16 @@ from cluster_reconciler.messages import BootSpec, Lifecycle, LifeSpec
 AMPLE = timedelta(seconds=30)
 """A stop time that no command uses up, also on a slow machine."""
 WAIT = f"/bin/sh -c 'echo started; exec {STAY}' & wait"
-"""The child reports the start, because one that a shell is just forking may miss a signal."""
+"""A shell command that starts a long-running child, and waits for it.
+
+The child prints "started" itself, because a process that is just being forked may miss a signal.
+"""
 LAST_LINE = "sleep 0.2; echo law TERM; sleep 0.2; exit"
-"""After the first pause a KILL that follows TERM at once is noticed.  The second is for a provider
-that reads no output after the exit."""
+"""A TERM handler that prints one line between two pauses, and exits.
+
+The first pause exposes a KILL that follows TERM at once.  The second is for a provider that reads
+no output after the exit.
+"""
 SERVER = f"trap '{LAST_LINE}' TERM; {WAIT}"
 
 
@@ -50,7 +56,7 @@ def law_a_node_that_ignores_its_stop_signal_is_killed(trial: Trial) -> None:
 
 
 def law_before_stop_runs_once_before_the_signal(trial: Trial) -> None:
-    """It lets a command save its work, so it needs the node's directory and variables."""
+    """before_stop lets a command save its work, so it needs the node's directory and variables."""
     trial.need_option("before_stop")
     boot = trial.boot(
         f"echo here > mark; trap 'cat saved; {LAST_LINE}' TERM; {WAIT}",
@@ -68,7 +74,7 @@ def law_the_signal_follows_a_failed_before_stop(trial: Trial) -> None:
 
 
 def law_a_before_stop_that_hangs_leaves_time_for_the_signal(trial: Trial) -> None:
-    """It is killed after time_before_stop(boot).  The rest of stop_time belongs to the command."""
+    """Kill before_stop after time_before_stop(boot).  The rest of stop_time is for the command."""
     trial.need_option("before_stop")
     hangs = f"trap '' TERM; {STAY}; :"
     boot = trial.boot(SERVER, before_stop=hangs, stop_time=timedelta(seconds=3))
@@ -76,7 +82,7 @@ def law_a_before_stop_that_hangs_leaves_time_for_the_signal(trial: Trial) -> Non
 
 
 def law_before_stop_runs_only_for_its_running_command(trial: Trial) -> None:
-    """After an exit there is nothing to save, and the next life may have no before_stop."""
+    """before_stop must not run after its command has exited, nor for a later command."""
     trial.need_option("before_stop")
     lease = trial.machine_for_lives("exit 1")
     trial.run_life(_with(lease, "exit 1", before_stop="touch ran"), 1)
@@ -98,7 +104,7 @@ def law_a_life_that_before_stop_ends_is_no_success(trial: Trial) -> None:
 
 
 def _with(lease: Lease, command: str, before_stop: str = "") -> Lease:
-    """The same machine, for another life."""
+    """Return the lease with another command and `before_stop`, for the machine's next life."""
     return lease.running(command, before_stop=before_stop, stop_time=AMPLE)
 
 
@@ -111,7 +117,7 @@ def _stop_methods(trial: Trial) -> list[str]:
 def _running(
     trial: Trial, boot: BootSpec, method: str
 ) -> Iterator[tuple[Node, Callable[[], object]]]:
-    """A node on a new machine, and the call of the method that stops it."""
+    """Start a node on a new machine, and yield it with a function that stops it by `method`."""
     identity = trial.identity(attempt=len(trial.nodes) + 1)
     if method == "stop_command":
         lease = trial.machine(identity, replace(boot, lifecycle=Lifecycle()))
@@ -130,8 +136,10 @@ def _running(
 
 
 def _require_lines(trial: Trial, boot: BootSpec, wanted: list[str]) -> None:
-    """Each way to stop the command makes it print exactly these lines.  A provider may drop what
-    is printed during a stop, and then that way cannot be checked."""
+    """Require that each way of stopping the command makes it print exactly these lines.
+
+    A way is skipped if the provider drops what is printed during such a stop.
+    """
     is_checked = False
     for method in _stop_methods(trial):
         with _running(trial, boot, method) as (node, stop):
@@ -146,7 +154,7 @@ def _require_lines(trial: Trial, boot: BootSpec, wanted: list[str]) -> None:
 
 
 def _passes_on_output(trial: Trial, method: str) -> bool:
-    """Whether the last line of an ordinary stop arrives.  Once may be luck."""
+    """Return whether output printed during a stop arrives in each of three tries."""
     boot = trial.boot(f"trap 'sleep 0.2; echo law TERM; exit' TERM; {WAIT}", stop_time=AMPLE)
     for _ in range(3):
         with _running(trial, boot, method) as (node, stop):

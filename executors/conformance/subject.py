@@ -19,13 +19,15 @@ class LawBroken(AssertionError):
 
 
 def require(holds: object, otherwise: str) -> None:
-    """Raises LawBroken.  Unlike `assert`, it also works under `python -O`."""
+    """Raise LawBroken unless the condition holds.  Unlike `assert`, it works under `python -O`."""
     if not holds:
         raise LawBroken(otherwise)
 
 
 def runs_here(text: str) -> bool:
-    """Whether a process of this machine, or of its containers, has the text in its command line."""
+    """Return whether a process of this machine, or of its containers, has the text in its command
+    line.
+    """
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             if text.encode() in (process / "cmdline").read_bytes():
@@ -37,14 +39,14 @@ class Subject(Struct, frozen=True):
     """The provider to test.  Times are seconds."""
 
     make: Maker
-    """Makes a new object at each call.  All use the same service, with room for three machines."""
+    """A factory for new provider objects.  All must use one service, with room for 3 machines."""
     shape: DesiredNodeShape = DesiredNodeShape()
     time_limit: float = 60
-    """For each call, and beyond `settle_time` for each wait."""
+    """The seconds allowed for each provider call, and for each wait beyond `settle_time`."""
     quiet_time: float = 2
-    """For how long the kit watches that something does not happen."""
+    """How many seconds a law waits to confirm that something does not happen."""
     runs_commands: bool = True
-    """False: its nodes are no shell commands.  The laws that need one are skipped."""
+    """Whether the provider's nodes run shell commands.  If not, laws that need one are skipped."""
     skip: Mapping[str, str] = {}
     """Names of laws that do not apply, each with the reason."""
     has_process: Callable[[str], bool] = runs_here
@@ -53,4 +55,4 @@ class Subject(Struct, frozen=True):
     """The address of this machine for nodes that join with their ticket."""
     now: Callable[[], float] = time.monotonic
     sleep: Callable[[float], None] = time.sleep
-    """Replace both for a simulated service."""
+    """The function that waits.  Replace it together with `now` for a simulated service."""

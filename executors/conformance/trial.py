@@ -44,7 +44,7 @@ from cluster_reconciler.messages import (
 T = TypeVar("T")
 
 STAY = "sleep 900"
-"""It has an end, in case a broken provider leaves it running."""
+"""A command that keeps a node running.  It ends by itself, in case a provider leaks it."""
 BOOT = BootSpec(start_swactor_command=STAY, stop_time=timedelta(milliseconds=500))
 
 _FOR_MACHINES = {
@@ -69,7 +69,7 @@ class Lease(Struct, frozen=True):
     boot: BootSpec = BOOT
 
     def running(self, command: str, **fields: object) -> "Lease":
-        """The same machine, for a life with another command."""
+        """Return a copy of the lease with another command, for the machine's next life."""
         return replace(self, boot=replace(self.boot, start_swactor_command=command, **fields))
 
 
@@ -88,9 +88,9 @@ class Trial:
         self.lives: dict[AttemptIdentity, tuple[Lease, int]] = {}
         """The latest life that was started on each machine."""
         self.made = subject.make()
-        """The first object, as the fixture gave it."""
+        """The first `Provider` or `Machines` object, exactly as the fixture created it."""
         self.provider = _as_provider(self.made)
-        """The object that is called."""
+        """The provider object that currently gets the trial's calls."""
         hint = "; list must answer each machine with all the tags that create got, in any object"
         self._hint = "" if self.made is self.provider else hint
         self.open = [self.provider]
@@ -100,7 +100,7 @@ class Trial:
 
     @property
     def can(self) -> Capabilities:
-        """The optional parts of the provider."""
+        """Return the optional features that the provider supports."""
         return Capabilities.of(self.provider)
 
     def need_option(self, name: str) -> None:
@@ -114,7 +114,7 @@ class Trial:
             raise SkipTest(f"its nodes end with the provider; {advice}")
 
     def use_new_object(self, *, close_old: bool = False) -> None:
-        """Go on as another process would."""
+        """Switch to a new provider object, to simulate another reconciler process."""
         made = self.subject.make()
         if made is self.made:
             raise SkipTest("the fixture gives one object; give a function that makes new ones")
@@ -125,14 +125,14 @@ class Trial:
             Call(self.subject, "close", old.close).answer()
 
     def take_over(self, lease: Lease) -> None:
-        """Go on as the next process would, which knows of this machine."""
+        """Simulate a takeover: close the provider, and tell a new one to expect this machine."""
         self.use_new_object(close_old=True)
         if self.can.takeover is not None:
             spec = self.spec(lease.identity, lease.boot)
             self.call("expect", lease.identity, spec, lease.facts.lease_id)
 
     def reworded(self, text: str) -> str:
-        """The author of a `Machines` knows only its four methods."""
+        """Translate `Provider` method names in a message if the subject is a `Machines`."""
         if not hasattr(self.made, "create_lease"):
             for ours, theirs in _FOR_MACHINES.items():
                 text = re.sub(ours, theirs, text)
@@ -148,7 +148,10 @@ class Trial:
         return self.begin(method, *arguments).answer()
 
     def until(self, look: Callable[[], T | None], otherwise: str, limit: float | None = None) -> T:
-        """The first true answer.  It fails only by a look that has begun after the limit."""
+        """Poll `look` and return its first true value, or raise LawBroken with `otherwise`.
+
+        The wait fails only after a poll that began after the time limit.
+        """
         limit = self.settle + self.subject.time_limit if limit is None else limit
         began = self.subject.now()
         while True:
@@ -162,14 +165,14 @@ class Trial:
             self.subject.sleep(max(0.02, min(waited / 2, 5, limit - waited)))
 
     def identity(self, node: str = "w-0", attempt: int = 1, run: int = 0) -> AttemptIdentity:
-        """An attempt of this trial.  `run` counts from the trial's first run."""
+        """Return an attempt identity for this trial.  `run` is an offset from its first run id."""
         name = LogicalNodeId(self.word + node)
         identity = AttemptIdentity(RunId(self.run + run), name, NodeAttemptId(attempt))
         self.identities.add(identity)
         return identity
 
     def spec(self, identity: AttemptIdentity, boot: BootSpec) -> LogicalNodeSpec:
-        """What the attempt's machine is made for."""
+        """Build the node spec with which the attempt's machine is created."""
         return LogicalNodeSpec(
             identity.run_id,
             identity.node,
@@ -181,20 +184,20 @@ class Trial:
         )
 
     def order(self, identity: AttemptIdentity, boot: BootSpec = BOOT) -> Call:
-        """Begin a creation."""
+        """Start a `create_lease` call without waiting, and remember it for the cleanup."""
         call = self.begin("create_lease", identity, self.spec(identity, boot))
         self.orders.append((identity, call))
         return call
 
     def create(self, identity: AttemptIdentity | None = None, boot: BootSpec = BOOT) -> Lease:
-        """Make a machine, which may not show yet."""
+        """Create a machine, without waiting for it to appear in listings."""
         identity = identity or self.identity()
         facts = self.order(identity, boot).answer().lease
         self.destroyed.discard((identity, facts.lease_id))  # An id may be used again.
         return Lease(identity, facts, boot)
 
     def machine(self, identity: AttemptIdentity | None = None, boot: BootSpec = BOOT) -> Lease:
-        """Make a machine, and wait until it shows."""
+        """Create a machine, and wait until `find_lease` finds it."""
         lease = self.create(identity, boot)
         self.found(lease)
         return lease
@@ -206,7 +209,7 @@ class Trial:
         return cast("LeaseFacts", created.lease)
 
     def entries(self, identity: AttemptIdentity) -> list[ListedLease]:
-        """What is listed for the attempt now."""
+        """Return the entries for this attempt in the provider's current listing."""
         listing = self.call("list_leases", identity.run_id)
         return [entry for entry in listing if entry.identity == identity]
 
@@ -238,7 +241,7 @@ class Trial:
         self.until(lambda: not self.entries(lease.identity), stays, limit)
 
     def boot(self, command: str, **fields: object) -> BootSpec:
-        """A `BootSpec` for a law that needs the command to really run."""
+        """Return a `BootSpec` for the command, or skip the law if the provider runs no commands."""
         if not self.subject.runs_commands:
             raise SkipTest("the provider runs no commands")
         return replace(BOOT, start_swactor_command=command, **fields)
@@ -312,16 +315,16 @@ class Trial:
         return self.until(lambda: node.printed(start), missed)[0].removeprefix(start)
 
     def child_command(self) -> str:
-        """A command whose child can be seen without asking the provider."""
+        """Return a command that starts a child process with a recognisable command line."""
         # The shell removes the quotes, so only the child has the whole word in its command line.
         return f"/bin/sh -c 'echo started && {STAY} && :' {self.word}'-child' & wait"
 
     def child_runs(self) -> bool:
-        """Whether the child of `child_command` runs."""
+        """Return whether the child of `child_command` runs."""
         return self.subject.has_process(f"{self.word}-child")
 
     def need_visible_child(self) -> None:
-        """Skip the law unless that child, which has started, can be seen."""
+        """Skip the law unless the running child of `child_command` is visible from here."""
         if not self.child_runs():
             advice = "give Subject a has_process"
             raise SkipTest(f"the node's processes cannot be seen from here; {advice}")
@@ -358,7 +361,7 @@ class Trial:
 
 
 def need(is_there: bool, otherwise: str) -> None:
-    """Skip a law that is about an optional part of providers."""
+    """Skip the law unless the provider has the optional feature that it needs."""
     if not is_there:
         raise SkipTest(f"the provider {otherwise}, which is optional")
 

@@ -24,13 +24,15 @@ BUILT_IN = {
 ONCE_FREE = BUILT_IN.keys() - {"process", "ssh", "docker"}
 """The built-in kinds whose names a plug-in could have in an earlier release."""
 PLUG_IN = "plug-in:"
-"""Before such a name, it makes the kind of the installed plug-in.  Runs store that; files never
-have it."""
+"""The prefix that selects an installed plug-in over the built-in kind of the same name.
+
+It appears only in stored runs, never in shape files.
+"""
 
 DEFAULT = ProviderKind("process")
 """The provider of a group that names none."""
 EXAMPLE = "ssh"
-"""The kind that messages suggest."""
+"""The kind of provider that error messages give as an example."""
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.kinds import (
@@ -56,24 +58,24 @@ if TYPE_CHECKING:
 
 
 def kind_of(name: str) -> Kind:
-    """The built-in kind of this name, or else the one that stands for all plug-ins."""
+    """Return the built-in kind of this name, or else the one that stands for all plug-ins."""
     kind: Kind = import_module(BUILT_IN.get(name, f"{__name__}.plug_in")).KIND
     return kind
 
 
 def built_in() -> dict[str, Kind]:
-    """All built-in kinds by name."""
+    """Return all built-in kinds by name."""
     return {name: kind_of(name) for name in BUILT_IN}
 
 
 def all_group_keys() -> dict[str, Key]:
-    """The group keys of all built-in kinds.  Of two with the same name, the first kind's."""
+    """Return the group keys of all built-in kinds.  For a shared name, the first kind's wins."""
     kinds = reversed(built_in().values())
     return {name: key for kind in kinds for name, key in kind.group_keys.items()}
 
 
 def remote_group_keys() -> dict[str, Key]:
-    """Those of `all_group_keys` that make sense for nodes on any other machine."""
+    """Return the group keys of the built-in kinds that make sense on any remote machine."""
     remote = (kind for kind in reversed(built_in().values()) if not kind.local_address({}))
     keys = {name: key for kind in remote for name, key in kind.group_keys.items()}
     keys["disk"] = kind_of("vast").group_keys["disk"]  # That of pods goes to an option of theirs.

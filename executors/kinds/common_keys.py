@@ -22,7 +22,7 @@ from cluster_reconciler.executors.text import quoted
 
 
 def check_folder(findings: Findings, place: Path, path: str) -> None:
-    """The `Key.check` of a folder on this machine."""
+    """Report a fault unless the path is an existing local folder."""
     if not os.path.isdir(full_path(findings.file, path)):
         hint = f"a relative path begins at {findings.folder_name}"
         findings.fault(place, "a folder that exists", quoted(path), hint=hint)
@@ -54,8 +54,10 @@ def _path_on_hosts(file: str, path: str) -> str:
 
 
 class WorkdirKeys(TypedDict, total=False):
-    """For the kinds whose hosts may have the user's folder.  That of local nodes is released with
-    another form in the spec."""
+    """The `workdir` key of the kinds whose remote hosts may have the user's folder.
+
+    The kind `process` declares its own, because its released form in the spec differs.
+    """
 
     workdir: Annotated[
         PathText | None,
@@ -72,7 +74,7 @@ class WorkdirKeys(TypedDict, total=False):
 def check_workdir(
     findings: Findings, place: Path, group: GroupTable, settings: Values, *, is_remote: bool = True
 ) -> None:
-    """For `Kind.check_group`."""
+    """Report the settings that conflict with a group's `workdir`, such as `copy`."""
     if not (workdir := group.option("workdir", settings)):
         return
     at = (*place, "workdir") if "workdir" in group.short else place
@@ -92,7 +94,7 @@ def _expected_gpu(value: str | int) -> str | None:
 
 
 def expected_gpus(value: str | int) -> str | None:
-    """The `Key.expected` of `gpu` on a kind that can choose from a list."""
+    """Describe what `gpu` must be if this value is invalid, or return None.  Lists are allowed."""
     if value == "" or parse_gpus(as_text(value)):  # "" undoes the provider's default.
         return None
     if as_text(value).lower() in {"0", "none", "false", "no"}:
@@ -120,7 +122,7 @@ class CommonKeys(CopyKeys, total=False):
 
 
 class DeviceKeys(CommonKeys, total=False):
-    """Those of the kinds that hand out devices."""
+    """The group keys of the kinds that assign a host's individual GPUs to nodes."""
 
     ignore_gpu_use: Annotated[
         bool | None,

@@ -11,7 +11,10 @@ from cluster_reconciler.executors.redaction.secret_words import without_secrets
 
 
 class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
-    """`[providers.NAME]`.  It is no Struct because its stored fields depend on its kind."""
+    """One `[providers.NAME]` table.
+
+    It is not a Struct, as its stored fields depend on its kind.
+    """
 
     def __init__(
         self,
@@ -23,9 +26,9 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         self.kind = kind
         self.settings: Values = {k: v for k, v in (settings or {}).items() if v not in (None, "")}
         self.arguments: Values = arguments or {}
-        """The other keys of a plug-in, with references in place of secrets."""
+        """The keys that are passed to a plug-in's constructor, with secrets still as references."""
         self.pinned: Values = pinned or {}
-        """What a run has looked up (`Key.looks_up`).  It is no part of the table."""
+        """Settings that the run took from the environment at its start, such as a kube context."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ProviderEntry) and self._table() == other._table()
@@ -37,16 +40,19 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         return f"ProviderEntry({self.kind!r}, keys={[*self.settings, *self.arguments]})"
 
     def without_defaults(self) -> Self:
-        """A running provider must not keep a default for groups that an edit removes."""
+        """Return the entry without its defaults for groups, which a later edit may remove."""
         own = {name: self.settings.get(name) for name in kind_of(self.kind).settings}
         return type(self)(self.kind, own, self.arguments, self.pinned)
 
     def in_effect(self) -> Values:
-        """The settings that its provider gets."""
+        """Return the settings that the provider gets: the written ones over the pinned ones."""
         return {**self.pinned, **self.settings}
 
     def pinning(self, earlier: "ProviderEntry | None" = None) -> Self:
-        """With a value for each setting that is looked up: the earlier one, or else today's."""
+        """Return the entry with fixed values for the settings that default to the environment.
+
+        Each value comes from `earlier` if that has one, and is looked up now otherwise.
+        """
         kept = (earlier or self).in_effect()
         pinned: dict[str, Any] = {}
         for name, key in kind_of(self.kind).settings.items():
@@ -55,15 +61,15 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         return type(self)(*self._table(), {k: v for k, v in pinned.items() if v})
 
     def local_address(self) -> str | None:
-        """The address of its nodes if they are processes of this machine."""
+        """Return the address of the provider's nodes if they are local processes, or else None."""
         return kind_of(self.kind).local_address(self.settings)
 
     def place(self, name: str) -> str:
-        """Providers with the same place see the same machines as theirs."""
+        """Return the provider's location.  Providers with the same one see the same machines."""
         return kind_of(self.kind).place(name, self.settings)
 
     def whereabouts(self) -> dict[str, object]:
-        """The values that must stay the same for its machines to be found.
+        """Return the settings that must stay the same for the provider to find its machines.
 
         Any argument of a plug-in may be a region or an account, but a secret must be renewable.
         """
@@ -77,31 +83,31 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         return {"kind": self.kind, **settings, **arguments}
 
     def live_settings(self) -> dict[str, Any]:
-        """Those that a running provider can take."""
+        """Return the settings that can be changed while the provider runs."""
         keys = kind_of(self.kind).settings
         return {name: self.settings.get(name) for name in keys if keys[name].is_live}
 
     def following(self, new: "ProviderEntry") -> Self:
-        """What a running provider has when it has taken what it can of the new table."""
+        """Return the entry updated with those settings of `new` that can change at run time."""
         live = new.live_settings() if new.kind == self.kind else {}
         return type(self)(self.kind, {**self.settings, **live}, self.arguments, self.pinned)
 
     def watched_files(self) -> list[str]:
-        """See `Key.is_watched`."""
+        """Return the paths of the files in the settings that `--watch` must follow."""
         keys = kind_of(self.kind).settings
         return [
             path for name, path in self.settings.items() if name in keys and keys[name].is_watched
         ]
 
     def stored(self) -> dict[str, Any]:
-        """The table that `run.json` has.  This is the `enc_hook` for msgspec."""
+        """Return the entry as a table for `run.json`.  This is the `enc_hook` for msgspec."""
         settings = {name: self.settings.get(name) for name in kind_of(self.kind).settings}
         pinned = {"pinned": self.pinned} if self.pinned else {}
         return {"kind": self.kind, **settings, "arguments": self.arguments, **pinned}
 
     @classmethod
     def restored(cls, _wanted: type, stored: object) -> Self:
-        """The `dec_hook` for msgspec.  Raises ValidationError."""
+        """Rebuild an entry from `run.json`, or raise ValidationError.  This is the `dec_hook`."""
         table = msgspec.convert(stored, dict[str, Any])
         kind = _stored_kind(table)
         settings = {
@@ -114,8 +120,10 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
 
 
 def _stored_kind(table: Values) -> str:
-    """A table has all settings of the kind that stored it, also those that are not set.  So it
-    shows whether its name was a plug-in's then."""
+    """Return a stored provider's kind, with the `PLUG_IN` prefix if it then meant a plug-in.
+
+    A stored table has all settings of its kind, even unset ones, so its keys show which was meant.
+    """
     kind = msgspec.convert(table.get("kind"), str)
     if kind not in ONCE_FREE:
         return kind

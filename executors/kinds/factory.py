@@ -37,7 +37,8 @@ def make_provider(
     owner: str = "",
     names_table: bool = True,
 ) -> Provider:
-    """Raises ProviderError, whose text has no secret."""
+    """Create the provider for an entry of a shape file, or raise a ProviderError without
+    secrets."""
     kind = kind_of(entry.kind)
     secrets: list[str] = []
     try:
@@ -63,7 +64,7 @@ def make_provider(
 
 
 def _resolved(value: Any, key: str, file: str, secrets: list[str]) -> Any:  # noqa: ANN401
-    """The value with its references read.  Adds what must not be shown to `secrets`."""
+    """Resolve the secret references in a value, and add the texts to mask to `secrets`."""
     if isinstance(value, dict):
         return {name: _resolved(item, name, file, secrets) for name, item in value.items()}
     if isinstance(value, list):
@@ -80,7 +81,7 @@ def _resolved(value: Any, key: str, file: str, secrets: list[str]) -> Any:  # no
 
 
 def load_plug_in(path: str, request: Request) -> Provider:
-    """`path` is `module:name`.  Raises ProviderError, whose text has no secret."""
+    """Import and create the plug-in at `module:name`, or raise a ProviderError without secrets."""
     kind, login, secrets = request.kind, request.settings, request.secrets
     arguments = dict(request.arguments)
     make = _imported(path, request.file, secrets)
@@ -164,7 +165,7 @@ def _members(protocol: type) -> list[str]:
 
 
 def _lacking(made: object, protocol: type) -> list[str]:
-    """A class that derives from the protocol inherits empty methods, which do not count."""
+    """Return the protocol's members that the object lacks, or only inherits as empty methods."""
     return [
         name
         for name in _members(protocol)

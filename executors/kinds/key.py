@@ -20,18 +20,18 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.text import quoted
 
 Path = tuple[str | int, ...]
-"""A place in a document: keys, and the indexes of list entries."""
+"""The position of a value in a shape file, as a sequence of keys and list indexes."""
 
 Duration = timedelta | float | str
 PathText = str | os.PathLike[str]
 Texts = tuple[str, ...] | Sequence[PathText]
 NumbersToo = Sequence[PathText | int]
-"""A further form of `Texts`, as for ports.  The numbers are loaded as texts."""
+"""A list that may mix strings and numbers, as for ports.  The numbers are loaded as strings."""
 Alternatives = Sequence[Annotated[str, "unlike the lists of other keys"]]
-"""A further form of a text.  It is loaded with commas between the entries."""
+"""A list of alternatives that may stand for a string.  It is loaded joined by commas."""
 
 OPTION = "shape.options.{name}"
-"""The `Key.to` of a key that is short for the option of its own name."""
+"""The `Key.to` that stores a key's value under the same name in `shape.options`."""
 
 FROM_ONE = (1, 1_000_000)
 """The bounds of a count that cannot be 0."""
@@ -57,62 +57,69 @@ class Findings(Protocol):
         """Add a warning that does not fail `--strict`."""
 
     def has_fault(self, path: Path) -> bool:
-        """Whether there is a fault at this path or below it."""
+        """Return whether there is a fault at this path or below it."""
 
     def was_tried(self, key: str, *tables: Path) -> bool:
-        """Whether the key is missing from these tables only because of another fault."""
+        """Return whether the key is missing from these tables only because of another fault."""
 
 
 class Key(Struct, frozen=True):
-    """Everything that is known about one key."""
+    """The declaration of one key of a shape file: its help text, its checks and its effects."""
 
     help: str = ""
     bounds: tuple[float, float] | None = None
     choices: tuple[str, ...] = ()
     word: str = ""
-    """A text that it also takes, in place of a value of its type."""
+    """A special word that the key accepts in place of a value of its type."""
     expected: Callable[[Any], str | None] | None = None
-    """Given a value of the right type, returns what was expected if it is not allowed."""
+    """A validator that returns what was expected if a value is not allowed, or else None."""
     check: Callable[[Findings, Path, Any], None] | None = None
-    """For a check that needs the file's folder, or that reports several faults."""
+    """A validator for checks that need the file's folder, or that report several faults."""
     hint: str | None = None
-    """What to do about a value of the wrong type."""
+    """The advice to show when a value has the wrong type."""
     is_path: bool = False
-    """It is a path on this machine, and is made absolute."""
+    """Whether the value is a local path, which is made absolute when it is loaded."""
 
     # Only for keys of a group:
     to: str = ""
-    """The part of the group's spec that it is short for, such as "shape.options.gpus"."""
+    """The field of the group's spec that this key sets, such as "shape.options.gpus"."""
     replaces: bool = True
     """Whether a change replaces or restarts the group's nodes.  `change_between` must agree."""
     default: str = ""
-    """This text is left out of `shape.options`, so that writing it replaces no node."""
+    """The default as text.  It is left out of `shape.options`, so writing it replaces no node."""
     reads: Callable[[str, str], str] | None = None
-    """For a key that names a file.  Given the shape file and the value, returns what the spec has
-    in its place, so that an edit of that file is a change of the group."""
+    """A function (shape file, value) that returns the content of the file that the key names.
+
+    The spec holds that content, so that an edit of the file is a change of the group.
+    """
     completes: Callable[[str, str], str] | None = None
-    """Given the shape file and the value, returns the value that the spec has."""
+    """A function (shape file, value) that converts the written value to its form in the spec."""
 
     # Only for settings of a provider:
     required: tuple[str, str] | None = None
-    """What is expected when it is missing, and an example of a value."""
+    """For a required setting: a description and an example, for the error when it is missing."""
     or_else: str = ""
     """Another key that will do in place of a required one."""
     is_live: bool = False
-    """A running provider takes a new value; see `fleet.ChangesSettings`."""
+    """Whether a running provider can take a new value; see `fleet.ChangesSettings`."""
     is_watched: bool = False
-    """It names a file that is read with the shape file, so `--watch` follows that too."""
+    """Whether the value names a file that is read with the shape file, so `--watch` follows it."""
     unique: bool = False
-    """No two providers may have the same value."""
+    """Whether two providers are forbidden to have the same value."""
     secret: bool = False
-    """It should be "env:NAME" or "file:PATH", which is read when the provider is made."""
+    """Whether the value is a secret, to be given as "env:NAME" or "file:PATH".
+
+    It is read when the provider is created.
+    """
     only_rents: bool = False
-    """A secret without which machines can still be destroyed; see `Request.unread`."""
+    """Whether this secret is needed only to rent machines, and not to destroy them."""
     locates: bool = False
-    """With another value, the provider would not find the machines that it has made."""
+    """Whether changing this setting would keep the provider from finding its existing machines."""
     looks_up: Callable[[Mapping[str, Any]], str | None] | None = None
-    """Given the settings, returns the value that the user's environment chooses if the table has
-    none, as with a current context.  A run keeps the one of its start.  It connects nowhere."""
+    """A function that takes the setting's default from the environment, such as a kube context.
+
+    It gets the other settings, and must not connect anywhere.  A run keeps the value of its start.
+    """
 
     # Filled in by `declared`:
     name: str = ""
@@ -120,7 +127,7 @@ class Key(Struct, frozen=True):
 
     @property
     def destination(self) -> tuple[str, ...]:
-        """The path of a group's key in the group's spec."""
+        """Return the path of a group's key in the group's spec."""
         return tuple((self.to or self.name).split("."))
 
 
@@ -128,7 +135,10 @@ Keys = Mapping[str, Key]
 
 
 def declared(table: type, **described: Key) -> dict[str, Key]:
-    """The keys of a class.  `described` is for classes whose annotations have only the types."""
+    """Return the keys that a class declares in its annotations.
+
+    `described` supplies the `Key` for annotations that have only a type.
+    """
     keys = {}
     for name, annotation in table.__annotations__.items():
         form, key = annotation, described.get(name, Key())
@@ -140,12 +150,12 @@ def declared(table: type, **described: Key) -> dict[str, Key]:
 
 
 def above_zero(value: timedelta) -> str | None:
-    """For `Key.expected`."""
+    """Describe what was expected if the duration is zero, or else return None."""
     return None if value else "a duration greater than 0"
 
 
 def as_text(value: object) -> str:
-    """A value as `shape.options` has it.  2 and 2.0 are the same."""
+    """Convert a value to its string form in `shape.options`.  2 and 2.0 give the same string."""
     if isinstance(value, tuple):
         return " ".join(map(as_text, value))
     if isinstance(value, timedelta):
@@ -154,7 +164,7 @@ def as_text(value: object) -> str:
 
 
 def texts_in(findings: Findings, place: Path, value: object) -> Iterable[tuple[Path, str]]:
-    """The `entries` of a list, or any other value as one text."""
+    """Return (path, text) for each entry of a list, or a single pair for any other value."""
     if isinstance(value, tuple):
         return entries(findings, place, value)
     return [(place, as_text(value))]
@@ -163,13 +173,17 @@ def texts_in(findings: Findings, place: Path, value: object) -> Iterable[tuple[P
 def check_text(
     expected: Callable[[str], str | None], findings: Findings, place: Path, value: object
 ) -> None:
-    """With its first argument, a `Key.check`.  Unlike `Key.expected`, it judges long forms too."""
+    """Report a fault if `expected` rejects the value's text.
+
+    With `expected` bound, this is a `Key.check`.  Unlike `Key.expected`, it also applies to values
+    written under `shape.options`.
+    """
     if wanted := expected(text := as_text(value)):
         findings.fault(place, wanted, quoted(text))
 
 
 def entries(findings: Findings, place: Path, texts: Sequence[str]) -> Iterator[tuple[Path, str]]:
-    """The entries of a list that have no fault yet."""
+    """Yield (path, text) for each entry of a list, except those already reported as faulty."""
     for number, text in enumerate(texts):
         if text or not findings.has_fault((*place, number)):
             yield (*place, number), text

@@ -22,27 +22,29 @@ Values = Mapping[str, Any]
 
 
 class GroupTable(RunNodeGroupSpec, frozen=True):
-    """A group as it is written, before its short forms are moved to their destinations."""
+    """A group as written in a shape file, before its shorthand keys are moved into the spec."""
 
     short: dict[str, Any] = {}
     kind_restarts_on: RestartPlace = "new-machine"
-    """`Kind.restart_on` of its provider."""
+    """The default `restart_on` of the group's kind of provider."""
     ignored: dict[str, str] = {}
-    """The options that its kind ignores (`Kind.opt_in`).  They are left out of `shape.options`, so
-    that no rule judges them."""
+    """The options that the group's kind ignores because they are not enabled (`Kind.opt_in`).
+
+    They are left out of `shape.options`, so that they are not checked.
+    """
 
     def of_lifecycle(self, key: str) -> Any:  # noqa: ANN401
-        """The value of a field of `Lifecycle`, in whichever form it is written."""
+        """Return the value of a field of `Lifecycle`, in whichever form it is written."""
         return self.short.get(key, getattr(self.boot.lifecycle or Lifecycle(), key))
 
     @property
     def all_outputs(self) -> tuple[str, ...]:
-        """Its `outputs`, its `checkpoints` and its `summary`."""
+        """Return the paths in the group's `outputs`, `checkpoints` and `summary`."""
         lists = self.of_lifecycle("outputs") or (), self.of_lifecycle("checkpoints") or ()
         return (*lists[0], *lists[1], *filter(None, [self.of_lifecycle("summary")]))
 
     def option(self, key: str, settings: Values) -> Any:  # noqa: ANN401
-        """In its short form, in `shape.options`, or as the provider's default.  Else None."""
+        """Return a key's value from the group, `shape.options` or the provider, or else None."""
         return self.short.get(key, self.shape.options.get(key, settings.get(key)))
 
 
@@ -52,15 +54,18 @@ class Usage(Struct, frozen=True):
     kind: str
     place: Path
     settings: Values
-    """Also the defaults for its groups."""
+    """The provider's settings, including the defaults that it gives its groups."""
     groups: Mapping[Path, GroupTable]
     stages: Mapping[Path, int] = {}
     """For each group, the length of the longest chain of jobs that it waits for."""
     all_groups: Mapping[Path, GroupTable] = {}
-    """Also those of other providers."""
+    """All groups of the file, including those of other providers."""
 
     def most_at_once(self, counts: Callable[[GroupTable], bool] = lambda _: True) -> int:
-        """The nodes of its busiest stage: the jobs of that stage, and the services so far."""
+        """Return the peak number of nodes that run together, in the groups that `counts` selects.
+
+        Each stage has its own jobs, and all services that have started so far.
+        """
         jobs, services = Counter[int](), Counter[int]()
         for path, group in self.groups.items():
             nodes = services if group.of_lifecycle("restart") == "always" else jobs
@@ -73,7 +78,7 @@ class Usage(Struct, frozen=True):
 
 
 class Request(Struct, frozen=True):
-    """What a provider is made from.  References to secrets have been read."""
+    """The arguments for creating a provider, with references to secrets already resolved."""
 
     name: str
     kind: str
@@ -89,64 +94,72 @@ class Request(Struct, frozen=True):
     """The file's `owner`."""
     finishes_jobs: bool = False
     unread: Mapping[str, str] = {}
-    """The settings with `Key.only_rents` that are left out, and why they cannot be read."""
+    """The error for each unreadable secret that is needed only for renting (`Key.only_rents`)."""
 
     def common(self) -> dict[str, Any]:
-        """The arguments that all providers of this package take."""
+        """Return the arguments that all providers of this package take."""
         alone = {"unattended": self.unattended, "finishes_jobs": self.finishes_jobs}
         return {"kind": self.name, "run_name": self.run_name, **alone}
 
 
 class Kind(ABC):
-    """A kind overrides `make`, and whatever else differs from these defaults."""
+    """Describes a kind of provider: its keys, its checks, and how to create it.
+
+    A subclass overrides `make`, and whatever else differs from these defaults.
+    """
 
     settings: Keys = {}
     """The keys of `[providers.NAME]`."""
     group_keys: Keys = {}
-    """The keys that it adds to groups.  In the provider's table they are defaults."""
+    """The keys that this kind adds to groups.  In the provider's table they are defaults."""
     also_reads: tuple[str, ...] = ()
-    """Parts of a group's spec that it reads and has no key for, such as "shape.disk_gb"."""
+    """The fields of a group's spec that this kind reads without a key, such as "shape.disk_gb"."""
     opt_in: tuple[str, ...] = ()
-    """The group keys whose long forms count only if the option `enable` names them."""
+    """The keys that are ignored under `shape.options` unless the option `enable` lists them."""
     extras: Mapping[str, str] = {}
-    """The extras that it needs, each with the library that it installs."""
+    """The package extras that this kind needs, each with the library that it installs."""
     variables: tuple[str, ...] = ()
-    """Environment variables that choose its engine or account.  A run stores their values, so they
-    must not be secret."""
+    """The environment variables that select this kind's engine or account.
+
+    A run stores their values, so they must not be secret.
+    """
     machines_stay = False
-    """Whether its machines outlive the reconciler even when `unattended` is 0."""
+    """Whether this kind's machines outlive the reconciler even when `unattended` is 0."""
     restart_on: RestartPlace = "new-machine"
-    """The default for a group that has no other reason to keep its machine."""
+    """Where a node restarts by default, if its group has no other reason to keep its machine."""
     rents = False
-    """Whether its machines are known to cost money."""
+    """Whether this kind's machines are known to cost money."""
     sets_any_variable = False
     """Whether variables with names such as `a.b`, which shells drop, reach its commands."""
     example_image = ""
-    """If it has one, each group needs an image."""
+    """An image to suggest in errors.  If it is set, every group of this kind needs an image."""
     unread: str | None = "this kind of provider does not read this; remove it"
-    """The warning for a part of a group's spec that it is not declared to read."""
+    """The warning for a field of a group's spec that this kind does not read."""
     unread_parts: Mapping[str, str] = {}
-    """The parts that have another warning."""
+    """Specific warnings that replace `unread` for some fields, by the path of the field."""
 
     @abstractmethod
     def make(self, request: Request) -> "Provider":
         """Import and make the provider.  Raises ProviderError or ValueError."""
 
     def provider_keys(self) -> Keys:
-        """All keys of the provider's table, apart from `kind`."""
+        """Return all keys of the provider's table, apart from `kind`."""
         return {**self.group_keys, **self.settings}
 
     def completed(self, findings: Findings, place: Path, settings: Values) -> Values:
-        """The settings of a table as a run stores them: with what its files and short forms say."""
+        """Return the settings as a run stores them, with files read and shorthands expanded."""
         return settings
 
     def compared(self, settings: Values) -> Values:
-        """The settings as a plan compares them.  A list of hosts is a dict by their names.  What
-        is `pinned` was looked up by a run, so it is no edit of the file."""
+        """Return the settings in the form in which a plan compares old and new.
+
+        A list of hosts becomes a dict by name.  `pinned` values are left out, because a run has
+        looked them up, and they are not edits of the file.
+        """
         return {name: value for name, value in settings.items() if name != "pinned"}
 
     def check(self, findings: Findings, usage: Usage) -> None:
-        """Check how keys go together.  It must not connect anywhere."""
+        """Report conflicts among the keys of a provider and its groups, without connecting."""
         if not self.example_image:
             return
         for path, group in usage.groups.items():
@@ -156,32 +169,34 @@ class Kind(ABC):
     def check_group(  # noqa: B027  # optional
         self, findings: Findings, place: Path, group: GroupTable, settings: Values
     ) -> None:
-        """Check how the keys of one group go together.  `Group(...)` asks this too."""
+        """Report conflicts among the keys of one group.  The API's `Group(...)` calls this too."""
 
     def results_wait(self, group: RunNodeGroupSpec) -> str:
-        """Where and for how long the results of this group of jobs wait if they finish alone.
-        Empty if that costs and risks nothing, or if a quote tells it."""
+        """Describe where and how long results are kept when jobs finish without a reconciler.
+
+        Return "" if that costs and risks nothing, or if a price quote already says it.
+        """
         return ""
 
     def shares_ports(self, settings: Values, group: GroupTable) -> bool:
-        """Whether some nodes of the group must use the ports of the same host."""
+        """Return whether some nodes of the group must use the ports of the same host."""
         return False
 
     def local_address(self, settings: Values) -> str | None:
-        """The address of its nodes if they are processes of this machine."""
+        """Return the address of this kind's nodes if they are local processes, or else None."""
         return None
 
     def place(self, name: str, settings: Values) -> str:
-        """Providers with the same place see the same machines as theirs."""
+        """Return a provider's location.  Providers with the same one see the same machines."""
         return name
 
     def known_providers(self) -> Iterable[str]:
-        """The providers that `gc` asks even if no file names them.  Raises ProviderError."""
+        """Return the providers that `gc` asks even if no file names them.  Raises ProviderError."""
         return ()
 
 
 def require_key(findings: Findings, usage: Usage, path: Path, key: str, example: str) -> None:
-    """Add the fault of a group that lacks this key, unless another fault is the cause."""
+    """Report that a group lacks a required key, unless another fault is the cause."""
     if not findings.was_tried(key, path, usage.place):
         hint = f'write one here or in its provider, such as {key} = "{example}"'
         findings.fault(path, f"an {key}", "none", hint=hint)
@@ -190,7 +205,7 @@ def require_key(findings: Findings, usage: Usage, path: Path, key: str, example:
 def refuse_both(
     findings: Findings, place: Path, group: GroupTable, keys: tuple[str, str], cause: str
 ) -> None:
-    """Add the conflict of a group that has both keys, be it from its provider."""
+    """Report that a group has two conflicting keys, set directly or inherited from its provider."""
     hint = "remove one of them"
     if inherited := [key for key in keys if key not in {*group.short, *group.shape.options}]:
         hint += f', or undo that of the provider with {inherited[-1]} = ""'
@@ -198,6 +213,6 @@ def refuse_both(
 
 
 def check_address(findings: Findings, place: Path, text: str) -> None:
-    """The `Key.check` of a setting that says where nodes are reached."""
+    """Report a fault unless the text is a host name or an IP address without a port."""
     if not is_host(text):
         findings.fault(place, "a host name or an IP address without a port", quoted(text))

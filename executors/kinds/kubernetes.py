@@ -28,7 +28,8 @@ _PLACE = ("kubeconfig", "context", "namespace", "server")
 
 
 def _template(file: str, value: str) -> str:
-    """Raises ValueError."""
+    """Read a pod template from a file or inline text, and return it as JSON,
+    or raise ValueError."""
     from cluster_reconciler.executors.providers.kubernetes import template
 
     pod = template.read(value if template.is_content(value) else full_path(file, value))

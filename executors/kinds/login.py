@@ -1,4 +1,4 @@
-"""What the kinds share whose machines are logged in to: SSH hosts, clouds and schedulers."""
+"""Keys and base classes for the kinds that log in to machines: SSH, clouds and schedulers."""
 
 import math
 import os
@@ -78,7 +78,10 @@ class MachinesKind(Kind):
 
 
 def provider_of(machines: Machines, request: Request) -> Provider:
-    """The provider that runs nodes on these machines.  Its errors show no secret of the request."""
+    """Return the provider that runs nodes on these machines.
+
+    Its errors show no secret of the request.
+    """
     from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
     from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 
@@ -87,7 +90,7 @@ def provider_of(machines: Machines, request: Request) -> Provider:
 
 
 def provider_arguments(request: Request) -> dict[str, Any]:
-    """The keyword arguments of `MachinesProvider`."""
+    """Return the keyword arguments of `MachinesProvider`."""
     login = {name: value for name, value in request.settings.items() if name in SETTINGS}
     return {"secrets": request.secrets, "owner": request.owner, **request.common(), **login}
 
@@ -136,7 +139,7 @@ def _check_location(findings: Findings, place: Path, value: object) -> None:
 
 
 class ChoiceKeys(TypedDict, total=False):
-    """With `LEAST`, the keys of a cloud that chooses among machines."""
+    """The group keys that restrict where a cloud rents machines."""
 
     location: Annotated[
         Texts | str | None,
@@ -170,7 +173,7 @@ class CloudKind(MachinesKind):
     rents = True
 
     def check(self, findings: Findings, usage: Usage) -> None:
-        """A forgotten `copy` would show only on a machine that is paid for."""
+        """Warn if a command uses a local file without `copy`, before a machine is paid for."""
         super().check(findings, usage)
         for path, group in usage.groups.items():
             if group.short.get("copy") or "copy" in {*group.shape.options, *usage.settings}:
@@ -229,7 +232,7 @@ LEAST = {
         ("memory", 'The minimum RAM, such as "32g".'),
     )
 }
-"""`cpus` and `memory` on a cloud.  Its provider reads them with `resources.least`."""
+"""The keys `cpus` and `memory` of clouds, where they are minimums (see `resources.least`)."""
 
 
 class _SchedulerSettings:

@@ -13,7 +13,7 @@ def full_path(file: str, path: str) -> str:
 
 
 def is_rooted(path: str) -> bool:
-    """Whether it does not begin at the folder of the file."""
+    """Return whether the path is absolute, or begins at the home folder."""
     return path.startswith(("/", "~")) or bool(HOME.match(path))
 
 

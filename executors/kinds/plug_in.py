@@ -19,7 +19,7 @@ IMPORT_PATH = re.compile(r"\w+(\.\w+)*:\w+(\.\w+)*")
 
 
 def installed() -> dict[str, str]:
-    """The kinds that installed packages offer, each with its `module:name`."""
+    """Return the kinds that installed packages offer, each with its `module:name`."""
     from importlib.metadata import entry_points
 
     found = entry_points(group=ENTRY_POINTS)
@@ -27,7 +27,10 @@ def installed() -> dict[str, str]:
 
 
 def _for_any_cloud(key: Key) -> Key:
-    """A plug-in has its own names of images and sizes, so only what we read is checked."""
+    """Return the key without its checks, as a plug-in has its own names for images and sizes.
+
+    Keys that the reconciler reads itself keep their checks.
+    """
     if key.name in {"mounts", *login.GROUP_KEYS}:
         return key
     return replace(key, check=None, expected=None, choices=(), default="")

@@ -45,7 +45,7 @@ _WITHHELD = {
     "slots",
     "syncs",
 }
-"""The capabilities whose names a plug-in may use for something else."""
+"""The capabilities that are not forwarded, as a plug-in may use their method names otherwise."""
 _PROTOCOLS = (
     Machines,
     Provider,
@@ -53,11 +53,14 @@ _PROTOCOLS = (
     *(protocol for name, protocol in PROTOCOLS.items() if name not in _WITHHELD),
 )
 _TEXTS = {Finding: ("text", "advice"), Machine: ("waiting", "cause")}
-"""The fields of answers that may quote the service."""
+"""The text fields of a plug-in's answers in which secrets must be masked."""
 
 
 class PlugInProxy:
-    """Has exactly those methods of a `Provider` or of `Machines` that the plug-in has."""
+    """Wraps a plug-in to rename its kind and mask its secrets.
+
+    It has only the plug-in's methods.
+    """
 
     def __init__(self, inner: object, kind: str, secrets: Sequence[str]) -> None:
         self._secrets = secrets
@@ -108,14 +111,14 @@ class PlugInProxy:
 
 
 def proxy_of(inner: T, kind: str, secrets: Sequence[str]) -> T:
-    """A proxy whose class has the name of the inner one, which messages about wrong answers use."""
+    """Wrap a plug-in in a `PlugInProxy` that keeps its class name for error messages."""
     if isinstance(inner, PlugInProxy):
         return inner
     return cast("T", type(type(inner).__name__, (PlugInProxy,), {})(inner, kind, secrets))
 
 
 def _renamed(value: object, old: str, new: str) -> object:
-    """The value with another name of its provider.  Wrong values stay, for later checks."""
+    """Replace the provider's name `old` by `new` in a value.  Leave invalid values unchanged."""
     if old == new:
         return value
     if isinstance(value, list | tuple):

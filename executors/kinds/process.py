@@ -97,7 +97,10 @@ class _Process(Kind):
 
 
 def _state_dir(name: str, settings: Values) -> str:
-    """Two providers in one directory would both manage all machines in it."""
+    """Return the provider's own state directory.
+
+    Two that shared one would share their machines.
+    """
     from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
     own = () if name == "process" else ("providers", name)

@@ -25,7 +25,7 @@ from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.uncoded import split_cause
 
 _JOINS = re.compile(r"torchrun|torch\.distributed|RANK|MASTER_ADDR")
-"""A command with these takes its ranks from the gang's variables."""
+"""Matches a command that takes its ranks from the gang's environment variables."""
 
 
 def _name(text: str) -> None:
@@ -79,7 +79,8 @@ class _Settings:
 
 
 def _text(name: str, group: GroupTable, settings: Values) -> str:
-    """What `shape.options` will have."""
+    """Return a group's option as the string that `shape.options` will hold,
+    or "" if it is unset."""
     return as_text(group.option(name, settings) or "")
 
 
@@ -96,7 +97,7 @@ class _Slurm(login.SchedulerKind):
         return SlurmProvider(**{**request.settings, **login.provider_arguments(request)})
 
     def check(self, findings: Findings, usage: Usage) -> None:
-        """A mistyped `workdir` would show only after the time in the queue."""
+        """Warn of a `workdir` that does not exist here, before a job waits in the queue for it."""
         super().check(findings, usage)
         for path, group in () if usage.settings.get("login") else usage.groups.items():
             folder = _text("workdir", group, usage.settings)

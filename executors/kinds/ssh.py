@@ -93,7 +93,10 @@ class _Ssh(Kind):
         return SshProvider(owner=request.owner, **request.common(), **settings)
 
     def completed(self, findings: Findings, place: Path, settings: Values) -> Values:
-        """One entry for each host: a text if it has no settings, as older releases read it."""
+        """Expand ranges and `hosts_file` into one entry per host.
+
+        A host without its own settings stays a string, which older releases can read.
+        """
         from cluster_reconciler.executors.providers.ssh import host_list
 
         given = dict(entries(findings, (*place, "hosts"), settings.get("hosts") or ()))
@@ -169,13 +172,16 @@ class _Ssh(Kind):
 
 
 def _must_fit(groups: Collection[GroupTable]) -> set[str]:
-    """Jobs that are no gang take turns at the slots, unless they could keep a service waiting."""
+    """Return the groups whose nodes must all fit on the hosts at once.
+
+    Jobs that are not gangs can take turns, unless they could keep a service waiting.
+    """
     has_service = any(one.count and one.of_lifecycle("restart") == "always" for one in groups)
     return {one.group_id for one in groups if has_service or one.of_lifecycle("together")}
 
 
 def _hosts(settings: Values) -> dict[str, SshHost]:
-    """Of completed settings, by name."""
+    """Return the hosts by name, from settings whose ranges are already expanded."""
     from cluster_reconciler.executors.providers.ssh.host_list import name_of
 
     given = filter(None, settings.get("hosts") or ())
@@ -188,7 +194,7 @@ def _capacity(names: Collection[str], hosts: Mapping[str, SshHost], settings: Va
 
 
 def _has_no_limit(group: GroupTable, hosts: Mapping[str, SshHost], settings: Values) -> bool:
-    """Where `slots` is not written, GPUs alone limit the nodes that have some."""
+    """Return whether only GPUs limit the group's nodes on some host, because `slots` is unset."""
     is_unwritten = any(hosts[name].slots is None for name in _chosen(group, hosts))
     return bool(group.option("gpu", settings)) and is_unwritten and "slots" not in settings
 
@@ -229,7 +235,7 @@ def _check_words(
 
 
 def _fits(findings: Findings, path: Path, group: GroupTable, capacity: int) -> bool:
-    """Whether the nodes that must run at once can."""
+    """Return whether a gang or a `parallel` group fits the hosts, and report a conflict if not."""
     limit = f"but these hosts have room for {capacity}"
     if group.at_once > capacity and group.of_lifecycle("together"):
         cause = f"a gang needs all its {group.count} nodes at once, {limit}"

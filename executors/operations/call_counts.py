@@ -31,21 +31,21 @@ OPERATIONS = (
 """The provider's methods that are counted."""
 
 BOUNDS_S = (0.005, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 30.0, 120.0, 600.0)
-"""From a local process to a cloud that takes minutes."""
+"""The upper bounds, in seconds, of the histogram buckets for the duration of provider calls."""
 
 
 class Calls(Struct, gc=False):
-    """The calls of one method of one provider."""
+    """The statistics of the calls to one method of one provider."""
 
     running: int = 0
     errors: int = 0
     seconds: float = 0.0
     ended: list[int] = field(default_factory=lambda: [0] * (len(BOUNDS_S) + 1))
-    """By the first of `BOUNDS_S` that they have kept.  The last is for the slower ones."""
+    """The number of finished calls in each bucket of `BOUNDS_S`, plus one for all slower calls."""
 
 
 class CallCounts:
-    """The calls to one provider.  Safe for threads."""
+    """Counts and times the calls to one provider.  It is thread-safe."""
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         self._clock = clock
@@ -53,7 +53,7 @@ class CallCounts:
         self._calls = {operation: Calls() for operation in OPERATIONS}
 
     def counted(self, operation: str, call: Callable[[], T]) -> T:
-        """Make the call.  Whatever it raises counts as an error."""
+        """Make the call and record its duration.  Any exception counts as an error."""
         calls, began, has_failed = self._calls[operation], self._clock(), True
         with self._lock:
             calls.running += 1
@@ -71,6 +71,6 @@ class CallCounts:
                 calls.ended[bucket] += 1
 
     def read(self) -> dict[str, Calls]:
-        """A copy, by operation."""
+        """Return a copy of the statistics, by the name of the provider's method."""
         with self._lock:
             return {name: replace(one, ended=[*one.ended]) for name, one in self._calls.items()}

@@ -56,7 +56,7 @@ REASON_LENGTH_MAX = 2_000
 LEASE_ID_LENGTH_MAX = 200
 _BUILT_IN = "cluster_reconciler.executors.providers."
 _MAKING = {"create_lease", "start_bootstrap"}
-"""After a failure of these that is no `ProviderError`, something may exist."""
+"""The provider methods that may have created something when they raise an unexpected exception."""
 
 
 class CallFailed(PicklableError):
@@ -67,7 +67,7 @@ class CallFailed(PicklableError):
         self.error = error
 
     def meaning(self, disposition: Disposition) -> "CallFailed":
-        """The same failure with another disposition."""
+        """Return the same failure with another disposition."""
         return CallFailed(replace(self.error, disposition=disposition))
 
 
@@ -84,7 +84,7 @@ class CheckedProvider(msgspec.Struct, frozen=True):
     counts: CallCounts | None = None
 
     def prepare_lease(self, spec: LogicalNodeSpec, price_max: float) -> CreateDeferred | None:
-        """See `Rents`."""
+        """Ask whether a machine can be rented now.  Return None if so, or else the deferral."""
         if (prepare := Capabilities.of(self.provider).prepare_lease) is None:
             return None
         return self._call(
@@ -92,25 +92,28 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         )
 
     def create_lease(self, spec: LogicalNodeSpec) -> LeaseCreated:
-        """See `Provider`.  A `CallFailed` has the provider's exception as its cause."""
+        """Create the attempt's machine.
+
+        A `CallFailed` has the provider's exception as its cause.
+        """
         return self._call(
             "create_lease", LeaseCreated, lambda: self.provider.create_lease(self.identity, spec)
         )
 
     def lend(self, place: Place, spec: LogicalNodeSpec) -> LeaseCreated:
-        """See `LendsMachines`."""
+        """Assign a pool machine to this task, and return the task's lease."""
         provider = cast("LendsMachines", self.provider)
         self._call("create_lease", NoneType, lambda: provider.lend(self.identity, place, spec))
         return LeaseCreated(place.lease_of(self.kind, self.identity.attempt))
 
     def find_lease(self) -> LeaseCreated | None:
-        """See `Provider`."""
+        """Return the attempt's machine, or None if the provider finds none."""
         return self._call(
             "find_lease", LeaseCreated | None, lambda: self.provider.find_lease(self.identity)
         )
 
     def lookup_endpoint(self, lease: LeaseFacts) -> EndpointLookup | LeaseAbsent:
-        """See `Provider`."""
+        """Ask the provider how to reach the attempt's machine."""
         return self._call(
             "lookup_endpoint",
             EndpointLookup | LeaseAbsent,
@@ -118,7 +121,7 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         )
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """See `Provider`."""
+        """Start the node on its machine.  For a plug-in, first write its code as an archive."""
 
         def start() -> None:
             # A subclass or a wrapper of a built-in provider may read the archive too.
@@ -130,13 +133,13 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         self._call("start_bootstrap", NoneType, start)
 
     def find_bootstrap(self) -> BootstrapSessionId | None:
-        """See `Provider`."""
+        """Return the id of the attempt's latest session, or None if none was started."""
         return self._call(
             "find_bootstrap", int | None, lambda: self.provider.find_bootstrap(self.identity)
         )
 
     def accept_convergence(self, session_id: BootstrapSessionId, swactor_id: SwactorId) -> None:
-        """See `Provider`."""
+        """Notify the provider that the node has joined the swarm."""
         self._call(
             "accept_convergence",
             NoneType,
@@ -144,7 +147,7 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         )
 
     def cancel_bootstrap(self, session_id: BootstrapSessionId) -> None:
-        """See `Provider`."""
+        """End the session and every process that it has started."""
         self._call(
             "cancel_bootstrap",
             NoneType,
@@ -152,13 +155,13 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         )
 
     def destroy_lease(self, handle: DestroyHandle) -> bool:
-        """See `Provider`."""
+        """Destroy the attempt's machine, and return whether it is gone."""
         return self._call(
             "destroy_lease", bool, lambda: self.provider.destroy_lease(self.identity, handle)
         )
 
     def stop_command(self, lease: LeaseFacts, life: int) -> CommandStopped:
-        """See `RunsLives`."""
+        """Stop the node's command but keep its machine, and return how the command has ended."""
         provider, is_off = cast("RunsLives", self.provider), False
 
         def stop() -> LifeEnd | None:
@@ -173,7 +176,7 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         return CommandStopped(end, is_off)
 
     def fetch_outputs(self, lease: LeaseFacts, paths: Sequence[str], folder: str) -> FetchAnswer:
-        """See `FetchesOutputs`."""
+        """Start or poll the fetch of the node's outputs into `folder`."""
         provider = cast("FetchesOutputs", self.provider)
         return self._call(
             "fetch_outputs",
@@ -182,7 +185,10 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         )
 
     def _call(self, name: str, expected: type | UnionType, call: Callable[[], T]) -> T:
-        """The checked answer."""
+        """Make a provider call and check the type of its answer.
+
+        Raise CallFailed on any failure.
+        """
         otherwise = Disposition.AMBIGUOUS if name in _MAKING else Disposition.DEFINITE
         where = f"provider {self.kind}, {name}"
 
@@ -201,7 +207,7 @@ class CheckedProvider(msgspec.Struct, frozen=True):
 
 
 def checked_listing(provider: Provider, run_id: RunId) -> tuple[ListedLease, ...]:
-    """The provider's leases of the run, each checked to the last field.
+    """Return the provider's leases of the run, each checked to the last field.
 
     Raises:
         WrongType: the answer is no sequence of leases of this run.
@@ -222,7 +228,7 @@ class WrongType(Exception):
 
 
 def checked(value: object, expected: type | UnionType) -> object:
-    """The value, if it has the expected type to the last field; otherwise raises WrongType."""
+    """Return the value if it and all its fields have the expected types, or raise WrongType."""
     if not isinstance(value, expected):
         raise WrongType(f"{named(expected)}: found {kind_of(value)}")
     try:
@@ -239,11 +245,11 @@ def checked(value: object, expected: type | UnionType) -> object:
 
 
 _decoder = cache(msgspec.msgpack.Decoder)
-"""To make one for a union takes much longer than to use it."""
+"""A cache of decoders by type, since building one for a union is much slower than using it."""
 
 
 def _lease_in(answer: object) -> str:
-    """Which machine a wrong answer names.  It may exist, and a person must be able to find it."""
+    """Return a note with the lease id in an invalid answer, so the user can find that machine."""
     with suppress(Exception):  # A foreign class may raise wherever it is used.
         lease_id = getattr(getattr(answer, "lease", answer), "lease_id", None)
         if isinstance(lease_id, str | int):
@@ -252,13 +258,12 @@ def _lease_in(answer: object) -> str:
 
 
 def writable(text: str) -> str:
-    """The text with half characters escaped, since no file can hold them.  They come, for example,
-    from file names that are not UTF-8."""
+    """Escape lone surrogates, as from non-UTF-8 file names, so that the text can be written."""
     return text.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
 def said(error: BaseException) -> str:
-    """The type and message of an exception, of bounded length.  Its `__str__` may fail."""
+    """Return an exception's type and message, truncated, even if its `__str__` fails."""
     try:
         message = str(error)
     except Exception:  # noqa: BLE001  foreign code
@@ -268,14 +273,14 @@ def said(error: BaseException) -> str:
 
 
 def cause_of(error: BaseException) -> str:
-    """As `said`, but a ProviderError is worded for people, and needs no type."""
+    """Describe an exception for the user: its message, after its type unless a ProviderError."""
     text = said(error)
     is_worded = isinstance(error, ProviderError)
     return text.removeprefix(f"{type(error).__name__}: ") if is_worded else text
 
 
 def _classified(error: Exception, where: str, otherwise: Disposition) -> EffectError:
-    """A ProviderError has its own disposition; any other exception has `otherwise`."""
+    """Convert an exception to an `EffectError`, with `otherwise` as the default disposition."""
     if not isinstance(error, ProviderError):
         return EffectError(f"{where}: {said(error)}", otherwise)
     given = getattr(error, "error", None)

@@ -79,16 +79,17 @@ class Attempt(Struct, eq=False):
 
     identity: AttemptIdentity
     provisioner: Provisioner
-    """While an operation runs, only its worker calls it."""
+    """The object that calls the provider.  While an operation runs, only the worker may use it."""
     ledger: OperationLedger
     running: RecordedOperation | None = None
     waiting: RecordedOperation | None = None
-    """Set until its actor begins it.  Beside a running operation only if that one has expired."""
+    """The operation that has not begun yet.  It can wait behind another only if that has expired.
+    """
     worker: "Worker | None" = None
-    """Set exactly while something runs or waits."""
+    """The attempt's worker, which exists exactly while an operation runs or waits."""
 
     def refuse_if_busy(self, effect: PlannedEffect) -> None:
-        """Raises SubmissionRefused if another operation of the attempt waits or runs.
+        """Raise SubmissionRefused if another operation of the attempt waits or runs.
 
         One effect may wait behind a running operation that has expired.
         """
@@ -104,8 +105,10 @@ class Attempt(Struct, eq=False):
             )
 
     def answer_at_once(self, record: RecordedOperation) -> bool:
-        """Give a new operation its result if that needs no call, and so no thread and no wait for
-        the state file."""
+        """Complete a new operation from memory if possible, and return whether that worked.
+
+        This saves a provider call, a thread and the wait for the state file.
+        """
         effect = record.effect
         if self.running or (outcome := self.provisioner.outcome_at_hand(effect.command)) is None:
             return False
@@ -114,9 +117,12 @@ class Attempt(Struct, eq=False):
         return True
 
     def mark_refused_lease_unresolved(self, effect: PlannedEffect) -> None:
-        """Call it when the effect begins.  If cleanup looks for a lease although the answer before
-        named one in time, the driver has refused that one as another node's.  Then the provider
-        must be asked, not the memory: the attempt may have a machine of its own."""
+        """Forget a remembered lease that the driver has refused.  Call this as the effect begins.
+
+        If cleanup searches for a lease although the previous answer gave one in time, the driver
+        has refused that lease as another node's.  The provider must then be asked, because the
+        attempt may have a machine of its own.
+        """
         command, operation = effect.command, effect.operation
         if type(command) is not CreateLease or not command.adopt_only:
             return
@@ -127,7 +133,7 @@ class Attempt(Struct, eq=False):
             self.provisioner.lease = self.provisioner.lease.as_unresolved()
 
     def withdraw(self, operation: OperationId) -> bool:
-        """True if the operation has not begun.  It never will then."""
+        """Withdraw the operation unless it has begun, and return whether it is withdrawn."""
         if (record := self.ledger.get(operation)) is None:
             return False
         if record.state is OperationState.WAITING:
@@ -143,7 +149,7 @@ class Worker(Struct, eq=False):
     attempt: Attempt
     spawning: bool = False
     actor: ActorHandle | None = None
-    """None until it has been started."""
+    """The handle of the worker's actor, or None until the actor has been started."""
 
     def handle(self, message: object) -> None:
         """Carry out the operation, unless it was withdrawn.  It is called without the lock."""
@@ -199,15 +205,14 @@ class Executors:
         self.inherited: dict[NodeAttemptId, LeaseFacts | None] = {}
         """The attempts of an earlier process, with their leases as far as they are known."""
         self.before: Callable[[PlannedEffect], None] = lambda _effect: None
-        """Called in the thread of each operation before it runs.  It may block, and may
-        refuse the operation with CallFailed."""
+        """A hook that runs in each operation's thread first.  It may block, or raise CallFailed."""
         self.carry_out: Callable[[Provisioner, NodeManagerCommand], OperationOutcome] = (
             Provisioner.carry_out
         )
-        """Runs the operation, in its thread."""
+        """The function that runs each operation, in the operation's thread."""
         self._session_ids = SessionIds()
         self._changed = threading.Condition(threading.Lock())
-        """Its lock guards everything below.  It is notified when an operation ends."""
+        """The lock for the attempts and their records.  It is notified when an operation ends."""
         self._attempts: dict[NodeAttemptId, Attempt] = {}
         self._retired = RetiredAttempts()
         self._closed = False
@@ -243,16 +248,19 @@ class Executors:
         # Otherwise another thread is starting the actor, and will give it what waits.
 
     def withdraw(self, operation: OperationId) -> bool:
-        """True: it had not begun and never will; there will be no result.  False: it has begun."""
+        """Withdraw an operation, which then has no result.
+
+        Return False if it has already begun.
+        """
         with self._changed:
             attempt = self._attempts.get(operation.attempt)
             return attempt is not None and attempt.withdraw(operation)
 
     def expire(self, operation: OperationId) -> bool:
-        """The driver stops waiting for the operation.
+        """Record that the driver has stopped waiting for the operation.
 
-        True: it is withdrawn, as by `withdraw`.  False: it has begun; the attempt's next operation
-        may now wait behind it.
+        Return True if it had not begun, and is now withdrawn.  Otherwise the attempt's next
+        operation may now wait behind it.
         """
         with self._changed:
             if (attempt := self._attempts.get(operation.attempt)) is None:
@@ -278,10 +286,10 @@ class Executors:
             self._forget_if_over(attempt)
 
     def close(self, timeout: timedelta) -> tuple[RunningOperation, ...]:
-        """Refuse new effects, withdraw what waits, and wait for what runs.
+        """Refuse new effects, withdraw waiting operations, and wait for the running ones.
 
-        Answers what still runs after `timeout`.  Reports of sessions are ignored from now on.  May
-        be called again.
+        Return those that still run after `timeout`.  Reports of sessions are ignored from now on.
+        This may be called more than once.
         """
         deadline = monotonic() + timeout.total_seconds()
         with self._changed:
@@ -294,7 +302,7 @@ class Executors:
             return self._running()
 
     def masked(self, attempt_id: NodeAttemptId, text: str) -> str:
-        """The text without the secrets of the attempt's node.
+        """Return the text without the secrets of the attempt's node.
 
         For text that did not come through the bootstrap session, such as a farewell to the swarm.
         """
@@ -305,26 +313,27 @@ class Executors:
 
     @property
     def attempts(self) -> int:
-        """How many attempts are remembered."""
+        """Return how many attempts are remembered."""
         with self._changed:
             return len(self._attempts)
 
     @property
     def recorded(self) -> int:
-        """How many operations are remembered, over all attempts."""
+        """Return how many operations are remembered, over all attempts."""
         with self._changed:
             return sum(len(attempt.ledger) for attempt in self._attempts.values())
 
     @property
     def running(self) -> tuple[RunningOperation, ...]:
-        """What runs now."""
+        """Return the operations that are running now."""
         with self._changed:
             return self._running()
 
     # -- under the lock ---------------------------------------------------------------------------
 
     def _admit(self, effect: PlannedEffect) -> Attempt:
-        """The attempt of the effect, which may be new."""
+        """Return the record of the effect's attempt, creating it if needed,
+        or refuse the effect."""
         identity = identity_in(self._run_id, effect.node, effect.operation.attempt)
         if self._closed:
             raise SubmissionRefused.of(effect, "the executors are closed")
@@ -370,7 +379,7 @@ class Executors:
         )
 
     def _let_go(self, worker: Worker) -> bool:
-        """Whether nothing runs or waits.  The attempt has no worker then, and this one can end."""
+        """Detach the worker from its attempt if it has no work left, and return whether it was."""
         attempt = worker.attempt
         if attempt.worker is not worker or attempt.running or attempt.waiting:
             return False
@@ -445,10 +454,10 @@ class Executors:
         self._changed.notify_all()
 
     def worker_died(self, worker: Worker, reason: str) -> None:
-        """The actor has ended, or will end, by an error.
+        """Fail the operations of a worker whose actor has died.
 
-        The outcome of what it ran is unknown.  What waited has not begun.  The attempt gets a new
-        actor with its next operation.
+        The running operation's outcome is unknown, and a waiting one counts as not begun.  The
+        attempt gets a new actor with its next operation.
         """
         attempt = worker.attempt
         results: list[ExecutorResult] = []

@@ -35,7 +35,7 @@ class SubmissionRefused(Exception):
 
     @classmethod
     def of(cls, effect: PlannedEffect, why: str) -> "SubmissionRefused":
-        """With the operation and its node before the reason."""
+        """Build a refusal whose message begins with the effect's operation and node."""
         return cls(f"{effect.operation} of {effect.node}: {why}")
 
 
@@ -46,22 +46,23 @@ class OperationState(Enum):
     RUNNING = "running"
     ANSWERED = "answered"
     WITHDRAWN = "withdrawn"
-    """It never began and never will."""
+    """The operation never began, and never will."""
 
 
 class RecordedOperation(Struct):
-    """One operation."""
+    """A submitted operation, with its state and its result."""
 
     effect: PlannedEffect
     state: OperationState = OperationState.WAITING
     expired: bool = False
-    """The driver has stopped waiting for it."""
+    """Whether the driver has stopped waiting for the operation."""
     began_at: datetime | None = None
     result: ExecutorResult | None = None
-    """Set exactly when it is answered or withdrawn."""
+    """The operation's result, which is set once it is answered or withdrawn."""
 
     def never_ran(self, reason: str) -> ExecutorResult:
-        """Record that it never began, and answer that result.  The driver then tries again."""
+        """Mark the operation as withdrawn, and return an error result that the driver
+        will retry."""
         effect = self.effect
         error = EffectError(reason, Disposition.DEFINITE, not_run=True)
         self.state = OperationState.WITHDRAWN
@@ -90,18 +91,18 @@ class OperationLedger:
             raise ValueError(f"at least 1 operation must be kept, found kept={kept}")
         self._kept = kept
         self._records: dict[int, RecordedOperation] = {}
-        """By sequence number, in the order of submission."""
+        """The remembered operations by sequence number, in the order of submission."""
         self._forgotten_up_to = 0
 
     def __len__(self) -> int:
         return len(self._records)
 
     def get(self, operation: OperationId) -> RecordedOperation | None:
-        """The operation with this id."""
+        """Return the operation with this id."""
         return self._records.get(operation.sequence)
 
     def repeated(self, effect: PlannedEffect) -> RecordedOperation | None:
-        """The record of this effect, if it was submitted before.
+        """Return the record of this effect, if it was submitted before.
 
         Raises:
             SubmissionRefused: the id was used for another effect, or is so old that it may have
@@ -146,11 +147,11 @@ class RetiredAttempts:
     def __init__(self) -> None:
         self._starts: list[int] = []
         self._ends: list[int] = []
-        """Inclusive.  The ranges are in order, with a gap between each two."""
+        """The inclusive end of each range of ids.  The ranges are sorted, and never adjacent."""
 
     @property
     def spans(self) -> int:
-        """How many ranges there are."""
+        """Return how many ranges there are."""
         return len(self._starts)
 
     def __contains__(self, attempt: NodeAttemptId) -> bool:

@@ -78,45 +78,45 @@ T = TypeVar("T")
 
 
 class Holding(Struct, Generic[T], frozen=True):
-    """One thing that an attempt has, may have, or does not have (the default)."""
+    """The executor's knowledge of whether an attempt's lease or session exists.  Default: no."""
 
     known: T | None = None
-    """The thing, once an answer has shown that it exists."""
+    """The lease or session, once an answer has shown that it exists."""
     unresolved: bool = False
-    """It may exist.  `known` is None then."""
+    """Whether it is unknown if the lease or session exists.  `known` is None then."""
     call_ended_at: datetime | None = None
-    """The end of the last call that may have made it."""
+    """When the last call ended that may have created the lease or session."""
     gone: bool = False
-    """It existed, and has certainly ended."""
+    """Whether the lease or session existed, and has certainly ended."""
 
     def making(self) -> "Holding[T]":
-        """Before the call that makes it."""
+        """Return the state during a create call, in which the resource may or may not exist."""
         return Holding(unresolved=True)
 
     def refused(self) -> "Holding[T]":
-        """The call has certainly made nothing."""
+        """Return the state after a create call that has certainly created nothing."""
         return Holding()
 
     def interrupted(self, at: datetime) -> "Holding[T]":
-        """The call has ended without a certain answer."""
+        """Return the state after a create call has ended without a certain answer."""
         if not self.unresolved or self.call_ended_at is not None:
             return self
         return replace(self, call_ended_at=at)
 
     def made(self, thing: T, at: datetime) -> "Holding[T]":
-        """The call has made the thing."""
+        """Return the state after a call has created the resource."""
         return Holding(known=thing, call_ended_at=at)
 
     def found(self, thing: T) -> "Holding[T]":
-        """A look has found it."""
+        """Return the state after a search has found the resource."""
         return Holding(known=thing, call_ended_at=self.call_ended_at)
 
     def as_unresolved(self) -> "Holding[T]":
-        """The answer has named something else, so the call may have made the thing, or not."""
+        """Return the state in which the resource may exist, after its answer proved wrong."""
         return Holding(unresolved=True, call_ended_at=self.call_ended_at)
 
     def not_seen(self, asked_at: datetime, settle_time: timedelta) -> tuple["Holding[T]", bool]:
-        """A look has not found it.  Also answers whether that is conclusive."""
+        """Return the state after a search has found nothing, and whether that is conclusive."""
         if not self.unresolved and self.known is None:
             return self, True  # No call can have made it.
         ended_at = self.call_ended_at if self.call_ended_at is not None else asked_at
@@ -125,7 +125,7 @@ class Holding(Struct, Generic[T], frozen=True):
         return Holding(gone=self.known is not None), True
 
     def ended(self) -> "Holding[T]":
-        """It has certainly ended."""
+        """Return the state in which the resource has certainly ended."""
         return Holding(gone=True)
 
 
@@ -143,7 +143,8 @@ class Provisioner(Struct, eq=False):
     lease: Holding[LeaseCreated] = Holding()
     session: Holding[BootstrapSessionId] = Holding()
     over: CommandEnded | None = None
-    """The latest report of an end that needs no stop.  Any thread may set it."""
+    """The latest report of a command's end after which no stop call is needed.  Any thread sets it.
+    """
     _starts: int = 0
     _latest_start: BootstrapSessionId | None = None
     _done: dict[type, tuple[NodeManagerCommand, OperationOutcome]] = {}
@@ -153,11 +154,11 @@ class Provisioner(Struct, eq=False):
     __repr__ = object.__repr__  # Without the secrets.
 
     def inherit(self, lease: LeaseFacts | None) -> None:
-        """An earlier process has made this lease; None: it may have made one."""
+        """Take over the lease of an earlier process.  None means that it may have created one."""
         self.lease = Holding(unresolved=True) if lease is None else Holding(LeaseCreated(lease))
 
     def carry_out(self, command: NodeManagerCommand) -> OperationOutcome:
-        """The outcome of the command.
+        """Run the command at the provider, and return its outcome.
 
         If the driver has given up waiting before a success, it sends the command again.  That is
         answered from memory.  Otherwise a provider whose calls are all slower than the operation
@@ -201,7 +202,9 @@ class Provisioner(Struct, eq=False):
                 assert_never(command)
 
     def outcome_at_hand(self, command: NodeManagerCommand) -> OperationOutcome | None:
-        """That of a stop which has nothing left to do.  None: `carry_out` is needed."""
+        """Return the outcome of a stop whose command has already ended, or None if a call is
+        needed.
+        """
         if type(command) is not StopCommand or (over := self.over) is None:
             return None
         if (over.session_id, over.end.life) != (self.session.known, command.life):
@@ -210,7 +213,7 @@ class Provisioner(Struct, eq=False):
         return CommandStopped(over.end)
 
     def interrupted(self) -> None:
-        """The thread has died during a call, so the outcome of that call is unknown."""
+        """Record that the thread has died during a call, whose outcome is therefore unknown."""
         now = self.now()
         self.lease = self.lease.interrupted(now)
         self.session = self.session.interrupted(now)
@@ -219,7 +222,7 @@ class Provisioner(Struct, eq=False):
 
     def _create(self, command: CreateLease) -> LeaseCreated | LeaseAbsent | CreateDeferred:
         spec, adopt_only = command.spec, command.adopt_only
-        if (place := command.place) is not None:  # That makes nothing, so it needs no look.
+        if (place := command.place) is not None:  # Lending creates nothing to search for.
             lent = _definite(lambda: self.provider.lend(place, spec))
             self.lease = self.lease.found(lent)
             return lent
@@ -282,8 +285,10 @@ class Provisioner(Struct, eq=False):
         return LeaseDestroyed()
 
     def _lease_is_gone(self) -> bool:
-        """Whether the lease has certainly ended.  Looks for it if that is not known; a look that
-        fails means no."""
+        """Return whether the machine is certainly gone, asking the provider if necessary.
+
+        If that call fails, the answer is False.
+        """
         if self.lease.known is None:
             return self.lease.gone
         asked_at = self.now()
@@ -326,7 +331,7 @@ class Provisioner(Struct, eq=False):
         try:
             found = self.provider.find_bootstrap()
             if found is not None and (other := other_attempt(found, self.identity.attempt)):
-                # That attempt may need it.
+                # Adopting the session could end the other attempt's node.
                 reason = f"the provider found session {found}, which is of attempt {other}"
                 raise CallFailed(EffectError(f"{reason}, not of {self.identity}"))
         except CallFailed as failed:
@@ -377,12 +382,16 @@ class Provisioner(Struct, eq=False):
             return NotFetched("its machine is gone")
 
     def _is_hopeless(self, failed: CallFailed) -> bool:
-        """With `retry_after` a provider asks for another call: files may outlast their machine."""
+        """Return whether retrying a failed stop or fetch is pointless, as the machine is gone.
+
+        With `retry_after` the provider asks for another call, because files may outlast their
+        machine.
+        """
         return failed.error.retry_after is None and self._lease_is_gone()
 
 
 def _is_final(outcome: OperationOutcome) -> bool:
-    """Whether it is the success of a command that has to succeed only once."""
+    """Return whether the outcome is a success that can be reused if its command is repeated."""
     match outcome:
         case LeaseDestroyed():
             return outcome.confirmed
@@ -392,10 +401,9 @@ def _is_final(outcome: OperationOutcome) -> bool:
 
 
 def _definite(call: Callable[[], T], *, may_end_attempt: bool = False) -> T:
-    """The answer of a call that makes nothing.
+    """Make a provider call that creates nothing, and treat any failure as definite.
 
-    Its failure is therefore definite, whatever the provider says.  Only a look-up of the endpoint
-    may end the attempt.
+    Only a look-up of the endpoint, with `may_end_attempt`, may end the attempt.
     """
     try:
         return call()
@@ -406,7 +414,7 @@ def _definite(call: Callable[[], T], *, may_end_attempt: bool = False) -> T:
 
 
 def _after_failure(holding: Holding[T], failed: CallFailed, now: datetime) -> Holding[T]:
-    """What is known after a failed creation.
+    """Return whether a lease or session may exist after its creation has failed, as a `Holding`.
 
     Only a definite failure means that nothing was made.  An attempt whose name is refused for good
     may still have a machine from before.
@@ -417,7 +425,7 @@ def _after_failure(holding: Holding[T], failed: CallFailed, now: datetime) -> Ho
 
 
 def _failed_look(failed: CallFailed, *, adopt_only: bool) -> CallFailed:
-    """The error of a look that failed.
+    """Return the error to report when the search for a lease or session has failed.
 
     The outcome of the earlier creation is still unknown, so the error is ambiguous.  As a definite
     error, one failed listing would end an attempt whose node may be running well.

@@ -40,7 +40,7 @@ class Routes:
     """The providers of a run."""
 
     def __init__(self, providers: Sequence[Provider]) -> None:
-        """Raises ValueError if a kind or settle time is not usable, or two kinds are the same."""
+        """Index the providers by kind.  Raise ValueError for an invalid or duplicate provider."""
         self._routes: dict[ProviderKind, Route] = {}
         for provider in providers:
             route = route_to(provider)
@@ -51,7 +51,7 @@ class Routes:
             self._routes[route.kind] = route
 
     def of(self, effect: PlannedEffect) -> Route:
-        """The provider for the first effect of an attempt.
+        """Return the provider for the first effect of an attempt.
 
         Raises:
             SubmissionRefused: the effect names no provider, or an unknown one.
@@ -70,7 +70,7 @@ class Routes:
 
 
 def check_effect(effect: PlannedEffect, run_id: RunId) -> None:
-    """Raises SubmissionRefused if the effect's command is for another run or node."""
+    """Raise SubmissionRefused if the effect's command is for another run or node."""
     if not isinstance(effect, PlannedEffect):
         raise SubmissionRefused(f"expected a PlannedEffect, found a {type(effect).__name__}")
     match effect.command:
@@ -102,7 +102,7 @@ def _named_in(command: NodeManagerCommand) -> ProviderKind | None:
 
 
 def route_to(provider: Provider) -> Route:
-    """Raises ValueError if the provider's kind or settle time is not usable."""
+    """Return the provider's route, or raise ValueError if its kind or settle time is invalid."""
     kind, settle_time = provider.kind, provider.settle_time
     if not isinstance(kind, str) or not kind:
         raise ValueError(

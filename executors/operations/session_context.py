@@ -46,7 +46,7 @@ from cluster_reconciler.messages import (
 
 _SESSIONS_AN_ATTEMPT = 1 << 20
 _SESSION_ID_END = 1 << 53
-"""Larger numbers are not exact in JavaScript, which may read our JSON."""
+"""The limit of session ids.  Larger numbers are inexact in JavaScript, which may read our JSON."""
 
 
 class SessionIds:
@@ -58,11 +58,11 @@ class SessionIds:
 
     def __init__(self) -> None:
         self._beyond = itertools.count(1)
-        """For attempts whose ids are too large.  These are the ids of attempt 0, which does not
-        exist."""
+        """A counter of fallback ids for when a computed id is too large.  No attempt has these."""
 
     def next(self, attempt: NodeAttemptId, starts_before: int) -> BootstrapSessionId:
-        """The id for the attempt's next start, after so many earlier ones."""
+        """Return the session id for the attempt's next start,
+        given the number of earlier starts."""
         own = attempt * _SESSIONS_AN_ATTEMPT + starts_before + 1
         if own < _SESSION_ID_END and starts_before + 1 < _SESSIONS_AN_ATTEMPT:
             return BootstrapSessionId(own)
@@ -70,13 +70,13 @@ class SessionIds:
 
 
 def other_attempt(session_id: BootstrapSessionId, attempt: NodeAttemptId) -> NodeAttemptId | None:
-    """The attempt for which `SessionIds` made the id, if it is not this one."""
+    """Return the attempt that a session id belongs to, if that is not `attempt`, or else None."""
     owner = NodeAttemptId(session_id // _SESSIONS_AN_ATTEMPT)
     return owner if owner not in {0, attempt} else None
 
 
 class Listener(Struct, frozen=True):
-    """Where the reports of a session go."""
+    """The callbacks that receive a session's reports and output, and issue its swarm ticket."""
 
     observed: Callable[[NodeObserved], None]
     output: Callable[[AttemptIdentity, Stream, int, str], None]
@@ -93,7 +93,7 @@ def make_context(
     session: BootstrapSessionSpec,
     listener: Listener,
 ) -> tuple[BootstrapContext, tuple[str, ...]]:
-    """The context for one start, and the secrets in it.
+    """Return the context for one start, and the secrets in it.
 
     Raises:
         CallFailed: a secret cannot be read, or there is no ticket.  Nothing has been started.
@@ -115,7 +115,7 @@ def make_context(
 
 
 def _own_token(join: SwarmJoinSpec) -> str | None:
-    """The secret that the shape's `join_token_ref` names; None if the shape names none."""
+    """Return the secret that the shape's `join_token_ref` names; None if the shape names none."""
     if not join.join_token_ref:
         return None
     if not is_reference(join.join_token_ref):
@@ -131,7 +131,7 @@ def _own_token(join: SwarmJoinSpec) -> str | None:
 def _ticket(
     identity: AttemptIdentity, join: SwarmJoinSpec, token: str | None, listener: Listener
 ) -> SwarmTicket:
-    """The swarm's ticket.  An address or token of the shape replaces the swarm's."""
+    """Return the node's ticket to join the swarm, with any address or token from the shape."""
     try:
         checked(issued := listener.ticket(identity), SwarmTicket)
     except WrongType as wrong:
@@ -143,7 +143,7 @@ def _ticket(
 
 
 def _output_line(stream: object, sequence: object, line: object) -> tuple[Stream, int, str]:
-    """The three values, each of its type.  Raises WrongType, which names the wrong one."""
+    """Check and return the stream, number and text of an output line, or raise WrongType."""
     wanted = {"stream": (stream, Stream), "number": (sequence, int), "line": (line, str)}
     for name, (value, kind) in wanted.items():
         try:
@@ -164,11 +164,13 @@ class _SessionReports(Struct):
     secrets: tuple[str, ...]
     _dropped: int = 0
     _exit_code: int | None = None
-    """Of the reported failure.  After the hand-over the driver takes only the loss."""
+    """The exit code of a reported failure, kept because a ready node's failure counts only as a
+    loss.
+    """
     __repr__ = object.__repr__  # The repr of a context shows it, and must not show the secrets.
 
     def report(self, observation: SessionObservation) -> None:
-        """See `BootstrapContext.report`."""
+        """Check a session's report, mask its secrets, and pass it to the driver."""
         if self.listener.is_over():
             return
         try:
@@ -192,7 +194,7 @@ class _SessionReports(Struct):
         self._tell(cast("SessionObservation", found))
 
     def lost(self, reason: str) -> None:
-        """See `BootstrapContext.lost`."""
+        """Report to the driver that the node is lost, with secrets masked in the reason."""
         if self.listener.is_over():
             return
         try:
@@ -203,7 +205,7 @@ class _SessionReports(Struct):
         self._tell(NodeLost(mask(text, self.secrets), self._exit_code))
 
     def output(self, stream: Stream, sequence: int, line: str) -> None:
-        """See `BootstrapContext.output`."""
+        """Check a line of the node's output, mask its secrets, and pass it on."""
         if self.listener.is_over():
             return
         try:
@@ -223,7 +225,7 @@ class _SessionReports(Struct):
             self._drop("report", f"it could not be told: {said(error)}")
 
     def _drop(self, what: str, why: str) -> None:
-        """Warn at the 1st, 2nd, 4th, 8th, ... time, so that a noisy node does not fill the log."""
+        """Count a dropped report.  Warn only the 1st, 2nd, 4th, ... time, to keep the log short."""
         self._dropped += 1
         if self._dropped & (self._dropped - 1) == 0:
             text = f"session {self.session_id}: a bad {what} was dropped ({self._dropped} so far): "

@@ -10,7 +10,7 @@ from collections import ChainMap
 from collections.abc import Mapping
 
 VALUES_BYTES_MAX = 120 * 1024
-"""With `${NAME}` replaced.  Linux starts no program that has a variable of 128 KiB."""
+"""The size limit for all expanded values of a file.  Linux refuses a variable of 128 KiB."""
 
 _NAME = r"[A-Za-z_][A-Za-z0-9_]*+"
 _BLANK = re.compile(r"[^\S\n]*+(?:#.*)?(?:\n|\Z)")
@@ -19,7 +19,7 @@ _QUOTE = re.compile(r"""[ \t]*+(['"])""")
 _QUOTED = {q: re.compile(rf"((?:\\.|[^\\{q}])*){q}", re.DOTALL) for q in "'\""}
 _UNQUOTED = re.compile(r".*?(?=[ \t]#|$)", re.MULTILINE)
 _COMMAND = r"\$\((?=[\w./~<-]++[\s)])"
-"""As a shell would run it.  Any other `$(` is text, as in a random key."""
+"""Matches the start of a shell command substitution.  Any other `$(` is text, as in a key."""
 _BRACED = rf"\$\{{(?:(?P<name>{_NAME})(?:(?P<how>:?-)(?P<default>[^${{}}]*+))?\}})?"
 _DOLLAR = rf"{_BRACED}|{_COMMAND}|\$(?P<bare>{_NAME})"
 _SPECIAL = {
@@ -31,15 +31,15 @@ _AS_TEXT = "or put the value in single quotes"
 
 
 class BadLine(Exception):
-    """Its text is the number of the line, the cause and what to do."""
+    """A line of a `.env` file is invalid.  The text gives its number, the cause and advice."""
 
 
 class _Refused(Exception):
-    """The same without the line."""
+    """A syntax error in a `.env` file, before its line number is added."""
 
 
 def variables_in(content: bytes, outer: Mapping[str, str]) -> dict[str, str]:
-    """`outer` serves `${NAME}` if no earlier line has that name.  Raises BadLine."""
+    """Parse a `.env` file, or raise BadLine.  `${NAME}` uses earlier lines first, then `outer`."""
     text, at, room = _decoded(content), 0, VALUES_BYTES_MAX
     found: dict[str, str] = {}
     known = ChainMap(found, dict(outer))
@@ -58,7 +58,7 @@ def variables_in(content: bytes, outer: Mapping[str, str]) -> dict[str, str]:
 
 
 def _decoded(content: bytes) -> str:
-    """PowerShell writes UTF-16."""
+    """Decode a file as UTF-8, or as the UTF-16 that PowerShell writes, with Unix line ends."""
     is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     encoding, content = "utf-16" if is_wide else "utf-8", content.removeprefix(codecs.BOM_UTF8)
     try:
@@ -86,7 +86,7 @@ def _too_large() -> _Refused:
 
 
 def _assignment(text: str, at: int, known: Mapping[str, str]) -> tuple[str, str, int]:
-    """The name, the value, and where they end."""
+    """Parse one NAME=VALUE at offset `at`, and return the name, the value and the end offset."""
     start = _START.match(text, at)
     if start is None or not (start[2] or _BLANK.match(text, start.end())):
         raise _Refused("expected NAME=VALUE, with a name of letters, digits and _, no digit first")

@@ -1,5 +1,7 @@
-"""On a controller: the variables and files that the laptop has read.  They are only in memory, and
-go before the host's own."""
+"""Holds the secret variables and files that a laptop has sent to its controller.
+
+They are kept only in memory, and take precedence over the host's own.
+"""
 
 import os
 import sys
@@ -9,7 +11,7 @@ from msgspec import Struct
 
 
 class Secrets(Struct, frozen=True):
-    """Files are named by the paths that they would have here."""
+    """Secret variables and files from the laptop.  Files are keyed by their controller paths."""
 
     variables: dict[str, str]
     files: dict[str, bytes]
@@ -22,29 +24,32 @@ class Secrets(Struct, frozen=True):
 
 
 HELD = Secrets({}, {})
-"""Of the whole process, like its environment."""
+"""The secrets that this process has received from the laptop."""
 
 
 def is_controller() -> bool:
-    """Whether this program is a release that a laptop has installed."""
+    """Return whether this program runs on a controller, where a laptop has installed it."""
     return os.path.islink(f"{sys.prefix}/bin/ready")
 
 
 THIS_MACHINE = "the controller" if is_controller() else "this machine"
-"""For a message that may be read on the laptop."""
+"""The name for the reconciler's machine in messages, which may be read on the laptop."""
 
 
 def own_machine() -> str:
-    """What a message calls the machine of the reconciler."""
+    """Return the name for the reconciler's machine in messages."""
     return "the controller" if is_controller() else "this computer"
 
 
 def take(new: Secrets) -> None:
-    """As without a controller, a variable keeps the value of the start, and a file is read anew."""
+    """Store secrets from the laptop.  Files are updated, but a variable keeps its first value.
+
+    That matches the behaviour without a controller.
+    """
     HELD.variables.update(new.variables | HELD.variables)
     HELD.files.update({os.path.normpath(path): content for path, content in new.files.items()})
 
 
 def environment() -> Mapping[str, str]:
-    """What references read."""
+    """Return the process's environment, overridden by the variables received from the laptop."""
     return {**os.environ, **HELD.variables} if HELD.variables else os.environ

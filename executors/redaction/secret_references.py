@@ -18,14 +18,14 @@ from cluster_reconciler.messages.addresses import named_node
 from cluster_reconciler.messages.boot import LITERAL as LITERAL  # noqa: PLC0414 - one of the forms
 
 FILE_BYTES_MAX = 64 * 1024
-"""A larger file is probably a wrong path."""
+"""The size limit of a secret file.  A larger file probably means a wrong path."""
 
 PLAIN_ENV = "plain-env:"
 AS_TEXT = f'if it is meant as text, put "{LITERAL}" before it'
 
 MASK = "***"
 MASKED_LENGTH_MIN = 4
-"""To mask shorter values would make texts unreadable."""
+"""The length of the shortest secret that is masked.  Masking shorter ones would garble texts."""
 
 
 class ReferenceUnresolved(Exception):
@@ -46,12 +46,15 @@ class HiddenValues(dict[str, str]):
 
 
 def is_reference(value: str) -> bool:
-    """Whether the value refers to a secret.  `env:prod,team:ml` names no variable: it is text."""
+    """Return whether the value refers to a secret.
+
+    `env:prod,team:ml` names no variable: it is text.
+    """
     return value.startswith(("env:", "file:")) and is_read(value)
 
 
 def is_read(value: str) -> bool:
-    """Whether the value names a variable or a file, be it a secret or not."""
+    """Return whether the value names a variable or a file, be it a secret or not."""
     kind, _, name = value.partition(":")
     if kind == "file":
         return bool(name) and "\0" not in name
@@ -59,12 +62,12 @@ def is_read(value: str) -> bool:
 
 
 def begins_like_reference(value: str) -> bool:
-    """Whether a reader may take it for one."""
+    """Return whether the value begins with `env:`, `file:` or `plain-env:`, valid or not."""
     return value.startswith(("env:", "file:", PLAIN_ENV))
 
 
 def resolve(value: str) -> str:
-    """What a reference names.  Any other value is returned as it is, but without `literal:`.
+    """Read the variable or file of a reference.  Return any other value without its `literal:`.
 
     A line end at the end of a file is not part of the secret.
 
@@ -80,7 +83,7 @@ def resolve(value: str) -> str:
 
 
 def resolve_env(env: Mapping[str, str], files: Sequence[str] = ()) -> HiddenValues:
-    """`BootSpec.env` with its references resolved, over the variables of `BootSpec.env_file`.
+    """Return the variables of the `.env` files, overridden by `env` with its references resolved.
 
     Raises:
         ReferenceUnresolved: names every reference that cannot be read.
@@ -100,7 +103,10 @@ def resolve_env(env: Mapping[str, str], files: Sequence[str] = ()) -> HiddenValu
 
 
 def read_env_file(path: str, earlier: Mapping[str, str], *, shown: str) -> HiddenValues:
-    """Its values are never references.  Raises ReferenceUnresolved, which begins with `shown`."""
+    """Read the variables of a `.env` file, whose values are never treated as references.
+
+    A failure raises ReferenceUnresolved, with a message that begins with `shown`.
+    """
     from cluster_reconciler.executors.redaction import env_file  # noqa: PLC0415 - slow
 
     try:
@@ -112,13 +118,14 @@ def read_env_file(path: str, earlier: Mapping[str, str], *, shown: str) -> Hidde
 
 
 def parts_to_hide(secrets: Iterable[str]) -> frozenset[str]:
-    """Each secret, and each line of a secret with several lines, since output is masked by line."""
+    """Return the strings to mask: each secret and each of its lines,
+    as output is masked by line."""
     parts = {part for secret in secrets for part in (secret, *secret.splitlines())}
     return frozenset(part for part in parts if len(part) >= MASKED_LENGTH_MIN)
 
 
 def mask(text: str, secrets: Iterable[str]) -> str:
-    """The text with `***` in place of the secrets."""
+    """Return the text with `***` in place of the secrets."""
     for part in sorted(parts_to_hide(secrets), key=len, reverse=True):
         text = text.replace(part, MASK)
     return text
@@ -176,7 +183,7 @@ _TELLING_NAME = re.compile(
 _PASSWORD_NAME = re.compile(
     r"(pass(word|wd|phrase)?|pwd?|secret|token|api[-_]?key)$", re.IGNORECASE
 )
-"""A number is a secret only after these: `MAX_TOKENS` and `PASSWORD_LENGTH` count something."""
+"""Matches the names whose values are secret even if they are numbers, unlike `MAX_TOKENS`."""
 _TELLING_VALUE = re.compile(
     r"""-----BEGIN[ ][A-Z ]*PRIVATE[ ]KEY
     |\b[a-z][a-z0-9+.-]{0,30}+://[^/\s:@]*+:[^/\s@]++@      # a password in an address
@@ -196,12 +203,16 @@ _HARMLESS_VALUE = re.compile(
 )
 _ONE_TOKEN = re.compile(r"^[A-Za-z0-9+/=_\-]{20,}$")
 _ENTROPY_MIN = 3.5
-"""Bits per character.  Words and paths have less; 32 random hexadecimal digits have almost 4, and
-base64 has more."""
+"""The entropy, in bits per character, from which a string looks like a random key.
+
+Words and paths have less; 32 random hexadecimal digits have almost 4, and base64 has more.
+"""
 
 
 def looks_like_secret(literal: str, name: str = "") -> bool:
-    """Whether a value in a shape looks like a secret that should be a reference.  This is a guess.
+    """Return whether a value in a shape looks like a secret that should be a reference.
+
+    This is a guess.
 
     `name` is the variable's name.  It reveals passwords that match no pattern.
     """
@@ -221,7 +232,7 @@ def looks_like_secret(literal: str, name: str = "") -> bool:
 
 
 def _is_path(literal: str) -> bool:
-    """Whether it has only short parts between slashes and dashes, unlike base64."""
+    """Return whether the text has only short parts between slashes and dashes, unlike base64."""
     return max(len(part) for part in re.split(r"[/\-_=]", literal)) < 16
 
 

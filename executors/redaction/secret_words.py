@@ -20,16 +20,18 @@ from cluster_reconciler.executors.redaction.secret_references import (
 from cluster_reconciler.messages import BootSpec
 
 Place = tuple[str | int, ...]
-"""Keys, and the indexes of list entries."""
+"""The position of a value in a document, as a sequence of keys and list indexes."""
 
 _NAME_MAX = 100
-"""So many characters before a word are searched for its name."""
+"""How many characters before a value are searched for the name of its option or variable."""
 _WORD = re.compile(
     r"""\$[^\s'"]*+|'[^']*+(?:'|\Z)|"(?:\\[\s\S]|[^"\\]++)*(?:"|\\?\Z)|&?(?:[^\s'"=,;\[\]{}&]++|&(?![\w.-]{1,100}=))+"""
 )
-"""The repeats of characters here and below are possessive (`++`): they never backtrack, so the time
-does not grow with the square of the text's length.  Repeats of groups are not, since Python
-3.11.2 matches those wrongly."""
+"""Matches one word or quoted string of a command or a line of a file.
+
+Repeats of characters here and below are possessive (`++`), which avoids quadratic time.  Repeats of
+groups are not, since Python 3.11.2 matches those wrongly.
+"""
 _NAME_BEFORE = re.compile(
     r"""(?:([A-Za-z0-9_-]+)\\?['"]?\s*[=:]\s*(?:\[\s*)?     # TOKEN=X, "TOKEN": X or [X
     |(?<![\w-])(--?[A-Za-z0-9_-]+)(?:['"]\s*,)?\s*)\\?['"]?$       # --token X; "--token", "X"
@@ -37,48 +39,51 @@ _NAME_BEFORE = re.compile(
     re.VERBOSE,
 )
 _LEADS_TO_ONE = re.compile(r"(file|path|dir)$", re.IGNORECASE)
-"""After `--token-file` follows a path, not a secret."""
+"""Matches names such as `--token-file`, whose value is a path and not a secret."""
 _QUOTES_MAX = 100
-"""Quotes within quotes.  Each escaped quote counts as one level."""
+"""The deepest nesting of quotes that is examined.  Each escaped quote counts as one level."""
 _PART = re.compile(r"""&?(?:[^\s'"=,;\[\]{}\\&]++|&(?![\w.-]{1,100}=))+""")
-"""As in `_WORD`, `&name=` begins the next parameter of a URL."""
+"""Matches the text between separators and quotes.  `&name=` begins a new part, as in a URL."""
 _OPTION = re.compile(r"--?[A-Za-z0-9_-]+")
 _VARIABLE = re.compile(r"\$(?:\(.*|\{?\w+\}?.*)", re.DOTALL)
-"""A shell variable.  It shows no value."""
+"""Matches a shell variable or substitution, which reveals no value and needs no mask."""
 _SCHEME = r"(?:bearer|basic|digest|negotiate|token|apikey)"
 _SCHEME_ALONE = re.compile(_SCHEME, re.IGNORECASE)
 _HEADER = re.compile(
     rf"""(\b(?:authorization|cookie)\\?['"]?\s*[:=]\s*\\?['"]?(?:{_SCHEME}\s+)?)(?!{_SCHEME}\s)[^\s'"\\$][^'"\\]*""",
     re.IGNORECASE,
 )
-"""`Authorization: Bearer X`, `Cookie: a=X; b=Y`: everything up to the quote."""
+"""Matches `Authorization: Bearer X` or `Cookie: a=X; b=Y`, up to the closing quote."""
 _BEARER = re.compile(r"""(\bbearer\s+)[^\s'"\\$][^\s'"\\]*""", re.IGNORECASE)
 _LOGIN = re.compile(
     r"""((?:^|\s)(?:-u|--user)[\s=]++['"]?[^\s:'"]++:)(?!\d+(?:\s|$))[^\s'"$][^\s'"]*"""
 )
-"""`curl -u name:X`.  Two numbers are a user and a group, as in `docker run -u`."""
+"""Matches the login in `curl -u name:X`, but not the numeric ids in `docker run -u 1:1`."""
 _AT_HOST = re.compile(r"(?<![\w/:@.+-])([\w.+-]++:)(?!\$)([^\s@/:'\"]++)(@(?!sha\d)[\w.-]+)")
-"""`name:X@host` without a scheme, but not `image:tag@sha256:...`."""
+"""Matches a login `name:X@host` without a scheme, but not `image:tag@sha256:...`."""
 _NO_SPACE = re.compile(
     r"""(?<![\w-])([A-Z0-9_]*?(?:PASSWORD|PASSPHRASE|SECRET|TOKEN|KEY):)(?!\$|env:|file:)[^\s'",;{}\[\]]++"""
 )
-"""`{API_KEY:X}` in YAML, where the space is missing.  In small letters it may be `image:tag`."""
+"""Matches `{API_KEY:X}` in YAML without a space.  Lower case is skipped: it may be `image:tag`."""
 _CLIENT = r"(?:mysql|mysqldump|mysqladmin|mysqlimport|mysqlsh|mariadb|mariadb-dump|sshpass)"
 _CLIENT_ALONE = re.compile(rf"(?:.*/)?{_CLIENT}")
 _GLUED = re.compile(
     rf"""((?<![\w-]){_CLIENT}(?=\s)[^|;&\n]{{0,200}}?\s-p\\?['"]?)(?!\$)[^\s'"\\-][^\s'"\\]*"""
 )
-"""`mysql -pX`.  For other commands `-p` is a port."""
+"""Matches a password attached to `-p`, as in `mysql -pX`.  For other commands `-p` is a port."""
 _OPTION_LAST = re.compile(r"""(?<![\w-])(--?[A-Za-z0-9_-]+)['"]?\s*,?\s*\Z""")
 _LIST_ENTRY = re.compile(r"(?:-\s+)?")
 _PASSWORD = re.compile(r"://[^/\s:@]*+:([^/\s@]++)@")
-"""The password in a URL, which a program may print by itself."""
+"""Matches the password in a URL, which a program may print without the rest of the URL."""
 _LOGIN_OPTIONS = ("-u", "--user")
 
 
 def secrets_of(boot: BootSpec, env: Mapping[str, str]) -> tuple[str, ...]:
-    """All secrets of a node: those that its references name, and values in its shape or its
-    `env_file` that look like one.  `env` has the variables with their references resolved."""
+    """Return all secrets of a node: its referenced secrets, and values that look like secrets.
+
+    Those values may be in its shape or its `env_file`.  `env` has the variables with their
+    references resolved.
+    """
     named = {
         env[name]
         for name, value in boot.env.items()
@@ -95,7 +100,7 @@ def secrets_of(boot: BootSpec, env: Mapping[str, str]) -> tuple[str, ...]:
 
 
 def literal_secrets(boot: BootSpec) -> tuple[str, ...]:
-    """What looks like a secret in the commands and arguments."""
+    """Return what looks like a secret in the commands and arguments."""
     check = (boot.ready.command or boot.ready.http) if boot.ready is not None else ""
     setup = boot.lifecycle.setup if boot.lifecycle is not None else ""
     commands = (*boot.verify_commands, boot.start_swactor_command, check, setup, boot.before_stop)
@@ -104,7 +109,7 @@ def literal_secrets(boot: BootSpec) -> tuple[str, ...]:
 
 @lru_cache(maxsize=64)
 def _literal_secrets(commands: tuple[str, ...], args: tuple[str, ...]) -> tuple[str, ...]:
-    """Cached, because the nodes of a group have the same commands."""
+    """Find the likely secrets in commands.  This is cached, as a group's nodes share commands."""
     told = [
         *((command, without_secrets(command)) for command in commands),
         *zip(args, words_without_secrets(args), strict=True),
@@ -115,7 +120,7 @@ def _literal_secrets(commands: tuple[str, ...], args: tuple[str, ...]) -> tuple[
 
 
 def without_secrets(text: str, name: str = "") -> str:
-    """The text with `***` in place of what looks like a secret.  References are shown.
+    """Return the text with `***` in place of what looks like a secret.  References are shown.
 
     `name` is the variable or option whose value the text is.
     """
@@ -137,7 +142,7 @@ def without_secrets(text: str, name: str = "") -> str:
 
 
 def line_without_secrets(line: str, before: str) -> str:
-    """The same for a line of a file.  The line `before` may end with `--password`."""
+    """Mask likely secrets in a line of a file.  The line `before` may end with `--password`."""
     option = _OPTION_LAST.search(before[-_NAME_MAX:])
     entry = _LIST_ENTRY.match(line)
     if option is None or entry is None:
@@ -147,7 +152,8 @@ def line_without_secrets(line: str, before: str) -> str:
 
 
 def hidden_as_in(found: str, line: str, shown: str) -> str:
-    """A value found on a line, with `***` wherever the shown line has it."""
+    """Mask in `found` every part of `line` that is masked in `shown`,
+    and any other likely secret."""
     for part in _hidden_parts(line, shown):
         found = found.replace(part, MASK)
     return without_secrets(found)
@@ -155,13 +161,16 @@ def hidden_as_in(found: str, line: str, shown: str) -> str:
 
 @lru_cache(maxsize=64)
 def _hidden_parts(line: str, shown: str) -> tuple[str, ...]:
-    """The longest first.  Cached, because one line may have many faults."""
+    """Return the parts of `line` that are masked in `shown`, the longest first.
+
+    This is cached, because one line may have many faults.
+    """
     hidden = set(_PART.findall(line)) - set(_PART.findall(shown))
     return tuple(sorted(hidden, key=len, reverse=True))
 
 
 def words_without_secrets(words: Sequence[str]) -> tuple[str, ...]:
-    """The same for the words of a command.  The word after `--password` is a secret."""
+    """Mask likely secrets in a command's arguments, such as the word after `--password`."""
     shown = [_after(words[number - 1] if number else "", word) for number, word in enumerate(words)]
     client = next((n for n, word in enumerate(words) if _CLIENT_ALONE.fullmatch(word)), len(words))
     for number in range(client + 1, len(words)):
@@ -171,7 +180,8 @@ def words_without_secrets(words: Sequence[str]) -> tuple[str, ...]:
 
 
 def value_without_secrets(values: Mapping[Place, Any], place: Place) -> Any:  # noqa: ANN401
-    """The same for a value in a table or list.  Its key, or the word before it, may name it."""
+    """Return one value of a document, masked if it, its key or the entry before suggests
+    a secret."""
     value = values.get(place)
     last = place[-1]
     before = values.get((*place[:-1], last - 1), "") if isinstance(last, int) else f"--{last}"
@@ -189,14 +199,15 @@ def _after(before: str, word: str) -> str:
 
 
 def _words_shown(text: str, depth: int = 0) -> str:
-    """`depth` is the number of quotes around the text.  Beyond a bound all of it is masked."""
+    """Mask likely secrets word by word.  Text nested in too many quotes is masked entirely."""
     if depth > _QUOTES_MAX:
         return MASK
     return _WORD.sub(lambda word: _word_shown(text, word, depth), text)
 
 
 def _word_shown(text: str, word: "re.Match[str]", depth: int) -> str:
-    """One word.  The word before may name it: `--password hunter2`, `API_KEY=...`."""
+    """Mask one word if it looks like a secret, or follows a name like `--password` or
+    `API_KEY=`."""
     quote = word[0][0] if word[0][0] in "'\"" else ""
     inner = word[0][1:].removesuffix(quote) if quote else word[0]
     end = quote if word[0].endswith(quote) and len(word[0]) > 1 else ""
