@@ -43,20 +43,22 @@ from cluster_reconciler.messages.spec_changes import (
 )
 
 _SHORT: dict[Path, Path] = {key.destination: (name,) for name, key in SHORT_FORMS.items()}
-"""How a file can write these paths."""
+"""Maps the long path of a setting to its short key in a shape file."""
 _ALWAYS_SHORT: dict[Path, Path] = {key.destination: (n,) for n, key in LIFECYCLE_KEYS.items()}
 _NO_LIFECYCLE = Lifecycle(restart_on="new-machine")
-"""What a group without one does, in the words of one."""
+"""The lifecycle that describes how a group without a lifecycle behaves."""
 _OF_THE_START = ("swarm", "providers", "unattended")
 _NEXT = {f"shape.options.{name}": name.removeprefix("rent_") for name in OF_THE_NEXT_MACHINE}
 _ENABLE = f"shape.options.{ENABLE}"
-"""Short keys fill it in, so it is news only where nothing else has changed."""
+"""The path of the option that lists a group's opt-in features.  Short keys set it implicitly, so
+its change is shown only if nothing else has changed.
+"""
 _NEW = ("added", "replaced")
 _SIGNS = {"kept": "=", "added": "+", "removed": "-", "replaced": "~"}
 
 
 def node_lines(report: plans.PlanReport) -> Iterator[str]:
-    """Format the changes of the nodes: a line for equal changes, and below it the reasons."""
+    """Yield a plan's text: a line for each range of nodes with the same change, and the reasons."""
     groups = {group.group_id: group for group in report.groups}
 
     def series(item: tuple[int, NodePlan]) -> tuple[str, NodeChange, int]:
@@ -112,7 +114,7 @@ def change_words(change: ValueChange) -> str:
 
 
 def _changed_fields(change: ValueChange) -> list[str]:
-    """The differences between two JSON documents.  Empty if one is something else."""
+    """Describe the fields that differ between two JSON values.  Invalid JSON gives an empty list."""
     texts = change.old, change.new
     try:
         old, new = (dict(_fields(json.loads(str(text or "{}")), "")) for text in texts)
@@ -126,7 +128,10 @@ def _changed_fields(change: ValueChange) -> list[str]:
 
 
 def _fields(value: Any, path: str) -> Iterator[tuple[str, Any]]:  # noqa: ANN401
-    """Entries of a list go by their names if they have some, so an insertion moves no other."""
+    """Yield the path and value of each leaf of a JSON value.
+
+    List entries are identified by `name` where possible, so an insertion changes no other path.
+    """
     if isinstance(value, dict) and (value or not path):
         for key, one in value.items():
             yield from _fields(one, f"{path}.{key}")
@@ -249,7 +254,7 @@ def _groups(
 
 
 def _effect(old: RunNodeGroupSpec, new: RunNodeGroupSpec) -> SpecChange:
-    """What happens to the nodes that both groups have."""
+    """Return what a change of the group does to the nodes that exist before and after it."""
     effect, lifecycle = change_between(first_node(old), first_node(new)), new.boot.lifecycle
     goes_on = effect in {SpecChange.NONE, SpecChange.IN_PLACE}
     if goes_on and lifecycle and lifecycle.together and old.count != new.count:
@@ -268,7 +273,7 @@ def _keeps_successes(old: RunNodeGroupSpec, new: RunNodeGroupSpec) -> bool:
 
 
 def _with_keys(group: GroupPlan, file: LoadedShape) -> GroupPlan:
-    """The changes with the keys that the group's kind has for them."""
+    """Return the group's plan with each change labelled by its provider kind's short key."""
     providers = (g.provider for g in file.shape.groups if g.group_id == group.group_id)
     if not (group.changes and file.is_short and (entry := file.providers.get(next(providers)))):
         return group
@@ -278,13 +283,13 @@ def _with_keys(group: GroupPlan, file: LoadedShape) -> GroupPlan:
 
 
 def _spelt_out(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
-    """The group for `_changes`: without its tasks, and with the defaults of its lifecycle."""
+    """Prepare a group for comparison: drop its count and matrix, and add the lifecycle defaults."""
     lifecycle = asdict(group.boot.lifecycle or _NO_LIFECYCLE)
     return replace(group, count=0, matrix=(), boot=replace(group.boot, lifecycle=lifecycle))
 
 
 def _waves(groups: Sequence[GroupPlan], nodes: Sequence[NodePlan]) -> tuple[dict[str, object], ...]:
-    """Return the steps in order."""
+    """Return the plan's destroy, create and restart steps, grouped into successive waves."""
     waves = _create_waves(groups, nodes)
     gone = [node.node for node in nodes if node.change in {"removed", "replaced"}]
     restarted = {node.node for node in nodes if node.restarted}
@@ -331,11 +336,13 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[ValueChange, ...]:
 def _changes(
     old: object, new: object, short: dict[Path, Path], live: Collection[Path] = ()
 ) -> tuple[ValueChange, ...]:
-    """Return the values that differ in two tables or Structs, with secrets hidden.  `live`: the
-    settings that a running provider takes."""
+    """Return the values that differ between two tables or Structs, with secrets hidden.
+
+    `live` has the paths of the settings that can change without a new start.
+    """
     before, after = dict(_values(old)), dict(_values(new))
     for place, default in _CHECK_DEFAULTS.items():
-        # Of a check that comes or goes, only the keys that were written are news.
+        # When a check is added or removed, show only the keys that were written.
         for one, other in (before, after), (after, before):
             has_default = place in one and one[place] == default
             if has_default and (other.get(place) is None or default == ""):
@@ -356,7 +363,7 @@ def _changes(
 
 
 def _values(table: object, place: Path = ()) -> Iterator[tuple[Path, Any]]:
-    """Yield each single value with its path."""
+    """Yield the path and value of each scalar in a nested table."""
     value = msgspec.to_builtins(table, builtin_types=(timedelta,), enc_hook=str)
     if isinstance(value, timedelta):
         short = format_duration(value)
@@ -374,7 +381,7 @@ _CHECK_DEFAULTS = dict(_values({"ready": ReadyCheck(), "verify_time": VERIFY_TIM
 def _with_named_nodes(
     groups: Sequence[GroupPlan], nodes: Sequence[NodePlan], shape: ClusterShape
 ) -> tuple[GroupPlan, ...]:
-    """Return the groups with the nodes that they name, and those of them that may move."""
+    """Add to each group's plan the nodes whose addresses it needs, and which of them may move."""
     names: dict[str, list[str]] = {
         group: sorted({node for _, node in pairs}) for group, pairs in shape.references().items()
     }
@@ -415,7 +422,7 @@ def _create_waves(groups: Sequence[GroupPlan], nodes: Sequence[NodePlan]) -> dic
 
 
 def _address_lines(group: GroupPlan, fate: NodeChange) -> Iterator[str]:
-    """Say what the named nodes and jobs mean for the group's nodes with this change."""
+    """Yield the plan's lines about the nodes and jobs that this group depends on."""
     if fate in _NEW and group.waits_for:
         yield printable(f"    started after {', '.join(group.waits_for)}")
     if (fate in _NEW or (fate == "kept" and group.restarted)) and group.after:

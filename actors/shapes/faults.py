@@ -10,25 +10,25 @@ from cluster_reconciler.executors.text import printable, quoted, shortened
 from cluster_reconciler.messages import ShapeError
 
 TOGETHER = "keys that go together"
-"""What is expected where each value is right by itself.  Then `found` is a whole sentence."""
+"""The `expected` text of a fault about conflicting keys.  Its `found` is a whole sentence."""
 
 
 class Fault(Struct, frozen=True, gc=False):
-    """One thing that must be changed before the file can be used."""
+    """An error that must be corrected before a shape file can be used."""
 
     file: str
     expected: str
     found: str
     path: str = ""
-    """Such as `groups[1].count`.  Empty for the whole file."""
+    """The path of the faulty key, such as `groups[1].count`, or empty for the whole file."""
     line: int | None = None
-    """Starts at 1.  None if the line is not known."""
+    """The line number, counted from 1, or None if it is unknown."""
     nearest: str | None = None
     """The known word that was probably meant."""
     hint: str | None = None
-    """What to do, if that is not obvious."""
+    """Advice on how to correct the fault, if that is not obvious."""
     column: int | None = None
-    """Starts at 1."""
+    """The column number, counted from 1."""
     source: str | None = None
     """The text of the line, with secrets hidden."""
 
@@ -37,7 +37,7 @@ class Fault(Struct, frozen=True, gc=False):
 
     @property
     def text(self) -> str:
-        """What is wrong, without its place."""
+        """Return the description of the fault, without its file, line and key."""
         meant = f" (did you mean {quoted(self.nearest)}?)" if self.nearest else ""
         wanted = "" if self.expected == TOGETHER else f"expected {self.expected}, found "
         return f"{wanted}{self.found}{meant}{f'; {self.hint}' if self.hint else ''}"
@@ -57,21 +57,24 @@ class Caution(Struct, frozen=True, gc=False):
 
 
 class Unresolved(Caution, frozen=True, gc=False):
-    """A warning about a reference that cannot be read here and now."""
+    """A warning about an `env:` or `file:` reference that cannot be read at present."""
 
 
 class Notice(Caution, frozen=True, gc=False):
     """A warning about something that may well be meant.  It does not fail `--strict`."""
 
     is_notice: bool = True
-    """For readers of JSON."""
+    """Always true.  This field distinguishes notices from warnings in JSON output."""
 
     def __str__(self) -> str:
         return f"{_place(self)}: notice: {self.text}"
 
 
 class LoggedNotice(Notice, frozen=True, gc=False):
-    """`Group` logs it.  As a Python warning it would fail released programs under `-W error`."""
+    """A notice that `Group` logs instead of issuing it as a Python warning.
+
+    A new Python warning would break existing programs that run with `-W error`.
+    """
 
 
 class ShapeFileError(ShapeError):
@@ -103,7 +106,7 @@ def format_path(path: Iterable[str | int]) -> str:
 
 
 def described(value: object) -> str:
-    """Describe a value as files write it, but a table or a list in a word."""
+    """Format a value for an error message.  A table or list is described only by its type."""
     if isinstance(value, str):
         return quoted(value)
     if isinstance(value, dict | list):
@@ -114,6 +117,6 @@ def described(value: object) -> str:
 
 
 def _place(told: Fault | Caution) -> str:
-    """Return the known parts of the place, such as `shape.toml:3:1: groups[0].count`."""
+    """Return the known parts of the location, such as `shape.toml:3:1: groups[0].count`."""
     numbers = "".join(f":{number}" for number in (told.line, told.column) if number is not None)
     return f"{printable(told.file)}{numbers}{f': {told.path}' if told.path else ''}"

@@ -97,7 +97,7 @@ def _judge(document: Document, checked: Checked) -> None:
 
 
 def _as_written(value: object, path: Path, places: dict[Path, int]) -> object:
-    """The value as a file would have it.  Notes in `places` which keys are given."""
+    """Convert a Python value to the plain data of a parsed file, and record each key's path."""
     places[path] = 0
     if isinstance(value, Struct):
         given = ((field, getattr(value, field.name)) for field in fields(value))
@@ -114,10 +114,11 @@ def _as_written(value: object, path: Path, places: dict[Path, int]) -> object:
 
 
 def _text(value: object) -> str:
-    """A plain `str`.  For a member of a `(str, Enum)`, `str()` would give its name."""
+    """Convert a value to a plain `str`.  A `(str, Enum)` member gives its value, not its name."""
     return str.__str__(value) if isinstance(value, str) else str(value)
 
 
 def _in_the_call(told: _Told, name: str) -> _Told:
+    """Return the fault or warning with the `Group(...)` call as its location."""
     path = told.path.removeprefix(f"{format_path(('groups', _text(name)))}.")
     return replace(told, file=f"Group({quoted(name)})", path=path, line=None, column=None)

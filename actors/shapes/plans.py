@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.shapes.faults import Caution, Fault
 
 Scalar = str | int | float | bool | None
-"""A value of a shape file.  None if there is none."""
+"""A single value in a shape file, or None for a value that is not set."""
 NodeChange = Literal["kept", "added", "removed", "replaced"]
-"""What happens to a node's machine.  The command of a kept node may be restarted."""
+"""The effect of a plan on a node's machine.  A kept node may still restart its command."""
 
 
 class ChangeCounts(Struct, frozen=True):
@@ -30,14 +30,14 @@ class ChangeCounts(Struct, frozen=True):
 
 
 class PlanSummary(ChangeCounts, frozen=True):
-    """What an edit of the shape file does to the nodes, with `up --watch`."""
+    """A summary of how an edit of the shape file changes the nodes, for `up --watch`."""
 
     groups: tuple[str, ...] = ()
     """The changes as lines of text."""
 
 
 class ValueChange(Struct, frozen=True, gc=False):
-    """A changed value.  If it belongs to a group, the group's plan tells its effect."""
+    """A setting that differs between the old and the new shape file."""
 
     path: str
     old: Scalar
@@ -46,7 +46,7 @@ class ValueChange(Struct, frozen=True, gc=False):
     """True if a secret in the values is shown as `***`."""
     takes_effect: Literal["at_once", "at_a_new_start"]
     key: str | None = None
-    """The short key of its group's kind, such as `time` for the path `shape.options.time`."""
+    """The setting's short key, if its kind has one, such as `time` for `shape.options.time`."""
 
 
 class GroupPlan(Struct, frozen=True):
@@ -60,21 +60,21 @@ class GroupPlan(Struct, frozen=True):
     renamed_from: str | None = None
     """A removed group that was the same except for its name."""
     waits_for: tuple[str, ...] = ()
-    """The nodes whose addresses it needs."""
+    """The nodes whose addresses this group needs."""
     may_restart_with: tuple[str, ...] = ()
-    """Those of them that may get another address.  Then its kept nodes are restarted."""
+    """The nodes in `waits_for` whose address may change, which would restart this group."""
     max_unavailable: int | None = None
-    """How many of its nodes are replaced at a time.  None: all at once."""
+    """The number of nodes that are replaced at a time, or None for all at once."""
     restarted: int = 0
-    """How many of its kept nodes start their command again, on the same machine."""
+    """The number of kept nodes that restart their command on the same machine."""
     changed_in_place: bool = False
-    """Its commands go on with other `retries`, `outputs` or the like."""
+    """Whether settings such as `retries` or `outputs` change without a restart."""
     is_job: bool = False
     together: bool = False
     parallel: int | None = None
     after: tuple[str, ...] = ()
     keeps_successes: bool = False
-    """Only its resources change, so its jobs that have succeeded are not replaced."""
+    """Whether jobs that have succeeded keep their results, because only resources change."""
 
 
 class NodePlan(Struct, frozen=True, gc=False):
@@ -84,7 +84,7 @@ class NodePlan(Struct, frozen=True, gc=False):
     group_id: str
     change: NodeChange
     restarted: bool = False
-    """It keeps its machine, and starts its command again."""
+    """Whether the node keeps its machine but restarts its command."""
 
 
 class WaitingNode(Struct, frozen=True, gc=False):
@@ -96,7 +96,7 @@ class WaitingNode(Struct, frozen=True, gc=False):
 
 
 class PlanReport(Struct, frozen=True):
-    """What `plan --json` prints.  If there are faults, the fields after `warnings` are not set."""
+    """The output of `plan --json`.  If there are faults, the fields after `warnings` are unset."""
 
     new: str
     old: str | None
@@ -117,17 +117,18 @@ class PlanReport(Struct, frozen=True):
     refused_providers: tuple[str, ...] = ()
     """Providers that a running cluster lacks.  It must be restarted to use the new file."""
     waves: tuple[dict[str, object], ...] = ()
-    """What happens to the machines.  The steps of one wave happen at the same time, as far as
-    `max_unavailable` allows."""
+    """The steps of the plan, in successive waves.  The steps of one wave run concurrently, within
+    the limit of `max_unavailable`.
+    """
     waves_complete: bool = True
     waiting: tuple[WaitingNode, ...] = ()
-    """Known only with --trace."""
+    """The lost nodes that are waiting to be restarted.  They are known only with --trace."""
     restarted: int = 0
     """How many of the kept nodes start their command again, on the same machine."""
 
     @property
     def summary(self) -> str:
-        """The counts as text, in which a restarted node is not called kept."""
+        """Return the node counts as text, listing restarted nodes separately from kept ones."""
         others = replace(self.counts, kept=self.counts.kept - self.restarted)
         if not self.restarted:
             return str(others)
@@ -136,7 +137,7 @@ class PlanReport(Struct, frozen=True):
 
 
 class PlanWithMoves(PlanReport, frozen=True):
-    """The plan for a run that is up, which knows the host of each node."""
+    """A plan for a running cluster, which also lists the nodes that must leave removed hosts."""
 
     moved: int = 0
     moves: tuple[str, ...] = ()

@@ -57,15 +57,18 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
     run_id_line: int | None
     """The line of the key `run_id` or `name`."""
     is_short: bool
-    """Whether it has `command`, `env` and the like outside `boot`."""
+    """Whether the file uses short keys, such as `command` and `env`, instead of `boot`."""
     warnings: tuple[Caution, ...] = ()
     """Probable mistakes in the file.  Only `load_shape` sets them, and a run stores none."""
     notify: tuple[NotifyTarget, ...] = ()
     finishes_jobs: bool = False
-    """The file has `unattended = "finish"`.  The field `unattended` is then None."""
+    """Whether the file has `unattended = "finish"`.  The field `unattended` is then None."""
 
     def where_results_wait(self) -> tuple[str, ...]:
-        """What "finish" means for the jobs that it leaves on a machine; see `Kind.results_wait`."""
+        """Return notices that say where job results are kept while no reconciler runs.
+
+        They apply to `unattended = "finish"`; see `Kind.results_wait`.
+        """
         groups: dict[str, list[str]] = {}
         for group in self.shape.groups:
             if (job := group.boot.lifecycle) and job.is_job and group.provider in self.providers:
@@ -78,7 +81,7 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
         )
 
     def make_providers(self) -> list["Provider"]:
-        """New providers for `Cluster.start`, one for each that the file has or uses.
+        """Create all providers that the file defines or uses, for `Cluster.start`.
 
         Raises:
             ProviderError: one cannot be made.  The others are closed again.
@@ -93,7 +96,7 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
         return made
 
     def make_provider(self, name: str, *, names_table: bool = True) -> "Provider":
-        """A new provider for this entry of `providers`.  Raises ProviderError."""
+        """Create the provider with this name.  Raises ProviderError."""
         from cluster_reconciler.executors.kinds.factory import make_provider  # noqa: PLC0415  # slow
 
         entry, unattended = self.providers[ProviderKind(name)], self.unattended or timedelta(0)
@@ -109,7 +112,7 @@ class Loading(Struct, frozen=True):
     faults: tuple[Fault, ...]
     cautions: tuple[Caution, ...]
     files: tuple[str, ...] = ()
-    """The other files that are read with it, also if it has faults."""
+    """The other files that the shape file depends on.  They are listed even if it has faults."""
 
 
 def load_shape(path: str | os.PathLike[str]) -> LoadedShape:
@@ -128,11 +131,11 @@ def load_shape(path: str | os.PathLike[str]) -> LoadedShape:
 def load(
     file: str, *, starts: bool = False, has_own_store: bool = False, is_from_options: bool = False
 ) -> Loading:
-    """Read and check the file.  Its faults are returned, never raised.
+    """Read and check a shape file.  Faults are returned, never raised.
 
-    `starts`: a run is started from it, so the state directory may be written.
-    `has_own_store`: the caller may keep its run elsewhere, so this start may be a takeover.
-    `is_from_options`: see `Document`.
+    Set `starts` if a run will start from the file, which allows writing to the state directory.
+    Set `has_own_store` if the caller may store its run elsewhere, so that the start may be a
+    takeover.  Set `is_from_options` if the `run` subcommand generated the file.
     """
     document = read_document(file)
     document.is_from_options = is_from_options
@@ -167,7 +170,7 @@ def load(
 
 
 def _stored_kinds(file: keys.ShapeFile) -> set[tuple[str, str]]:
-    """The name and the kind of each provider of the stored runs with this file's number."""
+    """Return the name and kind of each provider in the stored runs with this file's run id."""
     found = set()
     for path in _run_files(file, "run.json"):
         # A damaged record is reported by the command that needs it.
@@ -179,9 +182,9 @@ def _stored_kinds(file: keys.ShapeFile) -> set[tuple[str, str]]:
 
 
 def _run_files(file: keys.ShapeFile, name: str) -> list["Path"]:
-    """The files of this name in the folders of the runs with this file's number.
+    """Return the files called `name` in the folders of all runs with this shape file's run id.
 
-    The paths are those of `control.run_dir.folder`, which lies above this package.
+    The paths repeat those of `control.run_dir.folder`, which this package must not import.
     """
     from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415  # slow
     from cluster_reconciler.executors.providers.state_dir import default_state_dir  # noqa: PLC0415
@@ -206,7 +209,7 @@ def next_generation(old: ClusterShape, new: LoadedShape) -> ClusterShape:
 
 
 def _loaded(document: Document, checked: Checked, *, starts: bool) -> LoadedShape | None:
-    """Make the result.  If the types of `messages` refuse a value, add a fault and return None."""
+    """Build the `LoadedShape`.  If the shape is refused, add a fault and return None."""
     file, tables = checked.file, checked.groups.values()
     groups = [spec_of(document.file, each, checked.providers[each.provider]) for each in tables]
     try:
@@ -239,10 +242,11 @@ def _run_id(file: keys.ShapeFile, *, starts: bool) -> RunId:
 
 
 def run_id_of(name: str, *, create: bool, owner: str = "") -> RunId:
-    """Two users may choose the same name, so a random text in the user's state directory is
-    included, or else an `owner`, which outlasts that directory.
+    """Derive a run id from the run's name.
 
-    `create`: write that text, which only the start of a run does.  Raises ShapeRefused.
+    Two users may choose the same name, so the id also depends on `owner` or, without one, on a
+    random value in the user's state directory.  With `create`, a missing value is written; only the
+    start of a run does that.  Raises ShapeRefused.
     """
     from hashlib import blake2b  # noqa: PLC0415  # slow, like the next imports
 

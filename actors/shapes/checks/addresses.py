@@ -24,7 +24,7 @@ from cluster_reconciler.messages.boot import PORT_MAX
 
 
 def judge_addresses(document: Document, checked: Checked) -> None:
-    """Add faults for unknown nodes and circles, and warnings about addresses that cannot work."""
+    """Report references to unknown nodes, circular references and unreachable addresses in `env`."""
     groups = {group.group_id: group for group in checked.groups.values()}
     counts = {name: group.count for name, group in groups.items()}
     places: dict[NodeGroupId, dict[LogicalNodeId, Path]] = {}
@@ -57,12 +57,16 @@ def judge_addresses(document: Document, checked: Checked) -> None:
 
 
 def _values(path: Path, group: GroupTable) -> dict[Path, str]:
-    """A group without nodes waits for nothing, so that all counts can be set to 0."""
+    """Return the group's `env` values by key path.
+
+    A group without nodes has none, so that all counts can be set to 0.
+    """
     tables = {(*path, "env"): group.short.get("env", {}), (*path, "boot", "env"): group.boot.env}
     return {(*at, name): env[name] for at, env in tables.items() for name in env if group.count}
 
 
 def _nearest(node: LogicalNodeId, port: int, counts: Mapping[NodeGroupId, int]) -> str | None:
+    """Return the valid address that is most similar to the given one, or None."""
     group = group_of(node)
     if group not in counts:
         group = NodeGroupId(nearest(group, counts) or "")
@@ -74,7 +78,9 @@ def _nearest(node: LogicalNodeId, port: int, counts: Mapping[NodeGroupId, int]) 
 def _judge_text(
     document: Document, place: Path, value: str, counts: Mapping[NodeGroupId, int]
 ) -> None:
-    """Warn about `address:scheduler` and `tcp://address:scheduler-0:8786`."""
+    """Warn about a value that looks like a node's address but stays plain text, such as
+    `address:scheduler` or `tcp://address:scheduler-0:8786`.
+    """
     found = (
         PREFIX in value
         and not value.startswith(LITERAL)
@@ -91,7 +97,9 @@ def _judge_text(
 
 
 def _why_out_of_reach(checked: Checked, node: str, named: GroupTable, naming: GroupTable) -> str:
-    """Empty unless nodes that are no processes of this machine would get its loopback address."""
+    """Return a warning if non-local nodes of the `naming` group would get a loopback address for
+    `node`.  Return an empty string otherwise.
+    """
     there, here = checked.providers[named.provider], checked.providers[naming.provider]
     is_elsewhere = here.kind and not here.local_address()
     if not (is_elsewhere and there.local_address() and "address" not in there.settings):

@@ -15,7 +15,11 @@ _PATH_KEYS |= {"ssh_key", "kubeconfig"}
 
 
 def judge_controller(document: Document, checked: Checked) -> None:
-    """A controller is often a login node, on which nothing should run by default."""
+    """Report settings that do not work with a `controller`.
+
+    Each group must name its provider, because a controller is often a login node on which nothing
+    should run by default.
+    """
     if not (host := checked.file.controller):
         if checked.file.controller_python and not document.has_fault(("controller",)):
             remedy = "add one, or remove controller_python"
@@ -32,7 +36,7 @@ def judge_controller(document: Document, checked: Checked) -> None:
                 f"write copy = {quoted(workdir)} in its place, and name the results, as in "
                 f'outputs = ["model.pt"]; or begin with ~/ for a folder on {host}'
             )
-            document.forget(place)  # A kind without this key has said less.
+            document.forget(place)  # This replaces the vaguer "unknown key" fault.
             document.conflict(place, cause, remedy)
         if is_rooted(group.of_lifecycle("outputs_to")):
             cause = "outputs_to is a folder of the controller, so the outputs stay there"
@@ -40,7 +44,11 @@ def judge_controller(document: Document, checked: Checked) -> None:
 
 
 def judge_on_laptop(document: Document, *, starts: bool) -> None:
-    """Nothing starts here.  What was found about the controller's paths is left to that."""
+    """Adjust the findings for a file that names a controller but is checked on another machine.
+
+    Starting the run here is a fault.  Findings about the controller's paths are removed, because
+    only the controller can check them.
+    """
     if starts:
         document.conflict(("controller",), ONLY_BY_UP, "use `up`, or remove this key")
     for place, _ in paths_of_controller(document.tree):
@@ -48,14 +56,14 @@ def judge_on_laptop(document: Document, *, starts: bool) -> None:
 
 
 def paths_of_controller(tree: object) -> Iterator[tuple[Path, str]]:
-    """With their places.  Another key that has the same text says nothing about a path."""
+    """Yield the key path and value of each setting that is a file path on the controller."""
     for place, text in texts_in(tree):
         if is_rooted(text) and _PATH_KEYS.intersection(place[2:]) and "env" not in place[2:]:
             yield place, text
 
 
 def texts_in(tree: object, above: Path = ()) -> Iterator[tuple[Path, str]]:
-    """All strings of a document, with their places."""
+    """Yield the key path and value of every string in a parsed document."""
     if isinstance(tree, str):
         yield above, tree
     elif isinstance(tree, dict | list):

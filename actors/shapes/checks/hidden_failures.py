@@ -1,6 +1,6 @@
-"""Notices a job's or a setup's command that would exit with 0 although a program in it has failed.
+"""Detects job and setup commands that would exit with 0 although one of their programs failed.
 
-It is no parser of the shell's language.  Where it cannot tell, it says nothing.
+This is a heuristic, not a shell parser.  It reports nothing when a command is ambiguous.
 """
 
 import os
@@ -20,25 +20,27 @@ _HARMLESS = frozenset({
     "pwd", "readonly", "rm", "seq", "set", "shopt", "sleep", "source", "test", "touch", "trap",
     "true", "ulimit", "umask", "uname", "unset", "which", "whoami", "yes",
 })  # fmt: skip
-"""They prepare or report, and are not the job's work."""
+"""Commands that only prepare or print something, so their failure is not worth a notice."""
 _LINE_MAX = 8192
-"""A longer command is not judged, because some patterns here take quadratic time."""
+"""The length of the longest command that is checked.  Some patterns take quadratic time."""
 
 _NO_CODE = (
     r"""(?s)(?P<nothing>\\\n|(?<![^\s;])#[^\n]*)|\\.|'[^']*+'|"(?>(?:\\.|[^"\\])*)"|`[^`]*+`"""
     r"""|(?<!<)<<-?[ \t]*['"\\]?(?P<end>\w+)['"]?(?P<rest>[^\n]*).*?(?:\n\t*(?P=end)(?![^\n])|\Z)"""
 )
-"""Comments, quoted text and here-documents."""
+"""A pattern that matches comments, quoted text and here-documents."""
 _EXPANSION = r"[$<>=]\((?:[^()]|\([^()]*\))*\)|\$\{[^{}]*\}|\[\[.*?\]\]|[<>][&|]|&>"
 _UNCLEAR = r"\bcase\s|\(\)|\bfunction\s|\bset\s+\+e"
 _KEYWORDS = r"^(?:[\s({]|(?:then|do|else|time)\s)*"
 _CONDITION = r"(?:if|elif|while|until|for|!)\s"
 _STOPS_EARLY = r"\s*(?:head\b|grep\s+-\w*q)"
-"""With pipefail, the program before such a reader would fail with SIGPIPE."""
+"""A pattern for programs that stop reading their input early.  With pipefail, the program before
+them would fail with SIGPIPE.
+"""
 
 
 def judge_hidden_failures(document: Document, path: Path, group: GroupTable) -> None:
-    """Add the notices of one group."""
+    """Add a notice if the group's setup or job command could hide a failing exit code."""
     lines = {(*path, "setup"): group.of_lifecycle("setup")}
     if group.of_lifecycle("restart") != "always":
         args = shlex.join(group.short.get("args", group.boot.args))
@@ -83,7 +85,10 @@ def _advice(line: str, shell: str, *, has_shell_key: bool) -> str | None:
 
 
 def _script_in(line: str) -> tuple[str, str] | None:
-    """The script and its shell, if the line is only `sh -c SCRIPT`: how `run` takes a pipeline."""
+    """Return the script and its shell if the line is just `sh -c SCRIPT`, or else None.
+
+    Users pass a pipeline to `run` in this form.
+    """
     with suppress(ValueError):
         *words, script = shlex.split(line)
         shell = " ".join(words).removeprefix("exec ")
@@ -93,7 +98,10 @@ def _script_in(line: str) -> tuple[str, str] | None:
 
 
 def _code_of(line: str) -> str:
-    """With a plain word for each part in which `|`, `;` and line ends are not this line's own."""
+    """Return the command line with quotes, comments and expansions replaced by placeholders.
+
+    Any remaining `|`, `;` or newline is then an operator of the line itself.
+    """
 
     def replaced(found: re.Match[str]) -> str:
         if found["end"]:  # One here-document a line, which bounds the recursion.
@@ -107,7 +115,7 @@ def _code_of(line: str) -> str:
 
 
 def _statements(code: str) -> list[str]:
-    """Without those that run in the background."""
+    """Split shell code into statements, leaving out those that run in the background."""
     joined = re.sub(r"(&&|\|)\s+", r"\1 ", code.replace("|&", "|"))
     found = (re.split(r"(?<!&)&(?!&)", one)[-1].strip() for one in re.split(r"[;\n]", joined))
     return [one for one in found if one]
@@ -127,14 +135,14 @@ def _goes_on_after_failure(statements: list[str]) -> bool:
 
 
 def _commands(statement: str) -> list[str]:
-    """Its pipelines, unless it is a condition or closes a block."""
+    """Split a statement into pipelines.  A condition or the end of a block has none."""
     rest = re.sub(_KEYWORDS, "", statement + " ")
     is_empty = re.match(rf"{_CONDITION}|(?:fi|done)\b|[)}}]|$", rest)
     return [] if is_empty else re.split(r"&&|\|\|", rest)
 
 
 def _pipes(statement: str) -> bool:
-    """Whether it has a pipeline that hides a failure."""
+    """Return whether the statement has a pipeline that could hide a failure."""
     if re.search(r"\|\|\s*(?:true|:)[\s)}]*$", statement):
         return False
     pipelines = (one.split("|") for one in _commands(statement))
@@ -145,7 +153,7 @@ def _pipes(statement: str) -> bool:
 
 
 def _may_fail(pipeline: str) -> bool:
-    """By its last program."""
+    """Return whether the pipeline's last program does real work whose failure matters."""
     last = pipeline.rpartition("|")[2].strip("({ \t)")
     words = re.sub(r"^(?:\w+=\S*\s*)*(?:exec\s+\d?[<>].*)?", "", last).split()
     return bool(words) and words[0] not in _HARMLESS and words[1:2] != ["activate"]

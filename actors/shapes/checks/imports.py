@@ -24,7 +24,9 @@ _OTHER_ENVIRONMENT = r"\b(?:uv|poetry|pixi|conda|hatch|pdm) run\b|/bin/python|\b
 
 
 def judge_imports(document: Document, checked: Checked) -> None:
-    """Add a notice for each group of local nodes that would do so."""
+    """Add a notice for each local group that would import Python modules from the original `copy`
+    folder instead of from its own copy.
+    """
     installed: dict[str, list[str]] = {}
     for path, group in checked.groups.items():
         provider = checked.providers[group.provider]
@@ -60,7 +62,7 @@ def _advice(folder: str, sources: Mapping[str, list[str]], *, is_from_options: b
 
 
 def _variable(group: GroupTable, name: str) -> str:
-    """As far as the group sets it."""
+    """Return the value that the group's `env` gives the variable, or an empty string."""
     text: str = (group.short.get("env") or group.boot.env).get(name, "")
     if found := re.fullmatch(r"(?:plain-)?env:(\w+)", text):
         return os.environ.get(found[1], "")
@@ -68,7 +70,10 @@ def _variable(group: GroupTable, name: str) -> str:
 
 
 def _environment(group: GroupTable, command: str) -> str | None:
-    """The prefix of the command's Python.  None: it is not known, or lies in the copy."""
+    """Return the prefix of the Python environment that the command uses.
+
+    Return None if the environment is unknown or is inside the copied folder.
+    """
     if named := re.search(_NAMED_ENVIRONMENT, command):
         return os.path.expanduser(HOME.sub("~/", named[1]))
     if re.search(_OTHER_ENVIRONMENT, command):
@@ -79,7 +84,7 @@ def _environment(group: GroupTable, command: str) -> str | None:
 
 
 def _editable_in(prefix: str) -> Iterator[str]:
-    """The folders outside the environment from which it imports."""
+    """Yield the source folders of the editable installs in a Python environment."""
     is_virtual = os.path.exists(os.path.join(prefix, "pyvenv.cfg"))
     for base in [prefix] if is_virtual else [prefix, os.path.expanduser("~/.local")]:
         with suppress(OSError):
@@ -88,7 +93,11 @@ def _editable_in(prefix: str) -> Iterator[str]:
 
 
 def _roots_in(site: str) -> Iterator[str]:
-    """A .pth file has a folder, or loads a finder.  Then the package's record has its project."""
+    """Yield the extra import folders that a site-packages directory points to.
+
+    A .pth file either lists a folder or loads a finder.  For a finder, the package's
+    `direct_url.json` names the project.
+    """
     names, has_finder = os.listdir(site), False
     for name in (name for name in names if name.endswith(".pth")):
         lines = _text(os.path.join(site, name)).splitlines()
@@ -104,7 +113,10 @@ def _roots_in(site: str) -> Iterator[str]:
 
 
 def _text(path: str) -> str:
-    """Empty if it cannot be read.  A pipe would block."""
+    """Return the file's text, or an empty string if it is unreadable or not a regular file.
+
+    Reading a named pipe would block.
+    """
     with suppress(OSError):
         if os.path.isfile(path):
             return os.fsdecode(Path(path).read_bytes()).replace("\0", "")

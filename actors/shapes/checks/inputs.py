@@ -26,11 +26,15 @@ from cluster_reconciler.messages.lifecycle import tidy_name, why_no_input
 # ruff: noqa: PLC0415  # most files have neither key, and `validate` must be quick
 
 _Problem = tuple[Path, str, str, str]
-"""A place, what was expected, what was found, and what to do."""
+"""A problem to report: its key path, the expected value, the found value and a hint."""
 
 
 def judge_inputs(document: Document, checked: Checked, *, takes_over: Callable[[], bool]) -> None:
-    """`takes_over`: machines may wait for this start, so the state of the disk must not stop it."""
+    """Check the `inputs` and `env_file` of every group against the local files.
+
+    If `takes_over()` is true, problems with local files are only notices, because running machines
+    may be waiting for this start.
+    """
     sent: dict[str, Path] = {}
     for path, group in checked.groups.items():
         problems = [*_of_env_files(document, checked, path)]
@@ -64,7 +68,7 @@ def _of_env_files(document: Document, checked: Checked, path: Path) -> Iterator[
         except ReferenceUnresolved as unresolved:
             if not document.has_fault(place):
                 yield place, "a usable .env file", quoted(file), printable(unresolved.reason)
-            return  # The next may need its variables.
+            return  # Later files may depend on this file's variables.
 
 
 def _begins_at(document: Document) -> str:
@@ -72,7 +76,7 @@ def _begins_at(document: Document) -> str:
 
 
 def _usable(document: Document, checked: Checked, path: Path) -> Iterator[tuple[Path, str, str]]:
-    """The place, the name and the source of each input.  Adds the faults of the others."""
+    """Yield the key path, name and source of each valid input, and report the invalid ones."""
     group, names = checked.groups[path], list[str]()
     for written, source in group.of_lifecycle("inputs").items():
         place, name = (*place_of(document, path, "inputs"), written), tidy_name(written)
@@ -101,7 +105,7 @@ def _of_source(document: Document, place: Path, source: str) -> Iterator[_Proble
 def _judge_outputs(
     document: Document, checked: Checked, path: Path, name: str, *, is_file: bool
 ) -> None:
-    """A fetch would bring the data home, once for each node."""
+    """Refuse output patterns that match an input, whose data every node would send back."""
     from cluster_reconciler.executors.node.files import covers, may_match_in
 
     for place, glob in output_entries(document, path, checked.groups[path]):
@@ -114,7 +118,7 @@ def _judge_outputs(
 def _of_place(
     document: Document, checked: Checked, place: Path, path: Path, name: str, source: str
 ) -> Iterator[_Problem]:
-    """What else has this name in the node's folder."""
+    """Yield a problem if a file in `workdir` or `copy` already has the input's name."""
     from cluster_reconciler.executors import named_inputs
     from cluster_reconciler.executors.provider import ProviderError
 
@@ -131,7 +135,7 @@ def _of_place(
 
 
 def _judge_links(document: Document, sources: dict[str, Path]) -> None:
-    """Warn of those that will break, as far as they are found in time."""
+    """Warn about symbolic links that point out of an input.  The search has a time limit."""
     from cluster_reconciler.executors.named_inputs import links_outside
 
     links, stop = {source: list[str]() for source in sources}, threading.Event()
@@ -153,7 +157,7 @@ def _judge_links(document: Document, sources: dict[str, Path]) -> None:
 
 
 def _hidden(copy: str, name: str, source: str) -> list[str]:
-    """The files of the copy that the input would take the place of."""
+    """Return the files of the `copy` folder that the input would replace."""
     from cluster_reconciler.executors import copied_files, named_inputs
 
     holders = named_inputs.above(name)

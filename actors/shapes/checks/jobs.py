@@ -40,21 +40,26 @@ _DECISIVE = (
     "group_id",
     "matrix",
 )
-"""A key with a fault looks as if it were left out, and conflicts would follow from that."""
+"""The keys that must be valid before conflicts are checked.  An invalid key looks as if it were
+left out, which would cause false conflicts.
+"""
 
 SHARED_FOLDER = "all nodes run in one folder, so outputs with the same name overwrite each other"
 OWN_FOLDERS = "use copy instead of workdir"
 
 
 SEARCH_S = 0.5
-"""How long a mere check waits for the search of one folder.  A start reads all of it anyway."""
+"""The time limit, in seconds, for scanning a folder during validation."""
 _NAMED_MAX = 3
 _NO_FILE = re.compile(r"[*?[]|(^|/)\.?$")
 _Globs = tuple[str, ...]
 
 
 def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
-    """Add the faults and warnings.  `is_whole`: there are no groups besides these."""
+    """Report invalid or conflicting keys of jobs, gangs and outputs.
+
+    `is_whole` is true if the document has all groups of the shape.
+    """
     if not any(map(_has_such_keys, checked.groups.values())):
         return
     is_clear, had_faults = not document.has_fault_in(_DECISIVE), bool(document.faults)
@@ -82,10 +87,11 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
 def judge_output_folders(
     document: Document, checked: Checked, *, refuses: bool, is_stored: Callable[[], bool]
 ) -> None:
-    """Name each `outputs_to` that cannot become a folder, or whose fetch would move a `workdir`.
+    """Report each `outputs_to` that is not writable, or whose fetch would move a `workdir`.
 
-    `refuses`: it is a fault, and no notice.  A file in its very place is one anyway.
-    `is_stored`: whether the run exists already.  Then nothing may hinder its takeover or its end.
+    An unwritable folder is a fault if `refuses` is true or the path is a file, and otherwise a
+    notice.  If `is_stored()` says that the run already exists, there are only notices, so that the
+    run can still be taken over or ended.
     """
     for path, group in checked.groups.items():
         _judge_moved_workdir(document, checked, path, is_stored)
@@ -163,7 +169,7 @@ def _judge_moved_workdir(
 
 
 def folder_of(key: str, checked: Checked, path: Path) -> tuple[Path, str]:
-    """A group's `copy` or `workdir`, and where it is written.  Empty if it has none."""
+    """Return the key path and value of a group's `copy` or `workdir`.  Unset values are empty."""
     group = checked.groups[path]
     forms: dict[Path, str | None] = {
         (*path, key): group.short.get(key),
@@ -174,7 +180,10 @@ def folder_of(key: str, checked: Checked, path: Path) -> tuple[Path, str]:
 
 
 def _judge_shared_outputs(document: Document, checked: Checked) -> None:
-    """Of several groups.  A step may work on the file of a job that has ended before it."""
+    """Add a notice if two groups write the same output file in the same `workdir`.
+
+    Groups that run one after the other are allowed to share a file.
+    """
     waits = {group.group_id: group.after for group in checked.groups.values()}
     writers: dict[tuple[str, str, str], str] = {}
     for path, group in checked.groups.items():
@@ -193,7 +202,7 @@ def _judge_shared_outputs(document: Document, checked: Checked) -> None:
 
 
 def _judge_step_in_workdir(document: Document, checked: Checked, path: Path) -> None:
-    """On other machines it gets no `outputs/NODE`, unless they are fetched into its folder."""
+    """Add a notice if a group with a remote `workdir` will lack the outputs of its `after` jobs."""
     group, workdir = checked.groups[path], folder_of("workdir", checked, path)[1]
     provider = checked.providers[group.provider]
     if not (workdir and group.after) or provider.kind not in {"ssh", "slurm"}:
@@ -212,7 +221,7 @@ def _judge_step_in_workdir(document: Document, checked: Checked, path: Path) -> 
 
 
 def _reached(name: str, waits: Mapping[NodeGroupId, Sequence[NodeGroupId]]) -> set[NodeGroupId]:
-    """The group, and all that must succeed before it."""
+    """Return the named group and all groups that it waits for, directly or indirectly."""
     found, last = set[NodeGroupId](), {NodeGroupId(name)}
     while last:
         found |= last
@@ -228,7 +237,7 @@ def _has_such_keys(group: GroupTable) -> bool:
 
 
 def _as_it_runs(file: str, group: GroupTable) -> GroupTable:
-    """The group with those short forms in place that `conflicts_in` reads."""
+    """Return the group with its command, env and lifecycle in `boot`, as `conflicts_in` expects."""
     boot = replace(
         group.boot,
         start_swactor_command=group.short.get("command") or group.boot.start_swactor_command,
@@ -239,12 +248,13 @@ def _as_it_runs(file: str, group: GroupTable) -> GroupTable:
 
 
 def place_of(document: Document, path: Path, key: str) -> Path:
-    """Where a key of this group is written, in its short or its long form."""
+    """Return the key path at which a group's key is written, in its short or long form."""
     long = (*path, *GROUP_KEYS[key].destination)
     return long if long in document.places else (*path, key)
 
 
 def _meant(conflict: Conflict, group: GroupTable, checked: Checked) -> str | None:
+    """Return the group name that a misspelt entry of `after` probably means, or None."""
     if conflict.key != "after":
         return None
     names = {each.group_id for each in checked.groups.values()}
@@ -253,7 +263,7 @@ def _meant(conflict: Conflict, group: GroupTable, checked: Checked) -> str | Non
 
 
 def output_entries(document: Document, path: Path, group: GroupTable) -> Iterator[tuple[Path, str]]:
-    """Each entry of `outputs` and `checkpoints`, and the `summary`, with its place."""
+    """Yield the key path and text of each entry of `outputs`, `checkpoints` and `summary`."""
     for key in ("outputs", "checkpoints"):
         yield from entries(document, place_of(document, path, key), group.of_lifecycle(key))
     if summary := group.of_lifecycle("summary"):
@@ -274,7 +284,7 @@ def _judge_group(document: Document, checked: Checked, path: Path) -> None:
     if is_gang and (*path, "repair_share") in document.places:
         text = "this has no effect on a gang, which restarts as one; remove it"
         document.caution((*path, "repair_share"), text)
-    # Of a gang, usually one member writes the results.
+    # In a gang, usually only one member writes the results.
     if outputs and group.count > 1 and not is_gang and folder_of("workdir", checked, path)[1]:
         own_folders = "add `--copy .`" if document.is_from_options else OWN_FOLDERS
         if summary:
@@ -286,8 +296,11 @@ def _judge_group(document: Document, checked: Checked, path: Path) -> None:
 
 
 def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -> None:
-    """A value in the setup is refused on every kind, so that a trial run here shows it.  On SSH
-    hosts the slots limit the machines, also without `parallel`."""
+    """Check a group with `reuse` for matrix variables in `setup` and for a missing `parallel`.
+
+    Matrix variables are refused on every kind, so that a local trial run shows the mistake.  SSH
+    groups need no `parallel`, because the hosts' slots limit their machines.
+    """
     uses = re.findall(r"\$(?:\(\(.*?\)\)|(?:\{[#!]?)?\w+)", group.of_lifecycle("setup") or "")
     used = re.findall(r"\w+", " ".join(uses))
     names = {name for row in group.matrix for name in row}
@@ -306,7 +319,10 @@ def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -
 
 
 def _idle_keys(document: Document, path: Path, group: GroupTable) -> Iterator[tuple[str, str, str]]:
-    """The keys that are written and can have no effect.  A spec does not tell what was written."""
+    """Yield the name, cause and remedy for each key that is set but can have no effect.
+
+    This check needs the document, because a spec does not show which keys were written.
+    """
 
     def is_written(key: str) -> bool:
         place = place_of(document, path, key)
@@ -334,7 +350,9 @@ def _idle_keys(document: Document, path: Path, group: GroupTable) -> Iterator[tu
 
 
 def judge_missing_outputs(document: Document, checked: Checked) -> None:
-    """For a start.  With `spot`, and with `copy`, whose user may expect results beside the code."""
+    """Add a notice for each job whose files would be lost: a `spot` job without `checkpoints`, or a
+    `copy` job without `outputs`.  This runs only when a run starts.
+    """
     how = "with --outputs" if document.is_from_options else "in outputs, or write outputs = []"
     for path, group in checked.groups.items():
         is_job = group.count and group.of_lifecycle("restart") != "always"
@@ -353,8 +371,11 @@ def judge_missing_outputs(document: Document, checked: Checked) -> None:
 
 
 def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
-    """Name what a node lacks of a folder of `copy`: targets of links, and what matches outputs.
-    Also name the files that git would judge otherwise."""
+    """Add notices about files that a `copy` unexpectedly leaves out or includes.
+
+    These are link targets outside the folder, files that match `outputs`, and files that git would
+    treat differently.
+    """
     places: dict[str, Path] = {}
     outputs: dict[str, dict[_Globs, Path]] = {}
     fetched_to: set[str] = set()
@@ -392,8 +413,11 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
 def _search(
     folder: str, outputs: Sequence[_Globs], fetched_to: Sequence[str], limit: float | None
 ) -> tuple[list[str], dict[_Globs, list[str]], list[str]]:
-    """The links, the files that each of `outputs` leaves out, and the notices about git, as far as
-    found in time."""
+    """Scan a `copy` folder for at most `limit` seconds, and return what was found by then.
+
+    The result has the links that point outside, the files that each set of `outputs` excludes, and
+    the notices about git.
+    """
     from cluster_reconciler.executors import copied_files  # noqa: PLC0415  # slow
     from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
 

@@ -20,9 +20,10 @@ def with_chosen_kinds(
     judge: Callable[[Document, Checked], None],
     stored_kinds: Callable[[ShapeFile], Container[tuple[str, str]]],
 ) -> tuple[Document, Checked]:
-    """A copy of the document with its faults and warnings, and its valid parts.
+    """Check the document, choosing the built-in kind or the plug-in where both have one name.
 
-    `stored_kinds`: gives the name and the kind of each provider of the file's stored run.
+    Return a copy of the document with its faults and warnings, and its valid parts.  `stored_kinds`
+    returns the name and kind of each provider in the file's stored run.
     """
 
     def judged(plug_ins: set[str]) -> tuple[Document, Checked]:

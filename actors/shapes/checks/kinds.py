@@ -21,7 +21,7 @@ _OWN_KIND = 'a kind of your own is written "module:Class"'
 
 
 def judge_providers(document: Document, checked: Checked) -> None:
-    """Add the faults and warnings about each provider, and how its groups go together with it."""
+    """Check the settings of each provider, and whether it suits the groups that use it."""
     _judge_known(document, checked)
     users: dict[str, dict[Path, GroupTable]] = {name: {} for name in checked.providers}
     for path, group in checked.groups.items():
@@ -52,6 +52,7 @@ def judge_providers(document: Document, checked: Checked) -> None:
 
 
 def _judge_known(document: Document, checked: Checked) -> None:
+    """Report provider names and kinds that are neither defined, built in nor installed."""
     file, texts = checked.file, checked.texts
     used = texts["provider"] | {("limits", name): name for name in file.limits}
     names = {path: name for path, name in used.items() if name not in file.providers}
@@ -120,6 +121,7 @@ def judge_kind_keys(
 
 
 def _judge_unread(document: Document, path: Path, group: GroupTable, kind: Kind) -> None:
+    """Warn about settings of the group that its kind of provider ignores."""
     shape, boot = group.shape, group.boot
     given = [f"boot.{name}" for name in ("ssh_user", "mounts") if getattr(boot, name)]
     given += [f"shape.{n}" for n in shape.__struct_fields__ if n != "options" and getattr(shape, n)]

@@ -1,6 +1,6 @@
-"""Notices a gang whose command starts a launcher that would not join the members.
+"""Detects torchrun and accelerate commands that would not connect the members of a gang.
 
-It sees only the command line.  Where it cannot tell, it says nothing.
+Only the command line is examined.  Nothing is reported when it is ambiguous.
 """
 
 import re
@@ -16,13 +16,17 @@ from cluster_reconciler.executors.kinds.kind import GroupTable
 
 _TORCHRUN = re.compile(r"(?:^|[/;&|(])(?:torchrun|torch\.distributed\.(?:run|launch))$")
 _ACCELERATE = re.compile(r"(?:^|[\0/;&|(])accelerate(?:[\0-]|\.commands\.)launch$")
-"""For two words, with a NUL between them."""
+"""A pattern that finds `accelerate launch` in two words joined by a NUL character."""
 _FLAGS = {"--standalone", "-m", "--module", "--no_python", "--run_path", "--use_env"}
 """The options of torchrun that take no value."""
 _JOINS_OTHERWISE = {"--config_file", "--cpu", "--mpirun_hostfile", "--deepspeed_hostfile"}
-"""With `--cpu`, accelerate reads the variables of the gang."""
+"""Options with which accelerate finds the other machines without further arguments.  With `--cpu`,
+it reads the gang's environment variables.
+"""
 _STARTS_RANKS = {"--use_deepspeed", "--use_fsdp", "--use_megatron_lm", "--tpu"}
-"""Like `--multi_gpu`.  Without any, a member with one GPU ignores the other options."""
+"""Options that, like `--multi_gpu`, put accelerate into distributed mode.  Without any of them, a
+member with one GPU ignores the other options.
+"""
 _JOINING = {
     "--num_processes": "$WORLD_SIZE",
     "--num_machines": "$WORLD_SIZE",
@@ -33,7 +37,7 @@ _JOINING = {
 
 
 def judge_launcher(document: Document, path: Path, group: GroupTable) -> None:
-    """Add the notice of one group."""
+    """Add a notice if a gang's torchrun or accelerate command would not connect its members."""
     if not group.of_lifecycle("together") or group.count < 2:
         return
     line = group.short.get("command") or group.boot.start_swactor_command
@@ -56,7 +60,7 @@ def judge_launcher(document: Document, path: Path, group: GroupTable) -> None:
 
 
 def _words(line: str, *, is_inner: bool = False) -> Iterator[str]:
-    """With those of the script of `sh -c`."""
+    """Yield the words of a command line, including the words of an `sh -c` script."""
     with suppress(ValueError):
         code = re.sub(r"\\\n|(?:^|\s)#.*", " ", line)
         for before, word in pairwise(["", *shlex.split(code)]):
@@ -65,18 +69,21 @@ def _words(line: str, *, is_inner: bool = False) -> Iterator[str]:
 
 
 def _option(word: str, following: str) -> tuple[str, str]:
-    """Its name, which both launchers take with `-` or `_`, and its value if it takes one."""
+    """Return a launcher option's name, with inner dashes turned into underscores, and its value."""
     name, has_value, value = word.partition("=")
     return name[:2] + name[2:].replace("-", "_"), value if has_value else following
 
 
 def _is_one_rank(options: dict[str, str], name: str) -> bool:
-    """Other backends number the members by themselves."""
+    """Return whether the option gives every member the same fixed rank.
+
+    This matters only for the static backend, since the others assign ranks themselves.
+    """
     return options.get(name, "").isdecimal() and options.get("--rdzv_backend", "static") == "static"
 
 
 def _of_torchrun(words: list[str]) -> str:
-    """It takes what joins the members from their variables, so only an option can undo that."""
+    """Return advice if torchrun's options override the gang's variables, or an empty string."""
     options, rest = dict[str, str](), iter(words)
     for word in takewhile(lambda one: one.startswith("-"), rest):
         is_whole = "=" in word or _option(word, "")[0] in _FLAGS
@@ -91,6 +98,7 @@ def _of_torchrun(words: list[str]) -> str:
 
 
 def _of_accelerate(words: list[str]) -> str:
+    """Return advice if accelerate lacks options to connect the gang, or an empty string."""
     own = [*takewhile(lambda word: not word.endswith(".py"), words), ""]
     options = dict(_option(*pair) for pair in pairwise(own))
     may_have_more = any(

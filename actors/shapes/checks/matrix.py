@@ -15,7 +15,7 @@ _HINT = 'such as matrix = { lr = ["1e-3", "1e-4"], seed = [1, 2, 3] }'
 
 
 def rows_in(document: Document, path: Path, written: object) -> Rows:
-    """Empty after a fault."""
+    """Convert a `matrix` value to rows.  If it is invalid, report a fault and return no rows."""
     if isinstance(written, dict) and written:
         rows = _grid(document, path, written)
     elif isinstance(written, list) and written:
@@ -28,7 +28,7 @@ def rows_in(document: Document, path: Path, written: object) -> Rows:
 
 
 def judge_matrix(document: Document, path: Path, group: GroupTable) -> None:
-    """Warn of a variable in `args`: each task would get its name in place of a value."""
+    """Warn about matrix variables in `args`, where they are not expanded."""
     names = {name for row in group.matrix for name in row}
     for number, word in enumerate(group.short.get("args", ()) if names else ()):
         found = re.fullmatch(r"[^\s$]*\$\{?(\w+)\S*", word)
@@ -38,7 +38,7 @@ def judge_matrix(document: Document, path: Path, group: GroupTable) -> None:
 
 
 def _grid(document: Document, path: Path, table: dict[str, object]) -> Rows:
-    """The last name changes fastest, as in nested loops."""
+    """Return every combination of the table's values.  The last variable changes fastest."""
     axes = {name: _axis(document, (*path, name), values) for name, values in table.items()}
     size = math.prod(map(len, axes.values()))
     if size > NODES_MAX:
@@ -64,7 +64,7 @@ def _row(document: Document, path: Path, row: object) -> Row:
 
 
 def _text(document: Document, path: Path, value: object) -> str:
-    """A number stays as it is written: 3.10 is another version than 3.1."""
+    """Convert a matrix value to text.  Numbers keep their spelling, so 3.10 does not become 3.1."""
     if isinstance(value, str):
         return value
     if isinstance(value, bool):

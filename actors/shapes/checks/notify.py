@@ -21,7 +21,7 @@ _URL = 'a URL that begins with https:// or http://, or "env:NAME" or "file:PATH"
 
 
 def judge_notify(document: Document, written: Written) -> None:
-    """Add the faults and warnings of all targets."""
+    """Check the address and events of each notification target."""
     if len(targets := targets_of(written)) > TARGETS_MAX:
         document.fault(("notify",), f"at most {TARGETS_MAX} targets", str(len(targets)))
         return
@@ -63,7 +63,10 @@ def _judge_address(document: Document, path: Path, target: NotifyTarget) -> None
 
 
 def url_of(file: str, target: NotifyTarget) -> str:
-    """Of a webhook in this shape file.  Raises ReferenceUnresolved."""
+    """Return a webhook's URL, resolving an `env:` or `file:` reference.
+
+    Raises ReferenceUnresolved if the reference cannot be read or holds no URL.
+    """
     url = secret_references.resolve(full_reference(file, target.url)).strip()
     if not is_url(url):
         cause = f"{target.key} holds no URL that begins with https:// or http://"

@@ -20,7 +20,7 @@ _ONE = "exactly one of port, http, command and output"
 
 
 def judge_readiness(document: Document, checked: Checked) -> None:
-    """Add the faults and warnings to the document."""
+    """Check each group's `ready` table, and warn about nodes that would use the same port."""
     local: list[tuple[GroupTable, range]] = []
     for path, group in checked.groups.items():
         ready = group.short.get("ready") or group.boot.ready

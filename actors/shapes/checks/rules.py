@@ -38,12 +38,12 @@ _REFERENCE = 'a reference to a secret: "env:NAME" or "file:PATH"'
 _WRITTEN_OUT = f"this looks like a secret in plain text; put into env {_REFERENCE}"
 _ENV = "below a [[groups]] this is its env; for a group named env write one more [[groups]]"
 _EXPANDED = {"command", "output", "setup", "outputs_to"}
-"""Keys in which ~ is expanded, or is no path."""
+"""The keys whose values may begin with `~` without a warning."""
 _UNSET = GroupTable(count=0)
 
 
 def judge(document: Document, checked: Checked) -> None:
-    """Add all faults and warnings to the document."""
+    """Check the rules for a whole shape file, and add the faults and warnings to the document."""
     file = checked.file
     judge_providers(document, checked)
     _judge_names(document, {("providers", name): name for name in file.providers})
@@ -65,7 +65,7 @@ def judge(document: Document, checked: Checked) -> None:
 
 
 def judge_groups(document: Document, checked: Checked) -> None:
-    """Add the faults and warnings that do not depend on the rest of a file."""
+    """Run the checks of groups that do not depend on the rest of the shape file."""
     for path, group in checked.groups.items():
         judge_kind_keys(document, path, group, checked.providers[group.provider])
         _judge_short_forms(document, path, group)
@@ -103,14 +103,17 @@ def _judge_short_forms(document: Document, path: Path, group: GroupTable) -> Non
 
 
 def _judge_names(document: Document, names: Mapping[Path, str]) -> None:
-    """Check that the names can be those of files."""
+    """Check that each name can be used as a file name."""
     for path, name in names.items():
         if not (_PLAIN_NAME.fullmatch(name) and name.isprintable()):
             document.fault(path, "a short name without spaces and slashes", quoted(name))
 
 
 def _judge_texts(document: Document, texts: Mapping[Path, str], lenient: Collection[Path]) -> None:
-    """The variables of `lenient` groups may have names such as `a.b`."""
+    """Check string values for invalid variable names, odd characters and exposed secrets.
+
+    The groups in `lenient` may have variable names such as `a.b`.
+    """
     for path, text in texts.items():
         *above, name = path
         in_env = above[-1:] == ["env"]
@@ -133,7 +136,10 @@ def _judge_texts(document: Document, texts: Mapping[Path, str], lenient: Collect
 
 
 def _has_odd_characters(document: Document, path: Path, text: str) -> bool:
-    """Warn about them.  Released files, which may have passed `--strict`, get no new warnings."""
+    """Warn about an invisible character or an unexpanded `~`, and return whether there was one.
+
+    Long-form keys are skipped, so that files which passed `--strict` in earlier releases still do.
+    """
     if ("boot" in path and path[-2] != "ready") or SHORT_FORMS.keys().isdisjoint(path):
         return False
     if not text.isprintable() and (odd := re.search(ODD_SPACE, text)):
@@ -150,7 +156,7 @@ def _has_odd_characters(document: Document, path: Path, text: str) -> bool:
 
 
 def _judge_plain_value(document: Document, path: Path, text: str) -> None:
-    """A value of `env` that is passed on as it is, though its author may expect otherwise."""
+    """Add a notice for an `env` value that looks like a reference or `$NAME` but is not expanded."""
     if text.startswith(secret_references.LITERAL):
         return
     if secret_references.begins_like_reference(text):

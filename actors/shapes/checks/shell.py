@@ -12,9 +12,11 @@ _SIGNS = (
     "source", "shopt", "pushd", "declare", "function", "pipefail", "activate", "module",
     "[[", "<(", "<<<", "&>", "..",
 )  # fmt: skip
-"""Most commands have none of these, and need not wait for the patterns to be compiled."""
+"""Substrings that suggest bash syntax.  Most commands have none, which saves compiling the full
+patterns.
+"""
 _NO_CODE = r"""(?s)\\.|'[^']*+'|"(?>(?:\\.|[^"\\])*)"|(?<!\S)#[^\n]*|(?<!<)<<(?!<).*"""
-"""Quoted text, comments, and everything from a here-document on."""
+"""A pattern that matches quoted text, comments, and everything from a here-document on."""
 _BEGIN = r"(?:^|[\n;&|({]|\b(?:then|do|else|if|while|until)[ \t])[ \t]*+"
 _OF_BASH = (
     rf"{_BEGIN}(source|shopt|pushd|declare|function|\[\[)(?=\s)"
@@ -24,7 +26,7 @@ _OF_A_PROFILE = rf"{_BEGIN}((?:conda|mamba|micromamba) activate|module load)\b"
 
 
 def judge_shell(document: Document, path: Path, group: GroupTable) -> None:
-    """Add the faults and notices of one group."""
+    """Check the group's `shell`.  If it sets none, add a notice for a command that needs bash."""
     if shell := group.short.get("shell") or group.boot.shell:
         place = (*path, "shell") if "shell" in group.short else (*path, "boot", "shell")
         if not _is_a_program(shell):

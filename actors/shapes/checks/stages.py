@@ -1,4 +1,4 @@
-"""Which groups have machines at the same time, given their `after`."""
+"""Works out from `after` which groups have machines at the same time."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -11,17 +11,19 @@ K = TypeVar("K")
 
 
 def stages_of(groups: Mapping[K, RunNodeGroupSpec]) -> dict[K, int]:
-    """For each group, the length of the longest chain of jobs that it waits for."""
+    """Return each group's stage: the length of the longest chain of jobs that it waits for."""
     waits = {group.group_id: group.after for group in groups.values() if group.after}
     stages: dict[str, int] = {}
-    with suppress(CycleError):  # That has its own fault.
+    with suppress(CycleError):  # Another check reports cycles.
         for name in TopologicalSorter(waits).static_order():
             stages[name] = max((stages[other] + 1 for other in waits.get(name, ())), default=0)
     return {path: stages.get(group.group_id, 0) for path, group in groups.items()}
 
 
 def at_the_same_time(groups: Sequence[RunNodeGroupSpec]) -> list[list[RunNodeGroupSpec]]:
-    """For each stage its jobs, and the services so far."""
+    """Return the groups that run together in each stage of the `after` chain: that stage's jobs,
+    and all services started so far.
+    """
     stages = stages_of(dict(enumerate(groups)))
 
     def runs_in(stage: int, number: int) -> bool:

@@ -34,7 +34,7 @@ _TABLES = _by_word({
     "env": "environment variables envs env_vars",
     "ready": "healthcheck health_check readinessProbe readiness_probe",
 })  # fmt: skip
-"""Those of `_NAMES` whose values are tables."""
+"""Maps other tools' key names to ours, for keys whose values are tables."""
 
 _NAMES = _TABLES | _by_word({
     "command": "cmd run start entrypoint test exec commands script ExecStart",
@@ -87,7 +87,7 @@ _NAMES_IN: dict[type, dict[str, str]] = {
         "port": "tcp tcpSocket",
     }),
 }  # fmt: skip
-"""Names that hold only in one table."""
+"""Maps other tools' key names to ours, for names that apply to only one type of table."""
 
 _RESTARTS = "a group's restart and retries say when a command runs again; [retry] sets the backoff"
 
@@ -139,20 +139,20 @@ _HINTS_IN: dict[type, dict[str, str]] = {
             "initialDelaySeconds initial_delay_seconds initial_delay",
     }),
 }  # fmt: skip
-"""Hints that hold only in one table."""
+"""Hints for unknown keys that apply to only one type of table."""
 
 
 _LISTED_MAX = 11
-"""A longer list of keys hides the fault more than it helps."""
+"""The most valid keys that an error message lists.  A longer list would bury the error."""
 
 _GENERAL = (ShapeFile, RunNodeGroupSpec, BootSpec, DesiredNodeShape, ProviderEntry)
-"""The tables in which people try what another tool's task or service has."""
+"""The table types in which an unknown key gets the general hints about other tools' keys."""
 
 
 def report_unknown(
     document: Document, path: Path, wanted: type, keys: Keys, table: Mapping[str, object]
 ) -> str | None:
-    """Add the fault, and return the missing key of this table that was probably meant."""
+    """Report an unknown key, and return the key that was probably meant, if any."""
     name, expected = str(path[-1]), "a known key"
     near, hint = _meaning(name, table[name], wanted, keys)
     if near == "group_id" and near in table and isinstance(path[-2], str):
@@ -170,13 +170,13 @@ def report_unknown(
 
 
 def looks_like_a_key(name: str, keys: Keys) -> bool:
-    """Whether this is rather a wrong key of a group than the name of a group."""
+    """Return whether the name is more likely a misspelt or misplaced key than a group's name."""
     is_ours = _TABLES.get(name) or misplaced(name)
     return bool(is_ours or nearest(name, keys))
 
 
 def misplaced(name: str) -> str | None:
-    """What to do about one of our keys that is in the wrong table."""
+    """Return a hint that names the table in which this key belongs, or None if it is unknown."""
     owners = [owner for owner, kind in kinds.built_in().items() if name in kind.settings]
     homes: dict[str, Collection[str]] = {
         "the top of the file": keys_of(ShapeFile),
@@ -191,7 +191,7 @@ def misplaced(name: str) -> str | None:
 
 
 def _meaning(name: str, value: object, wanted: type, keys: Keys) -> tuple[str | None, str | None]:
-    """The key of this table that is meant, or else what to do, if either is known."""
+    """Return the key that an unknown name probably means, and a hint.  Either may be None."""
     if meaning := _by_value(name, value, wanted):
         return meaning
     if "ready" in keys and name in keys_of(ReadyCheck) and name != "command":
@@ -211,7 +211,7 @@ def _meaning(name: str, value: object, wanted: type, keys: Keys) -> tuple[str | 
 
 
 def _by_value(name: str, value: object, wanted: type) -> tuple[str | None, str | None] | None:
-    """Some words mean different things, and only their value tells which."""
+    """Return the intended key or a hint for an ambiguous name whose value shows its meaning."""
     if wanted is ShapeFile and name == "run" and isinstance(value, int):
         return "run_id", None
     if wanted is ShapeFile and name == "provider" and isinstance(value, dict):
@@ -224,7 +224,7 @@ def _by_value(name: str, value: object, wanted: type) -> tuple[str | None, str |
 
 
 def _misspelt(name: str, keys: Collection[str]) -> str | None:
-    """The key that differs only by a slip of the hand.  A merely similar one would mislead."""
+    """Return the key of which `name` is a typo, or None.  Merely similar keys would mislead."""
     typed = _letters(re.split("[:=]", name[:100])[0])
 
     def slips(key: str) -> int:

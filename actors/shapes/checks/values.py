@@ -43,7 +43,9 @@ _FORMS: dict[type, tuple[set[type], str]] = {
     str: ({str}, "a string"),
     tuple: ({list}, "a list"),
 }
-"""What a file has for values of these types, and how it is called.  For other types: a table."""
+"""For each declared type, the parsed types that it accepts and its name in error messages.  All
+other types need a table.
+"""
 
 _REPAIRS: dict[str, Callable[[Any], object]] = {
     "write it as one text": " ".join,
@@ -58,32 +60,37 @@ _REPAIRS: dict[str, Callable[[Any], object]] = {
     "write true": {"yes": True, "on": True}.get,
     "write false": {"no": False, "off": False}.get,
 }
-"""What to do about a wrong value, and what it becomes then."""
+"""Hints for correcting a wrong value, each with a function that applies the correction."""
 
 
 class Checked:
     """The valid parts of a document.  Values with faults are left out, or become defaults."""
 
     def __init__(self, document: Document, plug_ins: Container[str] = ()) -> None:
-        """Add all faults to the document.  `plug_ins`: the providers whose kind is the installed
-        plug-in, although a built-in kind has its name."""
+        """Check every value, and add the faults to the document.
+
+        `plug_ins` names the providers that use an installed plug-in instead of the built-in kind of
+        the same name.
+        """
         self._document, self._plug_ins = document, plug_ins
         self._kinds: dict[str | int, str] = {}
         self.groups: dict[Path, GroupTable] = {}
-        """A group's provider is "" if that key has a fault."""
+        """The groups by key path.  A group's provider is empty if that key is invalid."""
         self.texts: dict[str, dict[Path, str]] = defaultdict(dict)
-        """By key, or "" for the entries of lists, and of tables such as `env`."""
+        """All string values, by key name and then by key path.  Entries of lists, and of tables
+        such as `env`, are under the empty name.
+        """
         whole = Key(name="file", types=(ShapeFile,))
         self.file: ShapeFile = self._value(whole, document.tree, ()) or ShapeFile(())
         names = (each.provider for each in self.groups.values())
         used = {name: ProviderEntry(self._meant(name, name)) for name in names}
         self.providers = used | self.file.providers
-        """Also those that have no table."""
+        """All providers by name, including those that groups use without a `[providers]` table."""
         for path, group in self.groups.items():
             self.groups[path] = set_ignored_aside(group, self.providers[group.provider])
 
     def _meant(self, provider: str | int, kind: str) -> str:
-        """The kind that this name stands for in this provider."""
+        """Return the kind's name, with the plug-in prefix if this provider uses the plug-in."""
         return kinds.PLUG_IN + kind if provider in self._plug_ins else kind
 
     def _value(self, key: Key, value: object, path: Path) -> Any:  # noqa: ANN401
@@ -122,7 +129,10 @@ class Checked:
         return self._table(form, plain, path) if issubclass(form, Struct) else plain
 
     def _as_text(self, value: object, path: Path) -> object:
-        """A plain whole number as text.  Other numbers would not stay as they are written."""
+        """Convert a plain decimal integer to a string, and return any other value unchanged.
+
+        Other numbers would not keep their spelling.
+        """
         is_plain = type(value) is int and self._document.has_digits(path, value)
         return str(value) if is_plain else value
 
@@ -144,7 +154,7 @@ class Checked:
         self._document.fault(path, expected, found, nearest=near, hint=hint)
 
     def _provider(self, table: dict[str, Any], path: Path) -> ProviderEntry:
-        """Check the keys of its kind.  The other keys of a plug-in are its arguments."""
+        """Check a provider's table against its kind.  A plug-in gets unknown keys as arguments."""
         written = path[-1] if table.get("kind") is None else table["kind"]
         named = self._value(KIND_KEY, written, (*path, "kind")) or ""
         kind = self._kinds[path[-1]] = self._meant(path[-1], named)
@@ -228,7 +238,11 @@ class Checked:
     def _values(
         self, wanted: type, keys: Keys, table: dict[str, Any], path: Path
     ) -> dict[str, Any]:
-        """The values by key.  A misspelt key has None: nothing may follow from a guess."""
+        """Check a table and return its values by key.
+
+        A misspelt key gives None for the key that was probably meant, so no check relies on a
+        guess.
+        """
         values = {}
         for name, value in table.items():
             if name in keys:
@@ -246,7 +260,7 @@ class Checked:
 
 
 def _dotted(table: dict[str, Any], above: str = "") -> Iterator[tuple[str, object]]:
-    """TOML reads `a.b = "x"` as a table `a`."""
+    """Flatten nested tables into dotted names, since TOML reads `a.b = "x"` as a table `a`."""
     for name, value in table.items():
         if isinstance(value, dict) and value:
             yield from _dotted(value, f"{above}{name}.")
@@ -255,7 +269,7 @@ def _dotted(table: dict[str, Any], above: str = "") -> Iterator[tuple[str, objec
 
 
 def _is_group(name: str, keys: Keys, table: dict[str, Any]) -> bool:
-    """Whether an unknown key of a listed group is the name of another group."""
+    """Return whether an unknown key in a `[[groups]]` entry is really another group's table."""
     from cluster_reconciler.actors.shapes.checks.unknown_keys import looks_like_a_key
 
     value = table[name]
@@ -265,7 +279,7 @@ def _is_group(name: str, keys: Keys, table: dict[str, Any]) -> bool:
 
 
 def _has_keys(key: Key, value: object) -> bool:
-    """Whether both the key and the value are one or more tables with fixed keys."""
+    """Return whether the key expects tables with fixed keys, and the value has that form."""
     form, inner = _form(key, value)
     if form is tuple:
         return isinstance(value, list) and all(_has_keys(inner, each) for each in value)
@@ -275,7 +289,7 @@ def _has_keys(key: Key, value: object) -> bool:
 
 
 def _form(key: Key, value: object) -> tuple[type, Key]:
-    """The class that the value must have and, for a list or a dict, the key of its entries."""
+    """Return the class that the value must have and, for a list or dict, the key of its entries."""
     wanted = key.types[key.name == "groups" and type(value) is list]
     if key.name == "notify" and isinstance(value, str | dict):  # One target needs no list.
         wanted = key.types[1 + isinstance(value, dict)]
@@ -289,7 +303,7 @@ def _form(key: Key, value: object) -> tuple[type, Key]:
 
 
 def _plain(form: type, value: Any, key: Key) -> Any:  # noqa: ANN401
-    """Convert a value, but not what is inside.  Raises ValueError with what was expected."""
+    """Convert a value without checking its entries.  Raises ValueError with what was expected."""
     if form is timedelta:
         value = parse_duration(value)
     elif Alternatives in key.types and form is str and type(value) is list:

@@ -27,7 +27,7 @@ _PLACES = (
     "TRANSFORMERS_CACHE",
     "WANDB_DIR",
 )
-"""They name folders of this machine, so other machines do not miss them."""
+"""Well-known environment variables that name local folders, which only local nodes need."""
 _SETTINGS = (
     "HF_DATASETS_OFFLINE",
     "HF_ENDPOINT",
@@ -45,7 +45,11 @@ _SETTINGS = (
 
 
 def judge_variables(document: Document, checked: Checked) -> None:
-    """For a start.  Groups that lack the same variables share a notice, which shows no value."""
+    """Add a notice about training variables that the user has set but the nodes will not get.
+
+    This runs only when a run starts.  Groups that lack the same variables share one notice, which
+    shows no values.
+    """
     lacking: dict[tuple[str, ...], list[Path]] = {}
     for path, group in checked.groups.items():
         provider = checked.providers[group.provider]

@@ -41,7 +41,10 @@ _Value = PathText | float
 
 
 class GroupKeys(TypedDict, total=False):
-    """`[groups.NAME]`.  A key without `to` is the field of `RunNodeGroupSpec` with its name."""
+    """The keys of a `[groups.NAME]` table.
+
+    A key without `to` sets the `RunNodeGroupSpec` field of the same name.
+    """
 
     run_id: Annotated[int | None, Key("If given, it must be the run_id of the file.")]
     group_id: Annotated[str, Key("The name of the group.  Default: the name of its table.")]
@@ -336,4 +339,4 @@ GROUP_KEYS = declared(GroupKeys)
 SHORT_FORMS = {name: key for name, key in GROUP_KEYS.items() if key.to}
 """The keys that are short for a part of `boot` or `shape`."""
 LIFECYCLE_KEYS = {name: key for name, key in SHORT_FORMS.items() if "lifecycle" in key.destination}
-"""Those of them that make up `boot.lifecycle`.  Its fields have the same names."""
+"""The group keys that set the field of the same name in `boot.lifecycle`."""

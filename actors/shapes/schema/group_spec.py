@@ -29,19 +29,24 @@ from cluster_reconciler.messages.spec_changes import COPY
 OPTIONS = "shape.options."
 MOUNTS = "boot.mounts"
 EMPTY: tuple[object, ...] = (None, "", (), {})
-"""Values that say nothing.  A time of 0 and `false` do."""
+"""The values that count as not set.  A duration of 0 and `false` count as set."""
 _READ_ALIKE = (
     "copy", "image", "mounts", "gpus", "memory", "cpus", "network", "shm_size", "user", "ports",
 )  # fmt: skip
-"""Docker's keys whose long forms are tidied for every kind.  One more would change digests."""
+"""The Docker keys whose long forms are normalised for other kinds too.  Adding a key would change
+the digests of running nodes.
+"""
 OWN_MACHINES = "process", "docker"
-"""On these kinds `reuse` has no effect, so that a file can be tried before anything is rented."""
+"""The provider kinds that ignore `reuse`, so that a file can be tried locally before renting."""
 _OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not in LIFECYCLE_KEYS}
 
 
 def set_ignored_aside(group: GroupTable, provider: ProviderEntry) -> GroupTable:
-    """Fill in `GroupTable.ignored`.  A long form counts beside a short form or a default, which no
-    released file has."""
+    """Return the group with the options that its provider ignores moved to `ignored`.
+
+    An opt-in option is kept if its short key or a provider default is also set, since no file from
+    before that option has either.
+    """
     if provider.kind not in kinds.BUILT_IN or not (options := group.shape.options):
         return group
     kind = kinds.kind_of(provider.kind)
@@ -57,7 +62,10 @@ def set_ignored_aside(group: GroupTable, provider: ProviderEntry) -> GroupTable:
 def spec_of(
     file: str, group: GroupTable, provider: ProviderEntry, *, knows_kind: bool = True
 ) -> RunNodeGroupSpec:
-    """The group as the cluster gets it.  Digests of running nodes depend on every detail."""
+    """Build the spec that the cluster runs from a checked group table.
+
+    Any change to the result changes the digests of running nodes.
+    """
     group = replace(group, shape=replace(group.shape, options=group.shape.options | group.ignored))
     spec = RunNodeGroupSpec(*(getattr(group, name) for name in RunNodeGroupSpec.__struct_fields__))
     kind = kinds.kind_of(provider.kind)
@@ -93,8 +101,10 @@ def spec_of(
 
 
 def _kind_keys(group: GroupTable, provider: ProviderEntry) -> Keys:
-    """The keys whose destinations are filled in or tidied.  Further long forms are a plug-in's
-    own, and stay as they are written."""
+    """Return the kind's keys whose values are merged into the spec and normalised.
+
+    Other long-form options belong to a plug-in, and stay as written.
+    """
     kind = kinds.kind_of(provider.kind)
     own = {*group.short, *kind.provider_keys()} - group.ignored.keys()
     keys = {name: key for name, key in kind.group_keys.items() if name in own}
@@ -105,7 +115,10 @@ def _kind_keys(group: GroupTable, provider: ProviderEntry) -> Keys:
 
 
 def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
-    """None unless a key needs one, so that writing out a default replaces no node."""
+    """Build the group's lifecycle, or return None if none of its keys needs one.
+
+    Writing out a default value therefore does not replace any node.
+    """
     given = {name: value for name, value in group.short.items() if name in LIFECYCLE_KEYS}
     long = group.boot.lifecycle
     stays = given.get("restart_on", group.kind_restarts_on) == "same-machine"
@@ -130,7 +143,7 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
 
 
 def long_form(group: RunNodeGroupSpec, key: Key) -> Any:  # noqa: ANN401
-    """What the group has at the key's destination."""
+    """Return the group's value at the key's long path, such as `boot.env` for `env`."""
     value: Any = group
     for part in key.destination:
         value = Lifecycle() if value is None else value  # No other table can be missing.
@@ -139,7 +152,7 @@ def long_form(group: RunNodeGroupSpec, key: Key) -> Any:  # noqa: ANN401
 
 
 def files_of(file: str, group: GroupTable, provider: ProviderEntry) -> list[str]:
-    """The files whose content its spec may have.  See `Key.reads`."""
+    """Return the paths of the files whose content is read into the group's spec (`Key.reads`)."""
     keys = kinds.kind_of(provider.kind).group_keys
     return [
         full_path(file, value)
@@ -151,6 +164,7 @@ def files_of(file: str, group: GroupTable, provider: ProviderEntry) -> list[str]
 
 
 def _merged(file: str, key: Key, short: Any, long: Any, default: Any) -> object:  # noqa: ANN401
+    """Combine a key's short form, long form and provider default into its final value."""
     if key.to == MOUNTS:
         mounts = (
             *(_mount(file, text) for text in default or ()),
@@ -171,7 +185,7 @@ def _merged(file: str, key: Key, short: Any, long: Any, default: Any) -> object:
 
 
 def _with(table: Any, path: Sequence[str], value: object) -> Any:  # noqa: ANN401
-    """A copy with the value at this path.  None removes an entry of a dict."""
+    """Return a copy of the table with the value set at `path`.  None removes a dict entry."""
     name, *below = path
     if isinstance(table, dict):
         return {key: item for key, item in (table | {name: value}).items() if item is not None}

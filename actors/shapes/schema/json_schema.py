@@ -30,7 +30,7 @@ _RESTARTS = 'A change restarts the nodes, on new machines unless restart_on is "
 
 
 def json_schema() -> Schema:
-    """The schema as a JSON value."""
+    """Return the JSON schema of shape files."""
     tables: Schema = {}
     top = _of_type(ShapeFile, tables)
     _add_group(tables)
@@ -61,7 +61,10 @@ def _add_group(tables: Schema) -> None:
 
 
 def _of_all_kinds(name: str, tables: Schema) -> Schema | None:
-    """For a group key that kinds declare in different ways: what any of them allows."""
+    """Return a schema that accepts every provider kind's form of a group key.
+
+    Return None unless the kinds declare the key differently.
+    """
     owners: dict[Key, list[str]] = {}
     for owner, kind in kinds.built_in().items():
         if name in kind.group_keys:
@@ -75,7 +78,7 @@ def _of_all_kinds(name: str, tables: Schema) -> Schema | None:
 
 
 def _add_providers(tables: Schema) -> None:
-    """Give each built-in kind its own keys.  A plug-in may have any."""
+    """Add a schema for each built-in provider kind.  A plug-in may have any keys."""
     keys = {"kind": KIND_KEY, **plug_in.KIND.provider_keys()}
     entry = _add_table("ProviderEntry", "`[providers.NAME]`: a provider.", keys, tables)
     entry["properties"]["kind"]["examples"] = [*kinds.BUILT_IN]

@@ -19,7 +19,7 @@ from cluster_reconciler.messages.boot import PORT_MAX, expected_time, expected_u
 from cluster_reconciler.messages.money import Budget, expected_dollars
 
 OWN_KEY = re.compile(r"^(x-|\$schema$)")
-"""Keys at the top that are ignored: for YAML anchors, and the schema that editors look for."""
+"""A pattern for ignored top-level keys: `x-` keys for YAML anchors, and `$schema`."""
 
 BUDGET_EXAMPLE = "budget = { per_hour = 2.00, total = 25.00 }"
 
@@ -70,7 +70,7 @@ class SwarmSettings(Struct, frozen=True):
 
 
 class ShapeFile(Struct, frozen=True):
-    """The whole file."""
+    """The top-level keys of a shape file."""
 
     groups: Annotated[
         dict[str, RunNodeGroupSpec] | tuple[RunNodeGroupSpec, ...],
@@ -261,12 +261,12 @@ _IN_MESSAGES: dict[type, Keys] = {
         ),
     },
 }
-"""The keys of tables whose types know nothing of files."""
+"""The key declarations for tables whose types are defined outside this package."""
 
 
 @cache
 def keys_of(table: type) -> Keys:
-    """The keys of a table.  For a group, those that it has with every kind."""
+    """Return the keys of a table type.  For a group, return the keys common to all kinds."""
     if table is messages.Lifecycle:
         return LIFECYCLE_KEYS
     if table is RunNodeGroupSpec:
@@ -275,5 +275,5 @@ def keys_of(table: type) -> Keys:
 
 
 def required_of(table: type[Struct]) -> tuple[str, ...]:
-    """The keys that have no default."""
+    """Return the names of the table's keys that have no default."""
     return table.__struct_fields__[: len(table.__struct_fields__) - len(table.__struct_defaults__)]

@@ -16,7 +16,7 @@ Event = Literal[
     "budget_low", "budget_spent", "machines_left", "idle", "test",
 ]  # fmt: skip
 EVENTS: tuple[str, ...] = tuple(name for name in get_args(Event) if name != "test")
-"""Those that `on` can choose."""
+"""The event names that a notification target can list in `on`."""
 
 TIMEOUT_MAX = timedelta(minutes=1)
 EXAMPLE = 'notify = "env:WEBHOOK_URL"'
@@ -25,8 +25,10 @@ _LIKE_WEBHOOK = r"""["'<]?(
     | (//)? (\S+@)? ([\w-]+(\.[\w-]+)+(:\d+)? | [\w-]+:\d+ | localhost) [/?] \S* $
     | (\$\{?\w+\}? | [A-Z0-9]+_[A-Z0-9_]+) ["']? $
 )"""
-"""Also a URL without its scheme, and a lone variable.  As a command, either would fail only when
-the notification is due, and the shell would print the URL."""
+"""A pattern for text that is meant as a webhook, including a URL without a scheme and a lone
+variable.  If such text ran as a command, it would fail only when a notification is due, and the
+shell would print the URL.
+"""
 _PATH_AFTER_HOST = (
     r"""((?<![\w./-])([\w-]+(\.[\w-]+)+|localhost|https?:?|[\w-]+:\d+)[/?])[^\s'"]+"""
 )
@@ -49,17 +51,17 @@ class NotifyTarget(Struct, frozen=True, omit_defaults=True):
 
     @property
     def key(self) -> str:
-        """Tells targets apart, also in their `stored` form, and shows no URL."""
+        """Return an identifier for the target that hides its URL.  `stored()` preserves it."""
         stored = self.stored()
         return stored.url or stored.command
 
     @property
     def is_hidden(self) -> bool:
-        """Whether only the shape file has its URL or command."""
+        """Return whether the URL or command was replaced by a digest to keep it secret."""
         return (self.url or self.command).startswith(MASK)
 
     def stored(self) -> "NotifyTarget":
-        """For the run's record and for plans: a digest stands for a text with a URL in it."""
+        """Return a copy that is safe to store or show: text with a URL is replaced by a digest."""
         return replace(self, url=_hidden(self.url), command=_hidden(self.command))
 
 
@@ -72,12 +74,12 @@ def _hidden(text: str) -> str:
 
 
 def is_webhook(text: str) -> bool:
-    """Whether a short form is one, or is meant as one.  Any other text is a command."""
+    """Return whether a `notify` string is meant as a webhook rather than as a command."""
     return begins_like_reference(text) or bool(re.match(_LIKE_WEBHOOK, text.strip(), re.VERBOSE))
 
 
 def targets_of(written: Written) -> dict[Path, NotifyTarget]:
-    """Each in its long form, by its place in the file."""
+    """Return every entry of `notify` as a `NotifyTarget`, by its key path in the file."""
 
     def long(one: str | NotifyTarget) -> NotifyTarget:
         if isinstance(one, NotifyTarget):
@@ -90,11 +92,14 @@ def targets_of(written: Written) -> dict[Path, NotifyTarget]:
 
 
 def is_url(text: str) -> bool:
-    """Whether a notification can be posted to it."""
+    """Return whether the text is an HTTP or HTTPS URL."""
     return bool(re.fullmatch(r"(?i)https?://(?![/?#:])[!-~]+", text, re.ASCII))
 
 
 def without_urls(text: str) -> str:
-    """Any part of a webhook's URL may be its secret.  Without a scheme, its path is hidden."""
+    """Mask the URLs in a text, because any part of a webhook URL may be secret.
+
+    In a URL without a scheme, only the path is masked.
+    """
     text = re.sub(_PATH_AFTER_HOST, rf"\1{MASK}", text)
     return re.sub(r"""://[^\s'"]+""", f"://{MASK}", text)

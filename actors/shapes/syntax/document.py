@@ -33,7 +33,7 @@ def name_of(character: str) -> str:
 
 
 class Document(Struct, dict=True):
-    """The content of one file."""
+    """A parsed shape file, with the positions of its keys and the faults found so far."""
 
     file: str
     text: str = ""
@@ -45,16 +45,17 @@ class Document(Struct, dict=True):
     faults: list[Fault] = []
     cautions: list[Caution] = []
     folder_name: str = "the folder of this file"
-    """What messages call the folder at which relative paths begin."""
+    """The phrase that messages use for the base folder of relative paths."""
     is_from_options: bool = False
-    """`run` has written it, so advice names options in place of keys."""
+    """Whether the `run` subcommand generated the file, so that hints name options, not keys."""
 
     def fault(
         self, path: Path, expected: str, found: str, than: Sequence[str] = (), **more: str | None
     ) -> None:
-        """Add a fault at this path.  `more` can give its `nearest` and `hint`.
+        """Add a fault at this key path.  `more` can give its `nearest` and `hint`.
 
-        `than`: the keys that were compared.  If one has a fault itself, this is none.
+        `than` lists the keys that the value was compared with.  If one of them is invalid itself,
+        no fault is added.
         """
         at = self._position(path) or 0
         odd = re.compile(ODD_SPACE).search(self.text, at, at + 200)
@@ -88,23 +89,25 @@ class Document(Struct, dict=True):
         self.fault(path, TOGETHER, printable(cause), nearest=nearest, hint=printable(remedy))
 
     def has_fault_in(self, keys: Sequence[str]) -> bool:
-        """Whether one of these keys has a fault or is misspelt, in any table."""
+        """Return whether any of these keys is invalid or misspelt, in any table."""
         faulty = ({each.nearest, *each.path.split(".")} for each in self.faults)
         return not all(map({*keys}.isdisjoint, faulty))
 
     def has_fault(self, path: Path) -> bool:
-        """Whether a fault was found at this path or below it."""
+        """Return whether a fault was found at this key path or below it."""
         where = format_path(path)
         return any(f"{each.path}.".startswith((f"{where}.", f"{where}[")) for each in self.faults)
 
     def forget(self, path: Path) -> None:
-        """Remove the faults and warnings at this very path."""
+        """Remove the faults and warnings at exactly this key path."""
         where = format_path(path)
         self.faults[:] = [each for each in self.faults if each.path != where]
         self.cautions[:] = [each for each in self.cautions if each.path != where]
 
     def was_tried(self, key: str, *tables: Path) -> bool:
-        """Whether one of the tables has this key with a fault, misspelt, or in a misspelt table."""
+        """Return whether the user tried to set the key in one of these tables, but gave an invalid
+        value or misspelt the key or its table.
+        """
         inside = tuple(f"{format_path(table)}." for table in tables)
         return any(
             each.nearest in {key, "shape"} or each.path.endswith(f".{key}")
@@ -131,7 +134,7 @@ class Document(Struct, dict=True):
         self.caution(path, text, Notice)
 
     def has_digits(self, path: Path, number: int) -> bool:
-        """Whether the value at this path is written as Python prints it, unlike 0x10 or 1_000."""
+        """Return whether the integer at this path is written in plain decimal, unlike 0x10."""
         if number.bit_length() > 200:
             return False
         key_and_digits = re.compile(r"[^:=\n]*[:=]\s*(-?\d+)(?![\w.])")
@@ -139,7 +142,7 @@ class Document(Struct, dict=True):
         return not self.text or bool(written and written[1] == str(number))
 
     def spelling(self, path: Path, number: float) -> str | None:
-        """The decimal number at this path as it is written, without `_`.  None: not known."""
+        """Return the number at this path as the file spells it, without `_`, or None if unknown."""
         if not self.text:
             return repr(number)
         key = "" if isinstance(path[-1], int) else r"[^:=\n]*[:=]"
@@ -172,7 +175,7 @@ class Document(Struct, dict=True):
 
     @cached_property
     def starts(self) -> list[int]:
-        """The position where each line starts."""
+        """Return the offset at which each line starts."""
         return [0, *(found.end() for found in re.finditer("\n", self.text))]
 
     @cached_property
@@ -181,4 +184,4 @@ class Document(Struct, dict=True):
 
 
 Broken = tuple[str, int]
-"""Why and where a text cannot be parsed.  No reason: the fault is reported already."""
+"""A syntax error's reason and offset.  An empty reason means that it is already reported."""

@@ -42,22 +42,22 @@ _REASONS = {
     r".*nesting depth": "a text that is nested less",
     r".*another document": "one shape in a file",
 }
-"""What was expected, and what to do, by the message of a parser and the text at that place."""
+"""Maps patterns for a parser's message and the offending text to clearer explanations."""
 
 _KEY = r"""[ \t]*(?:- +)*(?:"[^"\n]*"|'[^'\n]*'|\w[\w.-]*)"""
 _HEAD = re.compile(rf"({_KEY}(?=\s*[=:]|[ \t]+\S))|[ \t]*(?:- +)*")
-"""What is before a value on its line."""
+"""A pattern for the key or list dash that precedes a value on its line."""
 _TABLE = re.compile(r"^[ \t]*\[+[\w.\"' -]+\]+[ \t]*(?:#.*)?$|\Z", re.MULTILINE)
 _STATEMENT = re.compile(rf"{_TABLE.pattern}|^{_KEY}[ \t]*[=:]", re.MULTILINE)
 _OPEN_LIST = re.compile(rf"^{_KEY}[ \t]*[=:][ \t]*(\[)[^\[\]{{]*\Z", re.MULTILINE)
 _EXTRA = re.compile(r",(?=\s*[\]}]\s*(?:[,\]}]|\Z))|(?://|#).*|/\*[\s\S]*?\*/")
-"""A comma or a comment that does not belong there."""
+"""A pattern for a trailing comma or a comment where the format allows none."""
 _NO_COMMA = re.compile(r"(?:Expecting ','|Unclosed array).*\n\s[\"{]")
 _ODD = re.compile(rf"{ODD_SPACE}|(?<=[-=:,\[{{ ])[\u201c-\u201e\u2018\u2019]")
 
 
 def parse_all(document: Document, parse: Callable[..., Broken | None], sign: str) -> None:
-    """Parse the text and report its errors.  `sign` is what this format has after a key."""
+    """Parse the text and report all syntax errors.  `sign` separates a key from its value."""
     text = document.text
     errors: dict[int, Broken] = {}
     unread = set()
@@ -87,7 +87,10 @@ def parse_all(document: Document, parse: Callable[..., Broken | None], sign: str
 
 
 def _repair(text: str, line: int, reason: str, at: int, sign: str) -> tuple[int, int, str]:
-    """Return the start and end of a part, and what to read there.  Empty: it is not clear."""
+    """Return the start, end and replacement text of an edit that gets past a syntax error.
+
+    The range is empty if no safe edit is known.
+    """
     if not reason:  # This key or [table] is there already.
         following = _TABLE if text[at] == "[" else _STATEMENT
         return at, next(following.finditer(text, at + 1)).start(), ""

@@ -12,7 +12,7 @@ _ESCAPE = re.compile(r"\\(?:x..|.)")
 
 
 def newer_forms(text: str) -> Iterator[tuple[int, str]]:
-    """Yield a position and a warning for each such form in a valid text."""
+    """Yield an offset and a warning for each use of TOML 1.1 syntax in a valid text."""
     for at, what, advice in _forms(text):
         yield at, f"{what} is TOML 1.1, which Python before 3.15 refuses; {advice}"
 

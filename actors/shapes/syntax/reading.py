@@ -12,12 +12,12 @@ from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.text import quoted
 
 SIZE_MAX = 1024 * 1024
-"""Bytes.  A thousand groups need a tenth of this, so a larger file is probably not a shape file."""
+"""The size limit of a shape file, in bytes.  A thousand groups need a tenth of it."""
 
 SUFFIXES = (".toml", ".yaml", ".yml", ".json")
 
 _TOO_LONG = re.compile(r"(?m)^[ \t]*\[*(?:[\w-]+[ \t]*\.[ \t]*){64}|(?<=[=:,\[\s])\d{4000}")
-"""A key of thousands of parts, or a number of thousands of digits, would keep parsers busy."""
+"""A pattern for keys and numbers that are so long that they would stall a parser."""
 
 
 _STRING = r'"(?>(?:[^"\\\n]|\\.)*)"' + r"|'[^'\n]*'"
@@ -144,12 +144,15 @@ def _read_json(document: Document, text: str) -> Broken | None:
 
 
 class Positions:
-    """Positions of keys, which `tomllib` and `json` do not report.  The text may end anywhere."""
+    """Finds the offsets of keys in TOML or JSON text, which the parsers do not report.
+
+    The text may be cut off anywhere.
+    """
 
     def __init__(self, text: str, read_string: Callable[[str], str]) -> None:
-        """`read_string` decodes a quoted string of this format."""
+        """Scan the text.  `read_string` decodes a quoted string of its format."""
         self.found: dict[Path, int] = {}
-        """For a repeated key, this is the last position."""
+        """The offset of each key path.  A repeated key has its last offset."""
         self.again: list[tuple[Path, int, int]] = []
         """Keys that are in their table twice, each with its first and its latest position."""
         self._read_string = read_string

@@ -13,22 +13,22 @@ from cluster_reconciler.actors.shapes.syntax.document import Broken, Document, n
 from cluster_reconciler.executors.kinds.key import Path
 
 _PLACES_MAX = 200_000
-"""The most positions in a file.  Nested aliases in a few lines could otherwise fill the memory."""
+"""The most keys and entries in a file.  Nested aliases could otherwise exhaust the memory."""
 
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
-"""The first is ten times as fast, but is not in every installation."""
+"""PyYAML's C loader, which is ten times as fast, or its Python loader as a fallback."""
 
 _PLAIN = type("_Plain", (_LOADER,), {"yaml_implicit_resolvers": {}, "DEFAULT_SCALAR_TAG": ""})
-"""Leaves it to `_plain` to tell numbers and special words from text."""
+"""A YAML loader that leaves scalars as text, so that `_plain` decides their types."""
 
 _TAGS = {"", *(f"tag:yaml.org,2002:{kind}" for kind in ("str", "seq", "map"))}
 _WORDS = {"": None, "~": None, "null": None, "true": True, "false": False}
 _INTEGER = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,999})|0x[0-9a-fA-F]+")
 _FLOAT = re.compile(r"[-+]?(?:(?:0|[1-9][0-9]*)\.[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 _KEY = re.compile(r"(?:^ *(?:- +)*[\w-]+((?::[^ \n]| *=| +\w).*)\n)?^ *([\w-]+)\Z", re.MULTILINE)
-"""A key, and a key above it that has no colon and space: YAML takes both for one text."""
+"""A pattern for a key and a preceding key that lacks `: `, which YAML reads as one string."""
 _ODD_BREAK = re.compile("[\x85\u2028\u2029](?![ \t]*$)", re.MULTILINE)
-"""Editors show these within a line, but for the parser the line ends there."""
+"""A pattern for characters that YAML treats as line breaks but editors show within a line."""
 
 
 def read_yaml(document: Document, text: str) -> Broken | None:
@@ -64,7 +64,7 @@ def _read(document: Document, text: str) -> Broken | None:
 
 
 def _cause(text: str, reason: str, begun: int, at: int) -> Broken:
-    """Return where the mistake is.  Parsing can go on for some lines after it."""
+    """Return the reason and offset of the real mistake, which a parser may notice lines later."""
     if reason.startswith("found unexpected end") or "'}'" in reason:
         return reason, begun
     if reason.startswith("could not find"):
