@@ -133,13 +133,13 @@ def _fields(value: Any, path: str) -> Iterator[tuple[str, Any]]:  # noqa: ANN401
     List entries are identified by `name` where possible, so an insertion changes no other path.
     """
     if isinstance(value, dict) and (value or not path):
-        for key, one in value.items():
-            yield from _fields(one, f"{path}.{key}")
-    elif isinstance(value, list) and value and all(isinstance(one, dict) for one in value):
-        names = [str(one.get("name", number)) for number, one in enumerate(value)]
+        for key, item in value.items():
+            yield from _fields(item, f"{path}.{key}")
+    elif isinstance(value, list) and value and all(isinstance(item, dict) for item in value):
+        names = [str(item.get("name", number)) for number, item in enumerate(value)]
         keys = names if len({*names}) == len(names) else range(len(names))
-        for name, one in zip(keys, value, strict=True):
-            yield from _fields(one, f"{path}[{name}]")
+        for name, item in zip(keys, value, strict=True):
+            yield from _fields(item, f"{path}[{name}]")
     else:
         yield path, value
 
@@ -215,7 +215,7 @@ def _groups(
         staying = had.keys() & has.keys()
         stay = len(staying)
         changes = _changes(_spelt_out(was), _spelt_out(becomes), short) if stay else ()
-        changes = tuple(one for one in changes if one.path != _ENABLE) or changes
+        changes = tuple(change for change in changes if change.path != _ENABLE) or changes
         effect = _effect(was, becomes) if stay else SpecChange.NONE
         if stay and bool(was.matrix) != bool(becomes.matrix):
             effect = SpecChange.NEW_MACHINE
@@ -227,13 +227,13 @@ def _groups(
         }
         counts = was.count if name in before else None, becomes.count if name in after else None
         others = removed if name not in before else ()
-        same = (each.group_id for each in others if replace(each, group_id=name) == becomes)
-        of_each = plans.ChangeCounts(**Counter[str](fates.values()))
+        same = (other.group_id for other in others if replace(other, group_id=name) == becomes)
+        change_counts = plans.ChangeCounts(**Counter[str](fates.values()))
         lifecycle = becomes.boot.lifecycle or _NO_LIFECYCLE
         planned = GroupPlan(
             name,
             *counts,
-            of_each,
+            change_counts,
             changes,
             next(same, None),
             max_unavailable=becomes.max_unavailable,
@@ -277,8 +277,8 @@ def _with_keys(group: GroupPlan, file: LoadedShape) -> GroupPlan:
     providers = (g.provider for g in file.shape.groups if g.group_id == group.group_id)
     if not (group.changes and file.is_short and (entry := file.providers.get(next(providers)))):
         return group
-    own = kind_of(entry.kind).group_keys.items()
-    keys = {format_path(key.destination): name for name, key in own if key.to}
+    kind_keys = kind_of(entry.kind).group_keys.items()
+    keys = {format_path(key.destination): name for name, key in kind_keys if key.to}
     return replace(group, changes=tuple(replace(c, key=keys.get(c.path)) for c in group.changes))
 
 
@@ -295,9 +295,11 @@ def _waves(groups: Sequence[GroupPlan], nodes: Sequence[NodePlan]) -> tuple[dict
     restarted = {node.node for node in nodes if node.restarted}
     every: list[list[dict[str, object]]] = []
     for wave in range(max([1, *waves.values()]) + 1):
-        its = [node for node in waves if waves[node] == wave]
-        every.append([{"action": "create_lease", "nodes": [n for n in its if n not in restarted]}])
-        if again := [node for node in its if node in restarted]:
+        wave_nodes = [node for node in waves if waves[node] == wave]
+        every.append(
+            [{"action": "create_lease", "nodes": [n for n in wave_nodes if n not in restarted]}]
+        )
+        if again := [node for node in wave_nodes if node in restarted]:
             every[-1].append({"action": "restart_command", "nodes": again})
     every[0].insert(0, {"action": "destroy_lease", "nodes": gone})
     return tuple({"steps": tuple(steps), "held_back": ()} for steps in every)
@@ -315,8 +317,8 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[ValueChange, ...]:
             "swarm": file.swarm,
             "unattended": FINISH if file.finishes_jobs else file.unattended,
             "providers": {
-                name: kind_of(each.kind).compared(each.stored())
-                for name, each in file.providers.items()
+                name: kind_of(entry.kind).compared(entry.stored())
+                for name, entry in file.providers.items()
                 if name in new.providers
             },
         }
@@ -324,9 +326,9 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[ValueChange, ...]:
     )
     live: set[Path] = {
         ("providers", name, key)
-        for name, each in new.providers.items()
-        if name in old.providers and old.providers[name].kind == each.kind
-        for key in each.live_settings()
+        for name, entry in new.providers.items()
+        if name in old.providers and old.providers[name].kind == entry.kind
+        for key in entry.live_settings()
     }
     if new.finishes_jobs or (old.finishes_jobs and new.unattended is None):
         live.add(("unattended",))
@@ -341,38 +343,43 @@ def _changes(
     `live` has the paths of the settings that can change without a new start.
     """
     before, after = dict(_values(old)), dict(_values(new))
-    for place, default in _CHECK_DEFAULTS.items():
+    for key_path, default in _CHECK_DEFAULTS.items():
         # When a check is added or removed, show only the keys that were written.
-        for one, other in (before, after), (after, before):
-            has_default = place in one and one[place] == default
-            if has_default and (other.get(place) is None or default == ""):
-                del one[place]
+        for side, other in (before, after), (after, before):
+            has_default = key_path in side and side[key_path] == default
+            if has_default and (other.get(key_path) is None or default == ""):
+                del side[key_path]
     changes = []
-    for place in after | before:
-        if before.get(place) == after.get(place) or old == new:
+    for key_path in after | before:
+        if before.get(key_path) == after.get(key_path) or old == new:
             continue
-        short_forms = ((*short[place[:n]], *place[n:]) for n in (2, 3) if place[:n] in short)
-        path = format_path(place[:3] if place[:3] in live else next(short_forms, place))
-        was, becomes = value_without_secrets(before, place), value_without_secrets(after, place)
-        hidden = (was, becomes) != (before.get(place), after.get(place))
-        waits = place[0] in _OF_THE_START and place[:3] not in live
+        short_forms = (
+            (*short[key_path[:n]], *key_path[n:]) for n in (2, 3) if key_path[:n] in short
+        )
+        path = format_path(key_path[:3] if key_path[:3] in live else next(short_forms, key_path))
+        was, becomes = (
+            value_without_secrets(before, key_path),
+            value_without_secrets(after, key_path),
+        )
+        hidden = (was, becomes) != (before.get(key_path), after.get(key_path))
+        waits = key_path[0] in _OF_THE_START and key_path[:3] not in live
         changes.append(
             ValueChange(path, was, becomes, hidden, "at_a_new_start" if waits else "at_once")
         )
     return tuple(changes)
 
 
-def _values(table: object, place: Path = ()) -> Iterator[tuple[Path, Any]]:
+def _values(table: object, key_path: Path = ()) -> Iterator[tuple[Path, Any]]:
     """Yield the path and value of each scalar in a nested table."""
     value = msgspec.to_builtins(table, builtin_types=(timedelta,), enc_hook=str)
     if isinstance(value, timedelta):
         short = format_duration(value)
         value = short if parse_duration(short) == value else f"{value.total_seconds()}s"
     if not isinstance(value, dict | list | tuple):
-        yield place, value
+        yield key_path, value
         return
     for part, item in value.items() if isinstance(value, dict) else enumerate(value):
-        yield from _values(item, (*place, part))
+        yield from _values(item, (*key_path, part))
 
 
 _CHECK_DEFAULTS = dict(_values({"ready": ReadyCheck(), "verify_time": VERIFY_TIME}, ("boot",)))
@@ -386,14 +393,16 @@ def _with_named_nodes(
         group: sorted({node for _, node in pairs}) for group, pairs in shape.references().items()
     }
     moving = {node.node for node in nodes if node.change == "replaced"}
-    named = {node for each in names.values() for node in each}
+    named = {node for referenced in names.values() for node in referenced}
     while more := {n for n in named - moving if moving.intersection(names.get(group_of(n), ()))}:
         moving |= more
     return tuple(
         replace(
             group,
-            waits_for=(its := tuple(names.get(group.group_id, ()))),
-            may_restart_with=tuple(node for node in its if node in moving and group.counts.kept),
+            waits_for=(awaited := tuple(names.get(group.group_id, ()))),
+            may_restart_with=tuple(
+                node for node in awaited if node in moving and group.counts.kept
+            ),
         )
         for group in groups
     )

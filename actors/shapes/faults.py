@@ -33,7 +33,7 @@ class Fault(Struct, frozen=True, gc=False):
     """The text of the line, with secrets hidden."""
 
     def __str__(self) -> str:
-        return f"{_place(self)}: {self.text}"
+        return f"{_location(self)}: {self.text}"
 
     @property
     def text(self) -> str:
@@ -53,7 +53,7 @@ class Caution(Struct, frozen=True, gc=False):
     column: int | None = None
 
     def __str__(self) -> str:
-        return f"{_place(self)}: warning: {self.text}"
+        return f"{_location(self)}: warning: {self.text}"
 
 
 class Unresolved(Caution, frozen=True, gc=False):
@@ -67,7 +67,7 @@ class Notice(Caution, frozen=True, gc=False):
     """Always true.  This field distinguishes notices from warnings in JSON output."""
 
     def __str__(self) -> str:
-        return f"{_place(self)}: notice: {self.text}"
+        return f"{_location(self)}: notice: {self.text}"
 
 
 class LoggedNotice(Notice, frozen=True, gc=False):
@@ -116,7 +116,9 @@ def described(value: object) -> str:
     return shortened(json.dumps(value, default=str).strip('"'))
 
 
-def _place(told: Fault | Caution) -> str:
+def _location(finding: Fault | Caution) -> str:
     """Return the known parts of the location, such as `shape.toml:3:1: groups[0].count`."""
-    numbers = "".join(f":{number}" for number in (told.line, told.column) if number is not None)
-    return f"{printable(told.file)}{numbers}{f': {told.path}' if told.path else ''}"
+    numbers = "".join(
+        f":{number}" for number in (finding.line, finding.column) if number is not None
+    )
+    return f"{printable(finding.file)}{numbers}{f': {finding.path}' if finding.path else ''}"

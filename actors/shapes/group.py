@@ -37,7 +37,7 @@ from cluster_reconciler.executors.redaction.secret_words import line_without_sec
 from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages import RunNodeGroupSpec
 
-_Told = TypeVar("_Told", Fault, Caution)
+_Finding = TypeVar("_Told", Fault, Caution)
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.kinds import KindKeys
@@ -76,13 +76,13 @@ def _checked_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupSpec:
     judge_output_folders(document, checked, refuses=False, is_stored=lambda: False)
     judge_inputs(document, checked, takes_over=lambda: False)
     judge_copies(document, checked, starts=False)
-    cautions = [_in_the_call(each, name) for each in document.cautions]
+    cautions = [_in_the_call(finding, name) for finding in document.cautions]
     if document.faults:
         faults = (replace(f, found=line_without_secrets(f.found, "")) for f in document.faults)
-        raise ShapeFileError((_in_the_call(each, name) for each in faults), cautions)
-    for each in cautions:
-        text = f"{each.file}: {each.path}: {each.text}"
-        if isinstance(each, LoggedNotice):
+        raise ShapeFileError((_in_the_call(finding, name) for finding in faults), cautions)
+    for finding in cautions:
+        text = f"{finding.file}: {finding.path}: {finding.text}"
+        if isinstance(finding, LoggedNotice):
             logger.warning("{}", text)
         else:
             warnings.warn(text, stacklevel=3)
@@ -96,18 +96,18 @@ def _judge(document: Document, checked: Checked) -> None:
     judge_jobs(document, checked, is_whole=False)
 
 
-def _as_written(value: object, path: Path, places: dict[Path, int]) -> object:
+def _as_written(value: object, path: Path, positions: dict[Path, int]) -> object:
     """Convert a Python value to the plain data of a parsed file, and record each key's path."""
-    places[path] = 0
+    positions[path] = 0
     if isinstance(value, Struct):
         given = ((field, getattr(value, field.name)) for field in fields(value))
         value = {field.name: item for field, item in given if item != field.default}
     if isinstance(value, Mapping):
-        return {_text(k): _as_written(v, (*path, _text(k)), places) for k, v in value.items()}
+        return {_text(k): _as_written(v, (*path, _text(k)), positions) for k, v in value.items()}
     if isinstance(value, str | os.PathLike):
         return _text(os.fsdecode(value))
     if isinstance(value, Sequence) and not isinstance(value, bytes):
-        return [_as_written(item, (*path, n), places) for n, item in enumerate(value)]
+        return [_as_written(item, (*path, n), positions) for n, item in enumerate(value)]
     if not isinstance(value, bool) and isinstance(value, Real):  # Such as the numbers of NumPy.
         return int(value) if isinstance(value, Integral) else float(value)
     return value.total_seconds() if isinstance(value, timedelta) else value
@@ -118,7 +118,7 @@ def _text(value: object) -> str:
     return str.__str__(value) if isinstance(value, str) else str(value)
 
 
-def _in_the_call(told: _Told, name: str) -> _Told:
+def _in_the_call(finding: _Finding, name: str) -> _Finding:
     """Return the fault or warning with the `Group(...)` call as its location."""
-    path = told.path.removeprefix(f"{format_path(('groups', _text(name)))}.")
-    return replace(told, file=f"Group({quoted(name)})", path=path, line=None, column=None)
+    path = finding.path.removeprefix(f"{format_path(('groups', _text(name)))}.")
+    return replace(finding, file=f"Group({quoted(name)})", path=path, line=None, column=None)

@@ -163,22 +163,22 @@ def load(
         for group in checked.groups.values():
             files += files_of(file, group, checked.providers[group.provider])
     # A fault in a YAML alias is found wherever the alias is used: report it once.
-    faults = {(each.line, each.column, each.found): each for each in reversed(document.faults)}
-    by_place = sorted(faults.values(), key=_place_of)
-    cautions = sorted(document.cautions, key=_place_of)
-    return Loading(file, loaded, tuple(by_place), tuple(cautions), tuple(dict.fromkeys(files)))
+    faults = {(fault.line, fault.column, fault.found): fault for fault in reversed(document.faults)}
+    sorted_faults = sorted(faults.values(), key=_position_of)
+    cautions = sorted(document.cautions, key=_position_of)
+    return Loading(file, loaded, tuple(sorted_faults), tuple(cautions), tuple(dict.fromkeys(files)))
 
 
 def _stored_kinds(file: keys.ShapeFile) -> set[tuple[str, str]]:
     """Return the name and kind of each provider in the stored runs with this file's run id."""
-    found = set()
+    kinds = set()
     for path in _run_files(file, "run.json"):
         # A damaged record is reported by the command that needs it.
         with suppress(OSError, ValueError, LookupError, AttributeError, TypeError):
             record = json.loads(path.read_bytes())
             for name, table in record.get("record", record)["providers"].items():
-                found.add((name, ProviderEntry.restored(ProviderEntry, table).kind))
-    return found
+                kinds.add((name, ProviderEntry.restored(ProviderEntry, table).kind))
+    return kinds
 
 
 def _run_files(file: keys.ShapeFile, name: str) -> list["Path"]:
@@ -195,8 +195,8 @@ def _run_files(file: keys.ShapeFile, name: str) -> list["Path"]:
         return []
 
 
-def _place_of(told: Fault | Caution) -> tuple[int, int, str]:
-    return told.line or 0, told.column or 0, told.path
+def _position_of(finding: Fault | Caution) -> tuple[int, int, str]:
+    return finding.line or 0, finding.column or 0, finding.path
 
 
 def next_generation(old: ClusterShape, new: LoadedShape) -> ClusterShape:
@@ -211,7 +211,7 @@ def next_generation(old: ClusterShape, new: LoadedShape) -> ClusterShape:
 def _loaded(document: Document, checked: Checked, *, starts: bool) -> LoadedShape | None:
     """Build the `LoadedShape`.  If the shape is refused, add a fault and return None."""
     file, tables = checked.file, checked.groups.values()
-    groups = [spec_of(document.file, each, checked.providers[each.provider]) for each in tables]
+    groups = [spec_of(document.file, table, checked.providers[table.provider]) for table in tables]
     try:
         run_id = _run_id(file, starts=starts)
         shape = ClusterShape(run_id, file.generation, groups, file.limits, budget=file.budget)
@@ -230,7 +230,9 @@ def _loaded(document: Document, checked: Checked, *, starts: bool) -> LoadedShap
         shape=shape,
         finishes_jobs=finishes_jobs,
         run_id_line=document.line_of(("run_id",)) or document.line_of(("name",)),
-        is_short=any(each.short.get(name) not in EMPTY for name in SHORT_FORMS for each in tables),
+        is_short=any(
+            table.short.get(name) not in EMPTY for name in SHORT_FORMS for table in tables
+        ),
     )
 
 

@@ -27,33 +27,36 @@ def judge_addresses(document: Document, checked: Checked) -> None:
     """Report references to unknown nodes, circular references and unreachable addresses in `env`."""
     groups = {group.group_id: group for group in checked.groups.values()}
     counts = {name: group.count for name, group in groups.items()}
-    places: dict[NodeGroupId, dict[LogicalNodeId, Path]] = {}
+    key_paths: dict[NodeGroupId, dict[LogicalNodeId, Path]] = {}
     for path, group in checked.groups.items():
-        for place, value in _values(path, group).items():
+        for key_path, value in _values(path, group).items():
             node, port = named_node(value), named_port(value) or 0
             if node is None:
-                _judge_text(document, place, value, counts)
+                _judge_text(document, key_path, value, counts)
             elif stays_text(value, counts):
                 if not document.has_fault_in(["group_id"]):
                     near = _nearest(node, port, counts)
                     cause = f"there is no group {group_of(node)}, so this stays as it is"
                     meant = f" (did you mean {quoted(near)}?)" if near else ""
-                    document.notice(place, cause + meant)
+                    document.notice(key_path, cause + meant)
             elif port > PORT_MAX:
-                document.fault(place, f"a port from 1 to {PORT_MAX}", quoted(value))
+                document.fault(key_path, f"a port from 1 to {PORT_MAX}", quoted(value))
             elif why := why_unknown(node, counts):
                 expected, near = "the address of a node of this file", _nearest(node, port, counts)
                 than = ["count", "group_id"]
-                document.fault(place, expected, quoted(value), than, nearest=near, hint=why)
+                document.fault(key_path, expected, quoted(value), than, nearest=near, hint=why)
             else:
-                places.setdefault(group.group_id, {}).setdefault(node, place)
+                key_paths.setdefault(group.group_id, {}).setdefault(node, key_path)
                 if text := _why_out_of_reach(checked, node, groups[group_of(node)], group):
-                    document.caution(place, text)
-    named = {group: tuple(("", node) for node in nodes) for group, nodes in places.items()}
+                    document.caution(key_path, text)
+    named = {group: tuple(("", node) for node in nodes) for group, nodes in key_paths.items()}
     if circle := circle_in(named):
-        place, found = places[group_of(circle[0])][circle[1]], f"the circle {' -> '.join(circle)}"
+        key_path, found = (
+            key_paths[group_of(circle[0])][circle[1]],
+            f"the circle {' -> '.join(circle)}",
+        )
         hint = "each waits for the next; remove one of these addresses"
-        document.fault(place, "nodes that can start one after another", found, hint=hint)
+        document.fault(key_path, "nodes that can start one after another", found, hint=hint)
 
 
 def _values(path: Path, group: GroupTable) -> dict[Path, str]:
@@ -76,24 +79,24 @@ def _nearest(node: LogicalNodeId, port: int, counts: Mapping[NodeGroupId, int]) 
 
 
 def _judge_text(
-    document: Document, place: Path, value: str, counts: Mapping[NodeGroupId, int]
+    document: Document, key_path: Path, value: str, counts: Mapping[NodeGroupId, int]
 ) -> None:
     """Warn about a value that looks like a node's address but stays plain text, such as
     `address:scheduler` or `tcp://address:scheduler-0:8786`.
     """
-    found = (
+    match = (
         PREFIX in value
         and not value.startswith(LITERAL)
         and re.search(rf"\b{PREFIX} ?([^\s/:,]{{1,220}})(:[1-9]\d{{0,4}}$)?", value)
     )
-    if not found:
+    if not match:
         return
-    meant = PREFIX + found[1] + ("-0" if found[1] in counts else "")
-    if found.start() == 0:  # Inside a URL, the port is the URL's.
-        meant += found[2] or ""
+    meant = PREFIX + match[1] + ("-0" if match[1] in counts else "")
+    if match.start() == 0:  # Inside a URL, the port is the URL's.
+        meant += match[2] or ""
     if (node := named_node(meant)) and group_of(node) in counts:
         text = f"this stays as it is; to name a node, the whole value must be {quoted(meant)}"
-        document.caution(place, text)
+        document.caution(key_path, text)
 
 
 def _why_out_of_reach(checked: Checked, node: str, named: GroupTable, naming: GroupTable) -> str:

@@ -29,15 +29,15 @@ def judge_controller(document: Document, checked: Checked) -> None:
         if group.provider and (*path, "provider") not in checked.texts["provider"]:
             cause = "this group names no provider, and would run on the controller"
             document.conflict(path, cause, 'name one; if that is meant, write provider = "process"')
-        place, workdir = folder_of("workdir", checked, path)
+        key_path, workdir = folder_of("workdir", checked, path)
         if workdir and not is_rooted(workdir):
             cause = "with a controller, what a node writes in this folder would never come home"
             remedy = (
                 f"write copy = {quoted(workdir)} in its place, and name the results, as in "
                 f'outputs = ["model.pt"]; or begin with ~/ for a folder on {host}'
             )
-            document.forget(place)  # This replaces the vaguer "unknown key" fault.
-            document.conflict(place, cause, remedy)
+            document.forget(key_path)  # This replaces the vaguer "unknown key" fault.
+            document.conflict(key_path, cause, remedy)
         if is_rooted(group.of_lifecycle("outputs_to")):
             cause = "outputs_to is a folder of the controller, so the outputs stay there"
             document.notice(path, f"{cause}; to bring them home, write a relative path")
@@ -51,15 +51,15 @@ def judge_on_laptop(document: Document, *, starts: bool) -> None:
     """
     if starts:
         document.conflict(("controller",), ONLY_BY_UP, "use `up`, or remove this key")
-    for place, _ in paths_of_controller(document.tree):
-        document.forget(place)
+    for key_path, _ in paths_of_controller(document.tree):
+        document.forget(key_path)
 
 
 def paths_of_controller(tree: object) -> Iterator[tuple[Path, str]]:
     """Yield the key path and value of each setting that is a file path on the controller."""
-    for place, text in texts_in(tree):
-        if is_rooted(text) and _PATH_KEYS.intersection(place[2:]) and "env" not in place[2:]:
-            yield place, text
+    for key_path, text in texts_in(tree):
+        if is_rooted(text) and _PATH_KEYS.intersection(key_path[2:]) and "env" not in key_path[2:]:
+            yield key_path, text
 
 
 def texts_in(tree: object, above: Path = ()) -> Iterator[tuple[Path, str]]:

@@ -44,18 +44,18 @@ def judge_hidden_failures(document: Document, path: Path, group: GroupTable) -> 
     lines = {(*path, "setup"): group.of_lifecycle("setup")}
     if group.of_lifecycle("restart") != "always":
         args = shlex.join(group.short.get("args", group.boot.args))
-        for place, line in (
+        for key_path, line in (
             ((*path, "command"), group.short.get("command", "")),
             ((*path, "boot", "start_swactor_command"), group.boot.start_swactor_command),
         ):
-            lines[place] = line and f"{line} {args}".strip()
+            lines[key_path] = line and f"{line} {args}".strip()
     shell = group.short.get("shell") or group.boot.shell or "sh"
-    for place, line in lines.items():
+    for key_path, line in lines.items():
         is_judged = len(line) <= _LINE_MAX and any(sign in line.strip() for sign in "|;\n")
         if not is_judged or document.was_tried("shell", path):
             continue
         if text := _advice(line, shell, has_shell_key=not document.is_from_options):
-            document.caution(place, text, LoggedNotice)
+            document.caution(key_path, text, LoggedNotice)
 
 
 def _advice(line: str, shell: str, *, has_shell_key: bool) -> str | None:
@@ -68,7 +68,9 @@ def _advice(line: str, shell: str, *, has_shell_key: bool) -> str | None:
     statements, settings = _statements(code), f"set {options}\n{code}"
     stops = re.search(r"\bset\s(?:[^\n;&|]*\s)?(?:-[a-zA-Z]*e|errexit)|\$\?", f"{settings}\n{line}")
     goes_on = not stops and _goes_on_after_failure(statements)
-    if not re.search(r"(?i)pipefail|pipestatus", options + line) and any(map(_pipes, statements)):
+    if not re.search(r"(?i)pipefail|pipestatus", options + line) and any(
+        map(_has_unchecked_pipeline, statements)
+    ):
         cause = "a pipeline has only the exit code of its last program, so a failure before `|`"
         flags = "-eo pipefail" if goes_on else "-o pipefail"
         if name in _WITH_PIPEFAIL:
@@ -103,22 +105,24 @@ def _code_of(line: str) -> str:
     Any remaining `|`, `;` or newline is then an operator of the line itself.
     """
 
-    def replaced(found: re.Match[str]) -> str:
-        if found["end"]:  # One here-document a line, which bounds the recursion.
-            return "_" + _code_of(found["rest"].replace("<<", "<"))
-        return " " if found["nothing"] else "_"
+    def replaced(match: re.Match[str]) -> str:
+        if match["end"]:  # One here-document a line, which bounds the recursion.
+            return "_" + _code_of(match["rest"].replace("<<", "<"))
+        return " " if match["nothing"] else "_"
 
     code, count = re.sub(_NO_CODE, replaced, line), 1
     while count:
-        code, count = re.subn(_EXPANSION, lambda found: "=_" if found[0][0] == "=" else "_", code)
+        code, count = re.subn(_EXPANSION, lambda match: "=_" if match[0][0] == "=" else "_", code)
     return code
 
 
 def _statements(code: str) -> list[str]:
     """Split shell code into statements, leaving out those that run in the background."""
     joined = re.sub(r"(&&|\|)\s+", r"\1 ", code.replace("|&", "|"))
-    found = (re.split(r"(?<!&)&(?!&)", one)[-1].strip() for one in re.split(r"[;\n]", joined))
-    return [one for one in found if one]
+    statements = (
+        re.split(r"(?<!&)&(?!&)", part)[-1].strip() for part in re.split(r"[;\n]", joined)
+    )
+    return [statement for statement in statements if statement]
 
 
 def _goes_on_after_failure(statements: list[str]) -> bool:
@@ -141,11 +145,11 @@ def _commands(statement: str) -> list[str]:
     return [] if is_empty else re.split(r"&&|\|\|", rest)
 
 
-def _pipes(statement: str) -> bool:
+def _has_unchecked_pipeline(statement: str) -> bool:
     """Return whether the statement has a pipeline that could hide a failure."""
     if re.search(r"\|\|\s*(?:true|:)[\s)}]*$", statement):
         return False
-    pipelines = (one.split("|") for one in _commands(statement))
+    pipelines = (pipeline.split("|") for pipeline in _commands(statement))
     return any(
         any(map(_may_fail, stages[:-1])) and not any(re.match(_STOPS_EARLY, s) for s in stages[1:])
         for stages in pipelines

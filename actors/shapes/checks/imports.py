@@ -64,8 +64,8 @@ def _advice(folder: str, sources: Mapping[str, list[str]], *, is_from_options: b
 def _variable(group: GroupTable, name: str) -> str:
     """Return the value that the group's `env` gives the variable, or an empty string."""
     text: str = (group.short.get("env") or group.boot.env).get(name, "")
-    if found := re.fullmatch(r"(?:plain-)?env:(\w+)", text):
-        return os.environ.get(found[1], "")
+    if match := re.fullmatch(r"(?:plain-)?env:(\w+)", text):
+        return os.environ.get(match[1], "")
     return "" if "\0" in text else text.removeprefix(LITERAL)
 
 
@@ -89,7 +89,7 @@ def _editable_in(prefix: str) -> Iterator[str]:
     for base in [prefix] if is_virtual else [prefix, os.path.expanduser("~/.local")]:
         with suppress(OSError):
             for site in map(str, Path(base).glob("lib/python3*/*-packages")):
-                yield from (one for one in _roots_in(site) if not one.startswith(site))
+                yield from (root for root in _roots_in(site) if not root.startswith(site))
 
 
 def _roots_in(site: str) -> Iterator[str]:

@@ -37,37 +37,41 @@ def judge_inputs(document: Document, checked: Checked, *, takes_over: Callable[[
     """
     sent: dict[str, Path] = {}
     for path, group in checked.groups.items():
-        problems = [*_of_env_files(document, checked, path)]
-        for place, name, source in _usable(document, checked, path):
-            found = [*_of_source(document, place, source)]
-            if found and group.after:
+        problems = [*_env_file_problems(document, checked, path)]
+        for key_path, name, source in _usable(document, checked, path):
+            source_problems = [*_source_problems(document, key_path, source)]
+            if source_problems and group.after:
                 cause = f"{quoted(source)} cannot be read now"
-                document.notice(place, f"{cause}; it must be there when the jobs of after are done")
-                found.clear()
+                document.notice(
+                    key_path, f"{cause}; it must be there when the jobs of after are done"
+                )
+                source_problems.clear()
             full = os.path.normpath(full_path(document.file, source))
             _judge_outputs(document, checked, path, name, is_file=os.path.isfile(full))
-            problems += found or _of_place(document, checked, place, path, name, full)
+            problems += source_problems or _name_clashes(
+                document, checked, key_path, path, name, full
+            )
             if checked.providers[group.provider].kind != "process":
-                sent.setdefault(full, place)
-        for place, expected, found_text, hint in problems:
+                sent.setdefault(full, key_path)
+        for key_path, expected, found_text, hint in problems:
             if takes_over():
-                document.notice(place, f"expected {expected}, found {found_text}; {hint}")
+                document.notice(key_path, f"expected {expected}, found {found_text}; {hint}")
             else:
-                document.fault(place, expected, found_text, hint=hint)
+                document.fault(key_path, expected, found_text, hint=hint)
     if sent:
         _judge_links(document, sent)
 
 
-def _of_env_files(document: Document, checked: Checked, path: Path) -> Iterator[_Problem]:
+def _env_file_problems(document: Document, checked: Checked, path: Path) -> Iterator[_Problem]:
     group, known = checked.groups[path], dict[str, str]()
     files = group.short.get("env_file") or group.boot.env_file
-    for place, file in entries(document, place_of(document, path, "env_file"), files):
+    for key_path, file in entries(document, place_of(document, path, "env_file"), files):
         try:
             full = os.path.normpath(full_path(document.file, file))
             known |= read_env_file(full, known, shown=full)
         except ReferenceUnresolved as unresolved:
-            if not document.has_fault(place):
-                yield place, "a usable .env file", quoted(file), printable(unresolved.reason)
+            if not document.has_fault(key_path):
+                yield key_path, "a usable .env file", quoted(file), printable(unresolved.reason)
             return  # Later files may depend on this file's variables.
 
 
@@ -79,27 +83,29 @@ def _usable(document: Document, checked: Checked, path: Path) -> Iterator[tuple[
     """Yield the key path, name and source of each valid input, and report the invalid ones."""
     group, names = checked.groups[path], list[str]()
     for written, source in group.of_lifecycle("inputs").items():
-        place, name = (*place_of(document, path, "inputs"), written), tidy_name(written)
+        key_path, name = (*place_of(document, path, "inputs"), written), tidy_name(written)
         if why := why_no_input(HOME.sub("~/", name), names):
             hint = f'{why}; write the name on the node first, as in data = "~/sets/cifar"'
             hint = why if document.is_from_options else hint
-            document.fault(place, "a name in the node's working folder", quoted(written), hint=hint)
+            document.fault(
+                key_path, "a name in the node's working folder", quoted(written), hint=hint
+            )
         elif group.after and name.partition("/")[0] == "outputs":
             cause = "the folder outputs gets the results of the jobs in after"
-            document.conflict(place, cause, "choose another name")
-        elif not document.has_fault(place):
+            document.conflict(key_path, cause, "choose another name")
+        elif not document.has_fault(key_path):
             names.append(name)
-            yield place, name, source
+            yield key_path, name, source
 
 
-def _of_source(document: Document, place: Path, source: str) -> Iterator[_Problem]:
+def _source_problems(document: Document, key_path: Path, source: str) -> Iterator[_Problem]:
     full, wanted = full_path(document.file, source), f"a file or folder on {THIS_MACHINE}"
     if "://" in source:
-        yield place, wanted, "a URL", "download it in setup"
+        yield key_path, wanted, "a URL", "download it in setup"
     elif not source or not (os.path.isdir(full) or os.path.isfile(full)):
-        yield place, f"{wanted} that exists", quoted(source), _begins_at(document)
+        yield key_path, f"{wanted} that exists", quoted(source), _begins_at(document)
     elif not os.access(full, os.R_OK | os.X_OK * os.path.isdir(full)):
-        yield place, f"{wanted} that can be read", quoted(source), "check its permissions"
+        yield key_path, f"{wanted} that can be read", quoted(source), "check its permissions"
 
 
 def _judge_outputs(
@@ -108,15 +114,15 @@ def _judge_outputs(
     """Refuse output patterns that match an input, whose data every node would send back."""
     from cluster_reconciler.executors.node.files import covers, may_match_in
 
-    for place, glob in output_entries(document, path, checked.groups[path]):
-        if not document.has_fault(place) and (covers if is_file else may_match_in)(glob, name):
+    for key_path, glob in output_entries(document, path, checked.groups[path]):
+        if not document.has_fault(key_path) and (covers if is_file else may_match_in)(glob, name):
             cause = f"{quoted(glob)} would also fetch from the input {quoted(name)}"
             remedy = 'write the results to a folder of their own, and name that, such as "runs"'
-            document.conflict(place, cause, remedy)
+            document.conflict(key_path, cause, remedy)
 
 
-def _of_place(
-    document: Document, checked: Checked, place: Path, path: Path, name: str, source: str
+def _name_clashes(
+    document: Document, checked: Checked, key_path: Path, path: Path, name: str, source: str
 ) -> Iterator[_Problem]:
     """Yield a problem if a file in `workdir` or `copy` already has the input's name."""
     from cluster_reconciler.executors import named_inputs
@@ -127,11 +133,11 @@ def _of_place(
     if workdir and (
         taken := named_inputs.in_the_way(full_path(document.file, workdir), name, source)
     ):
-        yield place, wanted, printable(taken), "remove that, or choose another name"
+        yield key_path, wanted, printable(taken), "remove that, or choose another name"
     with suppress(OSError, ProviderError):  # The copy itself reports what cannot be read.
         if copy and (files := _hidden(full_path(document.file, copy), name, source)):
             found = f"{some([*map(quoted, files)], 3)} in the folder of copy"
-            yield place, wanted, found, "choose another name, or move that away"
+            yield key_path, wanted, found, "choose another name, or move that away"
 
 
 def _judge_links(document: Document, sources: dict[str, Path]) -> None:
@@ -141,19 +147,19 @@ def _judge_links(document: Document, sources: dict[str, Path]) -> None:
     links, stop = {source: list[str]() for source in sources}, threading.Event()
 
     def search() -> None:
-        for source, found in links.items():
+        for source, outside in links.items():
             with suppress(OSError):  # The upload itself reports what cannot be read.
-                found.extend(links_outside(source, stop))
+                outside.extend(links_outside(source, stop))
 
     searching = threading.Thread(target=search, name="search of inputs", daemon=True)
     searching.start()
     searching.join(SEARCH_S)
     stop.set()
-    for source, place in sources.items():
-        if found := links[source].copy():
+    for source, key_path in sources.items():
+        if outside := links[source].copy():
             cause = "links that lead out of this folder are copied without their targets"
-            named = some([*map(quoted, found)], 3)
-            document.notice(place, f"{cause}: {named}; name a folder that has the targets too")
+            named = some([*map(quoted, outside)], 3)
+            document.notice(key_path, f"{cause}: {named}; name a folder that has the targets too")
 
 
 def _hidden(copy: str, name: str, source: str) -> list[str]:
@@ -163,8 +169,10 @@ def _hidden(copy: str, name: str, source: str) -> list[str]:
     holders = named_inputs.above(name)
     is_source = os.path.realpath(os.path.join(copy, name)) == os.path.realpath(source)
     is_taken = os.path.lexists(os.path.join(copy, name)) and not is_source
-    places = (os.path.join(copy, folder) for folder in holders)
-    if not (is_taken or any(os.path.islink(one) or os.path.isfile(one) for one in places)):
+    parents = (os.path.join(copy, folder) for folder in holders)
+    if not (
+        is_taken or any(os.path.islink(parent) or os.path.isfile(parent) for parent in parents)
+    ):
         return []
     return [
         path

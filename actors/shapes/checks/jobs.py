@@ -60,14 +60,14 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
 
     `is_whole` is true if the document has all groups of the shape.
     """
-    if not any(map(_has_such_keys, checked.groups.values())):
+    if not any(map(_has_job_keys, checked.groups.values())):
         return
     is_clear, had_faults = not document.has_fault_in(_DECISIVE), bool(document.faults)
     for path, group in checked.groups.items():
         _judge_group(document, checked, path)
         if group.of_lifecycle("reuse"):
             _judge_reuse(document, path, group, checked.providers[group.provider].kind)
-        for key, cause, remedy in _idle_keys(document, path, group) if is_clear else ():
+        for key, cause, remedy in _ineffective_keys(document, path, group) if is_clear else ():
             document.conflict(place_of(document, path, key), cause, remedy)
         _judge_step_in_workdir(document, checked, path)
     _judge_shared_outputs(document, checked)
@@ -75,13 +75,15 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
     groups = [_as_it_runs(document.file, group) for group in checked.groups.values()]
     for conflict in conflicts_in(groups) if is_clear else ():
         path = paths[conflict.group]
-        group, place = checked.groups[path], place_of(document, path, conflict.key)
+        group, key_path = checked.groups[path], place_of(document, path, conflict.key)
         if conflict.key == "after":
             is_own = is_whole or group.group_id in group.after
             # A circle of addresses has its fault already, as has an entry that is no text.
             if not is_own or (had_faults and (not group.after or "" in group.after)):
                 continue
-        document.conflict(place, conflict.cause, conflict.remedy, _meant(conflict, group, checked))
+        document.conflict(
+            key_path, conflict.cause, conflict.remedy, _meant(conflict, group, checked)
+        )
 
 
 def judge_output_folders(
@@ -95,8 +97,8 @@ def judge_output_folders(
     """
     for path, group in checked.groups.items():
         _judge_moved_workdir(document, checked, path, is_stored)
-        place = place_of(document, path, "outputs_to")
-        if not group.all_outputs or document.has_fault(place):
+        key_path = place_of(document, path, "outputs_to")
+        if not group.all_outputs or document.has_fault(key_path):
             continue
         given = group.of_lifecycle("outputs_to") or OUTPUTS_TO
         folder = existing = os.path.normpath(full_path(document.file, given))
@@ -105,22 +107,22 @@ def judge_output_folders(
         if os.path.isdir(existing):
             if os.access(existing, os.W_OK | os.X_OK):
                 continue
-            what, remedy = "the read-only folder", "make that folder writable"
+            obstacle, remedy = "the read-only folder", "make that folder writable"
         elif os.path.exists(existing):
-            what, remedy = "the file", "move that file away"
+            obstacle, remedy = "the file", "move that file away"
         else:
-            what, remedy = "the broken link", "create the target of that link"
+            obstacle, remedy = "the broken link", "create the target of that link"
         relative = os.path.join(given, os.path.relpath(existing, folder))
         shown = existing if os.path.isabs(given) else relative
-        found = f"{what} {quoted(os.path.normpath(shown))}"
+        found = f"{obstacle} {quoted(os.path.normpath(shown))}"
         if existing != folder:
             found += " in its path"
         where = "with --outputs-to" if document.is_from_options else "in outputs_to"
         hint = f"{remedy}, or name another folder {where}"
         if ((refuses and group.count) or os.path.isfile(folder)) and not is_stored():
-            document.fault(place, "a folder for the outputs", found, hint=hint)
+            document.fault(key_path, "a folder for the outputs", found, hint=hint)
         else:
-            document.notice(place, f"the outputs cannot be fetched because of {found}; {hint}")
+            document.notice(key_path, f"the outputs cannot be fetched because of {found}; {hint}")
 
 
 def _judge_moved_workdir(
@@ -132,7 +134,7 @@ def _judge_moved_workdir(
     Old copies of checkpoints are deleted, so a `workdir` in such a copy is refused.  A later step
     may run in the folders of the jobs that it waits for, because it starts after their fetch.
     """
-    group, (place, workdir) = checked.groups[path], folder_of("workdir", checked, path)
+    group, (key_path, workdir) = checked.groups[path], folder_of("workdir", checked, path)
     if not (workdir and os.path.isdir(full := full_path(document.file, workdir))):
         return
     real = os.path.realpath(full)
@@ -156,16 +158,16 @@ def _judge_moved_workdir(
                 f"a fetch of the outputs of {moved['node']} may move {quoted(workdir)} "
                 f"with your files into {quoted(earlier)}"
             )
-            document.notice(place, f"{cause}; {remedy}")
+            document.notice(key_path, f"{cause}; {remedy}")
         elif deleted and int(deleted["index"]) < job.count:
             cause = (
                 f"{quoted(workdir)} is in a copy of the checkpoints of {deleted['node']}, "
                 "which the run may delete"
             )
             if is_stored():
-                document.notice(place, f"{cause}; {remedy}")
+                document.notice(key_path, f"{cause}; {remedy}")
             else:
-                document.conflict(place, cause, remedy)
+                document.conflict(key_path, cause, remedy)
 
 
 def folder_of(key: str, checked: Checked, path: Path) -> tuple[Path, str]:
@@ -190,8 +192,8 @@ def _judge_shared_outputs(document: Document, checked: Checked) -> None:
         folder = folder_of("workdir", checked, path)[1]
         outputs = group.all_outputs if folder and group.count else ()
         for output in outputs:
-            place = os.path.normpath(full_path(document.file, folder))
-            key = group.provider, place, os.path.normpath(output)
+            full_folder = os.path.normpath(full_path(document.file, folder))
+            key = group.provider, full_folder, os.path.normpath(output)
             name, other = group.group_id, writers.setdefault(key, group.group_id)
             if other not in _reached(name, waits) and name not in _reached(other, waits):
                 cause = f"the group {other} runs in the same folder and has {quoted(output)} too"
@@ -207,10 +209,12 @@ def _judge_step_in_workdir(document: Document, checked: Checked, path: Path) -> 
     provider = checked.providers[group.provider]
     if not (workdir and group.after) or provider.kind not in {"ssh", "slurm"}:
         return
-    own = os.path.normpath(full_path(document.file, f"{workdir}/{OUTPUTS_TO}"))
+    outputs_in_workdir = os.path.normpath(full_path(document.file, f"{workdir}/{OUTPUTS_TO}"))
     for at, job in checked.groups.items():
         target = full_path(document.file, job.of_lifecycle("outputs_to") or OUTPUTS_TO)
-        is_fetched_there = os.path.normpath(target) == own and not provider.settings.get("login")
+        is_fetched_there = os.path.normpath(
+            target
+        ) == outputs_in_workdir and not provider.settings.get("login")
         is_beside = (job.provider, folder_of("workdir", checked, at)[1]) == (
             group.provider,
             workdir,
@@ -222,14 +226,14 @@ def _judge_step_in_workdir(document: Document, checked: Checked, path: Path) -> 
 
 def _reached(name: str, waits: Mapping[NodeGroupId, Sequence[NodeGroupId]]) -> set[NodeGroupId]:
     """Return the named group and all groups that it waits for, directly or indirectly."""
-    found, last = set[NodeGroupId](), {NodeGroupId(name)}
-    while last:
-        found |= last
-        last = {job for one in last for job in waits.get(one, ())} - found
-    return found
+    reached, frontier = set[NodeGroupId](), {NodeGroupId(name)}
+    while frontier:
+        reached |= frontier
+        frontier = {job for group in frontier for job in waits.get(group, ())} - reached
+    return reached
 
 
-def _has_such_keys(group: GroupTable) -> bool:
+def _has_job_keys(group: GroupTable) -> bool:
     is_short = not LIFECYCLE_KEYS.keys().isdisjoint(group.short)
     stays = group.kind_restarts_on == "same-machine"
     has_own = group.after or group.parallel or group.gather_timeout or group.matrix
@@ -257,7 +261,7 @@ def _meant(conflict: Conflict, group: GroupTable, checked: Checked) -> str | Non
     """Return the group name that a misspelt entry of `after` probably means, or None."""
     if conflict.key != "after":
         return None
-    names = {each.group_id for each in checked.groups.values()}
+    names = {other.group_id for other in checked.groups.values()}
     unknown = (n for n in group.after if n not in names and f" {n}," in conflict.cause)
     return next((nearest(name, names - {group.group_id}) for name in unknown), None)
 
@@ -273,10 +277,10 @@ def output_entries(document: Document, path: Path, group: GroupTable) -> Iterato
 def _judge_group(document: Document, checked: Checked, path: Path) -> None:
     group, of_outputs = checked.groups[path], place_of(document, path, "outputs")
     outputs, is_gang = group.all_outputs, group.of_lifecycle("together")
-    for place, text in output_entries(document, path, group):
+    for key_path, text in output_entries(document, path, group):
         if why := why_no_output(HOME.sub("~/", text)):
             hint = f'{why}; give a relative path such as "model.pt" or "runs/*.json"'
-            document.fault(place, "a path in the node's working folder", quoted(text), hint=hint)
+            document.fault(key_path, "a path in the node's working folder", quoted(text), hint=hint)
     summary, of_summary = group.of_lifecycle("summary"), place_of(document, path, "summary")
     if summary and _NO_FILE.search(summary) and not document.has_fault(of_summary):
         hint = 'name one file without wildcards, such as "metrics.json"'
@@ -318,15 +322,17 @@ def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -
         document.notice(place_of(document, path, "reuse"), f"{cause}; {remedy}")
 
 
-def _idle_keys(document: Document, path: Path, group: GroupTable) -> Iterator[tuple[str, str, str]]:
+def _ineffective_keys(
+    document: Document, path: Path, group: GroupTable
+) -> Iterator[tuple[str, str, str]]:
     """Yield the name, cause and remedy for each key that is set but can have no effect.
 
     This check needs the document, because a spec does not show which keys were written.
     """
 
     def is_written(key: str) -> bool:
-        place = place_of(document, path, key)
-        return place in document.places and not document.has_fault(place)
+        key_path = place_of(document, path, key)
+        return key_path in document.places and not document.has_fault(key_path)
 
     restart = group.of_lifecycle("restart")
     if restart != "on-failure" and is_written("retries"):
@@ -365,8 +371,8 @@ def judge_missing_outputs(document: Document, checked: Checked) -> None:
             document.notice(path, f"{cause}; {remedy}")
         is_declared = is_declared or group.of_lifecycle("checkpoints")
         if is_job and not is_declared and folder_of("copy", checked, path)[1]:
-            what = "only its summary" if group.all_outputs else "no file that it makes"
-            cause = f"the job works in a copy on its machine, and {what} is fetched"
+            fetched = "only its summary" if group.all_outputs else "no file that it makes"
+            cause = f"the job works in a copy on its machine, and {fetched} is fetched"
             document.notice(path, f"{cause}; name its results {how}")
 
 
@@ -376,7 +382,7 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
     These are link targets outside the folder, files that match `outputs`, and files that git would
     treat differently.
     """
-    places: dict[str, Path] = {}
+    copy_keys: dict[str, Path] = {}
     outputs: dict[str, dict[_Globs, Path]] = {}
     fetched_to: set[str] = set()
     inputs: dict[str, set[str]] = {}
@@ -384,30 +390,32 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
         lifecycle = lifecycle_of(document.file, group) or Lifecycle()
         if lifecycle.outputs and "\0" not in lifecycle.outputs_to:
             fetched_to.add(lifecycle.outputs_to)
-        place, given = folder_of("copy", checked, path)
-        if given and not document.has_fault(place):
-            places.setdefault(folder := os.path.normpath(full_path(document.file, given)), place)
+        key_path, given = folder_of("copy", checked, path)
+        if given and not document.has_fault(key_path):
+            copy_keys.setdefault(
+                folder := os.path.normpath(full_path(document.file, given)), key_path
+            )
             inputs[folder] = inputs.get(folder, {*lifecycle.inputs}) & {*lifecycle.inputs}
             keys = filter(group.of_lifecycle, ("outputs", "checkpoints", "summary"))
             written = [place_of(document, path, key) for key in keys]
             if lifecycle.outputs and not any(map(document.has_fault, written)):
                 outputs.setdefault(folder, {}).setdefault(tuple(lifecycle.outputs), written[0])
-    for folder, place in places.items():
-        own = outputs.get(folder, {})
+    for folder, key_path in copy_keys.items():
+        output_keys = outputs.get(folder, {})
         limit = None if starts else SEARCH_S
-        links, left_out, of_git = _search(folder, [*own], [*fetched_to], limit)
+        links, left_out, of_git = _search(folder, [*output_keys], [*fetched_to], limit)
         for text in of_git:
-            document.caution(place, text, LoggedNotice)
+            document.caution(key_path, text, LoggedNotice)
         if links := [link for link in links if link not in inputs[folder]]:
             cause = "links that lead out of this folder are copied without their targets"
             remedy = "put the targets into the folder, unless the nodes have them at the same paths"
             named = some([*map(quoted, links)], _NAMED_MAX)
-            document.notice(place, f"{cause}: {named}; {remedy}")
+            document.notice(key_path, f"{cause}: {named}; {remedy}")
         for globs, files in left_out.items():
             cause = "files that match the outputs are left out of the copy"
             remedy = "if the command needs them, move them, or name the outputs more narrowly"
             named = some([*map(quoted, files)], _NAMED_MAX)
-            document.notice(own[globs], f"{cause}: {named}; {remedy}")
+            document.notice(output_keys[globs], f"{cause}: {named}; {remedy}")
 
 
 def _search(
@@ -430,8 +438,8 @@ def _search(
             links.extend(copied_files.links_outside(folder))
             files = copied_files.files_in(folder, fetched_to) if outputs else []
             for globs in outputs:
-                if found := copied_files.matching(files, globs):
-                    left_out[globs] = found
+                if matches := copied_files.matching(files, globs):
+                    left_out[globs] = matches
             of_git.extend(_notices_of(copied_files.differences_from_git(folder, fetched_to)))
 
     searching = threading.Thread(target=search, name="search of copy", daemon=True)
@@ -440,15 +448,15 @@ def _search(
     return sorted(links), left_out.copy(), of_git.copy()
 
 
-def _notices_of(found: "Differences") -> Iterator[str]:
-    if found.ignored:
-        named = some([*map(quoted, found.ignored)], _NAMED_MAX)
+def _notices_of(differences: "Differences") -> Iterator[str]:
+    if differences.ignored:
+        named = some([*map(quoted, differences.ignored)], _NAMED_MAX)
         remedy = "to leave them out, list them in this folder's .gitignore"
         yield f"files that git ignores are copied: {named}; {remedy}"
-    if found.missing:
-        named = some([*map(quoted, found.missing)], _NAMED_MAX)
+    if differences.missing:
+        named = some([*map(quoted, differences.missing)], _NAMED_MAX)
         remedy = "if the command needs them, `git add` them"
         yield f"files that git does not ignore are left out of the copy: {named}; {remedy}"
-    for said in found.refusals[:1]:
+    for refusal in differences.refusals[:1]:
         cause = "files that match a .gitignore are left out of the copy even if they are committed"
-        yield f"{cause}, because git cannot list them: {said}; check `git status` there"
+        yield f"{cause}, because git cannot list them: {refusal}; check `git status` there"

@@ -38,7 +38,9 @@ def with_chosen_kinds(
         return document, checked
 
     document, checked = judged(set())
-    kinds = {name: one.kind for name, one in checked.providers.items() if one.kind in ONCE_FREE}
+    kinds = {
+        name: entry.kind for name, entry in checked.providers.items() if entry.kind in ONCE_FREE
+    }
     if not kinds:
         return document, checked
     from cluster_reconciler.executors.kinds.plug_in import installed  # noqa: PLC0415  # slow
@@ -54,7 +56,7 @@ def with_chosen_kinds(
         advice = f'write kind = "{offered[kind]}" in [providers.{name}]'
         other, other_checked = judged(plug_ins | {name})
         if len(other.faults) < len(document.faults):
-            refused = next(each for each in document.faults if each not in other.faults)
+            refused = next(fault for fault in document.faults if fault not in other.faults)
             notices[name] = (
                 f"the installed plug-in {kind} is used, because the built-in kind refuses "
                 f"{refused.path}; correct that, or {advice}"
@@ -63,11 +65,11 @@ def with_chosen_kinds(
         else:
             notices[name] = f"the built-in kind {kind} is used; for the installed plug-in, {advice}"
     for name, text in notices.items():
-        document.notice(_place(checked, name), text)
+        document.notice(_provider_path(checked, name), text)
     return document, checked
 
 
-def _place(checked: Checked, provider: str) -> Path:
+def _provider_path(checked: Checked, provider: str) -> Path:
     if provider in checked.file.providers:
         return "providers", provider
     return next((*path, "provider") for path, g in checked.groups.items() if g.provider == provider)

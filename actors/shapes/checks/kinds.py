@@ -31,24 +31,24 @@ def judge_providers(document: Document, checked: Checked) -> None:
     for name, entry in (checked.file.providers | checked.providers).items():  # In the file's order.
         groups, kind = users[name], kinds.kind_of(entry.kind)
         has_table = name in checked.file.providers
-        place: Path = ("providers", name) if has_table else (*next(iter(groups)), "provider")
+        key_path: Path = ("providers", name) if has_table else (*next(iter(groups)), "provider")
         for key in kind.provider_keys().values():
-            value, path = entry.settings.get(key.name), (*place, key.name)
+            value, path = entry.settings.get(key.name), (*key_path, key.name)
             if value not in (None, ()):
                 _judge_value(document, path, key, value)
-            elif key.required and not document.was_tried(key.name, place):
+            elif key.required and not document.was_tried(key.name, key_path):
                 expected, example = key.required
                 hint = f"write {key.name} = {example} below [providers.{name}]"
-                document.fault(place, expected, "none", hint=hint)
+                document.fault(key_path, expected, "none", hint=hint)
             if value and key.unique:
                 same = first.setdefault((key.name, os.path.normpath(value)), path)  # `./x` is `x`.
                 if same != path:
                     found = f"{quoted(value)}, as on line {document.line_of(same)}"
                     document.fault(path, f"a {key.name} of its own", found)
-        usage = Usage(entry.kind, place, entry.settings, groups, stages, checked.groups)
+        usage = Usage(entry.kind, key_path, entry.settings, groups, stages, checked.groups)
         kind.check(document, usage)
         for extra, library in kind.extras.items():
-            _judge_extra(document, place, extra, library)
+            _judge_extra(document, key_path, extra, library)
 
 
 def _judge_known(document: Document, checked: Checked) -> None:
@@ -79,11 +79,11 @@ def _judge_known(document: Document, checked: Checked) -> None:
         document.fault(path, wanted, quoted(name), than=than, nearest=near, hint=hint)
 
 
-def _judge_value(document: Document, place: Path, key: Key, value: object) -> None:
+def _judge_value(document: Document, key_path: Path, key: Key, value: object) -> None:
     if isinstance(value, str) and "\0" in value:
-        document.fault(place, "a text without NUL", "the character U+0000")
+        document.fault(key_path, "a text without NUL", "the character U+0000")
     elif key.check:
-        key.check(document, place, value)
+        key.check(document, key_path, value)
 
 
 def judge_kind_keys(
@@ -105,17 +105,17 @@ def judge_kind_keys(
     if group.replace_after is not None and provider.kind != "ssh":
         document.caution((*path, "replace_after"), "only groups on SSH hosts read this; remove it")
     for name, key in kind.group_keys.items():
-        long, place = long_form(group, key), (*path, *key.destination)
+        long, key_path = long_form(group, key), (*path, *key.destination)
         if name in group.short and long:
             document.fault((*path, name), f"it here or as {key.to}", "both")
         elif name in group.short:
             _judge_value(document, (*path, name), key, group.short[name])
-        elif long and name in kind.provider_keys() and not document.has_fault(place):
+        elif long and name in kind.provider_keys() and not document.has_fault(key_path):
             if key.to == MOUNTS:
-                long = tuple(f"{each.host_path}:{each.container_path}" for each in long)
+                long = tuple(f"{mount.host_path}:{mount.container_path}" for mount in long)
             elif key.to.startswith(OPTIONS) and get_origin(key.types[0]) is tuple:
                 long = tuple(long.split())
-            _judge_value(document, place, key, long)
+            _judge_value(document, key_path, key, long)
     kind.check_group(document, path, group, provider.settings)
     _judge_unread(document, path, group, kind)
 
@@ -131,21 +131,25 @@ def _judge_unread(document: Document, path: Path, group: GroupTable, kind: Kind)
     if kind.opt_in:
         read.append(OPTIONS + ENABLE)
     for name in group.ignored:
-        said = f"this kind of provider ignores this; to use it, write {name} in the group itself"
-        document.caution((*path, "shape", "options", name), said)
+        warning = f"this kind of provider ignores this; to use it, write {name} in the group itself"
+        document.caution((*path, "shape", "options", name), warning)
     for part in given:
         if part not in read and (text := kind.unread_parts.get(part, kind.unread)):
-            options = [each.removeprefix(OPTIONS) for each in read if each.startswith(OPTIONS)]
-            place = part.split(".", 2)
-            meant = nearest(place[-1], options)
-            document.caution((*path, *place), f'did you mean "{meant}"?' if meant else text)
+            options = [
+                destination.removeprefix(OPTIONS)
+                for destination in read
+                if destination.startswith(OPTIONS)
+            ]
+            key_path = part.split(".", 2)
+            meant = nearest(key_path[-1], options)
+            document.caution((*path, *key_path), f'did you mean "{meant}"?' if meant else text)
 
 
-def _judge_extra(document: Document, place: Path, extra: str, library: str) -> None:
+def _judge_extra(document: Document, key_path: Path, extra: str, library: str) -> None:
     from cluster_reconciler.executors.provider import ProviderError
     from cluster_reconciler.executors.providers.extras import require
 
     try:
         require(extra, library)
     except ProviderError as error:
-        document.caution(place, str(error))
+        document.caution(key_path, str(error))

@@ -44,19 +44,21 @@ def judge_launcher(document: Document, path: Path, group: GroupTable) -> None:
     words = [*_words(f"{line} {shlex.join(group.short.get('args', group.boot.args))}")]
     # With it, a single process that accelerate starts joins the others by their variables.
     has_local_rank = "LOCAL_RANK" in ascii((words, group.short.get("env"), group.boot.env))
-    found = []
+    advice = []
     for after, (before, word) in enumerate(pairwise(["", *words]), 1):
         if _TORCHRUN.search(word):
-            found.append(_of_torchrun(words[after:]))
+            advice.append(_torchrun_advice(words[after:]))
         elif _ACCELERATE.search(f"{before}\0{word}"):
-            found.append("" if has_local_rank else _of_accelerate(words[after:]))
-        if found[1:]:  # Each may be for another member, or for a step that needs no gang.
+            advice.append("" if has_local_rank else _accelerate_advice(words[after:]))
+        if advice[1:]:  # Each may be for another member, or for a step that needs no gang.
             return
-    if any(found):
+    if any(advice):
         long = (*path, "boot", "start_swactor_command")
-        place = (*path, "command") if "command" in group.short else long
-        hint = ", inside `sh -c '...'`" * (document.is_from_options and "$" in found[0])
-        document.caution(place, f"{found[0]}{hint} (see docs/guides/frameworks.md)", LoggedNotice)
+        key_path = (*path, "command") if "command" in group.short else long
+        hint = ", inside `sh -c '...'`" * (document.is_from_options and "$" in advice[0])
+        document.caution(
+            key_path, f"{advice[0]}{hint} (see docs/guides/frameworks.md)", LoggedNotice
+        )
 
 
 def _words(line: str, *, is_inner: bool = False) -> Iterator[str]:
@@ -74,7 +76,7 @@ def _option(word: str, following: str) -> tuple[str, str]:
     return name[:2] + name[2:].replace("-", "_"), value if has_value else following
 
 
-def _is_one_rank(options: dict[str, str], name: str) -> bool:
+def _has_fixed_rank(options: dict[str, str], name: str) -> bool:
     """Return whether the option gives every member the same fixed rank.
 
     This matters only for the static backend, since the others assign ranks themselves.
@@ -82,32 +84,32 @@ def _is_one_rank(options: dict[str, str], name: str) -> bool:
     return options.get(name, "").isdecimal() and options.get("--rdzv_backend", "static") == "static"
 
 
-def _of_torchrun(words: list[str]) -> str:
+def _torchrun_advice(words: list[str]) -> str:
     """Return advice if torchrun's options override the gang's variables, or an empty string."""
     options, rest = dict[str, str](), iter(words)
-    for word in takewhile(lambda one: one.startswith("-"), rest):
+    for word in takewhile(lambda argument: argument.startswith("-"), rest):
         is_whole = "=" in word or _option(word, "")[0] in _FLAGS
         options.update([_option(word, "" if is_whole else next(rest, ""))])
     wrong = ["--standalone"] * ("--standalone" in options)
     wrong += ["--nnodes"] * (options.get("--nnodes") in {"1", "1:1"})
-    wrong += ["--node-rank"] * _is_one_rank(options, "--node_rank")
+    wrong += ["--node-rank"] * _has_fixed_rank(options, "--node_rank")
     if not wrong:
         return ""
     cause = "torchrun does not join the members of the gang, which then train alone or wait in vain"
     return f"{cause}; remove {' and '.join(wrong)}, since the gang's variables say how to join"
 
 
-def _of_accelerate(words: list[str]) -> str:
+def _accelerate_advice(words: list[str]) -> str:
     """Return advice if accelerate lacks options to connect the gang, or an empty string."""
-    own = [*takewhile(lambda word: not word.endswith(".py"), words), ""]
-    options = dict(_option(*pair) for pair in pairwise(own))
+    launcher_words = [*takewhile(lambda word: not word.endswith(".py"), words), ""]
+    options = dict(_option(*pair) for pair in pairwise(launcher_words))
     may_have_more = any(
         word.startswith(("$", "`")) and _option(before, "")[0] not in _JOINING
-        for before, word in pairwise(["", *own])
+        for before, word in pairwise(["", *launcher_words])
     )
     if options.get("--num_machines") == "1":
         del options["--num_machines"]
-    if _is_one_rank(options, "--machine_rank"):
+    if _has_fixed_rank(options, "--machine_rank"):
         del options["--machine_rank"]
     lacking = [name for name in _JOINING if name not in options]
     given = [] if {"--multi_gpu", *_STARTS_RANKS} & {*options} else ["--multi_gpu"]

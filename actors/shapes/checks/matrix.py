@@ -31,9 +31,9 @@ def judge_matrix(document: Document, path: Path, group: GroupTable) -> None:
     """Warn about matrix variables in `args`, where they are not expanded."""
     names = {name for row in group.matrix for name in row}
     for number, word in enumerate(group.short.get("args", ()) if names else ()):
-        found = re.fullmatch(r"[^\s$]*\$\{?(\w+)\S*", word)
-        if found and found[1] in names:
-            text = f'${found[1]} stays as it is in args; write "${found[1]}" in command instead'
+        match = re.fullmatch(r"[^\s$]*\$\{?(\w+)\S*", word)
+        if match and match[1] in names:
+            text = f'${match[1]} stays as it is in args; write "${match[1]}" in command instead'
             document.caution((*path, "args", number), text)
 
 

@@ -32,16 +32,16 @@ def judge_notify(document: Document, written: Written) -> None:
         if target.key and first.setdefault(target.key, path) != path:
             remedy = "list all its events in one `on`"
             document.conflict(path, "this target is listed twice", remedy)
-        for place, name in entries(document, (*path, "on"), target.on):
+        for key_path, name in entries(document, (*path, "on"), target.on):
             if name not in EVENTS:
                 expected = f"one of {', '.join(EVENTS)}"
-                document.fault(place, expected, quoted(name), nearest=nearest(name, EVENTS))
+                document.fault(key_path, expected, quoted(name), nearest=nearest(name, EVENTS))
         if (*path, "on") in document.places and not (target.on or document.has_fault(path)):
             document.fault((*path, "on"), "an event", "none", hint="leave it out for all events")
 
 
 def _judge_address(document: Document, path: Path, target: NotifyTarget) -> None:
-    place = (*path, "url") if (*path, "url") in document.places else path
+    key_path = (*path, "url") if (*path, "url") in document.places else path
     if target.url and target.command:
         document.conflict(path, "a target has url or command", "write [[notify]] for each")
     elif not (target.url or target.command.strip()):
@@ -53,13 +53,13 @@ def _judge_address(document: Document, path: Path, target: NotifyTarget) -> None
             url_of(document.file, target)
         except secret_references.ReferenceUnresolved as unresolved:
             text = f"this webhook gets no notifications: {unresolved.reason}"
-            document.caution(place, text, Unresolved)
+            document.caution(key_path, text, Unresolved)
     elif target.url and not is_url(target.url):
-        hint = 'for a command, write { command = "..." }' if place == path else None
-        document.fault(place, _URL, "another text", hint=hint)
+        hint = 'for a command, write { command = "..." }' if key_path == path else None
+        document.fault(key_path, _URL, "another text", hint=hint)
     elif target.url:
         remedy = 'to keep it secret, write "env:NAME" or "file:PATH"'
-        document.notice(place, f"whoever sees this URL may be able to post to it; {remedy}")
+        document.notice(key_path, f"whoever sees this URL may be able to post to it; {remedy}")
 
 
 def url_of(file: str, target: NotifyTarget) -> str:

@@ -162,8 +162,8 @@ def _judge_plain_value(document: Document, path: Path, text: str) -> None:
     if secret_references.begins_like_reference(text):
         cause = "this names no variable or file, so it is passed on as text"
         document.notice(path, f"{cause}; {secret_references.AS_TEXT}")
-    elif "$" in text and (found := re.search(r"\$(?:\{([A-Za-z_]\w*)|([A-Z_][A-Z0-9_]+\b))", text)):
-        name = shortened(found[1] or found[2])
+    elif "$" in text and (match := re.search(r"\$(?:\{([A-Za-z_]\w*)|([A-Z_][A-Z0-9_]+\b))", text)):
+        name = shortened(match[1] or match[2])
         remedy = f"to get the node's value, begin the command with `export {path[-1]}=...;`"
         if text in {f"${name}", f"${{{name}}}"} and not name.startswith("CLUSTER_RECONCILER_"):
             remedy += f'; to pass on your own, write "{secret_references.PLAIN_ENV}{name}"'
@@ -180,27 +180,29 @@ def _judge_arguments(document: Document, texts: Mapping[Path, str]) -> None:
             document.caution(path, f"this looks like a secret in plain text; write {_REFERENCE}")
 
 
-def _judge_secret(document: Document, place: Path, text: str) -> None:
+def _judge_secret(document: Document, key_path: Path, text: str) -> None:
     if secret_references.is_reference(text):
-        _judge_reference(document, place, text)
+        _judge_reference(document, key_path, text)
     else:  # Not quoted: it may be the secret itself.
-        hint = None if place[-1] == "join_token_ref" else secret_references.AS_TEXT
-        document.fault(place, _REFERENCE, "a string that names none", hint=hint)
+        hint = None if key_path[-1] == "join_token_ref" else secret_references.AS_TEXT
+        document.fault(key_path, _REFERENCE, "a string that names none", hint=hint)
 
 
-def _judge_reference(document: Document, place: Path, text: str) -> None:
+def _judge_reference(document: Document, key_path: Path, text: str) -> None:
     full = full_reference(document.file, text)
-    may_be_text = place[-1] != "join_token_ref" and secret_references.is_reference(text)
+    may_be_text = key_path[-1] != "join_token_ref" and secret_references.is_reference(text)
     hint = f"; {secret_references.AS_TEXT}" if may_be_text else ""
     try:
         value = secret_references.resolve(full)
     except secret_references.ReferenceUnresolved as unresolved:
         reason = unresolved.reason.replace(full, text)
-        document.caution(place, f"leads to nothing here and now: {reason}{hint}", Unresolved)
+        document.caution(key_path, f"leads to nothing here and now: {reason}{hint}", Unresolved)
         return
-    is_uri = text.startswith("file:") and str(place[-1]).upper().endswith(("URI", "URL"))
+    is_uri = text.startswith("file:") and str(key_path[-1]).upper().endswith(("URI", "URL"))
     if is_uri and not re.match(r"[\w+.-]+:", value):
-        document.notice(place, f"this stands for the content of that file, which is no URI{hint}")
+        document.notice(
+            key_path, f"this stands for the content of that file, which is no URI{hint}"
+        )
 
 
 def _judge_join_after(document: Document, path: Path, group: GroupTable) -> None:
@@ -212,8 +214,8 @@ def _judge_join_after(document: Document, path: Path, group: GroupTable) -> None
         try:
             node_spec.join_after_of(shape.options["join_after"])
         except ProviderError:
-            place, found = (*path, "shape", "options", "join_after"), shape.options["join_after"]
-            document.fault(place, 'a time such as "500ms" or "2s"', quoted(found))
+            key_path, found = (*path, "shape", "options", "join_after"), shape.options["join_after"]
+            document.fault(key_path, 'a time such as "500ms" or "2s"', quoted(found))
 
 
 def _judge_settings(document: Document, file: keys.ShapeFile) -> None:
@@ -241,24 +243,24 @@ def _judge_settings(document: Document, file: keys.ShapeFile) -> None:
 
 def judge_budget(document: Document, checked: Checked) -> None:
     """Add the faults of the budget, or a notice if machines are rented without one."""
-    budget, place = checked.file.budget, ("budget",)
-    if document.has_fault(place):
+    budget, key_path = checked.file.budget, ("budget",)
+    if document.has_fault(key_path):
         return
     if budget is None:
-        _judge_lack(document, checked)
+        _judge_missing_budget(document, checked)
     elif budget.per_hour is None and budget.total is None:
         hint = f"such as {BUDGET_EXAMPLE}"
-        document.fault(place, "per_hour, total or both", "no limit", hint=hint)
+        document.fault(key_path, "per_hour, total or both", "no limit", hint=hint)
     elif budget.margin is not None and budget.total is None:
         cause = "margin says how long before total the run stops, and there is no total"
-        document.conflict((*place, "margin"), cause, "add total, or remove margin")
+        document.conflict((*key_path, "margin"), cause, "add total, or remove margin")
 
 
-def _judge_lack(document: Document, checked: Checked) -> None:
+def _judge_missing_budget(document: Document, checked: Checked) -> None:
     for name, entry in checked.providers.items():
         # In TOML, a line below a plug-in's table is part of that table.
-        own = entry.arguments.get("budget")
-        if isinstance(own, dict) and own.keys() & {"per_hour", "total"}:
+        argument = entry.arguments.get("budget")
+        if isinstance(argument, dict) and argument.keys() & {"per_hour", "total"}:
             cause = "this is an argument of the plug-in, and does not limit the run"
             remedy = "for that, move it to the top of the file"
             document.notice(("providers", name, "budget"), f"{cause}; {remedy}")

@@ -28,15 +28,15 @@ _OF_A_PROFILE = rf"{_BEGIN}((?:conda|mamba|micromamba) activate|module load)\b"
 def judge_shell(document: Document, path: Path, group: GroupTable) -> None:
     """Check the group's `shell`.  If it sets none, add a notice for a command that needs bash."""
     if shell := group.short.get("shell") or group.boot.shell:
-        place = (*path, "shell") if "shell" in group.short else (*path, "boot", "shell")
+        key_path = (*path, "shell") if "shell" in group.short else (*path, "boot", "shell")
         if not _is_a_program(shell):
             expected = 'a shell and its options, such as "bash" or "bash -l"'
-            document.fault(place, expected, quoted(shell))
+            document.fault(key_path, expected, quoted(shell))
         return
-    for place, line in _command_lines(path, group):
+    for key_path, line in _command_lines(path, group):
         if any(sign in line for sign in _SIGNS) and (text := _advice(line)):
             if not document.was_tried("shell", path):
-                document.notice(place, text)
+                document.notice(key_path, text)
             return
 
 
@@ -57,22 +57,22 @@ def _command_lines(path: Path, group: GroupTable) -> Iterator[tuple[Path, str]]:
     yield (*path, "boot", "start_swactor_command"), boot.start_swactor_command
     yield (*path, "before_stop"), short.get("before_stop", "")
     yield (*path, "boot", "before_stop"), boot.before_stop
-    for place, lines, ready in (
+    for key_path, lines, ready in (
         (("verify",), short.get("verify", ()), short.get("ready")),
         (("boot", "verify_commands"), boot.verify_commands, boot.ready),
     ):
-        yield from (((*path, *place, number), line) for number, line in enumerate(lines))
+        yield from (((*path, *key_path, number), line) for number, line in enumerate(lines))
         if ready:
-            yield (*path, *place[:-1], "ready", "command"), ready.command
+            yield (*path, *key_path[:-1], "ready", "command"), ready.command
 
 
 def _advice(line: str) -> str | None:
     code = re.sub(_NO_CODE, "_", line)
-    if found := re.search(_OF_BASH, code):
-        word = next(filter(None, found.groups()))
+    if match := re.search(_OF_BASH, code):
+        word = next(filter(None, match.groups()))
         return f'/bin/sh runs this, and may not know `{word}`; add shell = "bash" to the group'
     # After `. FILE` or `eval`, the function may well be defined.
-    if (found := re.search(_OF_A_PROFILE, code)) and not re.search(rf"{_BEGIN}(\.|eval) ", code):
-        cause = f"`{found[1]}` needs a function from your profile, which /bin/sh does not read"
+    if (match := re.search(_OF_A_PROFILE, code)) and not re.search(rf"{_BEGIN}(\.|eval) ", code):
+        cause = f"`{match[1]}` needs a function from your profile, which /bin/sh does not read"
         return f'{cause}; add shell = "bash -l" to the group'
     return None

@@ -198,7 +198,7 @@ def _meaning(name: str, value: object, wanted: type, keys: Keys) -> tuple[str | 
         return None, "if it says when a node is ready, move it to [groups.NAME.ready]"
     word = _NAMES_IN.get(wanted, {}).get(name) or _NAMES.get(name, name)
     long = GROUP_KEYS[word].destination[-1] if word in GROUP_KEYS else word
-    if near := next((each for each in (word, long) if each in keys), None):
+    if near := next((candidate for candidate in (word, long) if candidate in keys), None):
         return near, None
     if hint := _HINTS_IN.get(wanted, {}).get(name) or misplaced(name):
         return None, hint
@@ -215,7 +215,7 @@ def _by_value(name: str, value: object, wanted: type) -> tuple[str | None, str |
     if wanted is ShapeFile and name == "run" and isinstance(value, int):
         return "run_id", None
     if wanted is ShapeFile and name == "provider" and isinstance(value, dict):
-        if all(isinstance(each, dict) for each in value.values()):
+        if all(isinstance(entry, dict) for entry in value.values()):
             return "providers", None
         return None, _PROVIDER_HINT
     if name == "python" and isinstance(value, str | float) and str(value)[:1].isdigit():

@@ -82,7 +82,7 @@ class Checked:
         """
         whole = Key(name="file", types=(ShapeFile,))
         self.file: ShapeFile = self._value(whole, document.tree, ()) or ShapeFile(())
-        names = (each.provider for each in self.groups.values())
+        names = (table.provider for table in self.groups.values())
         used = {name: ProviderEntry(self._meant(name, name)) for name in names}
         self.providers = used | self.file.providers
         """All providers by name, including those that groups use without a `[providers]` table."""
@@ -119,7 +119,7 @@ class Checked:
             if key.name == "env":
                 plain = {name: self._as_text(v, (*path, name)) for name, v in plain.items()}
             values = {name: self._value(inner, v, (*path, name)) for name, v in plain.items()}
-            return {name: found for name, found in values.items() if found is not None}
+            return {name: converted for name, converted in values.items() if converted is not None}
         if form is ProviderEntry:
             return self._provider(plain, path)
         if form is RunNodeGroupSpec:
@@ -161,24 +161,26 @@ class Checked:
         keys = kinds.kind_of(kind).provider_keys()
         settings, arguments = {}, {}
         for name, value in table.items():
-            place = (*path, name)
+            key_path = (*path, name)
             if key := keys.get(name):
                 # The rules for `command`, `provider` and so on are not for a setting of that name.
                 filed = replace(key, name="argument" if key.secret else "setting")
-                found = settings[name] = self._value(filed, value, place)
-                if found and key.is_path and not key.to:
-                    settings[name] = full_path(self._document.file, found)
+                converted = settings[name] = self._value(filed, value, key_path)
+                if converted and key.is_path and not key.to:
+                    settings[name] = full_path(self._document.file, converted)
             elif name == "kind":
                 continue
             elif kind not in kinds.BUILT_IN:
                 arguments[name] = value
-                self._note_texts(value, place)
+                self._note_texts(value, key_path)
             elif hint := kinds.for_kind(name):
-                near = next((each for each in keys if each.rstrip("s") == name.rstrip("s")), None)
+                near = next(
+                    (known for known in keys if known.rstrip("s") == name.rstrip("s")), None
+                )
                 wanted = f"a key of kind {kind}"
-                self._document.fault(place, wanted, quoted(name), nearest=near, hint=hint)
+                self._document.fault(key_path, wanted, quoted(name), nearest=near, hint=hint)
             else:
-                self._unknown(ProviderEntry, {"kind": KIND_KEY, **keys}, table, place)
+                self._unknown(ProviderEntry, {"kind": KIND_KEY, **keys}, table, key_path)
         completed = kinds.kind_of(kind).completed(self._document, path, settings)
         return ProviderEntry(kind, completed, arguments)
 
@@ -202,24 +204,26 @@ class Checked:
             below = [name for name in table if name not in keys and _is_group(name, keys, table)]
         else:
             table, below = {"group_id": path[-1], **table}, []
-        own = {name: value for name, value in table.items() if name not in below}
-        if kinds.kind_of(kind).sets_any_variable and isinstance(own.get("env"), dict):
-            own["env"] = dict(_dotted(own["env"]))
-        if own.get("matrix") == [] and "count" in own:  # As in a spec that a program has written.
-            del own["matrix"]
-        values = self._values(RunNodeGroupSpec, keys, own, path)
+        group_keys = {name: value for name, value in table.items() if name not in below}
+        if kinds.kind_of(kind).sets_any_variable and isinstance(group_keys.get("env"), dict):
+            group_keys["env"] = dict(_dotted(group_keys["env"]))
+        if (
+            group_keys.get("matrix") == [] and "count" in group_keys
+        ):  # As in a spec that a program has written.
+            del group_keys["matrix"]
+        values = self._values(RunNodeGroupSpec, keys, group_keys, path)
         if "group_id" not in values:
             hint = "or leave out the list, in YAML the dash" if below else None
             self._document.fault((*path, "group_id"), "this key", "nothing", hint=hint)
         count = len(values.get("matrix") or ()) or 1
-        found: dict[str, Any] = {
+        fields: dict[str, Any] = {
             "count": count,
             "provider": "" if "provider" in values else provider,
         }
-        found |= {name: value for name, value in values.items() if value is not None}
-        short = {name: found.pop(name) for name in [*found] if keys[name].to}
+        fields |= {name: value for name, value in values.items() if value is not None}
+        short = {name: fields.pop(name) for name in [*fields] if keys[name].to}
         restart_on = kinds.kind_of(kind).restart_on
-        group = self.groups[path] = GroupTable(**found, short=short, kind_restarts_on=restart_on)
+        group = self.groups[path] = GroupTable(**fields, short=short, kind_restarts_on=restart_on)
         for name in below:
             self._group(table[name], (*path, name))
         return group
@@ -232,8 +236,8 @@ class Checked:
         for name in needed:
             if name not in values:
                 self._document.fault((*path, name), "this key", "nothing")
-        found = {name: value for name, value in values.items() if value is not None}
-        return wanted(**dict.fromkeys(needed, "") | found)
+        fields = {name: value for name, value in values.items() if value is not None}
+        return wanted(**dict.fromkeys(needed, "") | fields)
 
     def _values(
         self, wanted: type, keys: Keys, table: dict[str, Any], path: Path
@@ -282,9 +286,9 @@ def _has_keys(key: Key, value: object) -> bool:
     """Return whether the key expects tables with fixed keys, and the value has that form."""
     form, inner = _form(key, value)
     if form is tuple:
-        return isinstance(value, list) and all(_has_keys(inner, each) for each in value)
+        return isinstance(value, list) and all(_has_keys(inner, item) for item in value)
     if form is dict:
-        return isinstance(value, dict) and all(_has_keys(inner, each) for each in value.values())
+        return isinstance(value, dict) and all(_has_keys(inner, item) for item in value.values())
     return isinstance(value, dict) and issubclass(form, Struct | ProviderEntry)
 
 
@@ -307,9 +311,9 @@ def _plain(form: type, value: Any, key: Key) -> Any:  # noqa: ANN401
     if form is timedelta:
         value = parse_duration(value)
     elif Alternatives in key.types and form is str and type(value) is list:
-        if not all(type(one) in {str, int} for one in value):
+        if not all(type(item) in {str, int} for item in value):
             raise ValueError("a string or a list of strings, with no other values in it")
-        value = ",".join(one if type(one) is str else described(one) for one in value)
+        value = ",".join(item if type(item) is str else described(item) for item in value)
     elif form is str and int in key.types and type(value) in {int, float}:
         value = described(value).removesuffix(".0")
     else:

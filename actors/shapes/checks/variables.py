@@ -16,7 +16,7 @@ from cluster_reconciler.executors.redaction.secret_references import (
 )
 from cluster_reconciler.executors.text import some
 
-_PLACES = (
+_FOLDER_VARIABLES = (
     "CUDA_HOME",
     "HF_DATASETS_CACHE",
     "HF_HOME",
@@ -57,7 +57,7 @@ def judge_variables(document: Document, checked: Checked) -> None:
         # A file for other machines says what they get, while `run` reads like a plain command.
         is_judged = (is_local and not checked.file.controller) or document.is_from_options
         if is_judged and group.count and group.option("inherit_env", provider.settings) is None:
-            known = sorted(filter(os.environ.get, _SETTINGS + _PLACES * is_local))
+            known = sorted(filter(os.environ.get, _SETTINGS + _FOLDER_VARIABLES * is_local))
             if names := known and _not_given(known, document.file, group):
                 lacking.setdefault(names, []).append(path)
     for names, paths in lacking.items():
@@ -75,7 +75,7 @@ def _not_given(names: list[str], file: str, group: GroupTable) -> tuple[str, ...
     given = {*(group.short.get("env") or group.boot.env)}
     files = group.short.get("env_file") or group.boot.env_file
     with suppress(ReferenceUnresolved):  # Another check reports it.
-        given.update(resolve_env({}, [full_path(file, each) for each in files]))
+        given.update(resolve_env({}, [full_path(file, env_file) for env_file in files]))
     command = group.short.get("command") or group.boot.start_swactor_command
     args = group.short.get("args") or group.boot.args
     given.update(re.findall(r"\b(\w+)=", " ".join([command, *args])))

@@ -70,7 +70,9 @@ def spec_of(
     spec = RunNodeGroupSpec(*(getattr(group, name) for name in RunNodeGroupSpec.__struct_fields__))
     kind = kinds.kind_of(provider.kind)
     # The kind's own settings, such as `hosts`, are no defaults.
-    defaults = {name: one for name, one in provider.settings.items() if name not in kind.settings}
+    defaults = {
+        name: setting for name, setting in provider.settings.items() if name not in kind.settings
+    }
     for name, key in {**_OUTSIDE_LIFECYCLE, **_kind_keys(group, provider)}.items():
         long = long_form(group, key)
         value = _merged(file, key, group.short.get(name), long, defaults.get(name))
@@ -89,7 +91,7 @@ def spec_of(
     # Without verify lines the limit means nothing, so writing it must replace no node.
     verify_time = (boot.verify_time or VERIFY_TIME) if boot.verify_commands else None
     env = {name: full_reference(file, value) for name, value in boot.env.items()}
-    files = tuple(os.path.normpath(full_path(file, each)) for each in boot.env_file)
+    files = tuple(os.path.normpath(full_path(file, env_file)) for env_file in boot.env_file)
     boot = replace(boot, stop_signal=signal_name(boot.stop_signal), env_file=files)
     return replace(
         spec,
@@ -124,21 +126,33 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
     stays = given.get("restart_on", group.kind_restarts_on) == "same-machine"
     if not (given or long or group.after or stays):
         return None
-    made = replace(long or Lifecycle(), **{k: v for k, v in given.items() if v not in EMPTY})
-    if more := [one for one in made.checkpoints if one not in made.outputs]:
-        made = replace(made, outputs=(*made.outputs, *more))
-    if made.summary and made.summary not in made.outputs:
-        made = replace(made, outputs=(*made.outputs, made.summary))
-    has_place = long or "restart_on" in given or group.option("workdir", {})
-    if made.together and made.checkpoints and not has_place:  # See `shares_checkpoints`.
-        made = replace(made, restart_on="new-machine")
-    has_steps = made.setup or made.time_limit or made.together or made.outputs or group.after
-    if not (long or stays or made.is_job or has_steps or made.inputs or made.reuse):
+    lifecycle = replace(long or Lifecycle(), **{k: v for k, v in given.items() if v not in EMPTY})
+    if more := [glob for glob in lifecycle.checkpoints if glob not in lifecycle.outputs]:
+        lifecycle = replace(lifecycle, outputs=(*lifecycle.outputs, *more))
+    if lifecycle.summary and lifecycle.summary not in lifecycle.outputs:
+        lifecycle = replace(lifecycle, outputs=(*lifecycle.outputs, lifecycle.summary))
+    keeps_restart_on = long or "restart_on" in given or group.option("workdir", {})
+    if (
+        lifecycle.together and lifecycle.checkpoints and not keeps_restart_on
+    ):  # See `shares_checkpoints`.
+        lifecycle = replace(lifecycle, restart_on="new-machine")
+    has_steps = (
+        lifecycle.setup
+        or lifecycle.time_limit
+        or lifecycle.together
+        or lifecycle.outputs
+        or group.after
+    )
+    if not (long or stays or lifecycle.is_job or has_steps or lifecycle.inputs or lifecycle.reuse):
         return None
-    folder = os.path.normpath(full_path(file, made.outputs_to or OUTPUTS_TO))
-    inputs = {tidy_name(n): os.path.normpath(full_path(file, at)) for n, at in made.inputs.items()}
+    folder = os.path.normpath(full_path(file, lifecycle.outputs_to or OUTPUTS_TO))
+    inputs = {
+        tidy_name(n): os.path.normpath(full_path(file, at)) for n, at in lifecycle.inputs.items()
+    }
     return replace(
-        made, outputs_to=folder if made.outputs else "", inputs=dict(sorted(inputs.items()))
+        lifecycle,
+        outputs_to=folder if lifecycle.outputs else "",
+        inputs=dict(sorted(inputs.items())),
     )
 
 
@@ -168,12 +182,14 @@ def _merged(file: str, key: Key, short: Any, long: Any, default: Any) -> object:
     if key.to == MOUNTS:
         mounts = (
             *(_mount(file, text) for text in default or ()),
-            *(replace(each, host_path=full_mount(file, each.host_path)) for each in long),
+            *(replace(mount, host_path=full_mount(file, mount.host_path)) for mount in long),
             *(_mount(file, text) for text in short or ()),
         )
-        return tuple({os.path.normpath(each.container_path): each for each in mounts}.values())
+        return tuple({os.path.normpath(mount.container_path): mount for mount in mounts}.values())
     if key.to.startswith(OPTIONS):  # Here an empty value undoes the default.
-        given = next((each for each in (short, long, default) if each is not None), "")
+        given = next(
+            (candidate for candidate in (short, long, default) if candidate is not None), ""
+        )
         value = None if as_text(given) in {"", key.default} else as_text(given)
         value = key.reads(file, value) if key.reads and value else value
         value = key.completes(file, value) if key.completes and value else value

@@ -146,7 +146,7 @@ def _of_type(wanted: Any, tables: Schema) -> Schema:  # noqa: ANN401
     if form is timedelta:
         return dict(_DURATION)
     if form is UnionType:
-        return {"anyOf": [_of_type(each, tables) for each in get_args(wanted)]}
+        return {"anyOf": [_of_type(member, tables) for member in get_args(wanted)]}
     if form is tuple:
         return {"type": "array", "items": _of_type(get_args(wanted)[0], tables)}
     if form is dict:

@@ -81,13 +81,13 @@ def is_webhook(text: str) -> bool:
 def targets_of(written: Written) -> dict[Path, NotifyTarget]:
     """Return every entry of `notify` as a `NotifyTarget`, by its key path in the file."""
 
-    def long(one: str | NotifyTarget) -> NotifyTarget:
-        if isinstance(one, NotifyTarget):
-            return one
-        return NotifyTarget(url=one) if is_webhook(one) else NotifyTarget(command=one)
+    def long(entry: str | NotifyTarget) -> NotifyTarget:
+        if isinstance(entry, NotifyTarget):
+            return entry
+        return NotifyTarget(url=entry) if is_webhook(entry) else NotifyTarget(command=entry)
 
     if isinstance(written, tuple):
-        return {("notify", number): long(one) for number, one in enumerate(written)}
+        return {("notify", number): long(entry) for number, entry in enumerate(written)}
     return {("notify",): long(written)}
 
 

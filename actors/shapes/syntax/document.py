@@ -62,7 +62,7 @@ class Document(Struct, dict=True):
         if odd and quoted(odd[0])[1:-1] in found:
             self.places[path] = odd.start()
             more["hint"] = f"there is a {name_of(odd[0])} in it"
-        where, (line, column) = format_path(path), self._place(path)
+        where, (line, column) = format_path(path), self._line_and_column(path)
         # A file with a thousand faults is probably no shape file.
         if len(self.faults) >= 1000 or line in self.unread:
             return
@@ -90,19 +90,19 @@ class Document(Struct, dict=True):
 
     def has_fault_in(self, keys: Sequence[str]) -> bool:
         """Return whether any of these keys is invalid or misspelt, in any table."""
-        faulty = ({each.nearest, *each.path.split(".")} for each in self.faults)
+        faulty = ({fault.nearest, *fault.path.split(".")} for fault in self.faults)
         return not all(map({*keys}.isdisjoint, faulty))
 
     def has_fault(self, path: Path) -> bool:
         """Return whether a fault was found at this key path or below it."""
         where = format_path(path)
-        return any(f"{each.path}.".startswith((f"{where}.", f"{where}[")) for each in self.faults)
+        return any(f"{fault.path}.".startswith((f"{where}.", f"{where}[")) for fault in self.faults)
 
     def forget(self, path: Path) -> None:
         """Remove the faults and warnings at exactly this key path."""
         where = format_path(path)
-        self.faults[:] = [each for each in self.faults if each.path != where]
-        self.cautions[:] = [each for each in self.cautions if each.path != where]
+        self.faults[:] = [fault for fault in self.faults if fault.path != where]
+        self.cautions[:] = [caution for caution in self.cautions if caution.path != where]
 
     def was_tried(self, key: str, *tables: Path) -> bool:
         """Return whether the user tried to set the key in one of these tables, but gave an invalid
@@ -110,10 +110,10 @@ class Document(Struct, dict=True):
         """
         inside = tuple(f"{format_path(table)}." for table in tables)
         return any(
-            each.nearest in {key, "shape"} or each.path.endswith(f".{key}")
-            if each.path.startswith(inside)
-            else each.nearest == "providers"
-            for each in self.faults
+            fault.nearest in {key, "shape"} or fault.path.endswith(f".{key}")
+            if fault.path.startswith(inside)
+            else fault.nearest == "providers"
+            for fault in self.faults
         )
 
     def twice(self, path: Path, first: int, at: int) -> None:
@@ -125,7 +125,7 @@ class Document(Struct, dict=True):
 
     def caution(self, path: Path, text: str, kind: type[Caution] = Caution) -> None:
         """Add a warning at this path."""
-        line, column = self._place(path)
+        line, column = self._line_and_column(path)
         if line not in self.unread:
             self.cautions.append(kind(self.file, text, format_path(path), line, column))
 
@@ -160,13 +160,13 @@ class Document(Struct, dict=True):
 
     def line_of(self, path: Path) -> int | None:
         """Return the line of the path, or of its nearest parent with a known position."""
-        return self._place(path)[0]
+        return self._line_and_column(path)[0]
 
     def _position(self, path: Path) -> int | None:
         around = (path[:n] for n in range(len(path), -1, -1))
-        return next((self.places[one] for one in around if one in self.places), None)
+        return next((self.places[prefix] for prefix in around if prefix in self.places), None)
 
-    def _place(self, path: Path) -> tuple[int | None, int | None]:
+    def _line_and_column(self, path: Path) -> tuple[int | None, int | None]:
         """Return the line and column, which start at 1."""
         if (at := self._position(path)) is None:
             return None, None

@@ -122,12 +122,14 @@ def _report(document: Document, reason: str, at: int) -> None:
     word = re.split(r"\s", text[line:at])[-1]
     shown = without_secrets(word + rest).removeprefix(word).lstrip()
     found = quoted(shown) if rest else "the end of the line"
-    words = (each for kind, each in _REASONS.items() if re.match(kind, f"{reason}\n{rest}"))
+    words = (
+        explanation for kind, explanation in _REASONS.items() if re.match(kind, f"{reason}\n{rest}")
+    )
     plain = re.sub("^(?:Expect\\w+|(?:did not find )?expected) ", "", reason)
     expected, hint = split_cause(next(words, plain))
-    path = [(), *(path for path, place in document.places.items() if line <= place <= at)][-1]
+    path = [(), *(path for path, offset in document.places.items() if line <= offset <= at)][-1]
     if odd := _ODD.search(text, line, at + len(rest)):
         at, found, hint = odd.start(), f"a {name_of(odd[0])}", "write a plain one"
-    places, document.places = document.places, {path: at}
+    saved_positions, document.places = document.places, {path: at}
     document.fault(path, expected, "a tab" if rest[:1] == "\t" else found, hint=hint or None)
-    document.places = places
+    document.places = saved_positions

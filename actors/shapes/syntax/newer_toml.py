@@ -13,19 +13,19 @@ _ESCAPE = re.compile(r"\\(?:x..|.)")
 
 def newer_forms(text: str) -> Iterator[tuple[int, str]]:
     """Yield an offset and a warning for each use of TOML 1.1 syntax in a valid text."""
-    for at, what, advice in _forms(text):
-        yield at, f"{what} is TOML 1.1, which Python before 3.15 refuses; {advice}"
+    for at, form, advice in _forms(text):
+        yield at, f"{form} is TOML 1.1, which Python before 3.15 refuses; {advice}"
 
 
 def _forms(text: str) -> Iterator[tuple[int, str, str]]:
     opened: list[int] = []
-    told: set[int] = set()
+    reported: set[int] = set()
     last = 0
     for token in _TOKEN.finditer(text):
         word, at = token[0], token.start()
         if word == "\n":
-            if opened and text[opened[-1]] == "{" and opened[-1] not in told:
-                told.add(opened[-1])
+            if opened and text[opened[-1]] == "{" and opened[-1] not in reported:
+                reported.add(opened[-1])
                 yield opened[-1], "a line break in { }", "write one line, or a [table]"
         elif word in {"[", "{"}:
             opened.append(at)

@@ -96,9 +96,9 @@ def _read_toml(document: Document, text: str) -> Broken | None:
     try:
         document.tree = tomllib.loads(text)
     except ValueError as error:
-        reason, _, place = str(error).rpartition(" (at ")
+        reason, _, location = str(error).rpartition(" (at ")
         at = len(text)
-        if numbers := re.findall(r"\d+", place):
+        if numbers := re.findall(r"\d+", location):
             at = document.starts[int(numbers[0]) - 1] + int(numbers[1]) - 1
         if re.match("Cannot|Duplicate", reason):
             again = Positions(text[:at], _toml_string).again[-1]
@@ -136,9 +136,9 @@ def _read_json(document: Document, text: str) -> Broken | None:
             # From Python 3.13 on, the error is at the comma, and has these words.
             return "Illegal trailing comma", len(before) - 1
         return error.msg, error.pos
-    places = Positions(text, json.loads)
-    document.places = {(): 0, **places.found}
-    for again in places.again:
+    positions = Positions(text, json.loads)
+    document.places = {(): 0, **positions.found}
+    for again in positions.again:
         document.twice(*again)
     return None
 

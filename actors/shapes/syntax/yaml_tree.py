@@ -12,7 +12,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.shapes.syntax.document import Broken, Document, name_of
 from cluster_reconciler.executors.kinds.key import Path
 
-_PLACES_MAX = 200_000
+_POSITIONS_MAX = 200_000
 """The most keys and entries in a file.  Nested aliases could otherwise exhaust the memory."""
 
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
@@ -39,12 +39,12 @@ def read_yaml(document: Document, text: str) -> Broken | None:
     # The parser may stumble lines later.  They are the cause if it gets further without them.
     without = _read(document, _ODD_BREAK.sub(" ", text))
     if without is None or without[1] > broken[1]:
-        places = document.places
+        positions = document.places
         for odd in _ODD_BREAK.finditer(text):
             document.places = {(): odd.start()}
             found, hint = f"a {name_of(odd[0])}", "YAML ends the line there, so replace it"
             document.fault((), "a space or a plain line break", found, hint=hint)
-        document.places = places
+        document.places = positions
         return without
     return broken
 
@@ -87,18 +87,18 @@ class _Walk(Struct):
     known: dict[yaml.Node, dict[str, tuple[int, yaml.Node]]] = {}
 
     def value(self, node: yaml.Node, path: Path) -> object:
-        places = self.document.places
-        places.setdefault(path, node.start_mark.index)
-        if len(places) > _PLACES_MAX:
+        positions = self.document.places
+        positions.setdefault(path, node.start_mark.index)
+        if len(positions) > _POSITIONS_MAX:
             raise RecursionError
         if node.tag not in _TAGS:
             raise yaml.MarkedYAMLError(None, None, "a value without a tag", node.start_mark)
         if isinstance(node, yaml.ScalarNode):
             return node.value if node.style or node.tag else _plain(node.value)
         if isinstance(node, yaml.SequenceNode):
-            return [self.value(each, (*path, n)) for n, each in enumerate(node.value)]
+            return [self.value(item, (*path, n)) for n, item in enumerate(node.value)]
         keys = self._keys(node, path)
-        places |= {(*path, key): at for key, (at, _) in keys.items()}
+        positions |= {(*path, key): at for key, (at, _) in keys.items()}
         return {key: self.value(value, (*path, key)) for key, (_, value) in keys.items()}
 
     def _keys(self, node: yaml.Node, path: Path) -> dict[str, tuple[int, yaml.Node]]:
@@ -107,19 +107,19 @@ class _Walk(Struct):
             raise yaml.MarkedYAMLError(None, None, "a table to merge", node.start_mark)
         if node not in self.known:
             merged: dict[str, tuple[int, yaml.Node]] = {}
-            own: dict[str, tuple[int, yaml.Node]] = {}
+            explicit: dict[str, tuple[int, yaml.Node]] = {}
             for key, value in node.value:
                 if key.value == "<<" and not key.style:
                     for table in value.value if isinstance(value, yaml.SequenceNode) else [value]:
                         merged = self._keys(table, path) | merged
                 elif not isinstance(key.value, str):
                     raise yaml.MarkedYAMLError(None, None, "a key that is text", key.start_mark)
-                elif key.value in own:
-                    first = own[key.value][0]
+                elif key.value in explicit:
+                    first = explicit[key.value][0]
                     self.document.twice((*path, key.value), first, key.start_mark.index)
                 else:
-                    own[key.value] = key.start_mark.index, value
-            self.known[node] = merged | own
+                    explicit[key.value] = key.start_mark.index, value
+            self.known[node] = merged | explicit
         return self.known[node]
 
 
