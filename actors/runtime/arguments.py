@@ -38,8 +38,11 @@ class StartOptions(FileOptions, total=False):
 
 
 def checked_providers(providers: object) -> tuple[Provider, ...]:
-    """The providers.  Raises ValueError for one that lacks a method, has an invalid kind or settle
-    time, or has the kind of another one."""
+    """Validate the `providers` argument and return it as a tuple.
+
+    Raises ValueError if a provider lacks a method, has an invalid kind or settle time, or has the
+    same kind as another.
+    """
     if not isinstance(providers, Iterable) or isinstance(providers, str | bytes):
         raise ValueError(
             f"providers: expected a list of providers, found {type(providers).__name__}; "
@@ -57,7 +60,7 @@ def checked_providers(providers: object) -> tuple[Provider, ...]:
 
 
 def refuse_wrong_parts(retry: object, swarm: object, trace: object) -> None:
-    """Raises ValueError.  None is allowed for each."""
+    """Raise ValueError if `retry`, `swarm` or `trace` has the wrong type.  Each may be None."""
     for name, value, kind in (("retry", retry, RetryPolicy), ("trace", trace, Path)):
         if value is not None:
             refuse_wrong_kind(name, value, kind)
@@ -66,7 +69,7 @@ def refuse_wrong_parts(retry: object, swarm: object, trace: object) -> None:
 
 
 def checked_store(store: RunStore | Path) -> RunStore:
-    """Raises ValueError."""
+    """Return the `store` argument as a `RunStore`.  Raises ValueError for a wrong type."""
     if isinstance(store, RunStore):
         return store
     refuse_wrong_kind("store", store, Path)
@@ -74,13 +77,13 @@ def checked_store(store: RunStore | Path) -> RunStore:
 
 
 def refuse_wrong_kind(name: str, value: object, kind: type) -> None:
-    """Raises ValueError if the value is not of that class."""
+    """Raise ValueError unless the value is an instance of `kind`."""
     if not isinstance(value, kind):
         raise ValueError(f"{name}: expected a {kind.__name__}, found {value!r}")
 
 
 def refuse_unlike(name: str, part: object, protocol: type) -> None:
-    """Raises ValueError with the methods of the protocol that the part lacks."""
+    """Raise ValueError, naming the missing methods, unless `part` implements the protocol."""
     if isinstance(part, type):
         raise ValueError(f"{name}: expected {part.__name__}(...), found the class")
     wanted = [member for member in vars(protocol) if not member.startswith("_")]
@@ -101,7 +104,7 @@ def _has(part: object, member: str, protocol: type) -> bool:
 
 
 def boot_options_of(boot: BootSpec) -> list[str]:
-    """Those that it sets.  See `HasBootOptions`."""
+    """Return the names of the options in use that a provider must support (`HasBootOptions`)."""
     options = {
         "ready.http": boot.ready and boot.ready.http,
         "stop_signal": boot.stop_signal,
@@ -112,8 +115,9 @@ def boot_options_of(boot: BootSpec) -> list[str]:
 
 
 def refuse_unable_providers(shape: ClusterShape, providers: Iterable[Provider]) -> None:
-    """Raises ShapeError if a group needs optional methods that its provider lacks, or a budget
-    cannot count its machines."""
+    """Raise ShapeError if a group needs a feature that its provider lacks, or if there is a budget
+    and a provider does not report prices.
+    """
     named = {provider.kind: Capabilities.of(provider) for provider in providers}
     for group in shape.groups:
         lifecycle, can = group.boot.lifecycle, named.get(group.provider)

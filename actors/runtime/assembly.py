@@ -84,7 +84,7 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.ids import identity_in
 
 CLOSE_TIMEOUT = timedelta(seconds=1.5)
-"""Together with the rest of `Cluster.close` this stays within two seconds."""
+"""The time allowed for stopping all parts, chosen to keep `Cluster.close` under two seconds."""
 RUNNING_NAMED = 5
 """How many unfinished calls are named when a cluster is closed; the others are counted."""
 
@@ -102,7 +102,10 @@ class Settings(Struct, frozen=True):
 
 
 def _dead_leftovers(takeover: Takeover) -> dict[AttemptIdentity, ListedLease]:
-    """The machine of a node with lives is no leftover: it may hold outputs and a result."""
+    """Return the dead leases that an earlier process left behind.
+
+    Machines of nodes with a lifecycle are excluded, because they may hold outputs and a result.
+    """
     earlier = takeover.resumed.first.attempts if takeover.resumed else ()
     in_use = {one.identity for one in earlier if one.node.life is not None}
     return {
@@ -113,7 +116,7 @@ def _dead_leftovers(takeover: Takeover) -> dict[AttemptIdentity, ListedLease]:
 
 
 class Assembly:
-    """All parts of one cluster.  Its methods may be called from any thread."""
+    """Creates, connects and stops the parts of one cluster.  Any thread may call its methods."""
 
     def __init__(
         self,
@@ -215,7 +218,7 @@ class Assembly:
             self._writer.flush()
 
     def begin(self) -> None:
-        """Start everything; the first pass is queued."""
+        """Start the driver, the swarm and the monitors, and queue the first reconcile pass."""
         fit_stops_to_calls(self._providers, self._settings.retry.operation_timeout)
         self._make_lease_checks()
         for provider in self._providers:
@@ -274,7 +277,7 @@ class Assembly:
     # -- reading ----------------------------------------------------------------------------------
 
     def warnings(self) -> tuple[str, ...]:
-        """Problems that belong to no single node."""
+        """Return the current warnings about the cluster as a whole."""
         with self._lock:
             shown = tuple(self._warnings.values())
         if isinstance(self._swarm, SwarmListener):
@@ -282,8 +285,10 @@ class Assembly:
         return (*shown, *self._faults.warnings(self.driver.state.nodes))
 
     def state(self) -> ClusterState:
-        """A copy of the observed state.  Its nodes may be from slightly different moments, so it is
-        only for reports."""
+        """Return a copy of the observed state, for reports only.
+
+        Its nodes may have been read at slightly different moments.
+        """
         while True:
             state = self.driver.state
             try:
@@ -298,20 +303,23 @@ class Assembly:
         )
 
     def unknown_leases(self) -> list[ListedLease]:
-        """Leases of this run that a provider lists and no node has."""
+        """Return the leases of this run that a provider lists but that belong to no node."""
         return [lease for check in self._lease_checks.values() for lease in check.unknown]
 
     def unchecked(self) -> list[Unchecked]:
-        """See `Cluster.unchecked`."""
+        """Return the hosts and services that a drain could not check for leftover machines."""
         return [one for check in self._lease_checks.values() for one in check.unchecked()]
 
     def kept_outputs(self) -> list[str]:
-        """The folders in which providers keep outputs that were not fetched."""
+        """Return the folders in which providers keep outputs that were not fetched."""
         return [one for check in self._lease_checks.values() for one in check.kept]
 
     def list_once_more(self, seconds: float) -> None:
-        """Bring `unknown_leases` up to date: a short run has had no regular listing.  All providers
-        are asked at once, for this time within the bounds of `lease_check`."""
+        """List all providers' machines concurrently, to bring `unknown_leases` up to date.
+
+        A short run may have had no regular listing.  The wait is `seconds`, within the bounds that
+        `LeaseCheck.begin_last` sets.
+        """
         for wait in [check.begin_last(seconds) for check in self._lease_checks.values()]:
             wait()
 
@@ -327,7 +335,7 @@ class Assembly:
     # -- messages from other threads --------------------------------------------------------------
 
     def _handled(self, message: object) -> None:
-        """Called after each message, in the driver's thread."""
+        """Update the trace, the store and the monitors after a message, in the driver's thread."""
         self.host.handled(message)
         if self._writer is not None:  # The executors' answers may have changed more.
             self._writer.look(self.driver.touched)
@@ -354,7 +362,7 @@ class Assembly:
         self.actor.tell(message)
 
     def _note_end(self, result: ExecutorResult) -> None:
-        """Before the driver forgets the lease: a listing may go on showing it."""
+        """Record a destroyed lease before the driver forgets it, as listings may still show it."""
         node = self.driver.state.nodes.get(result.node)
         if node is not None and node.attempt == result.operation.attempt and node.record.lease:
             record = node.record
@@ -373,7 +381,7 @@ class Assembly:
         self._observed(identity, SwactorJoined(session, named))
 
     def lost(self, identity: AttemptIdentity, reason: object) -> None:
-        """The node is gone.  `reason` comes from a provider and may be of any type."""
+        """Report a lost node to the driver.  `reason` comes from a provider and may be of any type."""
         text = reason if isinstance(reason, str) else repr(reason)
         text = self._executors.masked(identity.attempt, text)
         self._observed(identity, NodeLost(text, self._exit_code(identity)))
@@ -394,7 +402,7 @@ class Assembly:
         self._observed(identity, NodeMissing(reason))
 
     def _retire(self, attempts: list[AttemptIdentity]) -> None:
-        """Let the swarm refuse these attempts from now on."""
+        """Clear these attempts' wait notices, and make the swarm refuse them from now on."""
         for identity in attempts:
             self.notices.waits(identity, None)
             try:
@@ -434,9 +442,9 @@ class Assembly:
     # -- the end ----------------------------------------------------------------------------------
 
     def end(self, *, close_providers: bool = True) -> None:
-        """Stop everything, first the parts that send messages.  Takes about CLOSE_TIMEOUT.
+        """Stop all parts within about CLOSE_TIMEOUT, beginning with those that send messages.
 
-        `close_providers`: False after a failed start, since the caller may use them again.
+        `close_providers` is false after a failed start, since the caller may use them again.
         """
         deadline = monotonic() + CLOSE_TIMEOUT.total_seconds()
 
@@ -484,7 +492,7 @@ def assembled(
     takeover: Takeover,
     settings: Settings,
 ) -> Iterator[Assembly]:
-    """The parts of a start.  If it fails, they are closed again."""
+    """Create and yield the parts of a cluster, and close them again if the start fails."""
     listener: SwarmListener | None = None
     assembly: Assembly | None = None
     try:
@@ -502,7 +510,7 @@ def assembled(
 
 
 def _report_calls(running: Iterable[RunningOperation]) -> None:
-    """One warning for all of them."""
+    """Log one warning that names the provider calls still running when the cluster closes."""
     named = [f"{one.identity.node} ({OPERATIONS[one.kind]})" for one in running]
     if not named:
         return
@@ -513,7 +521,7 @@ def _report_calls(running: Iterable[RunningOperation]) -> None:
 
 
 def _report_actors(names: Sequence[str]) -> None:
-    """No warning: they wait in the calls that were reported already."""
+    """Log the actors that have not stopped, at debug level: their calls already got a warning."""
     if names:
         logger.debug("closed before these actors had ended: {}", ", ".join(names))
 

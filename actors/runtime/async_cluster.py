@@ -34,13 +34,15 @@ from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
 
 POLL_S = 0.02
-"""Waits read a flag this often, so that the driver's thread never calls into the host's loop."""
+"""The polling interval of waits, in seconds.  Polling keeps the driver's thread from calling into
+the program's event loop.
+"""
 
 T = TypeVar("T")
 
 
 class AsyncCluster:
-    """Has the methods of `Cluster`, with the same arguments and errors.
+    """An asyncio version of `Cluster`, with the same methods, arguments and errors.
 
     ```python
     async with AsyncCluster.from_file("cluster.toml") as cluster:
@@ -51,21 +53,21 @@ class AsyncCluster:
     def __init__(self, cluster: Cluster) -> None:
         """Wrap a running cluster.  `start` and `from_file` make one without blocking the loop."""
         self.sync = cluster
-        """The same cluster, for threads."""
+        """The underlying blocking `Cluster`, for use from threads."""
         self.found, self.leftovers = cluster.found, cluster.leftovers
 
     @classmethod
     def start(
         cls, shape: ClusterShape, *, providers: Iterable[Provider], **options: Unpack[StartOptions]
     ) -> "Starting":
-        """`Cluster.start`, for `await` or `async with`."""
+        """Start a cluster like `Cluster.start`.  Use the result with `await` or `async with`."""
         return Starting(cls._started(partial(Cluster.start, shape, providers=providers, **options)))
 
     @classmethod
     def from_file(
         cls, path: str | PathLike[str], *, serve: bool = False, **options: Unpack[FileOptions]
     ) -> "Starting":
-        """`Cluster.from_file`, for `await` or `async with`."""
+        """Start a cluster from a shape file.  Use the result with `await` or `async with`."""
         return Starting(cls._started(partial(Cluster.from_file, path, serve=serve, **options)))
 
     @classmethod
@@ -87,41 +89,43 @@ class AsyncCluster:
 
     @property
     def shape(self) -> ClusterShape:
-        """A copy of the accepted shape."""
+        """Return a copy of the accepted shape."""
         return self.sync.shape
 
     @property
     def is_draining(self) -> bool:
-        """Whether a drain has begun."""
+        """Return whether a drain has begun."""
         return self.sync.is_draining
 
     def story(self, node: str) -> list[str]:
-        """The latest messages and events of one node."""
+        """Return the latest messages and events of one node as lines of text."""
         return self.sync.story(node)
 
     def possibly_left(self) -> tuple[LeftLease, ...]:
-        """Every machine that exists or may exist."""
+        """Return every machine of the run that exists or may exist."""
         return self.sync.possibly_left()
 
     def unchecked(self) -> tuple[Unchecked, ...]:
-        """The hosts and services that a drain could not ask."""
+        """Return the hosts and services that a drain could not check for leftover machines."""
         return self.sync.unchecked()
 
     def drain_timeout(self) -> timedelta:
-        """How long a drain would wait now."""
+        """Return the timeout that a drain would use if it began now."""
         return self.sync.drain_timeout()
 
     def events(self, *, past: bool = False) -> AsyncIterator[ClusterEvent]:
-        """The events from this call on, until the cluster is closed; with `past` also earlier ones.
-        A cancelled read loses no event."""
+        """Iterate over new events until the cluster is closed.  `past` includes earlier events.
+
+        A cancelled read loses no event.
+        """
         return _Events(self.sync._assembly.subscriptions.reader(past=past))
 
     async def status(self, *, details: bool = True) -> ClusterStatus:
-        """The present state."""
+        """Return the current status of the cluster and its nodes."""
         return await _in_thread(lambda: self.sync.status(details=details))
 
     async def update_desired(self, shape: ClusterShape) -> None:
-        """Ask for another shape."""
+        """Change the desired shape of the cluster."""
         await _in_thread(lambda: self.sync.update_desired(shape))
 
     async def scale(self, counts: Mapping[str, int] | None = None, /, **more: int) -> None:
@@ -145,7 +149,7 @@ class AsyncCluster:
         await _in_thread(lambda: self.sync.start_nodes(nodes))
 
     async def resume_hosts(self, hosts: str | Iterable[str]) -> None:
-        """Use these avoided hosts again."""
+        """Allow jobs again on these hosts, which were avoided after failures."""
         await _in_thread(lambda: self.sync.resume_hosts(hosts))
 
     async def rerun_failed(self, nodes: str | Iterable[str] | None = None) -> None:
@@ -153,7 +157,7 @@ class AsyncCluster:
         await _in_thread(lambda: self.sync.rerun_failed(nodes))
 
     async def edited_code(self) -> dict[NodeGroupId, list[LogicalNodeId]]:
-        """The groups whose `copy` folder was edited, with the nodes that have other code."""
+        """Return the groups whose code has changed, each with its outdated nodes."""
         return await _in_thread(self.sync.edited_code)
 
     async def update_code(self) -> None:
@@ -190,7 +194,7 @@ class AsyncCluster:
                     raise
 
     async def drain(self, timeout: timedelta | float | None = None) -> None:
-        """Delete all nodes.  Cancelling it ends only the wait."""
+        """Delete all nodes.  If the call is cancelled, the deletion continues."""
         generation, deadline = await _in_thread(lambda: self.sync._drain.begin(timeout))
         while not self.sync._calls.wait_converged(generation, 0) and deadline.left() > 0:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
@@ -208,7 +212,7 @@ class AsyncCluster:
 
 
 class Starting(Coroutine[Any, Any, AsyncCluster]):
-    """The coroutine of a start, which `async with` accepts too."""
+    """A coroutine that starts a cluster, and that can also be used with `async with`."""
 
     def __init__(self, start: Coroutine[Any, Any, AsyncCluster]) -> None:
         self._start = start
@@ -217,15 +221,15 @@ class Starting(Coroutine[Any, Any, AsyncCluster]):
         return self._start.__await__()
 
     def send(self, value: object) -> object:
-        """For `asyncio.create_task`, like the next two."""
+        """Resume the wrapped coroutine, as `asyncio.create_task` requires."""
         return self._start.send(value)
 
     def throw(self, *error: Any) -> object:  # noqa: ANN401
-        """Raise an error inside."""
+        """Raise an exception inside the wrapped coroutine."""
         return self._start.throw(*error)
 
     def close(self) -> None:
-        """Discard it."""
+        """Close the wrapped coroutine."""
         self._start.close()
 
     async def __aenter__(self) -> AsyncCluster:
@@ -237,7 +241,7 @@ class Starting(Coroutine[Any, Any, AsyncCluster]):
 
 
 class _Events(AsyncIterator[ClusterEvent]):
-    """Not a generator, which a cancelled read would end."""
+    """Iterates over cluster events.  Unlike a generator, it survives a cancelled read."""
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
@@ -256,7 +260,7 @@ class _Events(AsyncIterator[ClusterEvent]):
 
 
 async def _in_thread(call: Callable[[], T]) -> T:
-    """The thread has ended when this returns or raises."""
+    """Run a blocking call in a new thread, and wait for its end even if the task is cancelled."""
     cancelled = None
     with ThreadPoolExecutor(1, "async-cluster") as thread:
         result = asyncio.wrap_future(thread.submit(call))

@@ -86,7 +86,7 @@ _NO_JOB = 'there is no job to wait for; a job has restart = "on-failure"'
 
 
 def _seeded(policy: RetryPolicy, seed: int) -> RetryPolicy:
-    """The policy, with this seed if it has none."""
+    """Return the policy, with `seed` filled in if it has none."""
     return policy if policy.seed else replace(policy, seed=seed)
 
 
@@ -109,11 +109,13 @@ class Cluster:
         settings: Settings,
         snapshots: Snapshots,
     ) -> None:
-        """Use `start`."""
+        """Wrap the assembled parts.  Programs call `start` or `from_file` instead."""
         self.leftovers: tuple[ListedLease, ...] = takeover.leftovers
         """Leases of an earlier process of this run, as they were found at the start."""
         self.found = takeover.resumed.first.found if takeover.resumed else FoundMachines()
-        """What a start with a `store` does with them; `str` gives one line."""
+        """A summary of what a start with a `store` did with the machines of an earlier process.
+        `str` formats it as one line.
+        """
         self._left = takeover.resumed.left if takeover.resumed else ()
         self._unattended = {p.kind: t for p in providers if (t := unattended_of(p)) is not None}
         self._assembly = assembly
@@ -125,10 +127,10 @@ class Cluster:
         self._images = Images(providers, lambda: self._driver.desired.shape, self._snapshots.images)
         self._seed = settings.retry.seed
         self._ending = threading.Lock()
-        """Held while the parts are stopped, so that a second `close` waits for the first."""
+        """The lock held during shutdown, so that a second `close` waits for the first."""
         self.before_drain: Callable[[], None] = lambda: None
         self.after_close: Callable[[], None] = lambda: None
-        """Both are set by the service of a served cluster."""
+        """A hook that runs after closing.  The control service sets it and `before_drain`."""
         self.internals = ClusterInternals(assembly, providers, self._edits, self._run_again)
         self._scaling = threading.Lock()
         self._calls = DriverCalls(assembly, self.possibly_left)
@@ -266,17 +268,19 @@ class Cluster:
 
     @property
     def shape(self) -> ClusterShape:
-        """A copy of the accepted shape."""
+        """Return a copy of the accepted shape."""
         return self._driver.desired.shape.canonical()
 
     @property
     def is_draining(self) -> bool:
-        """Whether a drain has begun."""
+        """Return whether a drain has begun."""
         return self._driver.draining
 
     def update_desired(self, shape: ClusterShape) -> None:
-        """Ask for another shape.  It is accepted when this returns.  Raises ShapeRefused, and then
-        nothing has changed, or DriverDied."""
+        """Change the desired shape, and return once the change is accepted.
+
+        Raises ShapeRefused, in which case nothing has changed, or DriverDied.
+        """
         if self.internals.keeps_run_id:
             shape = in_run(shape, self._driver.desired.shape.run_id)
         if not _needs_more(shape):
@@ -307,25 +311,29 @@ class Cluster:
         fit_stops_to_calls(self._providers, policy.operation_timeout)
 
     def restart(self, nodes: str | Iterable[str]) -> None:
-        """Replace these nodes, `max_unavailable` of a group at a time, or else one.  Those that do
-        not run are replaced at once, without their backoff.  A node with a lifecycle restarts its
-        command, with the latest code and all its tries; a job does so even if it has succeeded.
-        If its machine cannot start, it gets a new one.
+        """Restart the named nodes or groups, and return once the request is accepted.
 
-        Like the next two methods, it takes names of nodes or groups, and returns when the order is
-        accepted.  Raises ShapeRefused, and then nothing has changed, or DriverDied.
+        Each group replaces `max_unavailable` nodes at a time, or one by default.  Nodes that are
+        not running are replaced at once, without their backoff.  A node with a lifecycle restarts
+        its command with the latest code and all its tries, even a job that has succeeded.  If its
+        machine cannot start, it gets a new one.
+
+        Raises ShapeRefused, in which case nothing has changed, or DriverDied.
         """
         names, present = _names(nodes), self.status(details=False).nodes
-        # Any other machine is kept, and with it a place in a queue.
+        # Only machines that can never start are replaced.  Others keep their queue position.
         unfit = tuple(node.node for node in present if node.wait_kind is WaitKind.NEVER_STARTS)
         self._order_with_code(OrderNodes("restart", names, unfit=unfit))
 
     def stop_nodes(self, nodes: str | Iterable[str]) -> None:
-        """Remove the machines of these nodes until `start_nodes`.  Later shapes don't undo it."""
+        """Remove the machines of the named nodes or groups until `start_nodes` is called.
+
+        A change of the shape does not start them again.  This returns and raises like `restart`.
+        """
         self._calls.ask(OrderNodes("stop", _names(nodes)))
 
     def start_nodes(self, nodes: str | Iterable[str]) -> None:
-        """Start those of these nodes that are stopped."""
+        """Start the named nodes or groups if they are stopped.  Errors are those of `restart`."""
         self._calls.ask(OrderNodes("start", _names(nodes)))
 
     def resume_hosts(self, hosts: str | Iterable[str]) -> None:
@@ -333,16 +341,18 @@ class Cluster:
         self._calls.ask(OrderNodes("resume", _names(hosts)))
 
     def rerun_failed(self, nodes: str | Iterable[str] | None = None) -> None:
-        """Run the jobs again that have failed, with the latest code.  `nodes`: only among these."""
+        """Run the failed jobs again with the latest code.  `nodes` limits which jobs are chosen."""
         present = self.status(details=False).nodes
         failed = {served_by(n.group): None for n in present if n.result == "failed"}
         if nodes is not None or failed:
             self._order_with_code(OrderNodes("rerun", _names(failed if nodes is None else nodes)))
 
     def edited_code(self) -> dict[NodeGroupId, list[LogicalNodeId]]:
-        """The groups whose `copy` folder was edited or whose image was built anew, each with the
-        nodes that `update_code` would restart.  It reads the folders, and asks the engines.  Raises
-        ShapeError or DriverDied."""
+        """Return the groups with an edited `copy` folder or a rebuilt image, each with the nodes
+        that `update_code` would restart.
+
+        This reads the folders and queries the container engines.  Raises ShapeError or DriverDied.
+        """
         return {group: edit.nodes for group, edit in self._edits().items()}
 
     def _edits(self) -> dict[NodeGroupId, Edit]:
@@ -429,15 +439,18 @@ class Cluster:
         return any(g.count and g.boot.lifecycle and g.boot.lifecycle.is_job for g in groups)
 
     def _may_wait_for_jobs(self, deadline: float) -> bool:
-        """Whether there is time left, and no reason to look at the status again."""
+        """Return whether to keep waiting: time is left, and nothing suggests that jobs have ended."""
         self._calls.refuse_if_over()
         is_news = self._news.may_have_finished.is_set() or not self._has_jobs()
         return not is_news and monotonic() < deadline
 
     def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
-        """Wait until the nodes match the accepted shape.  `timeout`: seconds or a timedelta, where
-        below 0 is the same as 0; None: no limit.  Raises NotConverged, which names the nodes that
-        don't match, BudgetSpent, DriverDied, or ValueError."""
+        """Wait until the nodes match the accepted shape, and return the status.
+
+        `timeout` is seconds, a timedelta, or None for no limit.  A negative value counts as 0.
+        Raises NotConverged, which names the nodes that do not match, BudgetSpent, DriverDied or
+        ValueError.
+        """
         deadline, generation = deadline_after(timeout), self._driver.desired.shape.generation
         while True:
             with self._budget_first():
@@ -452,7 +465,10 @@ class Cluster:
 
     @contextmanager
     def _budget_first(self) -> Iterator[None]:
-        """A served cluster is closed soon after its budget has stopped it."""
+        """Raise BudgetSpent instead of ClusterClosed if the budget has stopped the cluster.
+
+        A served cluster is closed soon after its budget is spent.
+        """
         try:
             yield
         except ClusterClosed:
@@ -460,8 +476,10 @@ class Cluster:
             raise
 
     def status(self, *, details: bool = True) -> ClusterStatus:
-        """The present state.  `details`: also ask the providers about their nodes, which may take
-        up to `DETAILS_LIMIT`.  Raises DriverDied."""
+        """Return the current status of the cluster and its nodes.  Raises DriverDied.
+
+        With `details`, the providers are also queried, which may take up to `DETAILS_LIMIT`.
+        """
         status = self._calls.ask(StatusQuery())
         assert isinstance(status, ClusterStatus), f"the driver answered {type(status)}"
         warnings = (*status.warnings, *self._assembly.warnings())
@@ -474,34 +492,46 @@ class Cluster:
         return self._assembly.usage.added_to(self._assembly.notices.added_to(status))
 
     def events(self, *, past: bool = False) -> Iterator[ClusterEvent]:
-        """The events from this call on, until the cluster is closed; with `past` also earlier ones.
-        Only a limited number is kept: a reader that is too slow or too late gets an event that says
-        how many it missed."""
+        """Iterate over new events until the cluster is closed.  `past` includes earlier events.
+
+        Only a limited number is kept.  A reader that falls behind gets an event that says how many
+        it missed.
+        """
         return self._assembly.subscriptions.subscribe(past=past)
 
     def story(self, node: str) -> list[str]:
-        """The latest messages and events of one node as lines of text, oldest first."""
+        """Return the latest messages and events of one node as lines of text, oldest first."""
         return self._actor.story(LogicalNodeId(node))
 
     def possibly_left(self) -> tuple[LeftLease, ...]:
-        """Every lease that exists or may exist, also one of this run that only its provider knows.
-        Works also after DriverDied."""
+        """Return every lease of the run that exists or may exist, even after DriverDied.
+
+        This includes leases that a provider lists but that belong to no node.
+        """
         own = possibly_left(self._assembly.state(), self._assembly.host.sent())
         return (*own, *self._left, *map(left_unknown, self._assembly.unknown_leases()))
 
     def unchecked(self) -> tuple[Unchecked, ...]:
-        """The hosts and services that a drain could not ask.  Nothing is left for certain only if
-        this is empty too.  Works also after `close`."""
+        """Return the hosts and services that a drain could not check for leftover machines.
+
+        Cleanup is certain only if both this and `possibly_left` are empty.  It also works after
+        `close`.
+        """
         return tuple(self._assembly.unchecked())
 
     def drain_timeout(self) -> timedelta:
-        """How long a drain would wait now: the `drain_timeout` of `start` if one was given, or else
-        long enough for the `stop_time` of all nodes, and at least two minutes."""
+        """Return the timeout that a drain would use if it began now.
+
+        This is the `drain_timeout` given to `start`, or else enough for the `stop_time` of all
+        nodes, and at least two minutes.
+        """
         return self._drain.timeout()
 
     def drain(self, timeout: timedelta | float | None = None) -> None:
-        """Delete all nodes, and refuse later shapes.  `timeout`: as for `wait_converged`, but None
-        is what `drain_timeout()` says, and more while outputs keep arriving.
+        """Delete all nodes, and refuse any later change of the shape.
+
+        `timeout` is seconds or a timedelta.  The default is `drain_timeout()`, extended while
+        outputs keep arriving.
 
         Raises DrainIncomplete, which names every lease that exists or may exist, DriverDied, or
         ValueError, and then nothing has changed.
@@ -539,7 +569,7 @@ class Cluster:
 
 
 def deadline_after(timeout: float | timedelta | None) -> float:
-    """When a wait ends, on the monotonic clock.  Raises ValueError."""
+    """Convert a timeout to a deadline on the monotonic clock.  Raises ValueError."""
     limit = inf if timeout is None else duration("timeout", timeout, least=None).total_seconds()
     return monotonic() + limit
 
@@ -550,7 +580,7 @@ def _refuse_if_spent(status: ClusterStatus) -> None:
 
 
 def _needs_more(shape: object) -> bool:
-    """Whether a shape that is not checked yet needs optional parts of its providers."""
+    """Return whether a shape, which may be invalid, needs optional features of its providers."""
     with suppress(AttributeError, TypeError):
         if isinstance(shape, ClusterShape):
             needs = (g.boot.lifecycle or boot_options_of(g.boot) for g in shape.groups)

@@ -1,4 +1,4 @@
-"""The git commit of each snapshot.  It is noted with the snapshot: by a fetch it may be another."""
+"""Records the git commit of each snapshot when it is taken, since HEAD may move before a fetch."""
 
 import os
 import subprocess
@@ -17,14 +17,14 @@ _STATUS = ("status", "--porcelain=v2", "--branch", "-uno", "--ignore-submodules=
 
 
 def note_commit(folder: str, snapshot: str) -> None:
-    """Notes nothing without git or a repository, or if git is slow."""
+    """Record the folder's current git commit beside the snapshot, if it can be determined."""
     if commit := commit_in(folder):
         with suppress(OSError):
             _file_of(snapshot).write_bytes(msgspec.json.encode(commit))
 
 
 def commit_in(folder: str) -> Commit | None:
-    """See `note_commit`."""
+    """Return the folder's git commit, or None without a repository or if git is missing or slow."""
     path = Path(folder).expanduser().absolute()
     with suppress(OSError, ValueError):
         return msgspec.json.decode((path / MIRRORED_COMMIT).read_bytes(), type=Commit)
@@ -40,7 +40,10 @@ def commit_in(folder: str) -> Commit | None:
 
 
 def _status(folder: str) -> bytes:
-    """Without the filters of git's config, which are programs.  Empty if that is not possible."""
+    """Return the output of `git status`, or empty bytes on failure.
+
+    Configured filters are disabled, because they would run arbitrary programs.
+    """
     config = run_git(folder, "config", "-z", "--name-only", "--list", seconds=GIT_S)
     filters = [key for key in os.fsdecode(config.stdout).split("\0") if key.startswith("filter.")]
     if config.returncode or any("=" in key for key in filters):
@@ -52,7 +55,7 @@ def _status(folder: str) -> bytes:
 
 
 def commit_of(snapshot: str) -> Commit | None:
-    """None: none was noted."""
+    """Return the git commit that was recorded for the snapshot, or None."""
     with suppress(OSError, ValueError):
         return msgspec.json.decode(_file_of(snapshot).read_bytes(), type=Commit)
     return None

@@ -1,4 +1,4 @@
-"""How long a drain may take, by the stop times of its nodes, and how these fit into timeouts."""
+"""Computes drain timeouts from the nodes' stop times, and fits stop times into timeouts."""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -18,7 +18,7 @@ from cluster_reconciler.messages.addresses import references_in
 from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, KILL_TIME, NO_TIME
 
 SPARE_TIME = timedelta(minutes=1)
-"""For the rest of a drain: calls that are under way, retries, and the last listing."""
+"""The time that a drain gets beyond the stop times, for calls, retries and the last listing."""
 
 TIME_AFTER_KILL = timedelta(seconds=1)
 """How long before a timeout a node is killed, so that its end is known in time."""
@@ -29,7 +29,7 @@ Limits = Mapping[ProviderKind, ProviderLimits]
 
 
 def default_limit(nodes: Collection[LogicalNodeSpec], limits: Limits) -> timedelta:
-    """The limit of a drain for which none was given."""
+    """Return the default drain timeout, which is long enough to stop all these nodes."""
     at_once = _time_to_stop(nodes, limits, KILL_TIME)
     in_order = _time_before_named(nodes, limits) + _time_to_stop(_named(nodes), limits, KILL_TIME)
     return max(DRAIN_TIMEOUT, max(at_once, in_order) + SPARE_TIME)
@@ -38,7 +38,10 @@ def default_limit(nodes: Collection[LogicalNodeSpec], limits: Limits) -> timedel
 def time_to_wait(
     limit: timedelta, nodes: Collection[LogicalNodeSpec], limits: Limits
 ) -> timedelta | None:
-    """How long in a drain a node may wait for those that name it.  None: no node is named."""
+    """Return how long a drain may delay stopping a node for the nodes that use its address.
+
+    Return None if no node uses another's address.
+    """
     if not (named := _named(nodes)):
         return None
     if limit >= default_limit(nodes, limits):
@@ -47,20 +50,21 @@ def time_to_wait(
 
 
 def _named(nodes: Collection[LogicalNodeSpec]) -> list[LogicalNodeSpec]:
+    """Return the nodes whose address is used by one of these nodes."""
     envs = {id(node.boot.env): node.boot.env for node in nodes}  # A group shares one.
     names = {name for env in envs.values() for _, name in references_in(env)}
     return [node for node in nodes if node.logical_node_id in names]
 
 
 def _time_before_named(nodes: Collection[LogicalNodeSpec], limits: Limits) -> timedelta:
-    """The longest it takes until the last named node begins to stop."""
+    """Return the longest time until every node whose address others use has begun to stop."""
     naming = [node for node in nodes if references_in(node.boot.env)]
     in_between = (node.boot.stop_time + KILL_TIME for node in _named(naming))
     return _time_to_stop(naming, limits, KILL_TIME) + sum(in_between, NO_TIME)
 
 
 def why_too_short(limit: timedelta, nodes: Collection[LogicalNodeSpec], limits: Limits) -> str:
-    """A warning, or "" if every node gets its stop time within the limit."""
+    """Return a warning if the nodes may need longer than `limit` to stop, or an empty string."""
     needed = _time_to_stop(nodes, limits, NO_TIME)
     if not needed or limit >= needed:
         return ""
@@ -74,7 +78,10 @@ def why_too_short(limit: timedelta, nodes: Collection[LogicalNodeSpec], limits: 
 
 
 def fit_stops_to_calls(providers: Iterable[Provider], operation_timeout: timedelta) -> None:
-    """Let the default stop time end within a call: the decider allows no extra time for it."""
+    """Limit each provider's default stop time so that a stop ends within `operation_timeout`.
+
+    The decider allows no extra time for the default stop time.
+    """
     for provider in providers:
         _fit_stops(provider, operation_timeout, "operation_timeout")
 
@@ -85,8 +92,11 @@ def fit_stops_to_drain(
     nodes: Collection[LogicalNodeSpec],
     limits: Limits,
 ) -> None:
-    """Let the default stop time end within a drain.  Each round of `in_flight` gets its share,
-    and a named node what is left after its wait."""
+    """Limit each provider's default stop time so that all nodes stop within the drain timeout.
+
+    Each batch of `in_flight` stops gets an equal share.  A node that waits for the users of its
+    address gets the time that remains after that wait.
+    """
     after_wait = limit - (time_to_wait(limit, nodes, limits) or NO_TIME)
     with_named = {node.provider for node in _named(nodes)}
     counts = Counter(
@@ -110,7 +120,7 @@ def _fit_stops(provider: Provider, timeout: timedelta, setting: str) -> None:
 
 
 def _time_to_stop(nodes: Collection[LogicalNodeSpec], limits: Limits, more: timedelta) -> timedelta:
-    """The longest it takes, in any order, if each command needs its stop time and `more`."""
+    """Return the worst-case time to stop all nodes, if each needs its stop time plus `more`."""
     calls: dict[ProviderKind, list[timedelta]] = defaultdict(list)
     for node in nodes:
         if node.boot.start_swactor_command:
@@ -126,17 +136,20 @@ def _time_to_stop(nodes: Collection[LogicalNodeSpec], limits: Limits, more: time
 
 
 class DrainDeadline:
-    """The end of a drain.  Unless the user has chosen its limit, progress moves it: nobody can
-    tell in advance how long a large model takes, or how fast a service lets machines go."""
+    """The deadline of a drain, which is extended while the drain makes progress.
+
+    Nobody knows in advance how long a large fetch or a provider's cleanup takes.  A timeout that
+    the user has chosen is never extended.
+    """
 
     def __init__(self, limit: timedelta, state: Callable[[], ClusterState] | None) -> None:
-        """`state` is None if the limit is fixed."""
+        """Set the deadline to `limit` from now.  If `state` is None, it is never extended."""
         self._at, self._state = monotonic() + limit.total_seconds(), state
         self._fetched, self._next_look = 0, monotonic() + LOOK_S
         self._leases: int | None = None
 
     def left(self) -> float:
-        """In seconds; below 0 once it has passed."""
+        """Return the seconds until the deadline, which are negative once it has passed."""
         if self._state is not None and (now := monotonic()) >= self._next_look:
             nodes = self._state().nodes.values()
             fetched = sum(node.life.fetched_most for node in nodes if node.life)

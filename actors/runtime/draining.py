@@ -23,7 +23,7 @@ from cluster_reconciler.messages import Drain, LogicalNodeSpec
 
 
 class Draining:
-    """A drain may be asked for again, and from several threads."""
+    """Drains a cluster.  A drain may be requested repeatedly, and from several threads."""
 
     def __init__(
         self,
@@ -34,7 +34,7 @@ class Draining:
         possibly_left: Callable[[], tuple[LeftLease, ...]],
         before: Callable[[], None],
     ) -> None:
-        """`before` is called while the driver still takes changes."""
+        """Prepare for a drain.  `before` is called just before the driver stops accepting changes."""
         self._assembly, self._driver, self._calls = assembly, assembly.driver, calls
         self._providers, self._possibly_left, self._before = providers, possibly_left, before
         # By identity: two minutes that a caller gives are a fixed limit, while the default grows.
@@ -45,13 +45,13 @@ class Draining:
             self._warn_if_short(timeout)
 
     def timeout(self) -> timedelta:
-        """See `Cluster.drain_timeout`."""
+        """Return the configured drain timeout, or a default based on the nodes' stop times."""
         if self._fixed is not None:
             return self._fixed
         return default_limit(self._specs(), self._driver.desired.shape.limits)
 
     def _specs(self) -> list[LogicalNodeSpec]:
-        """A node stops by the spec that it was started with, which may be of an earlier shape."""
+        """Return each node's spec, preferring the one it was started with, which governs its stop."""
         present = {name: node.record.desired for name, node in self._assembly.state().nodes.items()}
         return list({**self._driver.desired.nodes, **present}.values())
 
@@ -63,7 +63,7 @@ class Draining:
             logger.warning("{}", why)
 
     def begin(self, timeout: timedelta | float | None) -> tuple[int, DrainDeadline]:
-        """The generation without nodes, and the deadline."""
+        """Start the drain, and return the generation of the empty shape and the deadline."""
         limit = self.timeout() if timeout is None else duration("timeout", timeout, least=None)
         self._warn_if_short(limit)
         if not self._driver.draining:
@@ -79,12 +79,12 @@ class Draining:
         return generation, deadline
 
     def limit_rescues(self, limit: timedelta) -> None:
-        """See `RescuesFiles`."""
+        """Limit how long providers may spend rescuing files before they destroy a machine."""
         for provider in by_kind(self._providers, lambda can: can.rescues).values():
             provider.limit_rescues(limit.total_seconds())
 
     def finish(self, generation: int, deadline: DrainDeadline) -> None:
-        """Wait for what `begin` has returned.  Raises DrainIncomplete."""
+        """Wait for the drain that `begin` started.  Raises DrainIncomplete if machines may remain."""
         while not (in_time := self._calls.wait_converged(generation, min(LOOK_S, deadline.left()))):
             if deadline.left() <= 0:
                 break

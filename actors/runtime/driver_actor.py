@@ -21,7 +21,7 @@ from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.messages import LogicalNodeId
 
 REMEMBERED_MAX = 10_000
-"""How many messages and events are kept for stories."""
+"""The number of recent messages and events that are kept for `Cluster.story`."""
 
 
 class DriverActor(ContainedActor):
@@ -35,23 +35,28 @@ class DriverActor(ContainedActor):
         handled: Callable[[object], None] | None = None,
         wall: WallClock | None = None,
     ) -> None:
-        """`host` does what the driver wants done.  `handled(message)` is called after each message.
-        Both are called in this actor's thread.  `wall` gives the times of a status and a story."""
+        """Create the actor that runs `driver`.
+
+        `host` carries out the driver's outputs, and `handled` is called after each message, both in
+        this actor's thread.  `wall` converts reported times to wall-clock time.
+        """
         super().__init__(system, "driver")
         self._driver = driver
         self._host = host
         self._handled = handled
         self._wall = wall
         self._latest: deque[Delivery | ClusterEvent] = deque(maxlen=REMEMBERED_MAX)
-        """It needs no lock: to append to a deque is one step, and so is to copy it."""
+        """The recent messages and events.  Appending and copying are atomic, so there is no lock.
+        """
         self.note: Callable[[ClusterEvent], None] = self._latest.append
-        """Remember an event behind the message that caused it."""
+        """A function that adds an event to the history, after the message that caused it."""
         self.changed: Callable[[set[LogicalNodeId]], None] | None = None
-        """Gets the nodes that a message has changed, before any effect or answer leaves."""
+        """A callback that gets the nodes changed by a message, before any effect or reply is sent.
+        """
         self.broken: InvariantBroken | None = None
         """The latest invariant that was broken, if invariants are checked."""
         self.raised: str | None = None
-        """The exception of the latest message, as text; None: there was none."""
+        """The exception raised by the latest message, as text, or None if there was none."""
 
     def on_receive(self, message: object) -> None:
         """Handle one message, carry out what the driver returns, then call `handled`."""
@@ -82,8 +87,7 @@ class DriverActor(ContainedActor):
             self.broken = error
 
     def story(self, node: LogicalNodeId) -> list[str]:
-        """The messages and events of one node, oldest first.  Their words are worked out only now,
-        by `described`, which shows no secrets."""
+        """Return the recent messages and events of one node as text without secrets, oldest first."""
         lines = []
         for kept in self._latest.copy():
             if isinstance(kept, ClusterEvent):

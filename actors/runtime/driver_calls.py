@@ -1,4 +1,4 @@
-"""Brings calls from any thread to the driver, and its answers or its death back."""
+"""Passes requests from any thread to the driver, and returns its answers or reports its failure."""
 
 import threading
 from collections.abc import Callable
@@ -23,7 +23,7 @@ ASK_TIMEOUT = timedelta(seconds=30)
 
 
 class DriverCalls:
-    """No call waits for a driver that has ended."""
+    """Sends blocking requests to the driver, and fails them at once if the driver has ended."""
 
     def __init__(
         self, assembly: Assembly, possibly_left: Callable[[], tuple[LeftLease, ...]]
@@ -35,7 +35,10 @@ class DriverCalls:
         """Messages that the driver has not answered yet."""
 
     def wait_converged(self, generation: int, seconds: float) -> bool:
-        """False: the time is up.  Raises DriverDied or ClusterClosed."""
+        """Wait until the cluster has converged on this generation, and return False on timeout.
+
+        Raises DriverDied or ClusterClosed.
+        """
         news, deadline = self._news, monotonic() + seconds
         with news.changed:
             while not (news.converged and news.generation >= generation):
@@ -46,7 +49,10 @@ class DriverCalls:
         return True
 
     def ask(self, message: object) -> object:
-        """The driver's answer.  Raises the error that it answers, DriverDied or ClusterClosed."""
+        """Send a message to the driver and return its answer.
+
+        Raises the error that the driver answers with, DriverDied or ClusterClosed.
+        """
         question: Future[object] = Future()
         with self._lock:
             self._asked.add(question)
@@ -71,14 +77,14 @@ class DriverCalls:
                 self._asked.discard(question)
 
     def refuse_if_over(self) -> None:
-        """Raises DriverDied or ClusterClosed."""
+        """Raise DriverDied or ClusterClosed if the driver is no longer running."""
         if self._news.death is not None:
             raise DriverDied(self._news.death, self._possibly_left())
         if self._news.closed:
             raise ClusterClosed
 
     def driver_died(self, reason: str) -> None:
-        """For the watcher of the driver's actor."""
+        """Handle the driver's crash: log it, fail all waiting calls and end all subscriptions."""
         logger.critical("{}; machines that may be left: {}", reason, len(self._possibly_left()))
         self._news.die(reason)
         self.answer_all(lambda: DriverDied(reason, self._possibly_left()))

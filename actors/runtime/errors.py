@@ -37,11 +37,11 @@ class LeftLease(Struct, frozen=True, gc=False):
     attempt: NodeAttemptId
     provider: ProviderKind
     lease_id: str | None
-    """None: unknown, because the provider has not answered the request for it."""
+    """The provider's id for the lease, or None if the create request is still unanswered."""
     identity: str
-    """Run, node and attempt: the provider's name for the lease is made of them."""
+    """The run, node and attempt as text, from which the provider derives the lease's name."""
     certain: bool
-    """False: it may not exist."""
+    """Whether the lease is known to exist."""
     detail: str
 
     def __str__(self) -> str:
@@ -50,18 +50,18 @@ class LeftLease(Struct, frozen=True, gc=False):
 
 
 class StrayLease(LeftLease, frozen=True, gc=False):
-    """A lease that no node has, so the cluster will not end it."""
+    """A lease that belongs to no node, so the cluster will not destroy it."""
 
 
 def named_leftover(lease: ListedLease) -> str:
-    """The node, the provider, the machine's id, and what the provider says of it."""
+    """Describe a leftover lease by its node, provider, machine id and the provider's details."""
     detail = f" ({lease.detail})" if lease.detail else ""
     machine = f"{lease.lease.provider}: {lease.lease.lease_id}{detail}"
     return f"{lease.identity.node} at provider {machine}"
 
 
 class ClusterError(PicklableError):
-    """The base class of the errors below."""
+    """The base class of the errors that a `Cluster` raises."""
 
 
 class RunLocked(ClusterError):
@@ -146,7 +146,10 @@ class BudgetSpent(ClusterError):
 
 
 class DrainIncomplete(ClusterError):
-    """The leases in `left` exist or may exist: the timeout has passed, or no node has them."""
+    """A drain may have left machines behind, because it timed out or they belong to no node.
+
+    `left` lists their leases.
+    """
 
     def __init__(self, left: Sequence[LeftLease]) -> None:
         super().__init__(_with_left(why_left(left), left))
@@ -154,7 +157,7 @@ class DrainIncomplete(ClusterError):
 
 
 def why_left(left: Sequence[LeftLease]) -> str:
-    """Why a drain has left these leases.  More time does not help those that no node has."""
+    """Return why a drain left these leases: it timed out, or they belong to no node."""
     if left and all(isinstance(lease, StrayLease) for lease in left):
         return "there are machines of this run that no node has"
     return "not all machines ended in time"
@@ -163,15 +166,17 @@ def why_left(left: Sequence[LeftLease]) -> str:
 def possibly_left(
     state: ClusterState, unanswered: Mapping[OperationId, timedelta] | None = None
 ) -> tuple[LeftLease, ...]:
-    """Every lease that exists or may exist, by node id.  `unanswered`: the age of each operation
-    that may still be running."""
+    """Return every lease in the state that exists or may exist, sorted by node id.
+
+    `unanswered` gives the age of each operation that may still be running.
+    """
     ages = unanswered or {}
     found = (_left_of(node_id, node, ages) for node_id, node in sorted(state.nodes.items()))
     return tuple(lease for lease in found if lease is not None)
 
 
 def left_unknown(lease: ListedLease) -> LeftLease:
-    """A lease that its provider lists and no node has."""
+    """Convert a listed lease that belongs to no node into a `StrayLease`."""
     identity, facts = lease.identity, lease.lease
     return StrayLease(
         node=identity.node,
@@ -204,7 +209,7 @@ def _left_of(
 
 
 def _known_of(node: ManagedNode, ages: Mapping[OperationId, timedelta]) -> str:
-    """What the provider was asked last, and whether that was the end of the machine."""
+    """Describe how far the removal of the node's machine has got."""
     pending = node.pending
     if owes_outputs(node) and node.life is not None and not node.life.may_run:
         return "it stays until its outputs are fetched"
@@ -223,7 +228,7 @@ def _known_of(node: ManagedNode, ages: Mapping[OperationId, timedelta]) -> str:
 
 
 def _describe(node: NodeStatus, now: datetime) -> str:
-    """The state, the cause, then the rest."""
+    """Describe a node's state, its last error and what it is waiting for."""
     cause, details = cause_and_details(node.last_error or "")
     text = f"{node.node} is {state_word(node)}{': ' if cause else ''}{cause}"
     if node.consecutive_failures > 1:

@@ -23,31 +23,33 @@ from cluster_reconciler.messages.uncoded import command_and_output
 FAILURES = frozenset({EventKind.FAILED, EventKind.RETRY, EventKind.WARNING})
 _READY, _REAPED = EventKind.READY, EventKind.REAPED
 COUNTED = FAILURES | {_READY, _REAPED}
-"""They decide how a later failure is written, so they count even if the log doesn't show them."""
+"""The event kinds that affect how later failures are logged, and so are tracked at any log level.
+"""
 _TRANSITIONS = frozenset({EventKind.CONVERGED, EventKind.DIVERGED})
-"""With nodes that crash after each join, a cluster alternates between the two."""
+"""The convergence events.  They are rate-limited, because crashing nodes make them alternate."""
 _UNFOLDED = frozenset({EventKind.REFUSED, EventKind.OUTPUT})
-"""Logged at DEBUG, where every event is wanted."""
+"""The event kinds that are never suppressed as repeats, because they are logged at DEBUG."""
 
 VARIETY_MAX = 8
-"""How many different failures of one node are counted apart.  The texts may never repeat."""
+"""The most distinct failures that are counted separately for one node."""
 
 STEPS_MAX = 64
-"""How many different steps of one node are logged.  The texts may never repeat."""
+"""The most distinct progress messages that are logged for one node."""
 
 _NUMBER = re.compile(r"\d+")
 _IDENTITY = re.compile(
     r"\b(?=[\da-f-]*\d)[\da-f]{4,}(?:-[\da-f]{4,})+\b|\b(?=[a-f]*\d)[\da-f]{8,}\b|\d{4,}"
 )
-"""Long numbers, UUIDs and hashes, which differ in each failure.  Exit codes and HTTP codes are
-shorter: failures with different ones are different."""
+"""A pattern for long numbers, UUIDs and hashes, which are ignored when failures are compared.  Exit
+codes and HTTP codes are too short to match.
+"""
 
 REPEATED_MAX = 200
-"""Characters of a failure's text when it is written again."""
+"""The length, in characters, to which a repeated failure's text is cut."""
 
 
 class _Seen(Struct):
-    """What was logged of one node since it was last stable."""
+    """The failures and steps that were logged for one node since it was last stable."""
 
     failures: set[tuple[object, ...]]
     steps: set[tuple[EventKind, str]]
@@ -61,23 +63,26 @@ class Echoes:
         self._warnings: deque[str] = deque(maxlen=VARIETY_MAX)
 
     def is_echo(self, event: ClusterEvent) -> bool:
-        """It must see all warnings."""
+        """Return whether the event is a retry whose cause was already a cluster-wide warning.
+
+        The caller must pass in every warning too, so that it is remembered.
+        """
         if event.kind is EventKind.WARNING and event.node is None:
             self._warnings.append(event.text)
         return event.kind is EventKind.RETRY and event.cause in [*self._warnings]
 
 
 class LogFolding:
-    """Used by the driver's thread only."""
+    """Suppresses repeated events in the log.  Only the driver's thread may use it."""
 
     def __init__(self, stable_after: timedelta) -> None:
-        """`stable_after`: how long a node must be ready until its next failure is a new one."""
+        """Start with no history.  A node's history is reset once it is ready for `stable_after`."""
         self._stable_after = stable_after
         self._repeats, self._echoes = RepeatedFailureFilter(), Echoes()
         self._nodes: dict[LogicalNodeId, _Seen] = {}
 
     def line(self, event: ClusterEvent) -> str | None:
-        """The text to log; None: nothing."""
+        """Return the text to log for the event, or None to suppress it."""
         if event.kind in _UNFOLDED:
             return event.text
         if self._echoes.is_echo(event):
@@ -133,11 +138,11 @@ class LogFolding:
 
 @lru_cache(maxsize=1024)
 def _without_numbers(text: str) -> str:
-    """Cached, because a few texts make up most events."""
+    """Replace each number by `#`.  This is cached, because a few texts make up most events."""
     return _NUMBER.sub("#", text)
 
 
 def _key(event: ClusterEvent) -> tuple[object, ...]:
-    """The same for failures that differ only in the time of the next try, the output, or an id."""
+    """Return a key that is equal for failures that differ only in retry time, output or ids."""
     command, _ = command_and_output(event.details)
     return (event.node, event.kind, _IDENTITY.sub("#", f"{event.cause or event.text} {command}"))

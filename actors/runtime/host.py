@@ -36,7 +36,7 @@ _LEVELS = {
     EventKind.REFUSED: "DEBUG",
     EventKind.OUTPUT: "DEBUG",
 }
-"""The others are logged at INFO."""
+"""The log level of each event kind.  Kinds that are not listed are logged at INFO."""
 
 
 class PassNews:
@@ -47,12 +47,12 @@ class PassNews:
         self.generation = 0
         self.converged = False
         self.may_have_finished = threading.Event()
-        """Set whenever the last job ends.  Who finds that this is over clears it."""
+        """An event that is set when the last job ends.  Waiters clear it and check the status."""
         self.death: str | None = None
         self.closed = False
 
     def publish(self, generation: int, converged: bool) -> None:
-        """A pass is complete."""
+        """Record the result of a reconcile pass, and wake the waiting threads if it has changed."""
         if (generation, converged) == (self.generation, self.converged):
             return  # No lock is needed: only this thread changes them.
         with self.changed:
@@ -60,13 +60,13 @@ class PassNews:
             self.changed.notify_all()
 
     def die(self, reason: str) -> None:
-        """The driver has died: there will be no further pass."""
+        """Record that the driver has died, and wake the waiting threads."""
         with self.changed:
             self.death = self.death or reason
             self.changed.notify_all()
 
     def close(self) -> None:
-        """The cluster is closed: there will be no further pass."""
+        """Record that the cluster is closed, and wake the waiting threads."""
         with self.changed:
             self.closed = True
             self.changed.notify_all()
@@ -77,7 +77,7 @@ class RuntimeHost:
 
     _driver: Driver
     _executors: Executors
-    """Both come with `connect`."""
+    """The executors that run provider calls.  `connect` sets them and the driver."""
 
     def __init__(
         self,
@@ -96,14 +96,16 @@ class RuntimeHost:
         self._sent: dict[NodeAttemptId, tuple[OperationId, datetime]] = {}
         """The latest operation of each attempt, and when it was submitted."""
         self._woken_at: datetime | None = None
-        """When the timer is due."""
+        """The time for which the deadline timer is set, or None."""
         self._actor: DriverActor | None = None
         self._recording: TraceRecording | None = None
 
     def connect(
         self, actor: DriverActor, driver: Driver, executors: Executors, trace: TraceWriter | None
     ) -> None:
-        """Call it once, before the actor starts.  These parts need the host when they are made."""
+        """Attach the parts that were created after the host.  Call it once, before the actor
+        starts.
+        """
         self._actor, self._driver, self._executors = actor, driver, executors
         self._recording = TraceRecording(trace) if trace is not None else None
 
@@ -127,13 +129,16 @@ class RuntimeHost:
             self._timers.schedule("deadline", moment, self._deadline_has_come)
 
     def _deadline_has_come(self) -> None:
-        """Runs in the timers' thread.  If the driver asks for the same moment just before
-        `_woken_at` is reset, no timer is set; the pass after this message then asks again."""
+        """Notify the driver that its deadline is due.  This runs in the timer thread.
+
+        If the driver requests the same moment just before `_woken_at` is reset, no timer is set.
+        The pass after this message then requests it again.
+        """
         self._woken_at = None
         self.tell_driver(DeadlineDue())
 
     def happened(self, event: ClusterEvent) -> None:
-        """Publish the event, and log it unless the like of it was logged lately."""
+        """Publish the event, and log it unless a similar one was logged recently."""
         if self._actor is not None:
             self._actor.note(event)
         self._subscriptions.publish(event)
@@ -167,11 +172,11 @@ class RuntimeHost:
         self._sent[effect.operation.attempt] = effect.operation, self._clock.now()
 
     def withdraw(self, operation: OperationId) -> bool:
-        """See `Executors.withdraw`."""
+        """Ask the executors to cancel an operation that has not begun, and trace their answer."""
         return self._asked(ExecutorCall.WITHDRAW, operation, self._executors.withdraw)
 
     def expire(self, operation: OperationId) -> bool:
-        """See `Executors.expire`."""
+        """Report a timed-out operation to the executors, and trace and return their answer."""
         return self._asked(ExecutorCall.EXPIRE, operation, self._executors.expire)
 
     def _asked(
@@ -187,13 +192,13 @@ class RuntimeHost:
         self._attempt_over(identity)
 
     def sent(self) -> dict[OperationId, timedelta]:
-        """How long ago the latest operation of each attempt was submitted.  For any thread."""
+        """Return the age of each attempt's latest operation.  Any thread may call this."""
         now = self._clock.now()
         return {operation: now - at for operation, at in tuple(self._sent.values())}
 
     # -- for the actor ----------------------------------------------------------------------------
 
     def handled(self, _message: object) -> None:
-        """Called after each message: hand it to the trace."""
+        """Add the message that the driver has just handled to the trace."""
         if self._recording and (actor := self._actor) and actor.delivery:
             self._recording.handled(actor.delivery, self._driver, actor.raised)

@@ -15,8 +15,10 @@ from cluster_reconciler.messages.money import Spend
 
 
 class ClusterInternals:
-    """`Cluster.internals`.  It is no promise to programs.  Any thread may use it, also after the
-    cluster is closed."""
+    """Gives the service and the metrics access to a cluster's internals.  This is not public API.
+
+    Any thread may use it, even after the cluster is closed.
+    """
 
     def __init__(
         self,
@@ -26,48 +28,49 @@ class ClusterInternals:
         run_again: Callable[..., None],
     ) -> None:
         self.assembly = assembly
-        """Only for the metrics, which count in all parts."""
+        """The cluster's parts.  Only the metrics collector should use them directly."""
         self._driver = assembly.driver
         self.providers = tuple(providers)
         self.subscriptions, self.hosts = assembly.subscriptions, assembly.hosts
         self.usage, self.notices = assembly.usage, assembly.notices
         self.state, self.kept_outputs = assembly.state, assembly.kept_outputs
         self.edits = edits
-        """`Cluster.edited_code`, with what was edited.  It needs a running cluster."""
+        """A function that returns each group's code changes.  It needs a running cluster."""
         self.run_again = run_again
-        """`Cluster.update_desired`, which also takes the latest code and runs the ended jobs again.
-        `stale` gets the shape with that code, and names the nodes that repeat their setup."""
+        """A function that applies a shape with the latest code, and runs the ended jobs again.  Its
+        `stale` callback gets that shape and returns the nodes that must repeat their setup.
+        """
         self.updated_retry: RetryPolicy | None = None
-        """What `Cluster.update_retry` has set last."""
+        """The policy that was last passed to `Cluster.update_retry`, if any."""
         self.keeps_run_id = False
-        """The run id comes from a file or a name, so the program's shapes need not repeat it."""
+        """Whether later shapes inherit the run id, because it came from a file or a name."""
 
     @property
     def generation(self) -> int:
-        """That of the accepted shape, without the copy that `Cluster.shape` makes."""
+        """Return the generation of the accepted shape, without copying the shape."""
         return self._driver.desired.shape.generation
 
     @property
     def before_drain(self) -> BeforeDrain | None:
-        """None: no drain has begun."""
+        """Return the state from just before the drain, or None if no drain has begun."""
         return self._driver.before_drain
 
     @property
     def is_spent(self) -> bool:
-        """Whether the budget has begun the drain."""
+        """Return whether the drain began because the budget was spent."""
         return self.before_drain is not None and self.before_drain.status is not None
 
     @property
     def is_closed(self) -> bool:
-        """Whether `Cluster.close` has stopped the driver."""
+        """Return whether `Cluster.close` has stopped the driver."""
         return self.assembly.host.news.closed
 
     def node(self, name: str) -> ManagedNode | None:
-        """As it was observed last."""
+        """Return the node's last observed state, or None if there is no such node."""
         return self._driver.state.nodes.get(LogicalNodeId(name))
 
     def providers_that_avoid(self, host: str) -> list[str]:
-        """Those of the groups whose jobs have failed on this host."""
+        """Return the providers of the groups that avoid this host because jobs failed there."""
         groups, avoiding = (
             self._driver.desired.shape.groups,
             self._driver.hosts.groups_that_avoid(host),
@@ -75,7 +78,7 @@ class ClusterInternals:
         return sorted({group.provider for group in groups if group.group_id in avoiding})
 
     def moment(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
-        """`before_drain`, also of a drain that begins meanwhile, or else the same for now."""
+        """Return the current shape and nodes or, once a drain has begun, those from just before it."""
         if self.before_drain is not None:
             return self.before_drain
         desired, seen = self._driver.desired, status()
@@ -83,15 +86,15 @@ class ClusterInternals:
         return self.before_drain or now
 
     def succeeded(self) -> set[LogicalNodeId]:
-        """The jobs that have succeeded, also if their machines are not gone yet."""
+        """Return the jobs that have succeeded, even if their machines still exist."""
         results = results_of(self.state().nodes.values(), self._driver.desired, self._driver.now)
         return {name for name, one in results.items() if one.outcome is JobResult.SUCCEEDED}
 
     def last_nodes(self) -> dict[LogicalNodeId, ManagedNode]:
-        """With those that a drain has removed."""
+        """Return the last known state of every node, including nodes that a drain has removed."""
         # The present nodes are read first, because a node may yet be removed.
         return self.state().nodes | self._driver.last_seen
 
     def spend(self) -> Spend | None:
-        """Unlike the status, it needs no running driver."""
+        """Return the run's estimated spend.  This works even after the driver has stopped."""
         return spend_of(self.state(), self._driver.desired.shape, self._driver.now)

@@ -53,7 +53,10 @@ from cluster_reconciler.messages.spec_changes import COPY
 
 
 class Provenance:
-    """Of one cluster.  For the threads of operations."""
+    """Records which run produced each fetched folder, and gives starting nodes the right folders.
+
+    The threads that run provider operations call it.
+    """
 
     def __init__(
         self, state: Callable[[], ClusterState], store: RunStore | None, now: datetime
@@ -69,7 +72,7 @@ class Provenance:
         self._lock = threading.Lock()
 
     def carry_out(self, provisioner: Provisioner, command: NodeManagerCommand) -> OperationOutcome:
-        """See `Provisioner.carry_out`."""
+        """Run a provider command, locating input folders for a start and marking fetched folders."""
         node = self._state().nodes.get(provisioner.identity.node)
         if node is None or (life := node.life) is None:
             return provisioner.carry_out(command)
@@ -104,21 +107,28 @@ class Provenance:
         return outcome
 
     def close(self) -> None:
-        """No start may follow."""
+        """Remove the temporary links to input folders.  No node may be started afterwards."""
         if self._links is not None:
             self._links.cleanup()
 
     # -- copies of checkpoints --------------------------------------------------------------------
 
     def stamp_of(self, node: ManagedNode) -> Stamp:
-        """For a copy.  Raises ProviderError before the node's start, which tells its secrets."""
+        """Return a stamp that records the origin of a checkpoint copy.
+
+        Raises ProviderError before the node has started, because the secrets to mask are not yet
+        known.
+        """
         secrets = self._secrets.get(node.record.logical_node_id)
         if secrets is None or node.life is None:
             raise ProviderError("its command is not attached yet")
         return Stamp(partial(self._origin, node, node.life, secrets()))
 
     def prune_copies(self, node: ManagedNode, *newest: str) -> None:
-        """Also keeps the one that the next process would put back, if this one is killed now."""
+        """Delete the node's checkpoint copies, except `newest` and those that the store refers to.
+
+        The next reconciler would restore the stored ones if this one were killed now.
+        """
         try:
             stored = self._store.read() if self._store else None
         except StoreRefused:
@@ -127,14 +137,17 @@ class Provenance:
         self._remove_copies(node, {*newest, *(one.life.saved_to for one in attempts if one.life)})
 
     def make_room(self, node: ManagedNode, error: BaseException | None, newest: str) -> None:
-        """After a failed copy or fetch.  On a full disk, that matters more than older copies."""
+        """Delete older checkpoint copies if `error` was caused by a full disk."""
         while error and getattr(error, "errno", None) not in {errno.ENOSPC, errno.EDQUOT}:
             error = error.__cause__ or error.__context__
         if error and os.path.isdir(newest):
             self.prune_copies(node, newest)
 
     def _set_aside(self, node: ManagedNode) -> None:
-        """At a start from scratch.  The newest copy may be all that is left of an earlier run."""
+        """Rename the newest checkpoint copy and delete the others, when a job starts from scratch.
+
+        The newest copy may be all that is left of an earlier run.
+        """
         for folder in self._copies_of(node)[-1:]:
             home, name = os.path.split(folder)
             with suppress(OSError):
@@ -144,7 +157,10 @@ class Provenance:
                 logger.warning(text, node.record.logical_node_id, kept)
 
     def _clear_copies(self, node: ManagedNode, life: Life) -> None:
-        """Before its machine goes.  Nothing can go on with a copy that is under way."""
+        """Delete unfinished checkpoint copies before the node's machine is destroyed.
+
+        Complete copies are deleted too once the job has succeeded and its outputs are fetched.
+        """
         if not lifecycle_of(node).outputs or not os.path.isdir(home := copies_folder(node)):
             return
         is_done = life.result is JobResult.SUCCEEDED and type(life.fetch) is Fetched
@@ -160,7 +176,7 @@ class Provenance:
             staging.remove_copy(folder)
 
     def _copies_of(self, node: ManagedNode) -> list[str]:
-        """Oldest first.  Only this job's own: other runs and the user may share the folder."""
+        """Return this job's checkpoint copies, oldest first, ignoring folders that others made."""
         home, names = copies_folder(node), []
         with suppress(OSError):
             names = sorted(one for one in os.listdir(home) if re.fullmatch(COPY_NAME, one))
@@ -170,8 +186,11 @@ class Provenance:
     # -- what a start gets ------------------------------------------------------------------------
 
     def _with_own_folders(self, node: ManagedNode, life: Life, asked: LifeSpec) -> LifeSpec:
-        """A machine that has got its files reads none of these folders, and its command may run
-        already.  So only a first start is refused."""
+        """Return `asked` with its input and checkpoint folders resolved to this run's own files.
+
+        A missing input fails only the first start on a machine.  Later, the machine already has its
+        files, and its command may be running.
+        """
         name, workdir = (
             node.record.logical_node_id,
             node.record.desired.shape.options.get("workdir"),
@@ -215,18 +234,24 @@ class Provenance:
         return replace(asked, inputs=tuple(inputs), resumes=resumes, origins=known)
 
     def _of_members(self, node: ManagedNode, folders: Collection[str]) -> Iterator[str]:
-        """Where these folders of its gang are now, as far as they are still the gang's own."""
+        """Yield the current path of each of these checkpoint folders that still belongs to the
+        gang.
+        """
         for name, member in [*self._state().nodes.items()]:
             if (life := member.life) and member.record.group_id == node.record.group_id:
                 for folder in {life.resumes, life.goes_on_from}.intersection(folders):
-                    known = "" if folder == life.saved_to else life.origin  # That is a fetch's.
+                    known = "" if folder == life.saved_to else life.origin  # Copies have other ids.
                     fetch = self._own_fetch_in(folder, member) or known
                     if os.path.lexists(folder):
                         yield from filter(None, [self._place(folder, name, fetch, member)])
 
     def _own_fetch_in(self, folder: str, node: ManagedNode, *, is_named: bool = True) -> str:
-        """Any checkpoint of this job counts: the user may have moved an earlier one back, or a kill
-        may have cost the id of a later one.  Runs without a name or file cannot be told apart."""
+        """Return the folder's fetch id if this job produced the folder, or else an empty string.
+
+        Any fetch of the job counts, since the user may have moved an earlier one back, or a kill
+        may have lost the id of a later one.  With `is_named`, a run without a name or file never
+        matches, because such runs cannot be distinguished.
+        """
         if (found := origins.read(folder)) is None or (is_named and not (self._run or self._file)):
             return ""
         record = node.record
@@ -234,6 +259,7 @@ class Provenance:
         return found.ids[0] if (found.run, found.file, found.run_id, found.node) == own else ""
 
     def _place(self, folder: str, maker: str, fetch: str, node: ManagedNode) -> str | None:
+        """Return the current path of the files that were fetched to `folder`, or None if gone."""
         if fetch:
             return origins.find(folder, fetch)
         # An older release has fetched it, or a kill has cost the id.
@@ -241,7 +267,10 @@ class Provenance:
         return folder if origin is None or (origin.run_id, origin.node) == own else None
 
     def _named_like(self, folder: str, place: str) -> str:
-        """A provider calls an input by the last name of its path."""
+        """Return a temporary link to `target` that has the same base name as `folder`.
+
+        Providers name an input after the last component of its path.
+        """
         try:
             with self._lock:
                 self._links = self._links or tempfile.TemporaryDirectory(
@@ -257,7 +286,7 @@ class Provenance:
         return link
 
     def _is_ours(self, life: Life) -> bool:
-        """Whether this process has begun it."""
+        """Return whether this reconciler started the life, rather than an earlier one."""
         return life.began_at is not None and life.began_at >= self._since
 
     # -- what a fetch leaves ----------------------------------------------------------------------
@@ -295,7 +324,10 @@ class Provenance:
         )
 
     def _value(self, written: str, life: Life) -> str:
-        """A reference stays as it is written, unless this process has passed its variable on."""
+        """Return an `env` value as the origin record shows it.
+
+        A reference stays as written, except a `plain-env:` variable that this process passed on.
+        """
         if written.startswith(references.PLAIN_ENV) and self._is_ours(life):
             return environment().get(written.removeprefix(references.PLAIN_ENV), written)
         return written.removeprefix(references.LITERAL)

@@ -19,18 +19,18 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers import started_files
 
 Copy = tuple[str, Sequence[str]]
-"""A folder, and what is left out of it."""
+"""A `copy` folder and the patterns that are excluded from it."""
 
 
 class _Record(msgspec.Struct, frozen=True):
     shape_files: frozenset[str] | None
-    """Those in the folders, when they were looked at last.  None: an earlier release has looked."""
+    """The shape files last seen in the `copy` folders, or None if an older release ran last."""
     successors: dict[str, str] = {}
-    """By a fingerprint, the one that the same code has now."""
+    """Maps an old fingerprint to the current fingerprint of the same code."""
 
 
 class SameCode:
-    """Of one cluster.  Safe for threads."""
+    """Tracks which different fingerprints stand for the same code.  It is thread-safe."""
 
     def __init__(self, file: Path | None, *, is_resumed: bool) -> None:
         self._file, self._lock = file, threading.RLock()
@@ -40,7 +40,10 @@ class SameCode:
                 self._record = msgspec.json.decode(file.read_bytes(), type=_Record)
 
     def look(self, copies: Sequence[Copy]) -> None:
-        """Call it before fingerprints are taken, and at the start."""
+        """Record equivalent fingerprints if the set of shape files in the folders has changed.
+
+        Call this at the start, and before taking fingerprints.
+        """
         if not copies:
             return
         tops = tuple(os.path.join(os.path.realpath(folder), "") for folder, _ in copies)
@@ -56,12 +59,12 @@ class SameCode:
                 self._keep(_Record(now, self._record.successors), pairs)
 
     def changed_between(self, old: str, latest: str) -> tuple[str, ...]:
-        """See `fingerprints.changed_between`."""
+        """Return the paths of the files that differ between two fingerprints, if they are known."""
         successors = self._record.successors if self._record else {}
         return fingerprints.changed_between(successors.get(old, old), latest)
 
     def is_same(self, old: str, latest: str, folder: str) -> bool:
-        """`latest` is the fingerprint that the folder has now."""
+        """Return whether `old` stands for the same code as the folder's `latest` fingerprint."""
         with self._lock:
             record = self._record or _Record(None)
             if latest in {old, record.successors.get(old)}:
@@ -88,7 +91,10 @@ class SameCode:
 def _before_and_after(
     copy: Copy, before: frozenset[str] | None, now: frozenset[str]
 ) -> list[tuple[str, str]]:
-    """Most folders have the same fingerprint either way, and are not read."""
+    """Return the folder's fingerprints under the old and new set of shape files, as one pair.
+
+    The list is empty, and the folder is not hashed, if they are known to be equal.
+    """
     folder, left_out = os.path.realpath(copy[0]), copy[1]
     paths = copied_files.paths_in(copy[0], left_out)
     earlier = copied_files.paths_in(copy[0], left_out, asks_git=before is not None)

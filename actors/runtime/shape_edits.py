@@ -10,7 +10,7 @@ DEFAULT_RUN = ClusterShape(groups=()).run_id
 
 
 def in_run(shape: ClusterShape, run_id: RunId) -> ClusterShape:
-    """The shape for this run if it has the default id.  Raises ShapeError."""
+    """Return the shape with `run_id` in place of the default run id.  Raises ShapeError."""
     if not isinstance(shape, ClusterShape) or shape.run_id != DEFAULT_RUN:
         return shape
     groups = shape.canonical().groups
@@ -19,7 +19,7 @@ def in_run(shape: ClusterShape, run_id: RunId) -> ClusterShape:
 
 
 def scaled(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
-    """The next generation, in which the other groups keep their counts.  Raises ShapeError."""
+    """Return the shape's next generation with new counts for these groups.  Raises ShapeError."""
     known = [group.group_id for group in shape.groups]
     if unknown := [name for name in counts if name not in known]:
         groups = ", ".join(known) or "none"

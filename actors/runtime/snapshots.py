@@ -43,26 +43,32 @@ from cluster_reconciler.messages.spec_changes import COPY
 
 
 class Snapshots:
-    """Those of one cluster.  Hold `lock` from taking a snapshot until the driver has its name."""
+    """Stores the snapshots of a cluster's `copy` folders.
+
+    Hold `lock` from taking a snapshot until the driver knows of it, so that it is not pruned.
+    """
 
     def __init__(self, store: Path | None, *, is_resumed: bool = False) -> None:
-        """They are kept beside the store, for the next process.  Without one they are temporary."""
+        """Keep the snapshots beside `store`, or in a temporary folder if there is no store."""
         self._folder = None if store is None else f"{store}.code"
         self.are_stored = store is not None
         self.images = None if store is None else Path(f"{store}.code", "images.json")
-        """The file of `Images`, which is removed with the snapshots."""
+        """The file that holds the pinned images.  It is removed with the snapshots."""
         self.lock = threading.RLock()
         record = None if store is None else Path(f"{store}.code", "same-code.json")
         self.same_code = SameCode(record, is_resumed=is_resumed)
 
     def completed(self, shape: ClusterShape, kept: Mapping[NodeGroupId, str]) -> ClusterShape:
-        """The shape with these snapshots, and new ones for its other groups.  Raises ShapeError."""
+        """Return the shape with the `kept` snapshots, and new snapshots for its other groups.
+
+        Raises ShapeError.
+        """
         usable = {group: path for group, path in kept.items() if code.is_saved(path)}
         others = {group.group_id for group in shape.groups} - usable.keys()
         return replace(shape, code=usable | self.take(shape, others))
 
     def take(self, shape: ClusterShape, names: Collection[str]) -> dict[NodeGroupId, str]:
-        """New snapshots for those of these groups that have one.  Raises ShapeError."""
+        """Take new snapshots for the named groups, and return their paths.  Raises ShapeError."""
         self.same_code.look(_copies(shape))
         taken = {}
         for group in shape.groups:
@@ -79,7 +85,7 @@ class Snapshots:
         return taken
 
     def prune(self, shape: ClusterShape, state: ClusterState) -> None:
-        """Remove those that no node has or will get."""
+        """Remove the snapshots that no node uses or will use."""
         if self._folder is None or not os.path.isdir(self._folder):
             return
         used = {*shape.code.values(), *(n.life.code for n in state.nodes.values() if n.life)}
@@ -92,21 +98,23 @@ class Snapshots:
             snapshot_store.prune(self._folder, used)
 
     def remove(self) -> None:
-        """Remove all."""
+        """Remove all snapshots."""
         if self._folder is not None:
             shutil.rmtree(self._folder, ignore_errors=True)
 
 
 def has_snapshots(group: RunNodeGroupSpec) -> bool:
-    """Other groups with `copy` get the folder as it is at each start."""
+    """Return whether the group's `copy` folder is saved as a snapshot, not read at each start."""
     return group.boot.lifecycle is not None and bool(group.shape.options.get(COPY))
 
 
 def with_later_steps(
     groups: Collection[str], shape: ClusterShape, nodes: Sequence[NodeStatus]
 ) -> set[str]:
-    """These groups, and those that wait for their jobs.  A job that runs again with new code must
-    not be followed by a step with the old."""
+    """Return these groups plus the queued or skipped groups that depend on their jobs.
+
+    A job that runs again with new code must not be followed by a step with old code.
+    """
     needs = {group.group_id: {*group.after} for group in shape.groups}
     for name, references in shape.references().items():
         needs[name] |= {group_of(node) for _, node in references}
@@ -119,8 +127,11 @@ def with_later_steps(
 
 
 def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
-    """A result of an earlier run must not pass for a new one, nor count as an edit.  And
-    a snapshot must not store the values of any `env_file`."""
+    """Return the paths and patterns to exclude from the group's `copy` folder.
+
+    Outputs are excluded so that an old result neither passes for a new one nor counts as an edit.
+    Each `env_file` is excluded so that no snapshot stores its values.
+    """
     if group.boot.lifecycle is None:
         return no_code(group.boot)
     lifecycles = (other.boot.lifecycle for other in shape.groups)
@@ -134,7 +145,7 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
 
 
 def _copies_in(folder: str | None, shape: ClusterShape) -> Iterator[str]:
-    """Of checkpoints, if `outputs_to` is this very folder.  The user may have others there."""
+    """Yield patterns for the checkpoint copies of the groups whose `outputs_to` is `folder`."""
     for group in shape.groups:
         if (one := group.boot.lifecycle) and one.checkpoints and one.outputs_to == folder:
             yield f"{CHECKPOINTS}/{glob.escape(folder_name(group.group_id))}-[0-9]*"
@@ -146,18 +157,18 @@ def _copies(shape: ClusterShape) -> list[tuple[str, list[str]]]:
 
 
 class Edit(Struct, frozen=True):
-    """What is new in the code of a group."""
+    """The changes to a group's code or image since its nodes started."""
 
     nodes: list[LogicalNodeId]
-    """Those that have other code.  Jobs that have succeeded do not count."""
+    """The nodes with outdated code, except jobs that have succeeded."""
     of_files: bool
     image: str = ""
-    """The name of its image, if that was built anew."""
+    """The name of the group's image if it was rebuilt, or else empty."""
     paths: tuple[str, ...] = ()
     """The files that were edited, added or removed, as far as that is known."""
 
     def words(self, files: str) -> str:
-        """`files` says that those of `copy` were edited."""
+        """Describe the changes.  `files` is the phrase to use if `copy` files were edited."""
         image = [f"the image {self.image} was built anew"] if self.image else []
         files += f" ({listed(self.paths)})" if self.paths else ""
         return " and ".join([files, *image] if self.of_files else image)
@@ -170,8 +181,10 @@ def edits(
     images: Images,
     same_code: SameCode,
 ) -> dict[NodeGroupId, Edit]:
-    """The groups whose `copy` was edited, or whose image was built anew.  `nodes` need their
-    details.  Raises ShapeError."""
+    """Return the changes of each group whose `copy` folder was edited or whose image was rebuilt.
+
+    `nodes()` must include provider details.  Raises ShapeError.
+    """
     latest = images.latest()
     if not (latest or any(group.shape.options.get(COPY) for group in shape.groups)):
         return {}
@@ -190,7 +203,7 @@ def edits(
 def _edited(
     shape: ClusterShape, state: ClusterState, nodes: Sequence[NodeStatus], same_code: SameCode
 ) -> dict[NodeGroupId, Edit]:
-    """The groups whose `copy` was edited."""
+    """Return the changes of each group whose `copy` folder was edited."""
     # Without a lifecycle, the provider may ignore the option, and then it need not be a folder.
     copied = {status.group for status in nodes if status.details.get("code")}
     same_code.look(_copies(shape))

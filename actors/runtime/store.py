@@ -1,4 +1,4 @@
-"""The path of `actors.store.file` in version 0.2.0."""
+"""Keeps the import path that `actors.store.file` had in version 0.2.0."""
 
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoredAttempt, StoreRefused
 

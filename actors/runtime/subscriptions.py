@@ -18,12 +18,13 @@ from cluster_reconciler.messages import Step
 EVENTS_MAX = 10_000
 """How many events are kept for a slow reader, and how many lines of output beside them."""
 PAST_MAX = 1_000
-"""The same for later readers."""
+"""How many past events, and how many lines of output, are kept for future subscribers."""
 EARLY, EARLY_MAX = timedelta(seconds=3), 500_000
-"""Nodes that are taken over send their output before a tap can be set.  So many lines wait for one,
-if they come so soon after the first event."""
+"""For how long, and up to how many lines, output is buffered until `tap_output` is called.  Nodes
+that are taken over send their output before that call.
+"""
 GATHER_S, GATHER_MAX = 0.05, 200
-"""See `Reader.gather`."""
+"""The longest delay of a batch of events in seconds, and the size at which it is sent early."""
 
 _EVENTS_DROPPED = "events were dropped: this reader is too slow or too late"
 _OUTPUT_DROPPED = "events were dropped, all of them output: this reader is too slow or too late"
@@ -31,12 +32,12 @@ _OUTPUT, _ONLY_OUTPUT = EventKind.OUTPUT, Step.OUTPUT_DROPPED
 
 
 def is_about_output(event: ClusterEvent) -> bool:
-    """Whether the event is a line of output, or stands where such lines are missing."""
+    """Return whether the event is a line of output or a note that such lines were dropped."""
     return event.kind is _OUTPUT or event.step is _ONLY_OUTPUT
 
 
 class Subscriptions:
-    """May be used from any thread."""
+    """Distributes cluster events to subscribers.  It is thread-safe."""
 
     def __init__(
         self,
@@ -44,7 +45,7 @@ class Subscriptions:
         past_max: int = PAST_MAX,
         shown: Callable[[ClusterEvent], ClusterEvent] = lambda event: event,
     ) -> None:
-        """`shown` makes of an event what the readers get."""
+        """Create empty buffers.  `shown` transforms each event before subscribers get it."""
         self._events_max = events_max
         self._shown = shown
         self._tap: Callable[[ClusterEvent], None] | None = None
@@ -54,12 +55,14 @@ class Subscriptions:
         self._published = 0
         self._lock = threading.Lock()
         self._readers: list[weakref.ref[Reader]] = []
-        """Weak, so that a reader ends when the program drops its iterator."""
+        """The subscribers, held weakly so that a subscription ends when its iterator is dropped."""
         self._closed = False
 
     def tap_output(self, tap: Callable[[ClusterEvent], None]) -> None:
-        """Give it the kept lines of output, and each later one in the publisher's thread.  Unlike a
-        reader it cannot fall behind, so it must not block."""
+        """Call `tap` with each buffered line of output, and then with every new one.
+
+        No new line is dropped.  `tap` runs in the publisher's thread, so it must not block.
+        """
         with self._lock:
             for event in self._early or (event for _, event in self._past[True].events):
                 tap(event)
@@ -88,15 +91,17 @@ class Subscriptions:
                     reader.put(lane, numbered)
 
     def subscribe(self, *, past: bool = False) -> Iterator[ClusterEvent]:
-        """The events from this call on until `close`; with `past` also those that are kept."""
+        """Iterate over new events until `close`.  `past` includes the buffered earlier events."""
         return _read(self.reader(past=past))
 
     def gathered(self) -> Iterator[ClusterEvent]:
-        """As `subscribe` with `past`, but cheaper and a little later: see `Reader.gather`."""
+        """Iterate over past and new events, read in batches to save CPU at the cost of a short
+        delay.
+        """
         return _read_gathered(self.reader(past=True))
 
     def reader(self, *, past: bool) -> "Reader":
-        """`subscribe`, for a caller that must not block."""
+        """Subscribe and return a `Reader`, which can be polled without blocking."""
         lanes = _lanes(self._events_max)
         reader = Reader(lanes)
         with self._lock:
@@ -111,7 +116,7 @@ class Subscriptions:
         return reader
 
     def close(self) -> None:
-        """End every reader after the events that it has not read yet."""
+        """End all subscriptions.  Readers still get the events that they have not read yet."""
         with self._lock:
             self._closed = True
             for reader in self._live_readers():
@@ -135,12 +140,12 @@ def _read_gathered(reader: "Reader") -> Iterator[ClusterEvent]:
 
 
 class _Lane:
-    """The latest events of one sort, each with its number among all events."""
+    """A bounded queue of either output lines or other events, with their sequence numbers."""
 
     def __init__(self, capacity: int, dropped: str, step: Step = Step.OTHER) -> None:
         self.events: deque[tuple[int, ClusterEvent]] = deque(maxlen=capacity)
         self.unread = 0
-        """These events, and those that were dropped before them."""
+        """The number of unread events, including those that were dropped."""
         self._dropped, self._step = dropped, step
 
     def put(self, numbered: tuple[int, ClusterEvent]) -> None:
@@ -148,8 +153,10 @@ class _Lane:
         self.unread += 1
 
     def take(self) -> tuple[ClusterEvent, ...]:
-        """The oldest event, behind a note if some are missing.  Both at once: otherwise a slow
-        reader would get nothing but notes during a burst."""
+        """Remove and return the oldest event, preceded by a note if events were dropped.
+
+        Returning both together keeps a slow reader from getting only notes during a burst.
+        """
         missing = self.unread - len(self.events)
         _, event = self.events.popleft()
         self.unread = len(self.events)
@@ -181,7 +188,7 @@ class Reader:
         self._changed = threading.Condition(self._lock)
         self._closed = False
         self._wanted = 1
-        """So many events in one lane wake the reader."""
+        """The number of events in one queue at which the reader is woken."""
         self._next_batch = 0.0
 
     def put(self, lane: int, numbered: tuple[int, ClusterEvent]) -> None:
@@ -192,18 +199,20 @@ class Reader:
                 self._changed.notify()
 
     def close(self) -> None:
-        """No more events come."""
+        """Mark the end of the events, and wake the reader."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
 
     def is_ready(self) -> bool:
-        """Whether `get` returns at once."""
+        """Return whether `get` would return without blocking."""
         return self._closed or any(lane.events for lane in self._lanes)
 
     def gather(self) -> bool:
-        """Wait for events; False: there will be none.  While they keep coming, this returns only
-        every GATHER_S or for GATHER_MAX of them, because waking a thread costs more than an event.
+        """Wait for a batch of events, and return False if no more will come.
+
+        During a burst this returns only every GATHER_S or after GATHER_MAX events, because waking a
+        thread costs more than an event.
         """
         with self._changed:
             self._wanted = GATHER_MAX
@@ -218,13 +227,13 @@ class Reader:
         return self._closed or any(len(lane.events) >= self._wanted for lane in self._lanes)
 
     def take_all(self) -> list[ClusterEvent]:
-        """The unread events, without waiting."""
+        """Remove and return all unread events, without waiting."""
         with self._changed:
             numbered = [one for lane in self._lanes for one in lane.take_all()]
         return [event for _, event in sorted(numbered, key=itemgetter(0))]
 
     def get(self) -> tuple[ClusterEvent, ...]:
-        """Wait for the next events; empty: there will be none."""
+        """Wait for the next events and return them.  The result is empty if no more will come."""
         with self._changed:
             while not (filled := [lane for lane in self._lanes if lane.events]):
                 if self._closed:

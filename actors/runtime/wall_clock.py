@@ -15,7 +15,7 @@ from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.clock import Clock
 
 STEP_S = 1.0
-"""A smaller difference is ignored, so that one moment is shown the same each time."""
+"""The smallest clock jump, in seconds, that is applied.  This keeps displayed times stable."""
 STEPS_MAX = 1_000
 
 _EVER = datetime.min.replace(tzinfo=UTC)
@@ -23,31 +23,31 @@ _NO_STEPS = ((_EVER, timedelta(0)),)
 
 
 class WallClock:
-    """Notices steps of the wall clock when something is shown.  Safe for threads."""
+    """Converts cluster times to wall-clock times, allowing for clock jumps.  It is thread-safe."""
 
     def __init__(self, clock: Clock) -> None:
-        """`clock` agrees with the wall clock now, and advances with the monotonic one."""
+        """Start tracking.  `clock` must match the wall clock now, and advance monotonically."""
         self._clock = clock
         self._lock = threading.Lock()
         self._first_lead = self._lead = _exact_lead()
         self._steps: tuple[tuple[datetime, timedelta], ...] = _NO_STEPS
-        """From which of the cluster's times on how much is added, newest first."""
+        """The clock offsets, newest first, each with the cluster time from which it applies."""
 
     def event(self, event: ClusterEvent) -> ClusterEvent:
-        """An event that has just happened, as it is shown."""
+        """Return a new event with its time converted to wall-clock time."""
         return replace(event, at=self._moved(event.at)) if self._differs(event.at) else event
 
     def moment(self, at: datetime) -> datetime:
-        """Any of the cluster's times, as it is shown."""
+        """Convert a cluster time to wall-clock time."""
         return self._moved(at) if self._differs(self._clock.now()) else at
 
     def lag(self) -> timedelta:
-        """How far the cluster's clock has fallen behind the wall clock."""
+        """Return how far the cluster's clock has fallen behind the wall clock."""
         self._differs(self._clock.now())
         return self._steps[0][1]
 
     def status(self, status: ClusterStatus) -> ClusterStatus:
-        """A status that was just taken, as it is shown."""
+        """Return a fresh status with all its times converted to wall-clock time."""
         if not self._differs(status.at):
             return status
         return replace(
@@ -68,7 +68,7 @@ class WallClock:
         )
 
     def _differs(self, now: datetime) -> bool:
-        """Whether the wall clock has ever made a step.  A new step counts from `now` on."""
+        """Record any new jump of the wall clock at `now`, and return whether it has ever jumped."""
         if abs(time.time() - time.monotonic() - self._lead) >= STEP_S:
             with self._lock:
                 self._note(now, _exact_lead())
@@ -92,6 +92,8 @@ class WallClock:
 
 
 def _exact_lead() -> float:
-    """How far the wall clock is ahead of the monotonic one.  A thread that is held up between the
-    two readings finds too little, so the best of three counts."""
+    """Return how far the wall clock is ahead of the monotonic clock.
+
+    A delay between the two readings gives too small a value, so the largest of three is used.
+    """
     return max(time.time() - time.monotonic() for _ in range(3))

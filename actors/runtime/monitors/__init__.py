@@ -1,1 +1,1 @@
-"""What watches a running cluster beside the driver: leases, hosts, usage, spend and images."""
+"""Monitors that watch a running cluster's leases, hosts, usage, spend and images."""

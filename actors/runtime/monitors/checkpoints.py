@@ -1,4 +1,4 @@
-"""Has the `checkpoints` of running commands copied, and tells the driver of each copy.
+"""Copies the `checkpoints` of running commands, and reports each copy to the driver.
 
 A copy is no operation: it changes nothing of the attempt, and would hold the node's one pending
 slot for minutes.  All that it needs is in the state, so it goes on after a takeover or a change.
@@ -28,12 +28,14 @@ from cluster_reconciler.messages.lifecycle import CHECKPOINT_EVERY
 
 PROBE_S_MIN, PATIENCE_S_MAX = 0.2, 60.0
 WARN_PERIODS, WARN_S_MAX = 3, 600.0
-"""A warning comes when copies have failed for the shorter of these."""
+"""How long checkpoint copies may fail before a warning, in periods and in seconds.  The shorter
+limit applies.
+"""
 _Start = tuple[AttemptIdentity, int]
 
 
 class RunCheckpoints:
-    """Each life with checkpoints has a thread."""
+    """Copies checkpoints periodically, with one thread for each running command that has them."""
 
     def __init__(
         self,
@@ -50,7 +52,11 @@ class RunCheckpoints:
         self._is_closed = False
 
     def look(self, touched: Iterable[LogicalNodeId]) -> None:
-        """In the driver's thread.  The end of a life cancels its copy, before any fetch begins."""
+        """Start or cancel the copying threads of the changed nodes.
+
+        This runs in the driver's thread, so an ended command's copy is cancelled before any fetch
+        begins.
+        """
         for name in touched if self._providers else ():
             start = self._start_of(node) if (node := self._driver.state.nodes.get(name)) else None
             if name in self._running and self._running[name][0] != start:
@@ -61,7 +67,7 @@ class RunCheckpoints:
                 threading.Thread(target=work, name=f"checkpoints-{name}", daemon=True).start()
 
     def close(self) -> None:
-        """Cancel all copies.  The next process goes on with what has arrived."""
+        """Cancel all copies.  The next reconciler resumes from the data that has arrived."""
         self._is_closed = True
         for _, cancelled in [*self._running.values()]:
             cancelled.set()
@@ -74,6 +80,7 @@ class RunCheckpoints:
         return (identity, life.number) if record.desired.provider in self._providers else None
 
     def _follow(self, node: ManagedNode, start: _Start, cancelled: threading.Event) -> None:
+        """Copy one command's new checkpoints whenever they are due, until `cancelled` is set."""
         (identity, life), provider = start, self._providers[node.record.desired.provider]
         last, topic = node.life.saved_to if node.life else "", f"checkpoints of {identity}/{life}"
         written_at = failed_at = -math.inf

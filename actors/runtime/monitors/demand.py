@@ -14,7 +14,7 @@ from cluster_reconciler.messages.pools import is_pool
 
 
 class RunDemand:
-    """See `executors.fleet.Demand`."""
+    """Answers providers' questions about which nodes need a slot (`executors.fleet.Demand`)."""
 
     def __init__(
         self, clock: Clock, desired: Callable[[], ExpandedShape], state: Callable[[], ClusterState]
@@ -22,16 +22,16 @@ class RunDemand:
         self._clock, self._desired, self._state = clock, desired, state
 
     def tell(self, providers: Iterable[Provider]) -> None:
-        """Call it before the first pass."""
+        """Register with the providers that reserve slots.  Call this before the first pass."""
         for provider in by_kind(providers, lambda can: can.slots).values():
             provider.watch_demand(self._desired().shape.run_id, self)
 
     def groups(self) -> Sequence[RunNodeGroupSpec]:
-        """See `Demand`."""
+        """Return the shape's groups, with each `reuse` group replaced by its pool of machines."""
         return [group.pool or group for group in self._desired().shape.groups]
 
     def is_idle(self, node: LogicalNodeId) -> bool:
-        """See `Demand`."""
+        """Return whether the node has no running command and no pending operation."""
         managed = self._state().nodes.get(node)
         if managed is not None and is_pool(managed.record.desired):
             return False  # Its tasks need its GPUs.
@@ -39,7 +39,7 @@ class RunDemand:
         return managed is not None and managed.pending is None and not (life and life.may_run)
 
     def needs_slot(self, node: LogicalNodeId, provider: str) -> bool:
-        """See `Demand`."""
+        """Return whether the provider should keep a slot for this node."""
         desired, managed = self._desired(), self._state().nodes.get(node)
         if (spec := desired.nodes.get(node)) is None or spec.provider != provider:
             return False
@@ -55,10 +55,12 @@ class RunDemand:
         return is_due and not self._is_queued(managed, group)
 
     def _is_done(self, job: RunNodeGroupSpec) -> bool:
-        """Whether all have succeeded, apart from some that have failed and are stopped.
+        """Return whether all tasks of the job have succeeded, ignoring failed ones that were
+        stopped.
 
-        Only recorded results start later steps, so it does not ask `results_of`.  Unlike
-        `awaited_jobs` it holds before the machines are gone, when their slots are still ours.
+        Only recorded results start later steps, so this does not use `results_of`.  Unlike
+        `awaited_jobs`, it is true before the machines are gone, while this run still has their
+        slots.
         """
         stopped = self._desired().stopped
         others = [node for node in self._members(job) if _outcome(node) is not JobResult.SUCCEEDED]
@@ -68,7 +70,7 @@ class RunDemand:
         )
 
     def _is_queued(self, node: ManagedNode | None, group: RunNodeGroupSpec) -> bool:
-        """Whether its backoff is over, and `parallel` others have started meanwhile."""
+        """Return whether the node waits only because its group has reached its `parallel` limit."""
         if group.parallel is None or _is_at_work(node):
             return False
         ends = (node.retry.restart_at, node.life and node.life.next_at) if node else ()

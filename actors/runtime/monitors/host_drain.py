@@ -1,7 +1,7 @@
-"""Acts on the state of hosts: empties drained and removed ones, and ends waits for silent ones.
+"""Moves nodes off drained and removed hosts, and ends the wait for unreachable hosts.
 
-Each look begins anew from the providers' marks and the cluster's state, so a later reconciler goes
-on where this one has stopped.
+Each check starts from the providers' marks and the cluster's state, so a later reconciler continues
+where this one stopped.
 """
 
 import threading
@@ -43,11 +43,11 @@ CAPACITY_S = 2.0
 HostKey = tuple[str, str]
 """A provider, and one of its hosts."""
 Hint = Callable[[str, str], str]
-"""Gives the command with this verb and this host, as a user would type it."""
+"""A function that formats the command line for a subcommand and a host, for use in messages."""
 
 
 class HostDrain:
-    """Safe for threads."""
+    """Moves nodes off drained, removed and unreachable hosts.  It is thread-safe."""
 
     def __init__(
         self,
@@ -64,29 +64,33 @@ class HostDrain:
         self._is_hurried: Callable[[], bool] = bool
         self._silent: set[AttemptIdentity] = set()
         self.warnings: dict[str, str] = {}
-        """For each silent host that nodes wait for: the way out."""
+        """A warning with advice for each unreachable host that nodes are waiting for."""
         self.staying: dict[str, tuple[LogicalNodeId, ...]] = {}
-        """For each drained host: the services that go on there, because no other has capacity."""
+        """The services that remain on each drained host, because no other host has capacity."""
         self._capacity: tuple[dict[AttemptIdentity, LogicalNodeSpec], float, set[str]] = (
             {},
             0.0,
             set(),
         )
-        """The latest question, until when its answer counts, and that answer."""
+        """The cached capacity query: the nodes asked about, its expiry time and the nodes that fit.
+        """
         self._lock = threading.RLock()
 
     def start(self, closed: threading.Event) -> None:
-        """Look from time to time, until the event is set."""
+        """Check the hosts periodically in a background thread, until `closed` is set."""
         if self._fleets or self._outages:
             threading.Thread(target=self._run, args=[closed], name="hosts", daemon=True).start()
 
     def serve(self, hint: Hint, is_hurried: Callable[[], bool]) -> None:
-        """For a run that the subcommands reach.  `is_hurried`: whether a new start waits for the
-        drain, which then waits for no silent host."""
+        """Enable command-line advice in warnings, for a run that the subcommands can reach.
+
+        `is_hurried` returns whether a new start is waiting for the drain.  If so, the drain does
+        not wait for unreachable hosts.
+        """
         self._hint, self._is_hurried = cache(hint), is_hurried
 
     def look(self) -> None:
-        """Do what is due now."""
+        """Check the hosts once, move the nodes that must move, and update the warnings."""
         with self._lock:
             warnings = self._look_at_silence()
             for topic in sorted(self.warnings | warnings):
@@ -98,8 +102,10 @@ class HostDrain:
 
     @contextmanager
     def changing(self) -> Iterator[None]:
-        """Around a change of the hosts or their marks.  No look sees one that is then taken back,
-        and what follows from it has begun on return."""
+        """Pause the periodic checks while the caller changes hosts or marks, then check at once.
+
+        No check sees a change that is rolled back.
+        """
         with self._lock:
             try:
                 yield
@@ -136,7 +142,7 @@ class HostDrain:
     def _nodes_on(
         self, hosts: Collection[HostKey], state: ClusterState
     ) -> dict[LogicalNodeId, ManagedNode]:
-        """Without those that are leaving anyway."""
+        """Return the active nodes on these hosts, except those that are already leaving."""
         desired = self._driver.desired
         return {
             name: node
@@ -146,8 +152,11 @@ class HostDrain:
         }
 
     def _move_nodes(self) -> dict[str, tuple[LogicalNodeId, ...]]:
-        """Returns `staying`.  A removed host is left even without capacity, since it may be in the
-        list under a new name, where its nodes need the slots that they hold."""
+        """Move nodes off drained and removed hosts, and return by host the services that must stay.
+
+        Nodes leave a removed host even without free capacity.  The host may be listed under a new
+        name, where they need the slots that they hold now.
+        """
         fleets, run_id = self._fleets.items(), self._driver.desired.shape.run_id
         removed = {(kind, host) for kind, fleet in fleets for host in fleet.removed_hosts()}
         drained = {
@@ -159,7 +168,7 @@ class HostDrain:
         if not (removed or drained or self._driver.desired.shape.restart_lives):
             return {}
         self._evict(removed, _is_job)
-        # It waits for the end of its present task, and would otherwise take all the others too.
+        # An evicted pool machine finishes its current task, but takes no further ones.
         self._evict(drained, lambda node: is_pool(node.record.desired))
         state = self._state()
         asked = moving(state, self._driver.desired.shape)
@@ -171,7 +180,7 @@ class HostDrain:
         staying = defaultdict[str, tuple[LogicalNodeId, ...]](tuple)
         for name in sorted(hosts.keys() - names):
             staying[hosts[name][1]] += (name,)
-        # A container moves for its image, and that is not ours to call off.
+        # Keep moves that were requested for another reason, such as a container's new image.
         names |= {n for n in asked if state.nodes[n].record.desired.provider not in self._fleets}
         now = self._state().nodes  # Asking the hosts takes time.
         names = {n for n in names if n in now and now[n].attempt == state.nodes[n].attempt}
@@ -180,7 +189,9 @@ class HostDrain:
         return dict(staying)
 
     def _fitting(self, services: Sequence[LogicalNodeId], state: ClusterState) -> set[str]:
-        """Those that would find a slot after the nodes that already look for one."""
+        """Return the nodes for which there is a slot, giving nodes that already need one priority
+        over `services`.
+        """
         desired = self._driver.desired
         seeking = (name for name, node in state.nodes.items() if _seeks_slot(node))
         specs = {
@@ -207,7 +218,7 @@ class HostDrain:
         return f"{text}; {force} stops its nodes anyway, {resume} ends the drain"
 
     def _look_at_silence(self) -> dict[str, str]:
-        """Returns a warning for each host that nodes still wait for."""
+        """Give up nodes on hosts that were unreachable too long, and return warnings for the rest."""
         limits = {
             one.group_id: one.replace_after for one in self._driver.desired.shape.with_pools()
         }
@@ -229,8 +240,10 @@ class HostDrain:
         return self._warnings(waiting, finishing)
 
     def _unblock(self, released: set[AttemptIdentity]) -> set[AttemptIdentity]:
-        """A cleanup that has failed at a silent host would wait out its backoff.  Returns the
-        attempts with a pending call, which may still fail in that way."""
+        """Skip the backoff of cleanups that failed while their host was unreachable.
+
+        Return the attempts that have a pending call, which may still fail in the same way.
+        """
         pending = set()
         for identity in released:
             node = self._driver.state.nodes.get(identity.node)
@@ -270,5 +283,5 @@ def _seeks_slot(node: ManagedNode) -> bool:
 
 
 def _has_work(node: ManagedNode) -> bool:
-    """A job that has its result leaves by itself."""
+    """Return whether the node is live and has no result yet.  A finished job leaves by itself."""
     return is_live(node) and not (node.life and (node.life.result or node.life.has_succeeded))

@@ -37,12 +37,12 @@ class Rebuilt(Struct, frozen=True):
 
 
 class Images:
-    """Those of one cluster.  See `ImagePins`."""
+    """Pins each group of a cluster to the image it started with.  Implements `ImagePins`."""
 
     def __init__(
         self, providers: Iterable[Provider], shape: Callable[[], ClusterShape], file: Path | None
     ) -> None:
-        """The pins are stored in the `file`, for the next process."""
+        """Load the pinned images from `file`, where they are also saved for the next reconciler."""
         self._providers = by_kind(providers, lambda can: can.images)
         self._shape, self._file = shape, file
         self._lock = threading.RLock()
@@ -56,7 +56,9 @@ class Images:
     def choose(
         self, group: NodeGroupId, latest: ImageId, is_there: Callable[[ImageId], bool]
     ) -> ImageId:
-        """See `ImagePins`."""
+        """Return the group's pinned image.  If it has none or that is gone, pin and return
+        `latest`.
+        """
         with self._lock:
             began = self._pinned(group)
             if began is None:
@@ -68,13 +70,13 @@ class Images:
         return latest
 
     def adopt(self, group: NodeGroupId, used: ImageId) -> None:
-        """See `ImagePins`."""
+        """Pin the image that an existing container uses, unless the group already has a pin."""
         with self._lock:
             if group not in self._pins:
                 self._pin(group, used)
 
     def latest(self, groups: Collection[str] | None = None) -> dict[NodeGroupId, Image]:
-        """What the names of these groups' images stand for, as far as that is known."""
+        """Return the image that each group's tag points to now, where that is known."""
         found = (
             (group.group_id, provider.image_of(group))
             for group in self._shape().groups
@@ -86,15 +88,17 @@ class Images:
     def rebuilt(
         self, latest: dict[NodeGroupId, Image], nodes: Iterable[NodeStatus]
     ) -> dict[NodeGroupId, Rebuilt]:
-        """The groups that use another image than the latest.  `nodes` need their details."""
+        """Return the groups that use an outdated image.  `nodes` must include provider details."""
         return _rebuilt(latest, {group: self._pinned(group) for group in latest}, nodes)
 
     @contextmanager
     def renewed(
         self, groups: Collection[str], nodes: Callable[[], Iterable[NodeStatus]]
     ) -> Iterator[tuple[LogicalNodeId, ...]]:
-        """Pin the latest images of these groups, unless the block raises.  It gives the nodes with
-        a lifecycle that need a new container for that."""
+        """Pin the latest images of these groups, and yield the nodes that need a new container.
+
+        Only groups with a lifecycle are affected.  The old pins are restored if the block raises.
+        """
         latest = {g: image for g, image in self.latest(groups).items() if self._command_of(g)}
         before = {group: self._pinned(group) or image.id for group, image in latest.items()}
         for group, image in latest.items():
@@ -112,7 +116,7 @@ class Images:
         return pin.image if pin and pin.command == self._command_of(group) else None
 
     def _command_of(self, group: NodeGroupId) -> str:
-        """Empty for a group without a lifecycle."""
+        """Return the digest of the group's command, or an empty string if it has no lifecycle."""
         for one in self._shape().groups:
             if one.group_id == group and one.boot.lifecycle is not None:
                 return digest_of(command_of(one))

@@ -1,13 +1,15 @@
-"""Compares the listings of providers with the leases that the cluster knows, at intervals.
+"""Periodically compares each provider's list of machines with the leases that the cluster knows.
 
-- A listing lacks a known lease: the driver is told, and asks for that lease alone before it
-  believes it, unless the node is in the swarm.  If the node goes on, a warning is shown.
-  If it lacks all of them, one is told as a trial; see `EmptyListingGuard`.
-- A listing has a lease that no node has: a warning names it, and it is among what may be left.
+A known lease that is not listed is reported to the driver, unless its node is alive in the swarm.
+The driver looks the lease up directly before it believes the report.  If the node keeps running, a
+warning is shown.  If all leases are missing, only one is reported, as a trial; see
+`EmptyListingGuard`.
 
-One listing proves neither, because it may be older than what the cluster knows.  Only the
-listing after a drain counts alone: no other follows, and it ends nothing.  Against a confirmed end
-it needs a direct look as the second witness.
+A listed lease that belongs to no node gets a warning, and counts as possibly left behind.
+
+A single listing proves neither case, because it may be out of date.  The exception is the listing
+after a drain, since no other follows and it destroys nothing.  If that listing shows a lease whose
+end was confirmed, a direct lookup must find the lease too.
 """
 
 import threading
@@ -45,45 +47,47 @@ from cluster_reconciler.messages import (
 )
 
 MISSES_MIN = 2
-"""After so many listings in a row a lease counts as missing."""
+"""The number of consecutive listings that must lack a lease before it counts as missing."""
 
 TOLD_EVERY = 4
-"""The driver is told again at each fourth listing.  A listing may be wrong for hours, and each time
-the driver asks for every machine alone."""
+"""The number of listings between repeated reports of a missing lease.  Listings may be wrong for
+hours, and each report makes the driver look the machine up.
+"""
 
 SURVIVES = 14
-"""A trial's machine that is kept for so many listings has shown that the direct look tells better
-than the listing.  The driver is then told of the others too."""
+"""The number of empty listings after which all missing leases are reported, if the one reported as
+a trial still exists.  Direct lookups have then proved more reliable than the listing.
+"""
 
 EMPTY_LISTING_INTERVAL = timedelta(seconds=5)
-"""Between two listings while nodes wait for the result of a trial."""
+"""The shorter interval between listings while a suspicious empty listing is being verified."""
 
 LAG_MAX = timedelta(minutes=1)
 """How long beyond the settle time the last listing may show a lease whose end is confirmed.  The
 settle time alone won't do: providers promise it only for new leases."""
 
 GOING = timedelta(seconds=1)
-"""How long a machine gets to go after its confirmed end, if the drain has the time."""
+"""The time that a destroyed machine gets to disappear before a drain looks it up again."""
 
 RELIST_S = 0.5
 
 LAST_LISTING_MIN_S, LAST_LISTING_MAX_S = 0.25, 5.0
-"""The listing after a drain gets the rest of the drain's time, within these bounds."""
+"""The lower and upper bound, in seconds, of the wait for the listing after a drain."""
 
 Known = Mapping[AttemptIdentity, ProviderLeaseId | None]
-"""The attempts of a provider's nodes, with their leases.  None: there is none yet, or it is being
-given back."""
+"""The lease id of each attempt at a provider, or None if it has none yet or is releasing it."""
 COLLISION_CHECK_S = 300.0
 
 
 class Verdict(Struct, frozen=True, gc=False):
-    """The result of one listing."""
+    """The known leases that a provider's listing lacks."""
 
     missing: tuple[AttemptIdentity, ...]
-    """Those of which the driver is to be told now."""
+    """The missing leases that should be reported to the driver now."""
     disputed: tuple[AttemptIdentity, ...]
-    """Not listed, and yet their nodes go on: they are alive in the swarm, or the driver was told
-    before."""
+    """The unlisted leases whose nodes keep running: they are alive in the swarm, or the driver kept
+    them after an earlier report.
+    """
 
 
 class MissingLeases:
@@ -102,7 +106,10 @@ class MissingLeases:
         listed: Iterable[AttemptIdentity],
         is_alive: Callable[[AttemptIdentity], bool],
     ) -> Verdict:
-        """Count one listing.  `known`: the leases that existed before it was requested."""
+        """Record one listing, and return the leases that now count as missing.
+
+        `known` has the leases that existed before the listing was requested.
+        """
         known, listed = frozenset(known), frozenset(listed)
         self._known_since = {i: self._known_since.get(i, asked_at) for i in known}
         settled = {
@@ -139,7 +146,7 @@ class MissingLeases:
 
 
 class UnknownLeases:
-    """Finds the leases that a provider lists and no node has."""
+    """Finds the leases that a provider lists but that belong to no node."""
 
     def __init__(self, settle_time: timedelta) -> None:
         self._settle_time = settle_time
@@ -149,8 +156,11 @@ class UnknownLeases:
         self._asked_at: datetime | None = None
 
     def take_in(self, asked_at: datetime, known: Known, listed: Sequence[ListedLease]) -> None:
-        """Note a listing, unless a newer one has overtaken it.  `known`: what was known before it
-        was requested or after it came, so that what was made or destroyed meanwhile is known."""
+        """Record a listing, unless a newer one is already recorded.
+
+        `known` must combine the leases from before the request and after the answer, so that it
+        covers those created or destroyed in between.
+        """
         if self._asked_at is not None and asked_at < self._asked_at:
             return
         self._asked_at = asked_at
@@ -158,15 +168,18 @@ class UnknownLeases:
         self._since = {key: self._since.get(key, asked_at) for key in self._listed}
 
     def name(self, leases: Iterable[ListedLease]) -> tuple[ListedLease, ...]:
-        """Name these too.  Returns all that are named, as far as the newest listing has them."""
+        """Mark these leases as unknown, and return all marked leases that are still listed."""
         self._named = self._listed.keys() & {*self._named, *map(_key, leases)}
         return tuple(lease for key, lease in self._listed.items() if key in self._named)
 
     def judge(
         self, asked_at: datetime, known: Known, listed: Sequence[ListedLease]
     ) -> tuple[ListedLease, ...]:
-        """Take in a regular listing.  A lease is named from the second one on, and after the settle
-        time: until then a listing may still show what was destroyed before."""
+        """Record a regular listing, and return the unknown leases that should be reported.
+
+        A lease must be in two listings that are at least the settle time apart, because a listing
+        may still show a recently destroyed machine.
+        """
         settle_time = self._settle_time
         settled = {key for key, at in self._since.items() if later(at, settle_time) <= asked_at}
         self.take_in(asked_at, known, listed)
@@ -178,22 +191,28 @@ def _key(lease: ListedLease) -> tuple[AttemptIdentity, ProviderLeaseId]:
 
 
 def _others(listed: Sequence[ListedLease], known: Known) -> list[ListedLease]:
-    """The live leases of a listing beside the known ones."""
+    """Return the live leases of a listing that belong to no node."""
     ids = {lease.lease.lease_id for lease in listed}
     live = (lease for lease in listed if lease.state is LeaseState.LIVE)
     return [lease for lease in live if not _is_known(lease, known, ids)]
 
 
 def _is_known(lease: ListedLease, known: Known, listed: Collection[ProviderLeaseId]) -> bool:
-    """An attempt has one lease, so a second one beside it is unknown.  If the known one is not
-    listed, the provider may only call it by another name."""
+    """Return whether a listed lease belongs to one of the cluster's attempts.
+
+    A second lease beside an attempt's known lease does not.  If the known id is not listed, the
+    provider may just be using another id for the same machine.
+    """
     held = known.get(lease.identity)
     second = held is not None and held != lease.lease.lease_id and held in listed
     return lease.identity in known and not second
 
 
 class LeaseCheck:
-    """The check of one provider.  It has its own thread, since a listing may hang."""
+    """Periodically checks one provider for missing and unknown machines.
+
+    It has its own thread, since a listing may hang.
+    """
 
     def __init__(
         self,
@@ -210,10 +229,13 @@ class LeaseCheck:
         reported: Collection[AttemptIdentity] = (),
         counts: CallCounts | None = None,
     ) -> None:
-        """`known`: what the present state knows of this provider.  `missing(identity, reason)`: a
-        listing lacks this lease.  `warn(topic, text)`: show a warning until the topic gets None.
-        `named(names)`: gets the provider names in the listing.  `reported`: leases that no node
-        has, and that people were told of before."""
+        """Set up the check without starting it.
+
+        `known()` returns the cluster's leases at this provider.  `missing(identity, reason)`
+        reports an unlisted lease.  `warn(topic, text)` shows a warning, or clears it if the text is
+        None.  `named(names)` receives the provider names in a listing.  `reported` has the leftover
+        leases that the user was already warned about.
+        """
         self._provider, self._can = provider, Capabilities.of(provider)
         self._counts = counts or CallCounts()
         self._run_id = run_id
@@ -228,11 +250,11 @@ class LeaseCheck:
         self._missing = MissingLeases(provider.settle_time)
         self._unknown = UnknownLeases(provider.settle_time)
         self.unknown: tuple[ListedLease, ...] = ()
-        """What the latest listing had and no node has."""
+        """The leases in the latest listing that belong to no node."""
         self._unchecked: dict[str, Sequence[Unchecked]] = {}
-        """By topic."""
+        """The reasons why the cleanup could not be confirmed, by warning topic."""
         self.kept: Sequence[str] = ()
-        """See `KeepsOutputs.kept_of`.  From the listing after a drain."""
+        """The folders in which the provider keeps unfetched outputs, as listed after a drain."""
         self._settle_time = provider.settle_time
         self._ended: deque[tuple[datetime, AttemptIdentity, ProviderLeaseId]] = deque()
         """Leases whose end was confirmed lately, oldest first."""
@@ -240,14 +262,14 @@ class LeaseCheck:
         """The newest listing after a drain, and when it began."""
         self._awaited: set[threading.Thread] = set()
         self._lock = threading.Lock()
-        """Guards what is unknown or ended: the last listing runs beside the regular ones."""
+        """The lock for the unknown and ended leases, since listings may run concurrently."""
         self._stop = threading.Event()
         self._thread = threading.Thread(
             target=self._run, name=f"lease-check-{provider.kind}", daemon=True
         )
 
     def start(self) -> None:
-        """Start.  The first listing comes after one interval."""
+        """Start the checking thread.  The first listing comes after one interval."""
         self._thread.start()
 
     def stop(self) -> None:
@@ -257,7 +279,7 @@ class LeaseCheck:
         self._stop.set()
 
     def check_once(self) -> None:
-        """List once, and report what differs.  An error of the provider becomes a warning."""
+        """List the provider's machines and report differences.  An error becomes a warning."""
         kind = self._provider.kind
         topic = f"listing of {kind}"
         try:
@@ -290,14 +312,14 @@ class LeaseCheck:
         )
 
     def unchecked(self) -> list[Unchecked]:
-        """Why the listing after a drain does not show that nothing is left."""
+        """Return the reasons why the listing after a drain could not confirm that nothing is left."""
         found = [one for some in self._unchecked.copy().values() for one in some]
         if self._can.outages is not None:
             found += self._can.outages.unchecked(self._run_id)
         return found
 
     def ended(self, identity: AttemptIdentity, lease_id: ProviderLeaseId) -> None:
-        """The provider has confirmed the end of this lease.  For any thread."""
+        """Record that the provider confirmed the end of this lease.  Any thread may call this."""
         with self._lock:
             now = self._clock.now()
             self._ended.append((now, identity, lease_id))
@@ -335,6 +357,7 @@ class LeaseCheck:
         return wait
 
     def _check_last(self, deadline: float) -> None:
+        """List the machines after a drain, and report those that remain."""
         asked_at, before = self._clock.now(), self._known()
         try:
             leases = self._listing_without_lag(deadline)
@@ -375,8 +398,12 @@ class LeaseCheck:
         self._warn_late(late)
 
     def _listing_without_lag(self, deadline: float) -> Sequence[ListedLease]:
-        """A cloud lists a destroyed machine for a moment longer.  A warning after every drain would
-        teach its users to ignore that warning."""
+        """List the machines, retrying while destroyed rented machines still appear and time
+        remains.
+
+        Clouds list a destroyed machine a little longer, and users would learn to ignore a warning
+        that follows every drain.
+        """
         while True:
             began, leases = monotonic(), self._listing()
             with self._lock:
@@ -387,11 +414,11 @@ class LeaseCheck:
                 return leases
 
     def _is_newest(self) -> bool:
-        """Whether this thread's listing still decides what the warnings say."""
+        """Return whether this thread runs the newest listing, which alone may update the warnings."""
         return self._last is not None and self._last[0] is threading.current_thread()
 
     def _has_stayed(self, lease: ListedLease, ended_at: datetime, deadline: float) -> bool:
-        """Whether a direct look finds the machine when the settle time after its end is over."""
+        """Return whether a direct lookup still finds a destroyed machine after the settle time."""
         age, rest = self._clock.now() - ended_at, deadline - monotonic()
         spare = max(0.0, rest - LAST_LISTING_MIN_S)
         if rest <= 0 or (self._settle_time - age).total_seconds() > spare:
@@ -430,7 +457,7 @@ class LeaseCheck:
         self._warn(f"{topic} of {self._provider.kind}", unchecked.text if unchecked else None)
 
     def _show(self, unknown: Iterable[ListedLease]) -> None:
-        """Called with the lock held."""
+        """Store the unknown leases and update the warning about them.  The caller holds the lock."""
         self.unknown = tuple(one for one in unknown if one.identity not in self._reported)
         kind = self._provider.kind
         text = (
@@ -451,7 +478,7 @@ class LeaseCheck:
 
 
 def some_of(things: Sequence[object]) -> str:
-    """The first few by name, and how many more there are."""
+    """Format the first few items, followed by the number of remaining ones."""
     return some([one_line(str(thing)) for thing in things])
 
 

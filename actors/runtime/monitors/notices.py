@@ -20,7 +20,10 @@ from cluster_reconciler.messages.uncoded import wait_kind_of
 
 
 class ProviderNotices:
-    """See `executors.provider.Notices`.  Safe for threads."""
+    """Collects warnings, progress and wait reasons from providers.  It is thread-safe.
+
+    This implements `executors.provider.Notices`.
+    """
 
     def __init__(
         self,
@@ -29,21 +32,21 @@ class ProviderNotices:
         publish: Callable[[ClusterEvent], None],
         lost: Callable[[AttemptIdentity, str], None] = lambda _identity, _reason: None,
     ) -> None:
-        """`lost`: see `HearsLosses`."""
+        """Set up the collector.  Providers call `lost` to report a lost node; see `HearsLosses`."""
         self._clock, self._warn, self._publish, self.lost = clock, warn, publish, lost
         self._lock = threading.Lock()
         self._waits: dict[AttemptIdentity, tuple[Wait, datetime]] = {}
 
     def warn(self, topic: str, text: str | None) -> None:
-        """See `Notices`."""
+        """Show a provider's warning about a topic, or clear it if `text` is None."""
         self._warn(f"a provider's {topic}", text and one_line(text))
 
     def progress(self, text: str) -> None:
-        """See `Notices`."""
+        """Publish a provider's progress message as an event."""
         self._publish(ClusterEvent(self._clock.now(), EventKind.PROGRESS, None, None, text))
 
     def waits(self, identity: AttemptIdentity, wait: Wait | None) -> None:
-        """See `Notices`."""
+        """Record what an attempt is waiting for, or clear that if `wait` is None."""
         with self._lock:
             before, now = self._waits.pop(identity, None), self._clock.now()
             if wait is None:  # The attempt may be over.  If not, its next step is an event.
@@ -63,7 +66,7 @@ class ProviderNotices:
             self._publish(ClusterEvent(now, EventKind.STAGE, node, attempt, text, step=step))
 
     def added_to(self, status: ClusterStatus) -> ClusterStatus:
-        """The status with the providers' waits in place of the driver's, which say less."""
+        """Return the status with the providers' more specific wait reasons filled in."""
         with self._lock:
             waits = {(one.node, one.attempt): told for one, told in self._waits.items()}
         if not waits:

@@ -21,13 +21,13 @@ from cluster_reconciler.messages import (
 
 _NAME_LENGTH_MAX = 200
 _REPORTED_MAX = 32
-"""How many wrong names are reported."""
+"""The most warnings about leases that carry a wrong provider name."""
 
 _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
 
 class ProviderFaults:
-    """Remembers the wrong names, and the latest dropped report of each node."""
+    """Warns about providers that put a wrong name on leases or send malformed reports."""
 
     def __init__(self, clock: Clock, happened: Callable[[ClusterEvent], None]) -> None:
         self._clock = clock
@@ -37,7 +37,7 @@ class ProviderFaults:
         self._dropped: dict[LogicalNodeId, tuple[NodeAttemptId, str]] = {}
 
     def warnings(self, nodes: _Nodes) -> tuple[str, ...]:
-        """The warnings for the status.  `nodes`: those of the observed state."""
+        """Return the warnings that still apply, given the currently observed nodes."""
         with self._lock:
             dropped = [
                 text
@@ -49,7 +49,7 @@ class ProviderFaults:
             return (*self._misnamed.values(), *dropped)
 
     def look(self, nodes: _Nodes, changed: Iterable[LogicalNodeId]) -> None:
-        """Check the leases of the nodes that a message has changed.  For the driver's thread."""
+        """Check the provider name on the leases of the changed nodes, in the driver's thread."""
         for node_id in changed:
             node = nodes.get(node_id)
             if node is None:
@@ -61,7 +61,7 @@ class ProviderFaults:
                 self.named(kind, [lease.provider])
 
     def named(self, kind: ProviderKind, names: Collection[ProviderKind]) -> None:
-        """Check the provider names in the leases that the provider `kind` has given."""
+        """Warn if the leases of provider `kind` carry another provider's name."""
         for name in set(names) - {kind}:
             found = one_line(name, _NAME_LENGTH_MAX)
             text = (
@@ -77,7 +77,7 @@ class ProviderFaults:
                 self._report(text)
 
     def dropped(self, identity: AttemptIdentity, text: str) -> None:
-        """A report about the attempt was dropped; `text` says why."""
+        """Warn that a provider's report about the attempt was dropped, with `text` as the reason."""
         shown = f"{identity.node}: {text}"
         with self._lock:
             self._dropped[identity.node] = identity.attempt, shown

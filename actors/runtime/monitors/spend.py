@@ -21,11 +21,14 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.ids import identity_in
 
 SLEEP_MIN = timedelta(seconds=5)
-"""A smaller step of the wall clock is taken for a correction."""
+"""The smallest jump of the wall clock that counts as system sleep, not as a clock correction."""
 
 
 def ends_after(provider: object, spec: LogicalNodeSpec) -> timedelta | None:
-    """See `Rents.ends_after`.  A provider that fails counts as having no timer."""
+    """Return how long the node's machine lasts without a reconciler before its timer ends it.
+
+    Return None if it has no timer, or if the provider raises.  See `Rents.ends_after`.
+    """
     try:
         renting = Capabilities.of(provider).renting
         found = None if renting is None else renting.ends_after(spec)
@@ -36,7 +39,7 @@ def ends_after(provider: object, spec: LogicalNodeSpec) -> timedelta | None:
 
 
 class RunSpending:
-    """See `executors.renting.Spending`."""
+    """Lets providers query the run's budget and report prices (`executors.renting.Spending`)."""
 
     def __init__(
         self,
@@ -51,27 +54,27 @@ class RunSpending:
         self._lag = timedelta(0)
 
     def begin(self) -> None:
-        """Call it before the first pass."""
+        """Register with the providers that rent machines.  Call this before the first pass."""
         for provider in self._renting.values():
             provider.watch_spending(self)
 
     def is_limited(self) -> bool:
-        """See `Spending`."""
+        """Return whether the run has a budget."""
         return self._shape().budget is not None
 
     def seconds_left(self) -> float | None:
-        """See `Spending`."""
+        """Return how many seconds the total budget will last, or None if nothing limits the run."""
         if (shape := self._shape()).budget is None:
             return None
         left = time_left(self._state(), shape, self._clock.now())
         return None if left is None else left.total_seconds()
 
     def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
-        """See `Spending`."""
+        """Report the hourly price of an attempt's machine to the driver."""
         self._observed(identity, RateObserved(per_hour))
 
     def affords(self, identity: AttemptIdentity, per_hour: float) -> bool:
-        """See `Spending`."""
+        """Return whether the run stays within `budget.per_hour` if this machine has this price."""
         budget, state = self._shape().budget, self._state()
         if budget is None or budget.per_hour is None:
             return True
@@ -80,28 +83,31 @@ class RunSpending:
         return state.account.prices - counted + micros(per_hour) <= micros(budget.per_hour)
 
     def has_total(self) -> bool:
-        """See `Spending`."""
+        """Return whether the budget limits the total spend."""
         return (budget := self._shape().budget) is not None and budget.total is not None
 
     def share(self, spec: LogicalNodeSpec) -> float:
-        """See `Spending`."""
+        """Return the hourly price that the budget allows for this node's machine."""
         paid = {kind for kind, one in self._renting.items() if Capabilities.of(one).is_paid}
         alone = ends_after(self._renting.get(spec.provider), spec)
         spent = self._state().account.spent(self._clock.now())
         return price_share(self._shape(), spec, paid, alone, spent)
 
     def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
-        """See `Spending`."""
+        """Report a correction of a machine's billing to the driver."""
         self._observed(identity, observed)
 
     def doubts(self, identity: AttemptIdentity) -> bool:
-        """See `Spending`."""
+        """Return whether the attempt's bill includes a charge that is not confirmed yet."""
         node = self._state().nodes.get(identity.node)
         return bool(node and node.attempt == identity.attempt and node.bill and node.bill.doubt)
 
     def note_lag(self, lag: Callable[[], timedelta]) -> None:
-        """`lag` tells how far the driver's clock is behind the wall clock.  It stands still while
-        this machine sleeps, and rented machines bill meanwhile."""
+        """Charge rented machines for the time that this computer was asleep.
+
+        `lag()` returns how far the driver's clock, which stops during sleep, is behind the wall
+        clock.
+        """
         if not self._renting:
             return
         before, self._lag = self._lag, lag()

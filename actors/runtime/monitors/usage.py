@@ -26,12 +26,12 @@ IDLE_AFTER = timedelta(minutes=5)
 IDLE_CORES, IDLE_GPU_PERCENT = 0.05, 5.0
 TICK_S = 1.0
 WATCHED_S, COSTLY_S, OTHERS_S = 5.0, 20.0, 60.0
-"""How often a node is measured: while somebody looks, if it costs money or holds GPUs, or else."""
+"""The sampling intervals in seconds: while a user watches, for paid or GPU nodes, and otherwise."""
 SHARE, WATCHED_SHARE = 0.0025, 0.01
-"""Of a core.  With many nodes, the pauses grow so that a sampler takes no more."""
+"""The fraction of a CPU core that a sampler may use, normally and while a user watches."""
 YOUNG_S = 120.0
 STALE_S = 30.0
-"""Figures are dropped if the provider owes the next ones for so long."""
+"""The number of seconds that a measurement may hang before the previous figures are hidden."""
 
 Nodes = Callable[[], Mapping[LogicalNodeId, ManagedNode]]
 
@@ -47,16 +47,16 @@ class _Sample(Struct, frozen=True, gc=False):
     asked_at: float
     is_at_work: bool
     rounds: int
-    """Since `is_at_work` has last changed."""
+    """The number of samples taken since `is_at_work` last changed."""
     since: float
-    """When the first of those rounds was."""
+    """The time of the first sample after `is_at_work` last changed."""
     reading: Reading | None = None
     usage: NodeUsage | None = None
     idle_since: float | None = None
 
 
 def _start_of(node: ManagedNode) -> _Start | None:
-    """None: nothing runs there."""
+    """Identify the command that currently runs on the node, or return None if none does."""
     record, life = node.record, node.life
     runs = life.runs if life else record.ready or node.active_bootstrap is not None
     if not (runs and is_live(node)):
@@ -70,7 +70,10 @@ def _is_at_work(node: ManagedNode) -> bool:
 
 
 class Sampler:
-    """For the nodes of one provider.  One thread calls `step`; any other may read."""
+    """Measures the resource usage of one provider's nodes.
+
+    Only one thread calls `step`, but any thread may read the results.
+    """
 
     def __init__(
         self, kind: str, provider: MeasuresNodes, nodes: Nodes, now: Callable[[], float]
@@ -124,8 +127,10 @@ class Sampler:
             return {}
 
     def shown(self, status: NodeStatus, node: ManagedNode, heard_at: float) -> NodeStatus:
-        """With the figures of its present start, if they are current.  `heard_at`: the time of its
-        last output."""
+        """Return the node's status with its usage figures added, if they are current.
+
+        `heard_at` is the time of the node's last output.
+        """
         sample = self._samples.get(start) if (start := _start_of(node)) else None
         is_stale = self._is_asking and self._now() > self._asked_at + STALE_S
         if sample is None or sample.usage is None or is_stale:
@@ -169,14 +174,20 @@ def _next(last: _Sample | None, new: Reading | None, now: float, *, is_at_work: 
 
 
 def _cores_since_start(first: Reading) -> float | None:
-    """After a takeover or an outage, that mean would not be of the present."""
+    """Return the mean number of CPU cores used since a recent start, or None.
+
+    For an older command, as after a takeover, the mean would not describe the present.
+    """
     if first.cpu_seconds is None or first.age is None or not 0.2 <= first.age <= YOUNG_S:
         return None
     return round(first.cpu_seconds / first.age, 3)
 
 
 def _cores(old: Reading, new: Reading) -> float | None:
-    """The counter falls when a process ends that nobody of the node collects."""
+    """Return the mean number of CPU cores used between two readings, or None if it is unknown.
+
+    The CPU counter can fall when a process ends and nothing in the node reaps it.
+    """
     if old.cpu_seconds is None or new.cpu_seconds is None:
         return None
     used, passed = new.cpu_seconds - old.cpu_seconds, new.at - old.at
@@ -184,7 +195,10 @@ def _cores(old: Reading, new: Reading) -> float | None:
 
 
 class RunUsage:
-    """Each provider has a thread, so a slow one holds up no other.  Safe for threads."""
+    """Samples the resource usage of all nodes of a run.  It is thread-safe.
+
+    Each provider has its own thread, so a slow provider delays no other.
+    """
 
     def __init__(
         self,
@@ -192,7 +206,7 @@ class RunUsage:
         nodes: Nodes,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`nodes` gives the driver's own, which may change meanwhile."""
+        """Create the samplers.  `nodes` returns the driver's live mapping, which may change."""
         self._nodes, self._now = nodes, now
         self._heard_at: dict[LogicalNodeId, float] = {}
         self.samplers = {
@@ -202,7 +216,7 @@ class RunUsage:
         }
 
     def start(self, closed: threading.Event) -> None:
-        """Sample until the event is set."""
+        """Sample in background threads until `closed` is set."""
 
         def run(sampler: Sampler) -> None:
             while not closed.wait(TICK_S):
@@ -212,16 +226,16 @@ class RunUsage:
             threading.Thread(target=run, args=[sampler], name=f"usage-{kind}", daemon=True).start()
 
     def heard(self, node: LogicalNodeId) -> None:
-        """It has printed something."""
+        """Record that the node has just printed output."""
         self._heard_at[node] = self._now()
 
     def look(self) -> None:
-        """Somebody watches the figures, so the next ones come soon.  Returns at once."""
+        """Record that a user is watching, so that the next samples are taken sooner."""
         for sampler in self.samplers.values():
             sampler.looked_at = self._now()
 
     def added_to(self, status: ClusterStatus) -> ClusterStatus:
-        """The status with the latest figures.  Returns at once."""
+        """Return the status with the latest usage figures, without waiting for new ones."""
         nodes = self._nodes()
 
         def shown(one: NodeStatus) -> NodeStatus:
@@ -236,7 +250,7 @@ class RunUsage:
         at_work = {one.group for one in views if one.ready and not _seems_hung(one)}
 
         def judged(one: NodeStatus) -> NodeStatus:
-            """A member of a gang may only be waiting for another one."""
+            """Mark a node that seems hung as idle, unless it may be waiting for a busy gang member."""
             node = nodes.get(one.node) if _seems_hung(one) else None
             if node is None or (lifecycle_of(node).together and one.group in at_work):
                 return one

@@ -34,7 +34,9 @@ from cluster_reconciler.executors.provider import (
 from cluster_reconciler.messages import NodeAttemptId, RunId
 
 LISTING_TIMEOUT = timedelta(seconds=30)
-"""After this the start fails: without the list, new leases might get the names of existing ones."""
+"""How long a start waits for a provider to list its machines before it fails.  Without the list,
+new leases might get the names of existing ones.
+"""
 
 STILL_ALIVE = "left by an earlier process and still alive, end it there: {}"
 
@@ -42,33 +44,35 @@ T = TypeVar("T")
 
 
 class Resumed(Struct, frozen=True):
-    """What a start with a store has found."""
+    """The state recovered when a cluster starts with a store."""
 
     store: RunStore
     first: FirstState
     aside: Path | None
-    """Where the file is kept, if it was refused."""
+    """The path to which a damaged state file is moved, or None if the file was usable."""
     warnings: tuple[str, ...]
     left: tuple[LeftLease, ...]
-    """The machines of providers that this start lacks."""
+    """The stored machines whose providers are not configured in this start."""
 
 
 class Takeover(Struct, frozen=True):
     """The leases of an earlier process, and the locks of this one."""
 
     first_attempt: NodeAttemptId
-    """Higher than every attempt that a provider lists for this run."""
+    """The first attempt number to use, which is above all that providers list for this run."""
     leftovers: tuple[ListedLease, ...]
     """All leases that were found."""
     remaining: tuple[ListedLease, ...]
-    """Those that were not ended."""
+    """The leftover leases that were not destroyed."""
     locks: ExitStack
     resumed: Resumed | None = None
 
 
 def take_over(providers: Sequence[Provider], run_id: RunId, *, reclaim: bool) -> Takeover:
-    """Lock the run, list the leases, end the dead ones, or with `reclaim` all.  Raises RunLocked or
-    StartFailed, and then has released the locks."""
+    """Lock the run, list its leases, and destroy the dead ones, or all of them with `reclaim`.
+
+    Raises RunLocked or StartFailed, after releasing the locks.
+    """
     with ExitStack() as locks:
         lock_run(providers, run_id, locks)
         found = [(one, lease) for one in providers for lease in begin_listing(one, run_id)()]
@@ -79,7 +83,7 @@ def take_over(providers: Sequence[Provider], run_id: RunId, *, reclaim: bool) ->
 
 
 def lock_run(providers: Sequence[Provider], run_id: RunId, locks: ExitStack) -> None:
-    """Add the lock of each provider that has one.  Raises RunLocked."""
+    """Lock the run at each provider that supports it, until `locks` closes.  Raises RunLocked."""
     for provider in by_kind(providers, lambda can: can.locks).values():
         try:
             locks.callback(provider.lock_run(run_id).close)
@@ -90,13 +94,13 @@ def lock_run(providers: Sequence[Provider], run_id: RunId, locks: ExitStack) -> 
 def begin_listing(
     provider: Provider, run_id: RunId, timeout: timedelta = LISTING_TIMEOUT
 ) -> Callable[[], tuple[ListedLease, ...]]:
-    """See `begin_call`."""
+    """Start listing the provider's leases, and return a function that waits for the result."""
     listing = partial(checked_listing, provider, run_id)
     return begin_call(timeout, f"provider {provider.kind}", "list its machines", listing)
 
 
 def _reclaimed(provider: Provider, lease: ListedLease, reclaim: bool) -> bool:
-    """Whether the lease is ended now."""
+    """Destroy a leftover lease if it is dead or `reclaim` is set, and return whether it is gone."""
     named = named_leftover(lease)
     if lease.state is LeaseState.LIVE and not reclaim:
         logger.warning(STILL_ALIVE, named)

@@ -59,23 +59,29 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.pools import is_pooled
 
 SHORT_TIMEOUT = timedelta(seconds=5)
-"""For the listings, if the file names the machines."""
+"""The time limit for listing machines when the state file already names them."""
 
 
 def unattended_of(provider: Provider) -> timedelta | None:
-    """None: its nodes cannot be taken over.  Raises ValueError."""
+    """Return how long the provider's nodes keep running without a reconciler.
+
+    Return None if they cannot be taken over.  Raises ValueError for an invalid duration.
+    """
     if (takeover := Capabilities.of(provider).takeover) is None:
         return None
     return duration(f"unattended of provider {provider.kind}", takeover.unattended)
 
 
 def finishes_jobs(provider: Provider) -> bool:
-    """See `FinishesJobs`."""
+    """Return whether the provider lets started jobs run to their end without a reconciler."""
     return (can := Capabilities.of(provider).finishing) is not None and can.finishes_jobs
 
 
 def resume(providers: Sequence[Provider], shape: ClusterShape, store: RunStore) -> Takeover:
-    """Raises RunLocked or StartFailed, and then has changed nothing."""
+    """Lock the run, and recover its state from the store and the providers' listings.
+
+    Raises RunLocked or StartFailed, in which case nothing has changed.
+    """
     run_id = shape.run_id
     warnings: list[str] = []
     with ExitStack() as locks:
@@ -120,7 +126,7 @@ def _ended_by_timers(first: FirstState, listings: Mapping[ProviderKind, Listing]
 def _read(
     store: RunStore, run_id: RunId, locks: ExitStack, warnings: list[str]
 ) -> tuple[Stored | None, Path | None]:
-    """What the file says, or where it is kept because it is refused."""
+    """Lock and read the state file.  Return its content or, if it is damaged, a backup path."""
 
     def read() -> tuple[Stored | None, Path | None]:
         if os.path.exists(store.path) and not os.path.isfile(store.path):
@@ -158,7 +164,11 @@ def _read(
 def _listings(
     providers: Sequence[Provider], run_id: RunId, *, are_needed: bool
 ) -> dict[ProviderKind, Listing]:
-    """`are_needed`: no file names the machines, so without a listing they would be made twice."""
+    """List the machines of all providers concurrently.
+
+    With `are_needed`, a failed listing raises StartFailed: no state file names the machines, so
+    they could be created twice.
+    """
     timeout = LISTING_TIMEOUT if are_needed else SHORT_TIMEOUT
     answers = [begin_listing(provider, run_id, timeout) for provider in providers]
     listings = {}
@@ -180,6 +190,7 @@ def _expect(
     providers: Sequence[Provider],
     attempts: Iterable[tuple[AttemptIdentity, LogicalNodeSpec, LeaseFacts | None]],
 ) -> None:
+    """Announce these earlier attempts to their providers, ahead of the takeover."""
     keeping = by_kind(providers, lambda can: can.takeover)
     for identity, spec, lease in attempts:
         if (provider := keeping.get(spec.provider)) is None or is_pooled(spec):
