@@ -107,11 +107,11 @@ def _dead_leftovers(takeover: Takeover) -> dict[AttemptIdentity, ListedLease]:
     Machines of nodes with a lifecycle are excluded, because they may hold outputs and a result.
     """
     earlier = takeover.resumed.first.attempts if takeover.resumed else ()
-    in_use = {one.identity for one in earlier if one.node.life is not None}
+    in_use = {attempt.identity for attempt in earlier if attempt.node.life is not None}
     return {
-        one.identity: one
-        for one in takeover.leftovers
-        if one.state is LeaseState.DEAD and one.identity not in in_use
+        lease.identity: lease
+        for lease in takeover.leftovers
+        if lease.state is LeaseState.DEAD and lease.identity not in in_use
     }
 
 
@@ -308,11 +308,11 @@ class Assembly:
 
     def unchecked(self) -> list[Unchecked]:
         """Return the hosts and services that a drain could not check for leftover machines."""
-        return [one for check in self._lease_checks.values() for one in check.unchecked()]
+        return [item for check in self._lease_checks.values() for item in check.unchecked()]
 
     def kept_outputs(self) -> list[str]:
         """Return the folders in which providers keep outputs that were not fetched."""
-        return [one for check in self._lease_checks.values() for one in check.kept]
+        return [folder for check in self._lease_checks.values() for folder in check.kept]
 
     def list_once_more(self, seconds: float) -> None:
         """List all providers' machines concurrently, to bring `unknown_leases` up to date.
@@ -343,9 +343,9 @@ class Assembly:
         self._copies.look(self.driver.touched)
         self._spending.note_lag(self._wall.lag)
         for node_id in self.driver.amended:
-            self._tell_amendment(self.driver.state.nodes[node_id])
+            self._send_amendment(self.driver.state.nodes[node_id])
 
-    def _tell_amendment(self, node: ManagedNode) -> None:
+    def _send_amendment(self, node: ManagedNode) -> None:
         record, lifecycle = node.record, lifecycle_of(node)
         if (provider := self._hear_amendments.get(kind := record.desired.provider)) is not None:
             identity = identity_in(record.run_id, record.logical_node_id, node.attempt)
@@ -511,7 +511,7 @@ def assembled(
 
 def _report_calls(running: Iterable[RunningOperation]) -> None:
     """Log one warning that names the provider calls still running when the cluster closes."""
-    named = [f"{one.identity.node} ({OPERATIONS[one.kind]})" for one in running]
+    named = [f"{operation.identity.node} ({OPERATIONS[operation.kind]})" for operation in running]
     if not named:
         return
     more = f", and {len(named) - RUNNING_NAMED} more" if len(named) > RUNNING_NAMED else ""

@@ -283,7 +283,7 @@ class Cluster:
         """
         if self.internals.keeps_run_id:
             shape = in_run(shape, self._driver.desired.shape.run_id)
-        if not _needs_more(shape):
+        if not _needs_optional_features(shape):
             self._calls.ask(UpdateDesired(shape))
             return
         checked = shape.canonical()
@@ -508,8 +508,8 @@ class Cluster:
 
         This includes leases that a provider lists but that belong to no node.
         """
-        own = possibly_left(self._assembly.state(), self._assembly.host.sent())
-        return (*own, *self._left, *map(left_unknown, self._assembly.unknown_leases()))
+        node_leases = possibly_left(self._assembly.state(), self._assembly.host.sent())
+        return (*node_leases, *self._left, *map(left_unknown, self._assembly.unknown_leases()))
 
     def unchecked(self) -> tuple[Unchecked, ...]:
         """Return the hosts and services that a drain could not check for leftover machines.
@@ -547,8 +547,8 @@ class Cluster:
         try:
             if drain and not self._news.closed:
                 self.drain()
-                for one in self.unchecked():
-                    logger.warning("not checked: {}", one.text)
+                for item in self.unchecked():
+                    logger.warning("not checked: {}", item.text)
         except ClusterClosed:  # Another thread has closed it during the drain.
             if left := self.possibly_left():
                 raise DrainIncomplete(left) from None
@@ -579,7 +579,7 @@ def _refuse_if_spent(status: ClusterStatus) -> None:
         raise BudgetSpent(status)
 
 
-def _needs_more(shape: object) -> bool:
+def _needs_optional_features(shape: object) -> bool:
     """Return whether a shape, which may be invalid, needs optional features of its providers."""
     with suppress(AttributeError, TypeError):
         if isinstance(shape, ClusterShape):

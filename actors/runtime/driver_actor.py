@@ -89,14 +89,16 @@ class DriverActor(ContainedActor):
     def story(self, node: LogicalNodeId) -> list[str]:
         """Return the recent messages and events of one node as text without secrets, oldest first."""
         lines = []
-        for kept in self._latest.copy():
-            if isinstance(kept, ClusterEvent):
-                if kept.node == node:
-                    lines.append(f"{self._time(kept.at)}     {one_line(kept.text)}")
-            elif (about := correlate(kept.message)).node == node:
-                head = f"{type(kept.message).__name__} {node} attempt {about.attempt}"
-                said = described(kept.message)
-                lines.append(f"{self._time(kept.at)} {head}{': ' if said else ''}{said}")
+        for entry in self._latest.copy():
+            if isinstance(entry, ClusterEvent):
+                if entry.node == node:
+                    lines.append(f"{self._time(entry.at)}     {one_line(entry.text)}")
+            elif (about := correlate(entry.message)).node == node:
+                head = f"{type(entry.message).__name__} {node} attempt {about.attempt}"
+                description = described(entry.message)
+                lines.append(
+                    f"{self._time(entry.at)} {head}{': ' if description else ''}{description}"
+                )
         return lines
 
     def _time(self, at: datetime) -> str:

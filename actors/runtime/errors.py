@@ -171,8 +171,8 @@ def possibly_left(
     `unanswered` gives the age of each operation that may still be running.
     """
     ages = unanswered or {}
-    found = (_left_of(node_id, node, ages) for node_id, node in sorted(state.nodes.items()))
-    return tuple(lease for lease in found if lease is not None)
+    leases = (_left_of(node_id, node, ages) for node_id, node in sorted(state.nodes.items()))
+    return tuple(lease for lease in leases if lease is not None)
 
 
 def left_unknown(lease: ListedLease) -> LeftLease:
@@ -204,11 +204,11 @@ def _left_of(
         lease_id=record.lease.lease_id if record.lease is not None else None,
         identity=str(identity_in(record.run_id, node_id, node.attempt)),
         certain=record.lease is not None,
-        detail="; ".join(filter(None, (error, _known_of(node, ages)))),
+        detail="; ".join(filter(None, (error, _removal_progress(node, ages)))),
     )
 
 
-def _known_of(node: ManagedNode, ages: Mapping[OperationId, timedelta]) -> str:
+def _removal_progress(node: ManagedNode, ages: Mapping[OperationId, timedelta]) -> str:
     """Describe how far the removal of the node's machine has got."""
     pending = node.pending
     if owes_outputs(node) and node.life is not None and not node.life.may_run:
@@ -243,8 +243,8 @@ def _and_more(total: int) -> list[str]:
     return [f"  and {total - NAMED_MAX} more"] if total > NAMED_MAX else []
 
 
-def _with_left(what: str, left: Sequence[LeftLease]) -> str:
+def _with_left(summary: str, left: Sequence[LeftLease]) -> str:
     if not left:
-        return what
+        return summary
     named = [f"  {lease}" for lease in left[:NAMED_MAX]]
-    return "\n".join([f"{what}; still there, or possibly:", *named, *_and_more(len(left))])
+    return "\n".join([f"{summary}; still there, or possibly:", *named, *_and_more(len(left))])

@@ -120,14 +120,14 @@ class LogFolding:
         return f"{text} (seen {count} times)" if count > 1 else text
 
     def _seen(self, node: LogicalNodeId, now: datetime) -> _Seen:
-        found = self._nodes.get(node)
-        since = found.ready_since if found is not None else None
+        history = self._nodes.get(node)
+        since = history.ready_since if history is not None else None
         if since is not None and now - since >= self._stable_after:
             self._forget(node)
-            found = None
-        if found is None:
-            found = self._nodes[node] = _Seen(set(), set())
-        return found
+            history = None
+        if history is None:
+            history = self._nodes[node] = _Seen(set(), set())
+        return history
 
     def _forget(self, node: LogicalNodeId) -> None:
         """Log the node's next failure as a first one."""

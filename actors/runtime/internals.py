@@ -88,7 +88,7 @@ class ClusterInternals:
     def succeeded(self) -> set[LogicalNodeId]:
         """Return the jobs that have succeeded, even if their machines still exist."""
         results = results_of(self.state().nodes.values(), self._driver.desired, self._driver.now)
-        return {name for name, one in results.items() if one.outcome is JobResult.SUCCEEDED}
+        return {name for name, result in results.items() if result.outcome is JobResult.SUCCEEDED}
 
     def last_nodes(self) -> dict[LogicalNodeId, ManagedNode]:
         """Return the last known state of every node, including nodes that a drain has removed."""

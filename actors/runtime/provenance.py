@@ -134,7 +134,9 @@ class Provenance:
         except StoreRefused:
             stored = None
         attempts = (*stored.attempts, *stored.resting) if stored else ()
-        self._remove_copies(node, {*newest, *(one.life.saved_to for one in attempts if one.life)})
+        self._remove_copies(
+            node, {*newest, *(attempt.life.saved_to for attempt in attempts if attempt.life)}
+        )
 
     def make_room(self, node: ManagedNode, error: BaseException | None, newest: str) -> None:
         """Delete older checkpoint copies if `error` was caused by a full disk."""
@@ -167,21 +169,21 @@ class Provenance:
         if is_done and not life.saved_to:
             self._remove_copies(node, ())
         with suppress(OSError):
-            for name in (one for one in os.listdir(home) if one.startswith(staging.STAGED)):
+            for name in (entry for entry in os.listdir(home) if entry.startswith(staging.STAGED)):
                 staging.remove_unless_held(f"{home}/{name}")
         staging.remove_if_empty(home)
 
     def _remove_copies(self, node: ManagedNode, kept: Collection[str]) -> None:
-        for folder in (one for one in self._copies_of(node) if one not in kept):
+        for folder in (copy for copy in self._copies_of(node) if copy not in kept):
             staging.remove_copy(folder)
 
     def _copies_of(self, node: ManagedNode) -> list[str]:
         """Return this job's checkpoint copies, oldest first, ignoring folders that others made."""
         home, names = copies_folder(node), []
         with suppress(OSError):
-            names = sorted(one for one in os.listdir(home) if re.fullmatch(COPY_NAME, one))
+            names = sorted(name for name in os.listdir(home) if re.fullmatch(COPY_NAME, name))
         folders = (f"{home}/{name}" for name in names)
-        return [one for one in folders if self._own_fetch_in(one, node, is_named=False)]
+        return [folder for folder in folders if self._own_fetch_in(folder, node, is_named=False)]
 
     # -- what a start gets ------------------------------------------------------------------------
 
@@ -199,16 +201,16 @@ class Provenance:
         inputs, ids = [], {}
         for folder in asked.inputs:
             maker = LogicalNodeId(unquote(os.path.basename(folder)))
-            made = one.life if (one := self._state().nodes.get(maker)) else None
-            place = self._place(folder, maker, fetch := made.origin if made else "", node)
+            made = producer.life if (producer := self._state().nodes.get(maker)) else None
+            current_path = self._locate(folder, maker, fetch := made.origin if made else "", node)
             is_there = workdir and _is_same(folder, f"{workdir}/outputs/{os.path.basename(folder)}")
-            if place == folder:
+            if current_path == folder:
                 inputs.append(folder)
                 ids[folder] = fetch
-            elif place and not is_there:
-                inputs.append(self._named_like(folder, place))
+            elif current_path and not is_there:
+                inputs.append(self._named_like(folder, current_path))
             elif is_first:
-                raise CallFailed(EffectError(_why_no_input(maker, folder, place)))
+                raise CallFailed(EffectError(_why_no_input(maker, folder, current_path)))
         resumes = asked.resumes
         if resumes and resumes == life.saved_to and not workdir and not os.path.lexists(resumes):
             resumes = ["", *self._copies_of(node)][-1]
@@ -220,20 +222,20 @@ class Provenance:
             asked = replace(asked, resumes=resumes)
         if resumes and not workdir and os.path.lexists(resumes):
             fetch = self._own_fetch_in(resumes, node) or life.origin
-            resumes = self._place(resumes, name, fetch, node) or ""
+            resumes = self._locate(resumes, name, fetch, node) or ""
             ids[resumes] = fetch
             if is_first and resumes != asked.resumes:
                 then = f"continues from its own in {resumes}" if resumes else "starts from scratch"
-                logger.warning("{}: {}, so it {}", name, _holds(asked.resumes), then)
+                logger.warning("{}: {}, so it {}", name, _describe_content(asked.resumes), then)
         elif not workdir and life.origin:
             resumes = ""  # The user has removed it, and another run may fill it again.
         self._supplied[name] = node.attempt
         if asked.shared:
-            asked = replace(asked, shared=tuple(self._of_members(node, asked.shared)))
+            asked = replace(asked, shared=tuple(self._gang_folders(node, asked.shared)))
         known = {folder: fetch for folder, fetch in ids.items() if folder and fetch}
         return replace(asked, inputs=tuple(inputs), resumes=resumes, origins=known)
 
-    def _of_members(self, node: ManagedNode, folders: Collection[str]) -> Iterator[str]:
+    def _gang_folders(self, node: ManagedNode, folders: Collection[str]) -> Iterator[str]:
         """Yield the current path of each of these checkpoint folders that still belongs to the
         gang.
         """
@@ -243,7 +245,7 @@ class Provenance:
                     known = "" if folder == life.saved_to else life.origin  # Copies have other ids.
                     fetch = self._own_fetch_in(folder, member) or known
                     if os.path.lexists(folder):
-                        yield from filter(None, [self._place(folder, name, fetch, member)])
+                        yield from filter(None, [self._locate(folder, name, fetch, member)])
 
     def _own_fetch_in(self, folder: str, node: ManagedNode, *, is_named: bool = True) -> str:
         """Return the folder's fetch id if this job produced the folder, or else an empty string.
@@ -252,21 +254,30 @@ class Provenance:
         may have lost the id of a later one.  With `is_named`, a run without a name or file never
         matches, because such runs cannot be distinguished.
         """
-        if (found := origins.read(folder)) is None or (is_named and not (self._run or self._file)):
+        if (origin := origins.read(folder)) is None or (is_named and not (self._run or self._file)):
             return ""
         record = node.record
-        own = self._run or str(record.run_id), self._file, record.run_id, record.logical_node_id
-        return found.ids[0] if (found.run, found.file, found.run_id, found.node) == own else ""
+        this_job = (
+            self._run or str(record.run_id),
+            self._file,
+            record.run_id,
+            record.logical_node_id,
+        )
+        return (
+            origin.ids[0]
+            if (origin.run, origin.file, origin.run_id, origin.node) == this_job
+            else ""
+        )
 
-    def _place(self, folder: str, maker: str, fetch: str, node: ManagedNode) -> str | None:
+    def _locate(self, folder: str, maker: str, fetch: str, node: ManagedNode) -> str | None:
         """Return the current path of the files that were fetched to `folder`, or None if gone."""
         if fetch:
             return origins.find(folder, fetch)
         # An older release has fetched it, or a kill has cost the id.
-        origin, own = origins.read(folder), (node.record.run_id, maker)
-        return folder if origin is None or (origin.run_id, origin.node) == own else None
+        origin, expected = origins.read(folder), (node.record.run_id, maker)
+        return folder if origin is None or (origin.run_id, origin.node) == expected else None
 
-    def _named_like(self, folder: str, place: str) -> str:
+    def _named_like(self, folder: str, target: str) -> str:
         """Return a temporary link to `target` that has the same base name as `folder`.
 
         Providers name an input after the last component of its path.
@@ -276,12 +287,14 @@ class Provenance:
                 self._links = self._links or tempfile.TemporaryDirectory(
                     prefix="cluster-reconciler-"
                 )
-            link = os.path.join(self._links.name, os.path.basename(place), os.path.basename(folder))
+            link = os.path.join(
+                self._links.name, os.path.basename(target), os.path.basename(folder)
+            )
             os.makedirs(os.path.dirname(link), exist_ok=True)
             with suppress(FileExistsError):
-                os.symlink(place, link)
+                os.symlink(target, link)
         except OSError as error:
-            reason = f"no link to its input {place} can be made: {error}; check TMPDIR"
+            reason = f"no link to its input {target} can be made: {error}; check TMPDIR"
             raise CallFailed(EffectError(reason)) from error
         return link
 
@@ -313,7 +326,9 @@ class Provenance:
             setup=shown(lifecycle_of(node).setup),
             command=shown(spec.boot.start_swactor_command),
             args=tuple(references.mask(w, secrets) for w in words_without_secrets(spec.boot.args)),
-            env={name: shown(self._value(one, life), name) for name, one in spec.boot.env.items()},
+            env={
+                name: shown(self._value(value, life), name) for name, value in spec.boot.env.items()
+            },
             env_file=spec.boot.env_file,
             inputs=lifecycle_of(node).inputs,
             count=life.size,
@@ -342,7 +357,7 @@ def _stamped(
     if not outcome.files:
         missing = lifecycle_of(node).without_summary(outcome.missing)
         if life is not None and life.has_succeeded and missing:
-            logger.warning("{}: none of its outputs exists; {}", name, _holds(folder))
+            logger.warning("{}: none of its outputs exists; {}", name, _describe_content(folder))
         return outcome
     try:
         stamp.put(folder)
@@ -352,20 +367,20 @@ def _stamped(
     return replace(outcome, origin=stamp.id)
 
 
-def _holds(folder: str) -> str:
+def _describe_content(folder: str) -> str:
     if (origin := origins.read(folder)) is None:
         return f"{folder} holds other files"
     at = f"{origin.fetched_at.astimezone():%Y-%m-%d %H:%M}"
     return f"{folder} holds what run {origin.run} fetched at {at}"
 
 
-def _why_no_input(maker: str, folder: str, place: str | None) -> str:
-    if place is not None:
-        cause = f"in its workdir, {_holds(folder)}, and not the outputs of this run's {maker}"
-        return f"{cause}; move {place} back there, or give each run its own outputs_to"
-    found = _holds(folder) if os.path.lexists(folder) else f"{folder} is gone"
-    return f"it needs the outputs of {maker}, but {found}; put them back, or run {maker} again"
+def _why_no_input(maker: str, folder: str, moved_to: str | None) -> str:
+    if moved_to is not None:
+        cause = f"in its workdir, {_describe_content(folder)}, and not the outputs of this run's {maker}"
+        return f"{cause}; move {moved_to} back there, or give each run its own outputs_to"
+    content = _describe_content(folder) if os.path.lexists(folder) else f"{folder} is gone"
+    return f"it needs the outputs of {maker}, but {content}; put them back, or run {maker} again"
 
 
-def _is_same(one: str, other: str) -> bool:
-    return os.path.realpath(one) == os.path.realpath(os.path.expanduser(other))
+def _is_same(path: str, other: str) -> bool:
+    return os.path.realpath(path) == os.path.realpath(os.path.expanduser(other))

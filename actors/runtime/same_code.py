@@ -22,7 +22,7 @@ Copy = tuple[str, Sequence[str]]
 """A `copy` folder and the patterns that are excluded from it."""
 
 
-class _Record(msgspec.Struct, frozen=True):
+class _FingerprintHistory(msgspec.Struct, frozen=True):
     shape_files: frozenset[str] | None
     """The shape files last seen in the `copy` folders, or None if an older release ran last."""
     successors: dict[str, str] = {}
@@ -34,10 +34,10 @@ class SameCode:
 
     def __init__(self, file: Path | None, *, is_resumed: bool) -> None:
         self._file, self._lock = file, threading.RLock()
-        self._record = _Record(None) if is_resumed else None
+        self._record = _FingerprintHistory(None) if is_resumed else None
         if file is not None and is_resumed:
             with suppress(OSError, msgspec.DecodeError):
-                self._record = msgspec.json.decode(file.read_bytes(), type=_Record)
+                self._record = msgspec.json.decode(file.read_bytes(), type=_FingerprintHistory)
 
     def look(self, copies: Sequence[Copy]) -> None:
         """Record equivalent fingerprints if the set of shape files in the folders has changed.
@@ -50,13 +50,13 @@ class SameCode:
         with self._lock:
             now = frozenset(path for path in started_files.recall() if path.startswith(tops))
             if self._record is None:
-                self._keep(_Record(now))
+                self._keep(_FingerprintHistory(now))
             elif (before := self._record.shape_files) != now:
                 pairs = []
                 for copy in copies:
                     with suppress(OSError, ProviderError):  # Whoever needs the folder reports it.
                         pairs += _before_and_after(copy, before, now)
-                self._keep(_Record(now, self._record.successors), pairs)
+                self._keep(_FingerprintHistory(now, self._record.successors), pairs)
 
     def changed_between(self, old: str, latest: str) -> tuple[str, ...]:
         """Return the paths of the files that differ between two fingerprints, if they are known."""
@@ -66,22 +66,22 @@ class SameCode:
     def is_same(self, old: str, latest: str, folder: str) -> bool:
         """Return whether `old` stands for the same code as the folder's `latest` fingerprint."""
         with self._lock:
-            record = self._record or _Record(None)
+            record = self._record or _FingerprintHistory(None)
             if latest in {old, record.successors.get(old)}:
                 return True
             # A file was edited before it became a shape file.
             real, changed = os.path.realpath(folder), self.changed_between(old, latest)
-            if changed and {os.path.join(real, one) for one in changed} <= {
+            if changed and {os.path.join(real, path) for path in changed} <= {
                 *(record.shape_files or ())
             }:
                 self._keep(record, [(old, latest)])
                 return True
             return False
 
-    def _keep(self, record: _Record, pairs: Iterable[tuple[str, str]] = ()) -> None:
+    def _keep(self, record: _FingerprintHistory, pairs: Iterable[tuple[str, str]] = ()) -> None:
         new = dict(pairs)
         successors = {old: new.get(next_, next_) for old, next_ in record.successors.items()} | new
-        self._record = _Record(record.shape_files, successors)
+        self._record = _FingerprintHistory(record.shape_files, successors)
         if self._file is not None:
             with suppress(OSError, UnicodeError):  # The next process then looks again.
                 self._file.parent.mkdir(0o700, exist_ok=True)
@@ -99,8 +99,8 @@ def _before_and_after(
     paths = copied_files.paths_in(copy[0], left_out)
     earlier = copied_files.paths_in(copy[0], left_out, asks_git=before is not None)
     if before is None and earlier == paths:
-        others = (f"{folder}/{one}" for one in paths if f"{folder}/{one}" not in now)
-        if not any(os.path.isfile(one) and fingerprints.is_like_shape(one) for one in others):
+        others = (f"{folder}/{path}" for path in paths if f"{folder}/{path}" not in now)
+        if not any(os.path.isfile(path) and fingerprints.is_like_shape(path) for path in others):
             return []
-    old, new = (fingerprints.read(os.path.abspath(copy[0]), some) for some in (earlier, paths))
+    old, new = (fingerprints.read(os.path.abspath(copy[0]), files) for files in (earlier, paths))
     return [(old.fingerprint(before), new.fingerprint(now))]

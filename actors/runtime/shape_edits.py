@@ -24,5 +24,5 @@ def scaled(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
     if unknown := [name for name in counts if name not in known]:
         groups = ", ".join(known) or "none"
         raise ShapeError(f"there is no group {unknown[0]}; the groups are: {groups}")
-    new = (replace(each, count=counts.get(each.group_id, each.count)) for each in shape.groups)
+    new = (replace(group, count=counts.get(group.group_id, group.count)) for group in shape.groups)
     return replace(shape, groups=tuple(new), generation=NEXT_GENERATION)

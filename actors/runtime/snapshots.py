@@ -140,14 +140,18 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
         *no_code(group.boot),
         *_copies_in(group.shape.options.get(COPY), shape),
         *(file for other in shape.groups for file in other.boot.env_file),
-        *(one.outputs_to for one in lifecycles if one and one.outputs_to),
+        *(lifecycle.outputs_to for lifecycle in lifecycles if lifecycle and lifecycle.outputs_to),
     ]
 
 
 def _copies_in(folder: str | None, shape: ClusterShape) -> Iterator[str]:
     """Yield patterns for the checkpoint copies of the groups whose `outputs_to` is `folder`."""
     for group in shape.groups:
-        if (one := group.boot.lifecycle) and one.checkpoints and one.outputs_to == folder:
+        if (
+            (lifecycle := group.boot.lifecycle)
+            and lifecycle.checkpoints
+            and lifecycle.outputs_to == folder
+        ):
             yield f"{CHECKPOINTS}/{glob.escape(folder_name(group.group_id))}-[0-9]*"
 
 
@@ -189,15 +193,15 @@ def edits(
     if not (latest or any(group.shape.options.get(COPY) for group in shape.groups)):
         return {}
     now, statuses = state(), nodes()
-    found = _edited(shape, now, statuses, same_code)
+    by_group = _edited(shape, now, statuses, same_code)
     done = {name for name, node in now.nodes.items() if node.life and node.life.is_done}
     for group, rebuilt in images.rebuilt(
         latest, (n for n in statuses if n.node not in done)
     ).items():
-        edit = found.get(group, Edit([], False))
+        edit = by_group.get(group, Edit([], False))
         old = dict.fromkeys([*edit.nodes, *rebuilt.nodes])
-        found[group] = replace(edit, nodes=[*old], image=rebuilt.image.name)
-    return found
+        by_group[group] = replace(edit, nodes=[*old], image=rebuilt.image.name)
+    return by_group
 
 
 def _edited(
@@ -223,20 +227,20 @@ def _edited(
     folders = {group.group_id: group.shape.options.get(COPY, "") for group in shape.groups}
 
     @cache
-    def is_old(group: NodeGroupId, has: str) -> bool:
-        return group in latest and not same_code.is_same(has, latest[group], folders[group])
+    def is_old(group: NodeGroupId, fingerprint: str) -> bool:
+        return group in latest and not same_code.is_same(fingerprint, latest[group], folders[group])
 
-    found = {
+    by_group = {
         group: edit(group, code.fingerprint_in(path))
         for group, path in shape.code.items()
         if is_old(group, code.fingerprint_in(path))
     }
     for status in nodes:
         life = node.life if (node := state.nodes.get(status.node)) else None
-        has = code.fingerprint_in(life.code) if life else status.details.get("code", "")
+        fingerprint = code.fingerprint_in(life.code) if life else status.details.get("code", "")
         is_done = life is not None and life.is_done
-        if status.desired and has and not is_done and is_old(status.group, has):
-            if status.group not in found:
-                found[status.group] = edit(status.group, has)
-            found[status.group].nodes.append(status.node)
-    return found
+        if status.desired and fingerprint and not is_done and is_old(status.group, fingerprint):
+            if status.group not in by_group:
+                by_group[status.group] = edit(status.group, fingerprint)
+            by_group[status.group].nodes.append(status.node)
+    return by_group

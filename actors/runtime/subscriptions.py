@@ -112,7 +112,7 @@ class Subscriptions:
             if self._closed:
                 reader.close()
             else:
-                self._readers = [weakref.ref(each) for each in (*self._live_readers(), reader)]
+                self._readers = [weakref.ref(live) for live in (*self._live_readers(), reader)]
         return reader
 
     def close(self) -> None:
@@ -123,10 +123,10 @@ class Subscriptions:
                 reader.close()
 
     def _live_readers(self) -> "list[Reader]":
-        found = [reader for known in self._readers if (reader := known()) is not None]
-        if len(found) < len(self._readers):
-            self._readers = [weakref.ref(reader) for reader in found]
-        return found
+        live = [reader for known in self._readers if (reader := known()) is not None]
+        if len(live) < len(self._readers):
+            self._readers = [weakref.ref(reader) for reader in live]
+        return live
 
 
 def _read(reader: "Reader") -> Iterator[ClusterEvent]:
@@ -229,7 +229,7 @@ class Reader:
     def take_all(self) -> list[ClusterEvent]:
         """Remove and return all unread events, without waiting."""
         with self._changed:
-            numbered = [one for lane in self._lanes for one in lane.take_all()]
+            numbered = [entry for lane in self._lanes for entry in lane.take_all()]
         return [event for _, event in sorted(numbered, key=itemgetter(0))]
 
     def get(self) -> tuple[ClusterEvent, ...]:

@@ -37,7 +37,7 @@ from cluster_reconciler.executors.redaction.secret_words import line_without_sec
 from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages import RunNodeGroupSpec
 
-_Finding = TypeVar("_Told", Fault, Caution)
+_Finding = TypeVar("_Finding", Fault, Caution)
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.kinds import KindKeys

@@ -203,8 +203,10 @@ class HostDrain:
         if specs != question or monotonic() > until:
             answer = set()
             for kind, fleet in self._fleets.items():
-                if own := {one: spec for one, spec in specs.items() if spec.provider == kind}:
-                    answer.update(fleet.with_capacity(own))
+                if fleet_specs := {
+                    identity: spec for identity, spec in specs.items() if spec.provider == kind
+                }:
+                    answer.update(fleet.with_capacity(fleet_specs))
             self._capacity = specs, monotonic() + CAPACITY_S, answer
         return answer
 
@@ -220,7 +222,7 @@ class HostDrain:
     def _look_at_silence(self) -> dict[str, str]:
         """Give up nodes on hosts that were unreachable too long, and return warnings for the rest."""
         limits = {
-            one.group_id: one.replace_after for one in self._driver.desired.shape.with_pools()
+            group.group_id: group.replace_after for group in self._driver.desired.shape.with_pools()
         }
         waiting: dict[str, list[LogicalNodeId]] = defaultdict(list)
         silent: set[AttemptIdentity] = set()

@@ -77,13 +77,13 @@ class Images:
 
     def latest(self, groups: Collection[str] | None = None) -> dict[NodeGroupId, Image]:
         """Return the image that each group's tag points to now, where that is known."""
-        found = (
+        images = (
             (group.group_id, provider.image_of(group))
             for group in self._shape().groups
             if group.count and (groups is None or group.group_id in groups)
             if (provider := self._providers.get(group.provider))
         )
-        return {group: image for group, image in found if image}
+        return {group: image for group, image in images if image}
 
     def rebuilt(
         self, latest: dict[NodeGroupId, Image], nodes: Iterable[NodeStatus]
@@ -105,7 +105,7 @@ class Images:
             self._pin(group, image.id)
         try:
             rebuilt = _rebuilt(latest, before, nodes()) if latest else {}
-            yield tuple(node for one in rebuilt.values() for node in one.nodes)
+            yield tuple(node for entry in rebuilt.values() for node in entry.nodes)
         except BaseException:
             for group, began in before.items():
                 self._pin(group, began)
@@ -117,9 +117,9 @@ class Images:
 
     def _command_of(self, group: NodeGroupId) -> str:
         """Return the digest of the group's command, or an empty string if it has no lifecycle."""
-        for one in self._shape().groups:
-            if one.group_id == group and one.boot.lifecycle is not None:
-                return digest_of(command_of(one))
+        for spec in self._shape().groups:
+            if spec.group_id == group and spec.boot.lifecycle is not None:
+                return digest_of(command_of(spec))
         return ""
 
     def _pin(self, group: NodeGroupId, image: ImageId) -> None:
@@ -143,13 +143,15 @@ def _rebuilt(
     pinned: Mapping[NodeGroupId, ImageId | None],
     nodes: Iterable[NodeStatus],
 ) -> dict[NodeGroupId, Rebuilt]:
-    found = {group: Rebuilt(image, []) for group, image in latest.items()}
+    by_group = {group: Rebuilt(image, []) for group, image in latest.items()}
     for node in nodes:
-        if node.desired and (one := found.get(node.group)):
+        if node.desired and (entry := by_group.get(node.group)):
             # A job that has failed has no container any more.
             had = pinned[node.group] if node.result == "failed" else None
-            if node.details.get(IMAGE, had) not in {None, one.image.id}:
-                one.nodes.append(node.node)
+            if node.details.get(IMAGE, had) not in {None, entry.image.id}:
+                entry.nodes.append(node.node)
     return {
-        g: one for g, one in found.items() if one.nodes or pinned[g] not in {None, one.image.id}
+        g: entry
+        for g, entry in by_group.items()
+        if entry.nodes or pinned[g] not in {None, entry.image.id}
     }

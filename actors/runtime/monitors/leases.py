@@ -49,7 +49,7 @@ from cluster_reconciler.messages import (
 MISSES_MIN = 2
 """The number of consecutive listings that must lack a lease before it counts as missing."""
 
-TOLD_EVERY = 4
+REPORT_EVERY = 4
 """The number of listings between repeated reports of a missing lease.  Listings may be wrong for
 hours, and each report makes the driver look the machine up.
 """
@@ -135,7 +135,7 @@ class MissingLeases:
             self._misses[i] = missing[i] = MISSES_MIN
         return Verdict(
             missing=tuple(
-                i for i in lost if missing[i] == MISSES_MIN or missing[i] % TOLD_EVERY == 0
+                i for i in lost if missing[i] == MISSES_MIN or missing[i] % REPORT_EVERY == 0
             ),
             disputed=tuple(
                 i
@@ -164,7 +164,7 @@ class UnknownLeases:
         if self._asked_at is not None and asked_at < self._asked_at:
             return
         self._asked_at = asked_at
-        self._listed = {_key(lease): lease for lease in _others(listed, known)}
+        self._listed = {_key(lease): lease for lease in _unknown_in(listed, known)}
         self._since = {key: self._since.get(key, asked_at) for key in self._listed}
 
     def name(self, leases: Iterable[ListedLease]) -> tuple[ListedLease, ...]:
@@ -190,7 +190,7 @@ def _key(lease: ListedLease) -> tuple[AttemptIdentity, ProviderLeaseId]:
     return lease.identity, lease.lease.lease_id
 
 
-def _others(listed: Sequence[ListedLease], known: Known) -> list[ListedLease]:
+def _unknown_in(listed: Sequence[ListedLease], known: Known) -> list[ListedLease]:
     """Return the live leases of a listing that belong to no node."""
     ids = {lease.lease.lease_id for lease in listed}
     live = (lease for lease in listed if lease.state is LeaseState.LIVE)
@@ -203,8 +203,8 @@ def _is_known(lease: ListedLease, known: Known, listed: Collection[ProviderLease
     A second lease beside an attempt's known lease does not.  If the known id is not listed, the
     provider may just be using another id for the same machine.
     """
-    held = known.get(lease.identity)
-    second = held is not None and held != lease.lease.lease_id and held in listed
+    known_id = known.get(lease.identity)
+    second = known_id is not None and known_id != lease.lease.lease_id and known_id in listed
     return lease.identity in known and not second
 
 
@@ -243,7 +243,7 @@ class LeaseCheck:
         self._clock = clock
         self._known = known
         self._is_alive = is_alive
-        self._tell_missing = missing
+        self._report_missing = missing
         self._warn = warn
         self._named = named
         self._reported = frozenset(reported)
@@ -286,9 +286,9 @@ class LeaseCheck:
             asked_at = self._clock.now()
             before = self._known()
             leases = self._listing()
-            held = [identity for identity, lease_id in before.items() if lease_id is not None]
+            leased = [identity for identity, lease_id in before.items() if lease_id is not None]
             listed = [lease.identity for lease in leases]
-            verdict = self._missing.judge(asked_at, held, listed, self._is_alive)
+            verdict = self._missing.judge(asked_at, leased, listed, self._is_alive)
             known = {**before, **self._known()}
             with self._lock:
                 self._show(self._unknown.judge(asked_at, known, leases))
@@ -300,7 +300,7 @@ class LeaseCheck:
         self._warn(topic, None)
         self._named({lease.lease.provider for lease in leases})
         for identity in verdict.missing:
-            self._tell_missing(identity, f"provider {kind} does not list its machine any more")
+            self._report_missing(identity, f"provider {kind} does not list its machine any more")
         nodes = some_of([identity.node for identity in verdict.disputed])
         text = f"provider {kind} does not list machines whose nodes go on: {nodes}"
         self._warn(f"dispute with {kind}", text if nodes else None)
@@ -313,10 +313,10 @@ class LeaseCheck:
 
     def unchecked(self) -> list[Unchecked]:
         """Return the reasons why the listing after a drain could not confirm that nothing is left."""
-        found = [one for some in self._unchecked.copy().values() for one in some]
+        reasons = [reason for of_topic in self._unchecked.copy().values() for reason in of_topic]
         if self._can.outages is not None:
-            found += self._can.outages.unchecked(self._run_id)
-        return found
+            reasons += self._can.outages.unchecked(self._run_id)
+        return reasons
 
     def ended(self, identity: AttemptIdentity, lease_id: ProviderLeaseId) -> None:
         """Record that the provider confirmed the end of this lease.  Any thread may call this."""
@@ -381,11 +381,11 @@ class LeaseCheck:
             self._warn_at_end("last listing", None)
             self._unchecked["leftovers"] = [
                 # It was named at the start, and is not this process's to end.
-                Unchecked(f"still alive, end it there: {named_leftover(one)}", False)
-                for one in _others(leases, known)
-                if one.identity in self._reported
+                Unchecked(f"still alive, end it there: {named_leftover(leftover)}", False)
+                for leftover in _unknown_in(leases, known)
+                if leftover.identity in self._reported
             ]
-        late = [lease for lease in _others(leases, known) if lease.identity in ended_at]
+        late = [lease for lease in _unknown_in(leases, known) if lease.identity in ended_at]
         self._warn_late(late)  # Before the looks, which may hang.
         for lease in late:
             if (
@@ -439,7 +439,7 @@ class LeaseCheck:
 
     def _warn_late(self, leases: Sequence[ListedLease]) -> None:
         kind, named = self._provider.kind, set(map(_key, self.unknown))
-        late = some_of([one.lease.lease_id for one in leases if _key(one) not in named])
+        late = some_of([lease.lease.lease_id for lease in leases if _key(lease) not in named])
         text = f"provider {kind} still lists machines that it has ended; see that they go: {late}"
         if self._is_newest():
             self._warn_at_end("ended machines", Unchecked(text, False) if late else None)
@@ -458,12 +458,12 @@ class LeaseCheck:
 
     def _show(self, unknown: Iterable[ListedLease]) -> None:
         """Store the unknown leases and update the warning about them.  The caller holds the lock."""
-        self.unknown = tuple(one for one in unknown if one.identity not in self._reported)
+        self.unknown = tuple(lease for lease in unknown if lease.identity not in self._reported)
         kind = self._provider.kind
         text = (
             f"provider {kind} lists {counted(len(self.unknown), 'machine')} of this "
             "run that no node has; end them there, unless another program uses the run: "
-            f"{some_of([f'{one.lease.lease_id} ({one.identity})' for one in self.unknown])}"
+            f"{some_of([f'{lease.lease.lease_id} ({lease.identity})' for lease in self.unknown])}"
         )
         self._warn(f"unknown machines of {kind}", text if self.unknown else None)
 
@@ -495,17 +495,19 @@ def watch_name_collisions(
 
     def look() -> bool:
         try:
-            found = [one.machine for one in provider.list_namesakes(shape) if one.alive]
+            machines = [
+                namesake.machine for namesake in provider.list_namesakes(shape) if namesake.alive
+            ]
         except Exception as error:  # noqa: BLE001 - the regular listing reports such faults
             logger.debug("provider {}, list_namesakes: {}", provider.kind, said(error))
             return False
         text = (
-            f"provider {provider.kind} has {counted(len(found), 'machine')} of a run like this one "
-            f"under another owner: {one_line(some_of(found))}; this run never ends them.  If your "
-            "state directory was lost, they are yours: see `gc FILE`"
+            f"provider {provider.kind} has {counted(len(machines), 'machine')} of a run like this "
+            f"one under another owner: {one_line(some_of(machines))}; this run never ends them.  "
+            "If your state directory was lost, they are yours: see `gc FILE`"
         )
-        warn(f"namesakes at {provider.kind}", text if found else None)
-        return bool(found)
+        warn(f"namesakes at {provider.kind}", text if machines else None)
+        return bool(machines)
 
     def run() -> None:
         while look() and not closed.wait(COLLISION_CHECK_S):

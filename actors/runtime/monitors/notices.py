@@ -68,7 +68,10 @@ class ProviderNotices:
     def added_to(self, status: ClusterStatus) -> ClusterStatus:
         """Return the status with the providers' more specific wait reasons filled in."""
         with self._lock:
-            waits = {(one.node, one.attempt): told for one, told in self._waits.items()}
+            waits = {
+                (identity.node, identity.attempt): reported
+                for identity, reported in self._waits.items()
+            }
         if not waits:
             return status
         now, lent = self._clock.now(), {node.runs_on for node in status.nodes}

@@ -63,16 +63,16 @@ class ProviderFaults:
     def named(self, kind: ProviderKind, names: Collection[ProviderKind]) -> None:
         """Warn if the leases of provider `kind` carry another provider's name."""
         for name in set(names) - {kind}:
-            found = one_line(name, _NAME_LENGTH_MAX)
+            wrong_name = one_line(name, _NAME_LENGTH_MAX)
             text = (
-                f"provider {kind} calls itself {found!r} in a LeaseFacts: expected "
+                f"provider {kind} calls itself {wrong_name!r} in a LeaseFacts: expected "
                 f"LeaseFacts({kind!r}, …), the name under which it was given"
             )
             with self._lock:
-                is_new = (kind, found) not in self._misnamed
+                is_new = (kind, wrong_name) not in self._misnamed
                 if is_new and len(self._misnamed) >= _REPORTED_MAX:
                     return
-                self._misnamed[kind, found] = text
+                self._misnamed[kind, wrong_name] = text
             if is_new:
                 self._report(text)
 

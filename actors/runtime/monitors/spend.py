@@ -31,11 +31,11 @@ def ends_after(provider: object, spec: LogicalNodeSpec) -> timedelta | None:
     """
     try:
         renting = Capabilities.of(provider).renting
-        found = None if renting is None else renting.ends_after(spec)
+        lifetime = None if renting is None else renting.ends_after(spec)
     except Exception as error:  # noqa: BLE001 - foreign code
         logger.warning("provider {}, ends_after: {}", spec.provider, said(error))
         return None
-    return found if isinstance(found, timedelta) else None
+    return lifetime if isinstance(lifetime, timedelta) else None
 
 
 class RunSpending:
@@ -88,7 +88,9 @@ class RunSpending:
 
     def share(self, spec: LogicalNodeSpec) -> float:
         """Return the hourly price that the budget allows for this node's machine."""
-        paid = {kind for kind, one in self._renting.items() if Capabilities.of(one).is_paid}
+        paid = {
+            kind for kind, provider in self._renting.items() if Capabilities.of(provider).is_paid
+        }
         alone = ends_after(self._renting.get(spec.provider), spec)
         spent = self._state().account.spent(self._clock.now())
         return price_share(self._shape(), spec, paid, alone, spent)

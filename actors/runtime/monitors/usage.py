@@ -96,12 +96,12 @@ class Sampler:
             for node in self._nodes().values()
             if node.record.desired.provider == self._kind and (start := _start_of(node))
         }
-        samples = {start: one for start, one in self._samples.items() if start in running}
+        samples = {start: sample for start, sample in self._samples.items() if start in running}
         if due := [start for start in running if self._is_due(start, running[start], now)]:
             self._asked_at, self._is_asking = now, True
-            found = self._measure([start.identity for start in due])
+            readings = self._measure([start.identity for start in due])
             for start in due:
-                reading = found.get(start.identity)
+                reading = readings.get(start.identity)
                 samples[start] = _next(samples.get(start), reading, now, is_at_work=running[start])
             self._cost = time.thread_time() - spent
         self._samples, self._is_asking = samples, False
@@ -120,8 +120,10 @@ class Sampler:
 
     def _measure(self, identities: list[AttemptIdentity]) -> dict[AttemptIdentity, Reading]:
         try:
-            found = self._provider.measure_nodes(identities)
-            return {key: cast("Reading", checked(one, Reading)) for key, one in found.items()}
+            readings = self._provider.measure_nodes(identities)
+            return {
+                key: cast("Reading", checked(reading, Reading)) for key, reading in readings.items()
+            }
         except BaseException as error:  # noqa: BLE001 - foreign code; the next round may work
             logger.debug("provider {}, measure_nodes: {}", self._kind, said(error))
             return {}
@@ -145,7 +147,7 @@ class Sampler:
 
 def _seems_hung(node: NodeStatus) -> bool:
     times = (node.usage.idle_for, node.usage.silent_for) if node.usage else (None,)
-    return all(one is not None and one >= IDLE_AFTER for one in times)
+    return all(duration is not None and duration >= IDLE_AFTER for duration in times)
 
 
 def _next(last: _Sample | None, new: Reading | None, now: float, *, is_at_work: bool) -> _Sample:
@@ -238,22 +240,22 @@ class RunUsage:
         """Return the status with the latest usage figures, without waiting for new ones."""
         nodes = self._nodes()
 
-        def shown(one: NodeStatus) -> NodeStatus:
-            sampler, node = self.samplers.get(one.provider), nodes.get(one.node)
-            if sampler is None or node is None or node.attempt != one.attempt or one.unreachable:
-                return one
-            return sampler.shown(one, node, self._heard_at.get(one.node, -math.inf))
+        def shown(view: NodeStatus) -> NodeStatus:
+            sampler, node = self.samplers.get(view.provider), nodes.get(view.node)
+            if sampler is None or node is None or node.attempt != view.attempt or view.unreachable:
+                return view
+            return sampler.shown(view, node, self._heard_at.get(view.node, -math.inf))
 
         if not self.samplers:
             return status
         views = [*map(shown, status.nodes)]
-        at_work = {one.group for one in views if one.ready and not _seems_hung(one)}
+        at_work = {view.group for view in views if view.ready and not _seems_hung(view)}
 
-        def judged(one: NodeStatus) -> NodeStatus:
+        def judged(view: NodeStatus) -> NodeStatus:
             """Mark a node that seems hung as idle, unless it may be waiting for a busy gang member."""
-            node = nodes.get(one.node) if _seems_hung(one) else None
-            if node is None or (lifecycle_of(node).together and one.group in at_work):
-                return one
-            return replace(one, is_idle=True)
+            node = nodes.get(view.node) if _seems_hung(view) else None
+            if node is None or (lifecycle_of(node).together and view.group in at_work):
+                return view
+            return replace(view, is_idle=True)
 
         return replace(status, nodes=tuple(map(judged, views)))

@@ -75,9 +75,15 @@ def take_over(providers: Sequence[Provider], run_id: RunId, *, reclaim: bool) ->
     """
     with ExitStack() as locks:
         lock_run(providers, run_id, locks)
-        found = [(one, lease) for one in providers for lease in begin_listing(one, run_id)()]
-        remaining = tuple(lease for one, lease in found if not _reclaimed(one, lease, reclaim))
-        leftovers = tuple(lease for _, lease in found)
+        listed = [
+            (provider, lease)
+            for provider in providers
+            for lease in begin_listing(provider, run_id)()
+        ]
+        remaining = tuple(
+            lease for provider, lease in listed if not _reclaimed(provider, lease, reclaim)
+        )
+        leftovers = tuple(lease for _, lease in listed)
         highest = max((lease.identity.attempt for lease in leftovers), default=0)
         return Takeover(NodeAttemptId(highest + 1), leftovers, remaining, locks.pop_all())
 
@@ -117,7 +123,7 @@ def _reclaimed(provider: Provider, lease: ListedLease, reclaim: bool) -> bool:
     return gone
 
 
-def begin_call(timeout: timedelta, who: str, what: str, call: Callable[[], T]) -> Callable[[], T]:
+def begin_call(timeout: timedelta, who: str, action: str, call: Callable[[], T]) -> Callable[[], T]:
     """Begin the call in a daemon thread, since it may hang.  Returns the function that waits for
     its answer, or raises StartFailed."""
     answers: list[T] = []
@@ -136,12 +142,12 @@ def begin_call(timeout: timedelta, who: str, what: str, call: Callable[[], T]) -
             error = errors[0]
             if isinstance(error, WrongType):
                 raise StartFailed(
-                    f"{who} could not {what}: it answered with a wrong value, expected {error}"
+                    f"{who} could not {action}: it answered with a wrong value, expected {error}"
                 )
-            said = str(error) if isinstance(error, Exception) else repr(error)
-            raise StartFailed(f"{who} could not {what}: {said}") from error
+            reason = str(error) if isinstance(error, Exception) else repr(error)
+            raise StartFailed(f"{who} could not {action}: {reason}") from error
         if not answers:
-            raise StartFailed(f"{who} did not {what} within {timeout.total_seconds():g} s")
+            raise StartFailed(f"{who} did not {action} within {timeout.total_seconds():g} s")
         return answers[0]
 
     thread = threading.Thread(

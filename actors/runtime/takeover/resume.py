@@ -87,24 +87,29 @@ def resume(providers: Sequence[Provider], shape: ClusterShape, store: RunStore) 
     with ExitStack() as locks:
         lock_run(providers, run_id, locks)
         stored, aside = _read(store, run_id, locks, warnings)
-        told = {
-            AttemptIdentity(run_id, one.node, one.attempt): (file.spec_of(one), one.lease)
+        announced = {
+            AttemptIdentity(run_id, attempt.node, attempt.attempt): (
+                file.spec_of(attempt),
+                attempt.lease,
+            )
             for file in filter(None, [stored])
-            for one in file.attempts
+            for attempt in file.attempts
         }
-        _expect(providers, ((identity, *known) for identity, known in told.items()))
-        listings = _listings(providers, run_id, are_needed=not told)
-        listed = tuple(lease for one in listings.values() for lease in one.leases or ())
+        _expect(providers, ((identity, *known) for identity, known in announced.items()))
+        listings = _listings(providers, run_id, are_needed=not announced)
+        listed = tuple(lease for listing in listings.values() for lease in listing.leases or ())
         beyond = tuple(lease for lease in listed if lease.out_of_reach)
         for lease in beyond:
             logger.warning(STILL_ALIVE, named_leftover(lease))
         first = first_state(stored, listings, shape, refused=aside is not None)
-        news = ((one.identity, one.node.spec, one.lease) for one in first.attempts)
-        _expect(providers, (one for one in news if told.get(one[0]) != one[1:]))
+        news = ((attempt.identity, attempt.node.spec, attempt.lease) for attempt in first.attempts)
+        _expect(providers, (entry for entry in news if announced.get(entry[0]) != entry[1:]))
         warnings += _ended_by_timers(first, listings)
         left = tuple(map(_left, first.without_provider))
-        for kind in sorted({one.provider for one in left}):
-            named = some_of([one.lease_id or one.node for one in left if one.provider == kind])
+        for kind in sorted({lease.provider for lease in left}):
+            named = some_of(
+                [lease.lease_id or lease.node for lease in left if lease.provider == kind]
+            )
             warnings.append(
                 f"provider {kind} is missing, and may still have machines of this run: {named}; "
                 f"start with it once more, or end them there and delete {store.path} after the run"
@@ -115,12 +120,12 @@ def resume(providers: Sequence[Provider], shape: ClusterShape, store: RunStore) 
 
 
 def _ended_by_timers(first: FirstState, listings: Mapping[ProviderKind, Listing]) -> Iterator[str]:
-    for one in first.attempts:
-        node, bill = one.node, one.node.bill
-        if bill is not None and node.lasts is not None and not (one.is_listed or node.ending):
+    for earlier in first.attempts:
+        node, bill = earlier.node, earlier.node.bill
+        if bill is not None and node.lasts is not None and not (earlier.is_listed or node.ending):
             away, alone = datetime.now(UTC) - bill.since, listings[node.spec.provider].unattended
             if alone is not None and away > min(alone, node.lasts):
-                yield f"the machine of {one.identity.node} is gone; {BY_ITS_TIMER}"
+                yield f"the machine of {earlier.identity.node} is gone; {BY_ITS_TIMER}"
 
 
 def _read(
@@ -202,12 +207,12 @@ def _expect(
             logger.warning("provider {}, expect({}): {}", spec.provider, identity, said(error))
 
 
-def _left(one: EarlierAttempt) -> LeftLease:
-    identity, lease_id = one.identity, one.lease.lease_id if one.lease else None
+def _left(earlier: EarlierAttempt) -> LeftLease:
+    identity, lease_id = earlier.identity, earlier.lease.lease_id if earlier.lease else None
     return StrayLease(
         identity.node,
         identity.attempt,
-        one.node.spec.provider,
+        earlier.node.spec.provider,
         lease_id,
         str(identity),
         certain=False,

@@ -33,7 +33,7 @@ def test_a_run_without_a_name_shares_a_copy_that_a_cut_fetch_has_followed(tmp_pa
     world.exit("g-0", code=1)
 
     provenance = Provenance(lambda: world.cluster.state, None, NOW)
-    assert [*provenance._of_members(world.node("g-1"), [copy])] == [copy]
+    assert [*provenance._gang_folders(world.node("g-1"), [copy])] == [copy]
 
 
 @pytest.fixture

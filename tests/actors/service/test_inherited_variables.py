@@ -14,7 +14,7 @@ SECRET = "hunter2-of-the-shell"
 
 @pytest.fixture(autouse=True)
 def _shell(monkeypatch):
-    for name in (*variables._PLACES, *variables._SETTINGS):
+    for name in (*variables._FOLDER_VARIABLES, *variables._SETTINGS):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HF_HOME", "/big/disk")
     monkeypatch.setenv("WANDB_API_KEY", SECRET)

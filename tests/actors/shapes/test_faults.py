@@ -140,7 +140,7 @@ def test_each_fault_is_told_once_at_its_place(suffix, text, faults):
 
 @pytest.mark.parametrize(("entry", "faults"), [("[%s]", 1), ("{<<: [%s]}", 13)])
 def test_aliases_that_explode_end_soon(monkeypatch, entry, faults):
-    monkeypatch.setattr(yaml_tree, "_PLACES_MAX", 1000)
+    monkeypatch.setattr(yaml_tree, "_POSITIONS_MAX", 1000)
     lines = [f"a{n}: &a{n} {entry % ', '.join([f'*a{n - 1}'] * 9)}" for n in range(1, 12)]
     assert len(told("\n".join(["a0: &a0 {x: 1}", *lines]), "yaml")) == faults
 
