@@ -1,1 +1,1 @@
-"""The owner of the state: folds messages into it, plans, and says what happened."""
+"""The driver, which owns the cluster's state: it applies messages, plans, and reports events."""

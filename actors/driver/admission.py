@@ -40,11 +40,11 @@ _Nodes = Mapping[LogicalNodeId, ManagedNode]
 _Machine = tuple[ProviderKind, ProviderLeaseId]
 
 _FORGOTTEN_MIN = 1_000
-"""So many machines that no node has any more may be remembered."""
+"""The number of stale entries that the machine index may always have before it is rebuilt."""
 
 
 def refuse_unknown_providers(shape: ClusterShape, known: Collection[str]) -> None:
-    """Raises ShapeError if a group asks for a provider that is not in `known`."""
+    """Raise ShapeError if a group asks for a provider that is not in `known`."""
     for group in shape.groups:
         if group.provider not in known:
             raise ShapeError(
@@ -56,8 +56,10 @@ def refuse_unknown_providers(shape: ClusterShape, known: Collection[str]) -> Non
 def accepted_offer(
     shape: ClusterShape, desired: ExpandedShape, providers: Collection[str] | None
 ) -> ExpandedShape | None:
-    """The offered shape, expanded; None: it is the accepted one.  Raises ShapeRefused, for the
-    first reason below.  `providers`: the available ones; None: any."""
+    """Validate and expand a new shape.  Return None if it equals the accepted shape.
+
+    `providers` lists the available providers, or is None to allow any.  Raises ShapeRefused.
+    """
     accepted = desired.shape
     if not isinstance(shape, ClusterShape):
         raise ShapeError(f"expected a ClusterShape, found {type(shape).__name__}")
@@ -87,7 +89,7 @@ def accepted_offer(
 
 
 def _counted_up(shape: ClusterShape, accepted: ClusterShape) -> ClusterShape:
-    """The shape with the accepted generation if it is the accepted shape, or else with the next."""
+    """Return the shape with the next generation, or the current one if nothing has changed."""
     same = replace(shape, generation=accepted.generation).canonical()
     return same if same == accepted else replace(same, generation=accepted.generation + 1)
 
@@ -95,7 +97,7 @@ def _counted_up(shape: ClusterShape, accepted: ClusterShape) -> ClusterShape:
 def news_of(
     message: ExecutorResult | NodeObserved,
 ) -> tuple[LogicalNodeId, NodeAttemptId, NodeObservation]:
-    """The node, attempt and observation of a message.  Raises ValueError if it is malformed."""
+    """Return a message's node, attempt and observation.  Raises ValueError if it is malformed."""
     try:
         # The state must be writable, so a value that cannot be encoded must not get into it.
         written = _WRITER.encode(message)
@@ -114,7 +116,10 @@ def why_refused(
     attempt: NodeAttemptId,
     observation: NodeObservation,
 ) -> str | None:
-    """Why the observation does not count for the node, with the id in it; None: it does."""
+    """Return why the observation does not apply to the node, or None if it does.
+
+    The reason includes any id that a refused result carries.
+    """
     if node is None:
         reason: str | None = f"stale: there is no node {node_id}"
     elif node.attempt != attempt:
@@ -127,8 +132,10 @@ def why_refused(
 
 
 def observation_of(result: ExecutorResult) -> NodeObservation:
-    """The result as an observation.  If it has both outcome and error, or neither, nobody knows
-    whether the operation worked."""
+    """Convert an executor's result to an observation.
+
+    A result with both an outcome and an error, or neither, becomes an ambiguous failure.
+    """
     if result.error is not None and result.outcome is None:
         return OperationFailed(result.operation, result.error)
     if result.outcome is not None and result.error is None:
@@ -138,18 +145,23 @@ def observation_of(result: ExecutorResult) -> NodeObservation:
 
 
 class Machines:
-    """Refuses a machine that another node has: its cleanup would destroy that node's machine.  It
-    is asked and told only when a provider has answered with one, so other messages cost nothing."""
+    """Detects a provider that gives the same machine to two nodes.
+
+    One node's cleanup would destroy the other's machine.  Only results of creates are examined.
+    """
 
     def __init__(self) -> None:
         self._nodes: _Nodes | None = None
         self._given: dict[_Machine, LogicalNodeId] = {}
-        """May name nodes that don't have the machine any more, but lacks none that has one."""
+        """The node that got each machine.  Entries may be stale, but no machine in use is missing.
+        """
 
     def checked(
         self, nodes: _Nodes, node_id: LogicalNodeId, observation: NodeObservation
     ) -> NodeObservation:
-        """The observation, or what is taken in instead if it names another node's machine."""
+        """Return the observation, or a rejection in its place if it names another node's
+        machine.
+        """
         if type(observation) is not OperationSucceeded:
             return observation
         if type(outcome := observation.outcome) is not LeaseCreated:
@@ -180,7 +192,7 @@ class Machines:
     def _take(
         self, nodes: _Nodes, node_id: LogicalNodeId, machine: _Machine
     ) -> LogicalNodeId | None:
-        """The other node that has the machine.  None: it is this node's from now on."""
+        """Assign the machine to this node and return None, or return the other node that has it."""
         if nodes is not self._nodes or len(self._given) > 2 * len(nodes) + _FORGOTTEN_MIN:
             self._nodes = nodes
             self._given = {

@@ -60,7 +60,7 @@ def carry_out(outputs: Sequence[Output], driver: Driver, now: datetime, host: Dr
 def _ask_executors(
     output: Submit | Withdraw | Expire | Retire, host: DriverHost
 ) -> Answered | None:
-    """Returns what the driver must know at once."""
+    """Pass an output to the executors, and return any answer that the driver needs at once."""
     result = None
     try:
         if type(output) is Submit:

@@ -98,7 +98,10 @@ from cluster_reconciler.messages import (
 
 
 class Driver:
-    """Folds, plans and applies.  Not safe for threads: send it messages by its mailbox."""
+    """Applies messages to the cluster's state, and plans the next operations.
+
+    It is not thread-safe.  Other threads send messages to its mailbox.
+    """
 
     def __init__(
         self,
@@ -114,10 +117,13 @@ class Driver:
         obeys_zero_retries: bool = True,
         providers: Collection[str] | None = None,
     ) -> None:
-        """`check_plans`: compare each plan with the full plan; `check_invariants` does this too.
-        `check_machines`, `orders_stops`, `limits_gangs`, `obeys_zero_retries`: False only to replay
-        an older trace.
-        `providers`: the kinds that a shape may ask for; None: any.  Raises ShapeError."""
+        """Create a driver with no nodes for this shape.  Raises ShapeError.
+
+        `check_plans` compares each incremental plan with the full plan, as does `check_invariants`.
+        `check_machines`, `orders_stops`, `limits_gangs` and `obeys_zero_retries` are false only to
+        replay an older trace.  `providers` lists the kinds that a shape may use, or is None to
+        allow any.
+        """
         self._providers = providers
         self.desired: ExpandedShape = expand_shape(shape)
         self.state = ClusterState(next_attempt_id=NodeAttemptId(first_attempt), nodes={})
@@ -129,11 +135,11 @@ class Driver:
         self.hosts = Hosts(obeys_zero_retries=obeys_zero_retries)
         self.planning = Planning(self._differs, always=check_invariants or check_plans)
         self.queued = False
-        """A RunPass is in the mailbox."""
+        """Whether a RunPass message is waiting in the mailbox."""
         self._missed = False
-        """`queued` was already true at the latest safety tick."""
+        """Whether a pass was already queued at the latest safety tick."""
         self.processing = False
-        """A pass is running."""
+        """Whether a reconcile pass is running."""
         self._history = NodeHistory()
         self.restarts = self._history.restarts
         self.costs = self._history.costs
@@ -141,16 +147,18 @@ class Driver:
         self.touched: set[LogicalNodeId] = set()
         """The nodes that the latest message changed."""
         self.amended: list[LogicalNodeId] = []
-        """Those of them whose attempt has got another spec."""
+        """The nodes whose running attempt got a new spec from the latest message."""
         self.defect: str | None = None
-        """The exception that ended the latest pass; None: it completed."""
+        """The exception that ended the latest pass, as text, or None if the pass completed."""
         self._retry = retry
         self._now = datetime.fromtimestamp(0, UTC)
         """The time of the message that is being handled."""
         self._outputs: list[Output] = []
-        """What is to be done for it."""
+        """The outputs collected so far for the message that is being handled."""
         self._handled_at = self._now
-        """No `offer` or `Answered` moves it, so that a standstill before one is noticed too."""
+        """The time of the last mailbox message, used to detect that the process was suspended.
+        `offer` and `Answered` do not update it, so they cannot hide a suspension.
+        """
         self._guard = InvariantGuard() if check_invariants else None
         self._machines = Machines() if check_machines else None
         self._wake: datetime | None = None
@@ -158,16 +166,19 @@ class Driver:
         self._changes = ClusterChanges()
         self.draining = False
         self.last_seen: dict[LogicalNodeId, ManagedNode] = {}
-        """The nodes with lives that were removed since the shape has no group, as they were last.
-        Only the stop may have shown how a job had ended."""
+        """The final state of the nodes with a lifecycle that were removed after the shape became
+        empty.  A job's result may have become known only while it was stopped.
+        """
         self.before_drain: BeforeDrain | None = None
-        """None: no drain has begun."""
+        """The shape and nodes from just before the drain, or None if no drain has begun."""
 
     # -- the mailbox ------------------------------------------------------------------------------
 
     def handle(self, message: object, now: datetime) -> list[Output]:
-        """Handle one message, or an `Answered`, and return what is to be done, in order.  Never
-        raises: if this package has a defect, the last output is a `Defect`."""
+        """Handle one message or `Answered`, and return the outputs to carry out, in order.
+
+        This never raises.  After an internal error, the last output is a `Defect`.
+        """
         self._now, self._outputs = now, []
         try:
             if type(message) is Answered:
@@ -190,8 +201,10 @@ class Driver:
         return self._outputs
 
     def offer(self, shape: ClusterShape, now: datetime) -> list[Output]:
-        """Take a new desired shape without a message.  Raises ShapeRefused, and then changes
-        nothing."""
+        """Set a new desired shape directly, without a message, and return the outputs.
+
+        Raises ShapeRefused, in which case nothing has changed.
+        """
         self._now, self._outputs = now, []
         self._offer(shape)
         return self._outputs
@@ -257,8 +270,10 @@ class Driver:
         self.request_pass()
 
     def drain(self, wait: timedelta | None = None, status: ClusterStatus | None = None) -> int:
-        """Ask for no nodes, refuse every later shape, and return the empty shape's generation.
-        `status`: see `BeforeDrain`."""
+        """Switch to an empty shape, refuse all later shapes, and return the new generation.
+
+        `status` is saved in `before_drain`.
+        """
         if wait is not None:
             self.state = with_wait_limit(self.state, wait, self._now)
             self.request_pass()
@@ -273,11 +288,11 @@ class Driver:
 
     @property
     def now(self) -> datetime:
-        """The time of the latest message."""
+        """Return the time of the latest message."""
         return self._now
 
     def status(self, now: datetime) -> ClusterStatus:
-        """A snapshot for people and programs."""
+        """Return a snapshot of the cluster's status at this time."""
         warnings = (f"internal error: {self.defect}; please report it",) if self.defect else ()
         gangs, avoided = gang_warnings(self.state, self.desired), self.hosts.warnings(self.state)
         return cluster_status(
@@ -326,7 +341,7 @@ class Driver:
     # -- folding ----------------------------------------------------------------------------------
 
     def _receive(self, message: ExecutorResult | NodeObserved) -> None:
-        """Check a message from outside before anything of it is folded."""
+        """Validate a result or observation, and apply it to the state unless it is malformed."""
         try:
             node_id, attempt, observation = news_of(message)
         except ValueError as error:
@@ -365,7 +380,7 @@ class Driver:
             self.request_pass()
 
     def _take_answer(self, answered: Answered) -> None:
-        """Take in what the executors said at once."""
+        """Apply the executors' immediate answer to an output."""
         output, warning, failure = answered.output, answered.warning, answered.failure
         if warning is not None:
             self._tell(EventKind.WARNING, *warning)
@@ -446,6 +461,7 @@ class Driver:
             self._tell(EventKind.PROGRESS, text, node_id, node.attempt)
 
     def _keep_total(self) -> None:
+        """Enforce `budget.total`: begin a drain in time, and give up outputs once it is spent."""
         shape, now = self.desired.shape, self._now
         if (account := with_doubt(self.state, shape, now)) is not self.state.account:
             if bool(account.doubt) != bool(self.state.account.doubt):
@@ -465,7 +481,7 @@ class Driver:
                     self._outputs.append(Tell(NodeObserved(node_id, node.attempt, NO_MONEY)))
 
     def _apply(self, action: NodeAction, now: datetime) -> datetime | None:
-        """Apply a valid action; returns the deadline of the operation that it recorded, if any."""
+        """Apply a valid action, and return the deadline of the operation that it starts, if any."""
         node_id = action.node
         old = self.state.nodes.get(node_id)
         node = transitions.apply(old, action, now, self._retry)
@@ -529,7 +545,7 @@ class Driver:
             self._note_turn(old, node)
 
     def _note_turn(self, old: ManagedNode, task: ManagedNode) -> None:
-        """The task has got or lost its place."""
+        """Update the pool machine and the task's cost when a task's turn on it begins or ends."""
         if machine := machine_of(task if place_of(task) else old, self.state):
             machine, cost = at_turn(machine, task, self._now)
             self._put(machine.record.logical_node_id, machine)

@@ -11,19 +11,22 @@ from cluster_reconciler.messages import NodeGroupId
 
 
 class Gangs:
-    """A pass looks only at the gangs whose members have changed, or whose time has come."""
+    """Tracks each gang's progress in getting machines for all its members.
+
+    A pass examines only the gangs whose members have changed or whose deadline is due.
+    """
 
     def __init__(self, desired: ExpandedShape) -> None:
         self.version = 0
-        """Counts the changes of `gatherings`."""
+        """A counter that increases whenever `ClusterState.gatherings` changes."""
         self._desired, self._gangs = desired, _gangs_of(desired)
         self._is_new = True
         self._moments: list[tuple[datetime, NodeGroupId]] = []
         self._due: dict[NodeGroupId, datetime | None] = {}
-        """An entry of the heap counts only while it is this one."""
+        """The current deadline of each gang.  Heap entries with another time are stale."""
 
     def accept(self, state: ClusterState, desired: ExpandedShape) -> None:
-        """Take in a new shape."""
+        """Update the tracked gangs for a new shape."""
         if gatherings := state.gatherings:
             kept = after_change(gatherings, self._desired.shape, desired.shape)
             gatherings.clear()
@@ -33,7 +36,7 @@ class Gangs:
         self._due.clear()
 
     def advance(self, state: ClusterState, planning: Planning, now: datetime) -> list[News]:
-        """Call it before each plan."""
+        """Update the changed or due gangs, and return their events.  Call this before each plan."""
         gatherings, desired = state.gatherings, self._desired
         if gatherings is None or not (self._gangs or gatherings):
             return []
@@ -66,7 +69,7 @@ class Gangs:
                 heapq.heappush(self._moments, (moment, name))
 
     def wake_at(self, other: datetime | None = None) -> datetime | None:
-        """When a gang needs the next pass, or `other` if that is earlier."""
+        """Return the earliest deadline of any gang, or `other` if that is earlier."""
         while self._moments:
             moment, name = self._moments[0]
             if self._due.get(name) == moment:

@@ -28,10 +28,10 @@ class InvariantBroken(AssertionError):
 
 
 class InvariantGuard:
-    """Every method raises InvariantBroken if a check fails."""
+    """Checks the driver's invariants, and raises InvariantBroken if one does not hold."""
 
     def __init__(self) -> None:
-        """Raises RuntimeError if Python runs without assertions."""
+        """Create the guard.  Raises RuntimeError if Python runs without assertions."""
         if not __debug__:
             raise RuntimeError(
                 "the invariants are checked by assertions, and this Python leaves them out (-O or "
@@ -41,7 +41,7 @@ class InvariantGuard:
         self._live: dict[LogicalNodeId, ManagedNode] | None = None
         """The driver's map of nodes.  A replay replaces it now and then."""
         self._put: dict[LogicalNodeId, ManagedNode] = {}
-        """What the driver has put into it, to see whether anybody else has changed it."""
+        """A copy of the nodes that the driver has stored, to detect changes by other code."""
 
     def plan(
         self, state: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
@@ -53,7 +53,7 @@ class InvariantGuard:
         self._must_hold(check_plan, state, desired, now, plan)
 
     def differs(self, text: str) -> None:
-        """The incremental plan was not the full plan."""
+        """Raise InvariantBroken because the incremental plan differed from the full plan."""
         raise InvariantBroken(text)
 
     def dispatch(self, state: ClusterState, effect: PlannedEffect) -> None:

@@ -1,4 +1,4 @@
-"""Keeps the judgement of each group's hosts up to date.  `decider/lives/hosts.py` has the rule."""
+"""Tracks the hosts that each group avoids, by the rules in `decider/lives/hosts.py`."""
 
 from collections.abc import Collection, Iterator
 
@@ -24,13 +24,16 @@ from cluster_reconciler.messages.pools import is_pool, served_by
 class _Avoided(Struct, frozen=True):
     standing: Standing
     since: NodeAttemptId
-    """A later attempt gets this host only if its provider has no other."""
+    """The first attempt that avoids the host.  Such attempts get it only if there is no other."""
     text: str
     is_told: bool
 
 
 class Hosts:
-    """A pass looks only at the jobs that have changed, or whose hosts are judged anew."""
+    """Tracks the hosts on which a group's jobs keep failing, so that later jobs avoid them.
+
+    A pass examines only the jobs that have changed, or whose host's standing has changed.
+    """
 
     def __init__(self, *, obeys_zero_retries: bool) -> None:
         self._obeys_zero_retries = obeys_zero_retries
@@ -38,10 +41,11 @@ class Hosts:
         self._judges: dict[NodeGroupId, Judge] = {}
         self._changed: set[NodeGroupId] = set()
         self._avoided: dict[NodeGroupId, dict[str, _Avoided]] = {}
-        """The inner dicts are replaced whole, because other threads read them."""
+        """The avoided hosts by group.  Inner dicts are replaced whole, as other threads read them.
+        """
 
     def note(self, old: ManagedNode | None, new: ManagedNode, desired: ExpandedShape) -> None:
-        """Call it after each change of a node."""
+        """Record what a node's change shows about its host.  Call this after every change."""
         life, node_id, group = new.life, new.record.logical_node_id, new.record.group_id
         if life is None or not _counts(new, life, desired):
             return
@@ -52,7 +56,10 @@ class Hosts:
         self._changed.add(group)
 
     def judge(self, state: ClusterState, desired: ExpandedShape) -> Iterator[tuple[EventKind, str]]:
-        """Call it before each plan, and then `revisions`.  It gives the events."""
+        """Update which hosts each group avoids, and yield the resulting events.
+
+        Call this before each plan, followed by `revisions`.
+        """
         if desired is not self._desired:
             self._begin_anew(state, desired)
         for group in sorted(self._changed):
@@ -71,7 +78,7 @@ class Hosts:
             self._avoided[group] = now
 
     def _begin_anew(self, state: ClusterState, desired: ExpandedShape) -> None:
-        """What a job has done before a change or a restart is no evidence."""
+        """Rebuild the evidence about hosts, ignoring results from before a change or restart."""
         self._avoided = {group: some for group, some in self._avoided.items() if some}
         lives: dict[NodeGroupId, dict[LogicalNodeId, Life]] = {name: {} for name in self._avoided}
         for node_id, node in state.nodes.items() if desired.lives else ():
@@ -83,7 +90,7 @@ class Hosts:
     def revisions(
         self, state: ClusterState, desired: ExpandedShape
     ) -> list[tuple[ManagedNode, str]]:
-        """The new values of the jobs that go to another host, each with the cause."""
+        """Return the updated nodes of the jobs that must move to another host, with the reasons."""
         found: list[tuple[ManagedNode, str]] = []
         changed, self._changed = self._changed, set()
         for group in sorted(changed):
@@ -104,7 +111,7 @@ class Hosts:
         return found
 
     def resumed(self, hosts: Collection[str], state: ClusterState) -> list[ManagedNode]:
-        """The new values of the jobs, once the user has let these hosts back in."""
+        """Return the updated nodes whose failures on these hosts are forgiven by `hosts resume`."""
         groups = {group for host in hosts for group in self.groups_that_avoid(host)}
         self._desired = None
         return [
@@ -115,7 +122,7 @@ class Hosts:
         ]
 
     def warnings(self, state: ClusterState) -> tuple[str, ...]:
-        """For the status: the hosts that groups avoid, and those that only some jobs do."""
+        """Return status warnings about the hosts that groups or individual jobs avoid."""
         waiting: dict[str, list[LogicalNodeId]] = {}
         for node_id, node in state.nodes.items() if self._judges else ():
             if node.life and node.life.setbacks and is_live(node) and not node.record.connection:
@@ -127,7 +134,7 @@ class Hosts:
         return (*avoided, *(why_waiting(*one) for one in sorted(waiting.items())))
 
     def avoided_by(self, node: ManagedNode, state: ClusterState) -> frozenset[str]:
-        """See `AvoidsHosts`.  For any thread."""
+        """Return the hosts on which this node should not run.  Any thread may call this."""
         group = node.record.group_id
         judge = self._judges.get(group)
         own = judge.doubted(node.life) if judge and node.life else ()
@@ -135,7 +142,7 @@ class Hosts:
         return frozenset((*self._avoided.get(group, ()), *for_tasks, *own))
 
     def _of_tasks(self, group: NodeGroupId, state: ClusterState) -> Iterator[str]:
-        """What the group avoids, and those of its tasks that wait for another host."""
+        """Yield the hosts that the group avoids, and those that its waiting tasks avoid."""
         yield from self._avoided.get(group, ())
         if (judge := self._judges.get(group)) is not None:
             for task in filter(None, map(state.nodes.get, judge.debtors())):
@@ -143,13 +150,13 @@ class Hosts:
                     yield from judge.doubted(life)
 
     def groups_that_avoid(self, host: str) -> list[NodeGroupId]:
-        """For any thread."""
+        """Return the groups that avoid or suspect this host.  Any thread may call this."""
         judges = self._judges.copy().items()
         return [g for g, judge in judges if host in self._avoided.get(g, ()) or judge.doubts(host)]
 
 
 def _evidence(node: ManagedNode) -> Life:
-    """The setup is all the work of a pool's node."""
+    """Return the life by which the node's host is judged.  A pool's setup counts as a job."""
     life = node.life or Life()
     return replace(life, is_setup=False) if is_pool(node.record.desired) else life
 
@@ -157,7 +164,10 @@ def _evidence(node: ManagedNode) -> Life:
 def _leaving(
     pool: Collection[LogicalNodeId], avoided: dict[str, _Avoided], state: ClusterState
 ) -> Iterator[tuple[ManagedNode, str]]:
-    """The machines of a pool on the hosts that its tasks avoid.  A task that has one keeps it."""
+    """Yield the pool's nodes on avoided hosts, marked as leaving, each with the reason.
+
+    A task that is running on such a machine keeps it.
+    """
     for node in filter(None, map(state.nodes.get, pool)):
         life, host = node.life or Life(), hardware_of(node)
         host = host or life.host  # After a takeover, one that has a task asks for no endpoint.

@@ -41,46 +41,48 @@ from cluster_reconciler.messages.pools import is_pooled
 
 
 class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
-    """One attempt of an earlier process."""
+    """A node's attempt that is taken over from an earlier reconciler."""
 
     attempt: NodeAttemptId
     spec: LogicalNodeSpec
     ending: bool = False
-    """It is deleted, whatever the shape says."""
+    """Whether the attempt must be deleted, even if the shape still wants the node."""
     addresses: Addresses = ()
     attach_time: timedelta | None = None
-    """See `ManagedNode.attach_until`.  None: it was not ready."""
+    """The time allowed for reattaching to the node, or None if it was not ready."""
     started_at: datetime | None = None
     trial_time: timedelta | None = None
     life: Life | None = None
     is_gone: bool = False
-    """Its machine is destroyed.  It is here for its result, or its tries."""
+    """Whether the machine is already destroyed, so that only the result or tries matter."""
     bill: Bill | None = None
-    """As of the last moment that the earlier process has stored."""
+    """The machine's bill as the earlier reconciler last stored it."""
     lasts: timedelta | None = None
-    """Its machine is not listed as live, and can have lasted only so long after that moment."""
+    """The longest that a machine which is no longer live can have run after its stored bill."""
     keeps_rate: bool = False
-    """It is not listed as live, and was past its boot then, so its rate has not risen."""
+    """Whether the stored billing rate still applies, because the machine had finished booting and
+    is no longer listed as live.
+    """
     costs_nothing: bool = False
-    """From now on, because it is gone.  To confirm that can take minutes."""
+    """Whether billing stops now because the machine is gone.  Confirming that can take minutes."""
     stopped_price: float = 0.0
-    """Per hour, for the time after `lasts`."""
+    """The hourly price of the stopped machine, which applies after `lasts`."""
     cost: float | None = None
-    """Of the node's machines that are gone."""
+    """The total cost of the node's destroyed machines, in US dollars."""
 
 
 class Inherited(Struct, frozen=True, omit_defaults=True):
-    """What a driver begins with, beside its shape.  A trace has it in its header."""
+    """The state that a driver takes over from an earlier process.  A trace's header stores it."""
 
     nodes: tuple[InheritedNode, ...] = ()
     restarts: dict[LogicalNodeId, int] = {}
     account: Account | None = None
-    """Only `closed` and `used_up`."""
+    """The earlier spend.  Only the account's `closed` and `used_up` fields are set."""
     gatherings: dict[NodeGroupId, Gathering] = {}
 
 
 def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPolicy) -> None:
-    """Call it before the driver's first pass."""
+    """Load the inherited nodes and spend into the driver.  Call this before its first pass."""
     account = inherited.account or Account()
     for one in inherited.nodes:
         node_id = one.spec.logical_node_id
@@ -130,7 +132,7 @@ def _first_node(
         trial_time=one.trial_time,
         life=one.life or fresh.life,
     )
-    if is_pooled(spec) and place_of(node) is None:  # Its place is stored before its create.
+    if is_pooled(spec) and place_of(node) is None:  # No turn stored means no create yet.
         node = replace(fresh, life=node.life, next_operation_sequence=node.next_operation_sequence)
     if one.ending:
         about = spec.logical_node_id, one.attempt

@@ -1,4 +1,4 @@
-"""What carries out the driver's outputs, and the questions that the driver answers."""
+"""The protocols for carrying out the driver's outputs, and the requests that it answers."""
 
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
@@ -29,16 +29,19 @@ class Executor(Protocol):
 
 
 class DriverHost(Executor, Protocol):
-    """Does what the driver wants done; see `outputs`."""
+    """The interface that carries out a driver's outputs: operations, timers and events."""
 
     def withdraw(self, operation: OperationId) -> bool:
-        """Drop an operation whose node is deleted.  True: it had not begun, and now never will."""
+        """Cancel an operation of a deleted node.
+
+        Return True if it had not begun and never will.
+        """
 
     def expire(self, operation: OperationId) -> bool:
-        """The same for an operation whose deadline has passed."""
+        """Cancel an overdue operation.  Return True if it had not begun and never will."""
 
     def retire(self, identity: AttemptIdentity) -> None:
-        """Nothing of the attempt is left: forget it, and refuse its node from now on."""
+        """Forget a destroyed attempt, and refuse connections from its node from now on."""
 
     def tell_driver(self, message: object) -> None:
         """Put a message at the end of the driver's mailbox."""
@@ -47,10 +50,10 @@ class DriverHost(Executor, Protocol):
         """Send the driver a DeadlineDue at `moment`.  Replaces the moment that was set before."""
 
     def happened(self, event: ClusterEvent) -> None:
-        """Pass on an event."""
+        """Publish an event."""
 
     def pass_done(self, generation: int, converged: bool, /) -> None:
-        """A pass has completed."""
+        """Report that a reconcile pass has completed, and whether the cluster has converged."""
 
 
 class StatusQuery(Struct, frozen=True, gc=False, tag=True):
@@ -70,8 +73,11 @@ class Asked(Struct, frozen=True):
     reply: "Future[object]"
 
     def answer(self, by: Callable[[object], object]) -> list[Reply]:
-        """The reply with what `by` returns for the message, or with the exception that it raises.
-        Empty: the sender has given up, and would not know that an update took effect."""
+        """Call `by` with the message, and return a reply with its result or exception.
+
+        If the sender has given up, nothing is called or returned, since the sender would never
+        learn that an update took effect.
+        """
         if not self.reply.set_running_or_notify_cancel():
             return []
         try:
@@ -81,12 +87,13 @@ class Asked(Struct, frozen=True):
 
 
 class BeforeDrain(Struct, frozen=True):
-    """What a drain forgets, and the results of the run need."""
+    """The shape and nodes from just before a drain, kept for reporting the run's results."""
 
     desired: ExpandedShape
     nodes: Mapping[LogicalNodeId, ManagedNode]
-    """At least those that have lives."""
+    """The nodes before the drain, including at least all that have a lifecycle."""
     at: datetime
     status: ClusterStatus | None = None
-    """The driver takes it only if the budget begins the drain.  Whoever asks for a drain can ask
-    for the status first."""
+    """The status before the drain.  The driver sets it only if the budget began the drain, since
+    any other caller can ask for the status first.
+    """

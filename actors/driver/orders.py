@@ -35,7 +35,10 @@ NAMED_MAX = 5
 def ordered(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> tuple[ExpandedShape, str]:
-    """The shape after the order, and the text of its event.  Raises ShapeError."""
+    """Apply an order such as a restart or stop, and return the new shape and an event text.
+
+    Raises ShapeError.
+    """
     if order.verb == "move":
         return _with_moves(order, state, desired, now)
     if order.verb == "evict":
@@ -49,7 +52,10 @@ def ordered(
 def begun_anew(
     order: OrderNodes, state: ClusterState
 ) -> list[tuple[LogicalNodeId, ManagedNode | None]]:
-    """The nodes that an order with a shape changes.  None: it is forgotten."""
+    """Return the nodes that must be reset to run jobs again, each with its new state.
+
+    Stale nodes repeat their setup.  A state of None means that the node is forgotten.
+    """
     found: list[tuple[LogicalNodeId, ManagedNode | None]] = []
     for name, node in state.nodes.items():
         if node.life and name in order.stale and is_live(node):
@@ -62,7 +68,10 @@ def begun_anew(
 def _refuse_skipped(
     order: OrderNodes, groups: Groups, before: ExpandedShape, after: ExpandedShape
 ) -> None:
-    """It judges the shape after the order, which may also restart the job that has failed."""
+    """Raise ShapeError if a named node cannot run because a job before it has failed.
+
+    This checks the shape after the order, which may also restart the failed job.
+    """
     blamed = groups.skipped(after)
     for name in order.names if blamed else ():
         nodes = _nodes_called(name, after)
@@ -75,6 +84,7 @@ def _refuse_skipped(
 
 
 def _ways_on(job: NodeGroupId, groups: Groups, desired: ExpandedShape) -> str:
+    """Describe which tasks of the job have failed, and the commands that let later steps run."""
     members = groups.members[job]
     failed = sorted(node for node, has in members.items() if Condition.FAILED in has)
     holding = [node for node in failed if node not in desired.stopped]
@@ -132,14 +142,14 @@ def _with_order(
 def _failed_machines(
     tasks: set[LogicalNodeId], state: ClusterState, desired: ExpandedShape
 ) -> set[LogicalNodeId]:
-    """The nodes of their pools whose setup has failed for good.  The order is for these too."""
+    """Return the nodes in these tasks' pools whose setup has failed with no tries left."""
     pools = filter(None, map(desired.pools.get, {*map(group_of, tasks)}))
     nodes = (state.nodes.get(name) for pool in pools for name in desired.members[pool])
     return {one.record.logical_node_id for one in nodes if one and one.life and one.life.result}
 
 
 def moving(state: ClusterState, shape: ClusterShape) -> set[LogicalNodeId]:
-    """The nodes that wait for their turn to move."""
+    """Return the nodes that are waiting for their turn to move to another machine."""
     asked = (state.nodes.get(n) for n, life in shape.restart_lives.items() if life == ALL_LIVES)
     live = (node for node in asked if node and is_live(node) and is_asked_to_move(node, shape))
     return {node.record.logical_node_id for node in live}
@@ -148,7 +158,7 @@ def moving(state: ClusterState, shape: ClusterShape) -> set[LogicalNodeId]:
 def _with_moves(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> tuple[ExpandedShape, str]:
-    """The order names all nodes that are to move, so it also calls moves off."""
+    """Return the shape in which exactly the named nodes are to move, and an event text."""
     before, names = moving(state, desired.shape), {*map(LogicalNodeId, order.names)}
     new, staying, texts = sorted(names - before), sorted(before - names), []
     if new:
@@ -167,7 +177,11 @@ def _with_moves(
 def _with_evictions(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape
 ) -> tuple[ExpandedShape, str]:
-    """Unlike other orders it is not for whole gangs.  Their members stop by their own rules."""
+    """Return the shape in which the named nodes are evicted, and an event text.
+
+    Unlike other orders, an eviction does not extend to the whole gang.  The other members stop by
+    their own rules.
+    """
     nodes = (state.nodes.get(LogicalNodeId(name)) for name in order.names)
     going = {node.record.logical_node_id: node.attempt for node in nodes if node}
     shape = desired.shape

@@ -1,4 +1,4 @@
-"""What the driver wants done, as data.  `carry_out` does it."""
+"""The instructions that the driver returns, as data.  `carry_out` executes them."""
 
 from concurrent.futures import Future
 from datetime import datetime
@@ -25,14 +25,14 @@ from cluster_reconciler.messages import (
 
 @final
 class Submit(Struct, frozen=True, gc=False):
-    """Give the effect to the executors.  Its operation is in the state already."""
+    """An instruction to give an effect to the executors.  The state already has its operation."""
 
     effect: PlannedEffect
 
 
 @final
 class Withdraw(Struct, frozen=True, gc=False):
-    """Drop the operation if it has not begun, because its node is deleted."""
+    """An instruction to cancel a deleted node's operation, unless it has begun."""
 
     node: LogicalNodeId
     operation: OperationId
@@ -40,7 +40,7 @@ class Withdraw(Struct, frozen=True, gc=False):
 
 @final
 class Expire(Struct, frozen=True, gc=False):
-    """Drop the operation if it has not begun, because its deadline has passed."""
+    """An instruction to cancel an overdue operation, unless it has begun."""
 
     node: LogicalNodeId
     operation: OperationId
@@ -48,29 +48,29 @@ class Expire(Struct, frozen=True, gc=False):
 
 @final
 class Retire(Struct, frozen=True, gc=False):
-    """Forget the attempt: nothing of it is left."""
+    """An instruction to forget an attempt whose machine is destroyed."""
 
     identity: AttemptIdentity
 
 
 @final
 class Tell(Struct, frozen=True, gc=False):
-    """Put the message at the end of the driver's own mailbox."""
+    """An instruction to append a message to the driver's own mailbox."""
 
     message: RunPass | DeadlineDue | NodeObserved
 
 
 @final
 class WakeAt(Struct, frozen=True, gc=False):
-    """Send the driver a DeadlineDue at `moment`, and not at the one that was set before."""
+    """An instruction to send the driver a DeadlineDue at `moment`, replacing any earlier timer."""
 
     moment: datetime | None
-    """None: at no time."""
+    """The time at which to wake the driver, or None to cancel the timer."""
 
 
 @final
 class PassDone(Struct, frozen=True, gc=False):
-    """A pass has completed."""
+    """A notification that a reconcile pass has completed."""
 
     generation: int
     converged: bool
@@ -78,17 +78,17 @@ class PassDone(Struct, frozen=True, gc=False):
 
 @final
 class Reply(Struct, frozen=True):
-    """Answer somebody who waits."""
+    """An instruction to answer a caller that is waiting for the driver."""
 
     to: "Future[object]"
     value: object = None
     error: Exception | None = None
-    """Raised where the answer is waited for."""
+    """The exception to raise in the waiting caller, if the request failed."""
 
 
 @final
 class Defect(Struct, frozen=True):
-    """The driver has failed at the message: raise this, after all else is done."""
+    """An internal error of the driver, which is raised after the other outputs are carried out."""
 
     error: Exception
 
@@ -96,22 +96,25 @@ class Defect(Struct, frozen=True):
 Output = (
     ClusterEvent | Submit | Withdraw | Expire | Retire | Tell | WakeAt | PassDone | Reply | Defect
 )
-"""An event is published and logged."""
+"""Any output of the driver.  A `ClusterEvent` is published and logged."""
 
 
 @final
 class Answered(Struct, frozen=True):
-    """What came of an output at once.  The driver handles it before its next message."""
+    """The executors' immediate answer to an output, handled before the driver's next message."""
 
     output: Submit | Withdraw | Expire | Retire
     never_runs: bool = False
-    """The operation had not begun, and now never will."""
+    """Whether the operation was cancelled before it began."""
     error: Exception | None = None
-    """What the executors raised."""
+    """The exception that the executors raised, if any."""
 
     @property
     def warning(self) -> tuple[str, LogicalNodeId, NodeAttemptId] | None:
-        """The exception in words, and its node and attempt; None: it is an effect's failure."""
+        """Return the text, node and attempt of a warning about the executors' exception.
+
+        Return None without an exception, and for a failed submit, which `failure` covers.
+        """
         output, error = self.output, self.error
         if error is None or isinstance(output, Submit):
             return None
@@ -124,7 +127,7 @@ class Answered(Struct, frozen=True):
 
     @property
     def failure(self) -> NodeObserved | None:
-        """The failure of an operation that was refused, or was withdrawn in time."""
+        """Return the failure to record if the operation was refused or withdrawn, or else None."""
         output, error = self.output, self.error
         if isinstance(output, Submit) and error is not None:
             effect, failed = output.effect, EffectError(str(error) or type(error).__name__)
@@ -140,7 +143,10 @@ def _failed(node: LogicalNodeId, operation: OperationId, error: EffectError) -> 
 
 
 def released_by(action: NodeAction, node: ManagedNode) -> list[Output]:
-    """What the executors can let go of after this action.  `node`: as it is now."""
+    """Return the outputs that cancel or forget work which this action has made obsolete.
+
+    `node` is the node's state after the action.
+    """
     if (type(action) is BeginDelete or type(action) is EndLife) and node.pending is not None:
         # It must not begin now: it could make a machine, or start a command, only to end it.
         return [Withdraw(action.node, node.pending.id)]

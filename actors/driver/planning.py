@@ -28,40 +28,42 @@ from cluster_reconciler.decider.reconcile import in_flight
 from cluster_reconciler.messages import LogicalNodeId
 
 SHOWN_MAX = 600
-"""Characters of each plan that a report of a difference shows: plans can be very long."""
+"""The number of characters of each plan that are shown when two plans differ."""
 
 _WARNING = "internal error: the cluster goes on, more slowly; please report it, with the trace"
 
 
 class Planning(IncrementalReconciler):
-    """The incremental reconciler of one driver, compared with the full one."""
+    """Plans incrementally for one driver, and checks the results against the full reconciler."""
 
     def __init__(self, differs: Callable[[str], None], *, always: bool = False) -> None:
-        """`differs` is called with a text for each difference.  `always`: compare every answer,
-        not only those of the pass after `compare_next`."""
+        """Create the planner.  `differs` is called with a description of each difference.
+
+        With `always`, every pass is compared, not just the one after `compare_next`.
+        """
         super().__init__()
         self.compared = 0
-        """Passes whose answers were compared."""
+        """The number of passes that were compared with the full reconciler."""
         self.differences = 0
-        """Answers that were not those of the full reconciler."""
+        """The number of results that differed from those of the full reconciler."""
         self.latest: ReconcilePlan | None = None
         """The plan of the latest pass.  It may lack the names of waiting nodes: see `named`."""
         self._differs = differs
         self._always = always
         self._compare = always
-        """The running pass is compared, or else the next one."""
+        """Whether the current or next pass is compared with the full reconciler."""
         self._trusted = True
-        """The incremental reconciler is still used: it has never differed."""
+        """Whether the incremental reconciler is still used, because it has never been wrong."""
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """For the status: once there was a difference, the warning stays."""
+        """Return a status warning if the incremental and full plans have ever differed."""
         if not self.differences:
             return ()
         return (_WARNING,)
 
     def named(self) -> ReconcilePlan | None:
-        """The plan of the latest pass, with the names of all nodes that wait under a limit."""
+        """Return the latest plan, with the names of all nodes that a limit holds back."""
         return None if self.latest is None else self._with_names(self.latest)
 
     def compare_next(self) -> None:
@@ -69,7 +71,7 @@ class Planning(IncrementalReconciler):
         self._compare = True
 
     def decide(self, state: ClusterState, desired: ExpandedShape, now: datetime) -> ReconcilePlan:
-        """The plan to apply."""
+        """Return the plan for this pass, using the full reconciler if the incremental one fails."""
         plan = None
         if self._trusted:
             try:
@@ -86,11 +88,11 @@ class Planning(IncrementalReconciler):
         return plan
 
     def groups(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> Groups:
-        """See `IncrementalReconciler.groups`."""
+        """Return the current conditions of the groups that have a lifecycle."""
         return (super().groups if self._trusted else Groups.of)(observed, desired, now)
 
     def overdue(self, observed: ClusterState, now: datetime) -> list[LogicalNodeId]:
-        """See `IncrementalReconciler.overdue`."""
+        """Return the nodes whose operation or wait has passed its deadline."""
         found = super().overdue(observed, now) if self._trusted else None
         if found is not None and not self._always:
             return found
@@ -100,7 +102,7 @@ class Planning(IncrementalReconciler):
         return every
 
     def is_converged(self, observed: ClusterState, desired: ExpandedShape) -> bool:
-        """See `IncrementalReconciler.is_converged`.  Call it after `decide`, in the same pass."""
+        """Return whether the nodes match the shape.  Call this after `decide`, in the same pass."""
         compare, self._compare = self._compare, self._always
         found = super().is_converged(observed, desired) if self._trusted else None
         if found is not None and not compare:
@@ -111,7 +113,7 @@ class Planning(IncrementalReconciler):
         return converged
 
     def have_finished(self, observed: ClusterState, desired: ExpandedShape) -> bool:
-        """See `IncrementalReconciler.have_finished`."""
+        """Return whether the shape has jobs and all of them have ended."""
         if self._trusted:
             return super().have_finished(observed, desired)
         return Groups.of(observed, desired, END_OF_TIME).have_finished(desired)
@@ -119,7 +121,7 @@ class Planning(IncrementalReconciler):
     def _hold_to(
         self, full: ReconcilePlan, plan: ReconcilePlan, state: ClusterState, now: datetime
     ) -> None:
-        """Compare a plan, and the counts and alarms behind it, with those of all nodes."""
+        """Check the incremental plan, in-flight counts and overdue nodes against a full scan."""
         self.compared += 1
         named = self._with_names(plan)
         held = {gate: number for gate, number in self._in_flight.items() if number}
@@ -151,7 +153,7 @@ def _short(value: object) -> str:
 
 
 def _difference(found: ReconcilePlan, full: ReconcilePlan) -> str:
-    """Both plans, from the first action that differs."""
+    """Describe both plans, starting at the first action in which they differ."""
     same = 0
     for ours, theirs in zip(found.actions, full.actions, strict=False):
         if ours != theirs:

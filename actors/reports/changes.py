@@ -1,4 +1,4 @@
-"""What the status and the events say of stopped nodes, and of changes that go a few at a time."""
+"""Reports on stopped nodes and on rolling updates, for the status and the events."""
 
 from collections.abc import Collection, Iterator
 from datetime import datetime
@@ -22,17 +22,17 @@ from cluster_reconciler.decider.transitions import TRIAL_TIME
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 
 TRIES = 3
-"""So many failed calls to a provider stall a change.  Fewer are common, and pass by themselves."""
+"""The number of consecutive failed provider calls after which an update counts as stalled."""
 
 
 class Stall(Struct, frozen=True, gc=False):
-    """A change or restart of a group that does not go on until `node` runs."""
+    """A rolling update or restart of a group that cannot continue until `node` runs."""
 
     group: NodeGroupId
     node: LogicalNodeId
     cause: str
     is_stopped: bool = False
-    """`node` does not fail, but was stopped."""
+    """Whether the blocking node was stopped by the user, rather than failing."""
 
     def __str__(self) -> str:
         advice = "start it" if self.is_stopped else "correct the cause or undo the change"
@@ -43,7 +43,7 @@ class Stall(Struct, frozen=True, gc=False):
 
 
 class Changes:
-    """The changes of a cluster at one moment."""
+    """The progress of a cluster's rolling updates and restarts at one moment."""
 
     def __init__(self, state: ClusterState, desired: ExpandedShape, now: datetime) -> None:
         self.spared = {
@@ -52,7 +52,7 @@ class Changes:
             if node_id in state.nodes and is_spared(state.nodes[node_id], state, desired)
         }
         self.waits: dict[NodeGroupId, str] = {}
-        """What the spared nodes of each group wait for."""
+        """For each group, a description of what its not yet replaced nodes are waiting for."""
         self.stalled: tuple[Stall, ...] = ()
         down = unavailable(state, desired, now) if self.spared else {}
         for group in dict.fromkeys(self.spared.values()):
@@ -68,7 +68,7 @@ class Changes:
 
 
 def stopped_but_named(desired: ExpandedShape) -> Iterator[str]:
-    """A warning for each stopped node whose address others need."""
+    """Yield a warning for each stopped node whose address other nodes need."""
     for named in sorted(desired.named_by.keys() & desired.stopped.keys()):
         others = listed(list(dict.fromkeys(desired.named_by[named])))
         yield f"{named} is stopped, so {others} cannot start or restart until you start {named}"
@@ -77,7 +77,9 @@ def stopped_but_named(desired: ExpandedShape) -> Iterator[str]:
 def _stall(
     group: NodeGroupId, down: Collection[LogicalNodeId], state: ClusterState, desired: ExpandedShape
 ) -> Stall | None:
-    """A change is stalled if it has no free slot, and none of the nodes `down` is on its way."""
+    """Return a `Stall` if the group has reached `max_unavailable` and every node in `down` is
+    failing or blocked.  Otherwise return None.
+    """
     if len(down) < desired.max_unavailable.get(group, 1):
         return None
     troubles = []
@@ -92,7 +94,10 @@ def _stall(
 def _trouble(
     first: LogicalNodeId, state: ClusterState, desired: ExpandedShape
 ) -> tuple[LogicalNodeId, str] | None:
-    """The node that fails, this one or one that it waits for, and the cause."""
+    """Return the failing or stopped node that blocks `first`, with the cause, or None.
+
+    That node is either `first` itself or a node that it waits for.
+    """
     way = [first]
     for node_id in way:
         if node_id in desired.stopped:
@@ -119,7 +124,7 @@ def _failure(node_id: LogicalNodeId, state: ClusterState, desired: ExpandedShape
 
 
 class ChangeWarnings:
-    """Gives each warning once: of a stall again only after the change has gone on."""
+    """Reports each stalled update once, and again only after the update has made progress."""
 
     def __init__(self) -> None:
         self._desired: ExpandedShape | None = None
@@ -133,7 +138,7 @@ class ChangeWarnings:
         state: ClusterState,
         desired: ExpandedShape,
     ) -> list[str]:
-        """The new warnings after a pass."""
+        """Return the warnings that are new after this pass."""
         news = []
         if desired is not self._desired:
             known, self._stopped = self._stopped, list(stopped_but_named(desired))

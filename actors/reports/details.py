@@ -35,8 +35,9 @@ would leave one more thread behind if the provider never answers."""
 def described(
     status: ClusterStatus, providers: Iterable[Provider], limit: timedelta = DETAILS_LIMIT
 ) -> tuple[NodeStatus, ...]:
-    """The nodes of a status, with the details that their providers give.  It blocks for up to
-    `limit`, so don't call it on the driver's thread.
+    """Return the status's nodes with their providers' details added.
+
+    This blocks for up to `limit`, so do not call it in the driver's thread.
 
     Each provider is asked on a thread of its own.  If one takes too long, only the details of its
     own remaining nodes are missing.

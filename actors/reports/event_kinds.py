@@ -7,7 +7,7 @@ from cluster_reconciler.messages.codes import Step
 
 
 class EventKind(StrEnum):
-    """What an event is about."""
+    """The kinds of cluster events."""
 
     INSERTED = auto()
     DELETING = auto()
@@ -17,7 +17,7 @@ class EventKind(StrEnum):
     STAGE = auto()
     READY = auto()
     FAILED = auto()
-    """The attempt is over, or the command of a node that has lives."""
+    """A node's attempt has failed, or the command of a node with a lifecycle."""
     RETRY = auto()
     """An effect failed and will be tried again."""
     REFUSED = auto()
@@ -31,9 +31,9 @@ class EventKind(StrEnum):
     DROPPED = auto()
     """The reader was too slow, and some events are missing here.  The text says how many."""
     PROGRESS = auto()
-    """A provider tells of slow work, or of the end of a fault."""
+    """A report of progress in slow work, or of recovery from a fault."""
     SUCCEEDED = auto()
-    """A job has its result, as with GIVEN_UP.  Its outputs are fetched next."""
+    """A job has succeeded.  Its outputs are fetched next."""
     GIVEN_UP = auto()
     """A job has failed, and no try is left."""
     FETCHED = auto()
@@ -47,7 +47,7 @@ class EventKind(StrEnum):
 
 
 class News(NamedTuple):
-    """The fields of a `ClusterEvent` that say what has happened."""
+    """The content of a `ClusterEvent`, without its time and node."""
 
     kind: EventKind
     text: str

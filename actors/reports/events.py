@@ -1,5 +1,4 @@
-"""Texts for people: what has changed between two values of a node, or after a pass, and the words
-for a node's state.
+"""Describes changes of nodes and of the cluster as events, and names the states of nodes.
 
 Nothing is logged or sent here.
 """
@@ -72,13 +71,13 @@ _OF_STAGE[DESTROYED] = EventKind.DESTROYED, "nothing of it is left", Step.OTHER
 _WITH_CODE = frozenset({_FAILED, EventKind.SUCCEEDED, EventKind.GIVEN_UP})
 
 NOTED = frozenset({_FAILED, _RETRY})
-"""The kinds that a status shows as the node's latest failure."""
+"""The event kinds that the status shows as a node's latest failure."""
 _KEPT = NOTED | _WITH_CODE
 
 
 @final
 class ClusterEvent(Struct, frozen=True, gc=False):
-    """One thing that happened."""
+    """An event of the cluster or of one node, such as a start, a failure or a line of output."""
 
     at: datetime
     kind: EventKind
@@ -86,26 +85,26 @@ class ClusterEvent(Struct, frozen=True, gc=False):
     attempt: NodeAttemptId | None
     text: str
     exit_code: int | None = None
-    """Of FAILED and a job's result, if the command's end is the cause.  Signal N is 128 + N."""
+    """The exit code, if the command's end caused this failure or result.  Signal N is 128 + N."""
     host: str | None = None
-    """Of READY, FAILED and RETRY: see `NodeStatus.host`."""
+    """The node's host, in READY, FAILED and RETRY events.  See `NodeStatus.host`."""
     stream: str | None = None
-    """Of OUTPUT: "stdout" or "stderr"."""
+    """The stream of an OUTPUT event: "stdout" or "stderr"."""
     line_number: int | None = None
-    """Of OUTPUT: counts the lines of one stream of one attempt, from 1."""
+    """The number of an OUTPUT event's line within its stream and attempt, counted from 1."""
     line: str | None = None
-    """Of OUTPUT: the line, without the stream and number that `text` begins with."""
+    """The line of an OUTPUT event, without the stream and number that `text` begins with."""
     generation: int | None = None
-    """Of CONVERGED and DIVERGED: that of the shape."""
+    """The generation of the shape, in CONVERGED and DIVERGED events."""
     step: Step = Step.OTHER
     cause: str = ""
-    """Of FAILED and RETRY: the beginning of `text`, without the time of the next try."""
+    """The cause of a FAILED or RETRY event: the start of `text`, without the next try's time."""
     details: str = ""
-    """Of FAILED and RETRY: the end of `text`, with the command and its last output."""
+    """The command and its last output, with which the `text` of a FAILED or RETRY event ends."""
 
     @property
     def summary(self) -> str:
-        """The text without its details."""
+        """Return the event's text without the command and its last output."""
         return self.text[: len(self.text) - len(self.details)]
 
 
@@ -127,8 +126,10 @@ def node_events(
     restarts: int = 0,
     cause: NodeObservation | None = None,
 ) -> list[ClusterEvent]:
-    """The events between two values of one node, in the order in which they are shown.
-    `restarts`: how often it was restarted until now.  `cause`: what has changed it."""
+    """Return the events that describe a node's change from `old` to `new`, in display order.
+
+    `restarts` is its number of restarts so far, and `cause` is the observation that changed it.
+    """
     if new is None:
         assert old is not None, f"{node_id}: nothing became nothing"
         return [ClusterEvent(at, EventKind.REAPED, node_id, old.attempt, removal_text(old))]
@@ -193,18 +194,21 @@ class NodeHistory:
         self.restarts: dict[LogicalNodeId, int] = {}
         self.exit_codes: dict[LogicalNodeId, int] = {}
         self.costs: dict[LogicalNodeId, float] = {}
-        """Of its machines that are gone: its part of `Account.closed`.  A task with `reuse` has a
-        share of its pool's."""
+        """The cost of each node's destroyed machines, which is its part of `Account.closed`.  A
+        task with `reuse` has a share of its pool's cost.
+        """
         self.totals: Counter[tuple[NodeGroupId, EventKind]] = Counter()
         """The restarts, failures and job results of each group, also of its removed nodes."""
 
     def keep_totals_of(self, groups: Collection[NodeGroupId]) -> None:
-        """Forget the others, since a program may make up new groups for ever."""
+        """Discard the totals of all groups but these, so that memory use stays bounded."""
         for key in [key for key in self.totals if key[0] not in groups]:
             del self.totals[key]
 
     def add_cost(self, node_id: LogicalNodeId, cost: float | None) -> None:
-        """Of a machine that is gone, or of a task's turn on one."""
+        """Add the cost of a destroyed machine, or of a turn on a shared one, to the node's
+        total.
+        """
         if cost is not None:
             self.costs[node_id] = round(self.costs.get(node_id, 0.0) + cost, 6)
 
@@ -216,7 +220,7 @@ class NodeHistory:
         at: datetime,
         cause: NodeObservation | None = None,
     ) -> list[ClusterEvent]:
-        """Note a node's change, and return its events."""
+        """Record a node's change, and return the events that describe it."""
         if old and old.bill and old.bill.is_certain and new and new.bill is None:
             self.add_cost(node_id, old.bill.cost(at))
         if new is None:
@@ -243,7 +247,10 @@ class NodeHistory:
         return events
 
     def _is_restart(self, old: ManagedNode, new: ManagedNode) -> bool:
-        """A node that a change has only taken out of a queue still waits for its first start."""
+        """Return whether the node has a new attempt that counts as a restart.
+
+        Replacing a node that was only queued and never ran does not count.
+        """
         if old.attempt == new.attempt:
             return False
         failure, life = self.failures.get(old.record.logical_node_id), old.life
@@ -252,7 +259,10 @@ class NodeHistory:
 
 
 def _exit_code(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> int | None:
-    """Of the report that has failed the attempt.  It may have waited for its session's start."""
+    """Return the exit code in the report that failed the attempt, if there is one.
+
+    The report may have arrived earlier, and been held until its session started.
+    """
     if type(cause) is NodeLost or type(cause) is BootstrapFailed:
         return cause.exit_code
     failure = new.active_bootstrap, new.record.failed_reason
@@ -265,8 +275,11 @@ def _doubted(reason: str) -> str:
 
 
 def state_word(node: NodeStatus) -> str:
-    """One of starting, running, unreachable, restarting, stopping, stopped or failed; or the node's
-    `result` or `phase`."""
+    """Return the word that shows a node's state to the user.
+
+    It is the node's `result` or `phase`, or one of starting, running, unreachable, restarting,
+    stopping, stopped and failed.
+    """
     if word := node.result or (None if node.unreachable else node.phase):
         return word
     if not node.desired:
@@ -280,7 +293,7 @@ def state_word(node: NodeStatus) -> str:
 
 
 def waits_for(node: NodeStatus) -> str:
-    """What the node waits for, without the id of the operation; empty: nothing."""
+    """Describe what the node is waiting for, without operation ids, or return an empty string."""
     return in_known_words(without_operation(node.waits_for or ""))
 
 
@@ -302,17 +315,17 @@ def _failure(old: ManagedNode, new: ManagedNode, at: datetime, restarts: int) ->
 
 
 def late_report(reason: str | None) -> str:
-    """The event of a report that is ignored.  `trace` shows what follows `refused, `."""
+    """Return the event text for an ignored report.  `trace` shows the part after `refused, `."""
     return f"a late report was refused, {in_known_words(reason or 'there is no such node')}"
 
 
 def queued_text(what: str) -> str:
-    """The event of a node that begins to wait for its turn."""
+    """Return the event text for a node that has entered a queue."""
     return f"queued: it waits for {what}"
 
 
 def wanted_nodes(shape: ClusterShape) -> str:
-    """The event of a new shape."""
+    """Return the event text that announces a new shape and its number of nodes."""
     return f"{_nodes_are(shape)} wanted now (generation {shape.generation})"
 
 
@@ -342,7 +355,7 @@ class ClusterChanges:
         desired: ExpandedShape,
         converged: bool,
     ) -> list[News]:
-        """The news after a pass over this shape."""
+        """Return the cluster-wide events that are new after this pass."""
         exhausted, self._exhausted = self._exhausted, plan.allocator_exhausted
         before, self._converged = self._converged, converged
         shape, news = desired.shape, []

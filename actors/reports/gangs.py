@@ -24,7 +24,7 @@ News = tuple[EventKind, str]
 def gang_news(
     old: Gathering, new: Gathering, group: RunNodeGroupSpec, groups: Groups, now: datetime
 ) -> Iterator[News]:
-    """What has happened between two values of a gathering."""
+    """Yield the events for a change in a gang's progress towards getting all its machines."""
     gang, name = f"the gang {group.group_id}", group.group_id
     if has_given_up(new):
         if not has_given_up(old):
@@ -63,7 +63,7 @@ def gang_news(
 
 
 def gang_warnings(state: ClusterState, desired: ExpandedShape) -> tuple[str, ...]:
-    """For the status: the gangs that have given machines back, and have not been whole since."""
+    """Return a warning for each gang that has released machines and is still incomplete."""
     failing = ((name, one) for name, one in (state.gatherings or {}).items() if one.rounds)
     return tuple(
         _why_not_whole(one, desired.lives[name])
@@ -88,7 +88,7 @@ def _way_out(group: RunNodeGroupSpec) -> str:
 
 
 def wait_of_released(gathering: Gathering, group: RunNodeGroupSpec, lacking: str) -> Wait:
-    """The wait of a member that has given its machine back."""
+    """Return what a gang member is waiting for after it has released its machine."""
     if has_given_up(gathering):
         return Wait(f"`restart {group.group_id}`: its gang has rented machines in vain too often")
     if gathering.pause is None:

@@ -1,4 +1,4 @@
-"""The words for a host that is avoided."""
+"""The messages about hosts that are avoided because jobs have failed there."""
 
 import shlex
 from collections.abc import Collection
@@ -12,7 +12,10 @@ from cluster_reconciler.decider.lives.hosts import Standing
 def why_avoided(
     host: str, group: str, standing: Standing, jobs: Collection[str]
 ) -> tuple[EventKind, str]:
-    """Its event, whose text the status shows too.  Only proof is worth a warning."""
+    """Return the kind and text of the event that explains why a group avoids a host.
+
+    The event is a warning only if the failed jobs have succeeded elsewhere.
+    """
     names, way = _names(jobs), _way_back(host)
     if standing is Standing.BAD:
         why = f"{names} failed there and succeeded on another host"
@@ -22,7 +25,7 @@ def why_avoided(
 
 
 def why_waiting(host: str, jobs: Collection[str]) -> str:
-    """For the status, while jobs that keep off this host have no machine."""
+    """Return the status warning for jobs that are waiting for a host other than this one."""
     return f"the next try of {_names(jobs)} waits for another host than {host}; {_way_back(host)}"
 
 
@@ -35,7 +38,7 @@ def _way_back(host: str) -> str:
 
 
 def why_leaving(was: Life, now: Life, host: str) -> str:
-    """For a job that goes to another host.  `host`: that of its unused machine."""
+    """Explain why a job moves to another host.  `host` is that of the machine it did not use."""
     if not (more := now.returned - was.returned):
         return f"gives its machine back unused, because host {host} is avoided"
     tries = "another try" if more == 1 else f"{more} more tries"

@@ -1,4 +1,4 @@
-"""The words for what has happened to a node's life."""
+"""The events about a node's setup, command, result and outputs."""
 
 from collections.abc import Iterator
 from datetime import datetime, timedelta
@@ -21,7 +21,7 @@ from cluster_reconciler.messages.uncoded import is_wall_time, repeats_cause
 
 
 def begins_again(old: ManagedNode, new: ManagedNode) -> bool:
-    """Whether the command starts another time on the same machine."""
+    """Return whether this change restarts the node's command on the same machine."""
     was, now = old.life, new.life
     if was is None or now is None or not was.has_run:
         return False
@@ -29,7 +29,7 @@ def begins_again(old: ManagedNode, new: ManagedNode) -> bool:
 
 
 def removal_text(node: ManagedNode) -> str:
-    """A job that had ended by itself was not stopped."""
+    """Return the event text for a removed node: "stopped", or how its job had ended."""
     life = node.life
     if life is None or not (life.result or life.has_succeeded):
         return "stopped"
@@ -42,7 +42,7 @@ def removal_text(node: ManagedNode) -> str:
 def life_events(
     node: ManagedNode, was: Life, now: Life, at: datetime, restarts: int
 ) -> Iterator[News]:
-    """`node` has the life `now`."""
+    """Yield the events for the change of a node's life from `was` to `now`, its current life."""
     if now.runs and not was.runs:
         if now.is_setup:
             yield News(EventKind.PROGRESS, "running its setup", Step.SETUP_BEGINS)
@@ -77,7 +77,9 @@ def _placed(place: Place) -> News:
 
 
 def _is_told(was: Ending | None, now: Ending) -> bool:
-    """A stop may only add that the machine is used up."""
+    """Return whether an ending repeats a reported cause, only adding that the machine is
+    used up.
+    """
     return bool(was and now.is_last and repeats_cause(was.reason, now.reason))
 
 
@@ -129,12 +131,12 @@ def _fetch(node: ManagedNode, life: Life) -> Iterator[News]:
 
 
 def lost_outputs(reason: str) -> str:
-    """For a `NotFetched`."""
+    """Return the message that a node's outputs were not fetched, with the reason."""
     return f"its outputs were not fetched: {reason}"
 
 
 def progress_text(fetch: Fetching) -> str:
-    """Such as "120 MB of 1.0 GB, 3 of 20 files"."""
+    """Format the progress of a fetch, such as "120 MB of 1.0 GB, 3 of 20 files"."""
     text = size_text(fetch.done) + (f" of {size_text(fetch.total)}" if fetch.total else "")
     if fetch.files_total > 1:
         return f"{text}, {fetch.files} of {fetch.files_total} files"

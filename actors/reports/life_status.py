@@ -1,4 +1,4 @@
-"""What the status says of nodes that have lives: their phase, their wait and their result."""
+"""Computes the phase, wait and result that the status shows for nodes with a lifecycle."""
 
 from collections.abc import Mapping
 from datetime import datetime
@@ -44,7 +44,7 @@ from cluster_reconciler.messages.pools import is_pool, is_pooled, served_by
 
 
 class Lives:
-    """The nodes with lives of a cluster at one moment."""
+    """Computes the status of a cluster's nodes with a lifecycle, at one moment."""
 
     def __init__(
         self,
@@ -64,14 +64,14 @@ class Lives:
             if not has.isdisjoint(_HAS_RESULT)
         )
         self._results = results_of(resting, desired, now)
-        """A result shows once the job's machine is gone."""
+        """The results of the jobs whose machines are gone.  Other results are not shown yet."""
         self._rules = LifeRules(state, desired, self.groups, now)
         self._gatherings = state.gatherings or {}
         self._late: dict[NodeGroupId, str] = {}
         self._named: dict[tuple[NodeGroupId, Condition], str] = {}
 
     def fields(self, node_id: LogicalNodeId, group: NodeGroupId) -> dict[str, Any]:
-        """The fields of `NodeStatus` that only these nodes have."""
+        """Return the values of the node's lifecycle fields in `NodeStatus`, such as `result`."""
         node, spec = self._state.nodes.get(node_id), self._desired.lives.get(group)
         lifecycle = lifecycle_of(node) if node and node.life else spec and spec.boot.lifecycle
         life = (node and node.life) or Life()
@@ -122,7 +122,9 @@ class Lives:
         return "setup" if life.is_setup and life.runs else None
 
     def wait(self, node_id: LogicalNodeId, group: NodeGroupId) -> Wait | None:
-        """None: it waits as any other node does."""
+        """Return what the node's lifecycle makes it wait for, or None if the general rules
+        apply.
+        """
         node, has = (
             self._state.nodes.get(node_id),
             self.groups.members[group].get(node_id, frozenset()),
@@ -226,7 +228,7 @@ class Lives:
         return Wait(what, until)
 
     def first_failure(self) -> str | None:
-        """The cause of the job that failed first, behind its node's name."""
+        """Return the name and cause of the job that failed first, or None if none has failed."""
         if not self.groups.total[Condition.FAILED]:
             return None
         nodes = self._state.nodes
@@ -251,7 +253,9 @@ _GANG_WAITS = {
     GangStep.GATHER: (Condition.PREPARED, True, "get ready"),
     GangStep.STOP: (Condition.BUSY, False, "stop"),
 }
-"""The members that are waited for lack this condition, or have it."""
+"""For each step of a gang: a condition, whether the awaited members lack it rather than have it,
+and the words for what they must do.
+"""
 
 
 def _failed_at(node: ManagedNode) -> datetime | None:
@@ -260,7 +264,7 @@ def _failed_at(node: ManagedNode) -> datetime | None:
 
 
 def error_of(result: Result) -> str | None:
-    """Why the job has failed, for people."""
+    """Return a readable reason for the job's failure, or None if there is none."""
     if isinstance(cause := result.cause, NotFetched):
         return lost_outputs(cause.reason)
     return None if cause is None else cause_of(cause)

@@ -7,7 +7,7 @@ from cluster_reconciler.messages.boot import ready_of
 
 
 def host_name(record: NodeRecord) -> str | None:
-    """See `NodeStatus.host`."""
+    """Return the name of the node's machine as the user knows it, or None if it has none."""
     endpoint = record.connection
     if type(endpoint) is HostEndpoint and endpoint.machine:
         return endpoint.machine
@@ -19,12 +19,12 @@ def host_name(record: NodeRecord) -> str | None:
 
 
 def address(record: NodeRecord) -> str | None:
-    """See `NodeStatus.address`."""
+    """Return the address at which other nodes reach this node, or None if it has none."""
     return None if record.lease is None or record.connection is None else host_of(record)
 
 
 def ports(record: NodeRecord) -> tuple[str, ...]:
-    """See `NodeStatus.ports`."""
+    """Return the port of the node's ready check and its published ports, as text."""
     endpoint, ready = record.connection, record.desired.boot.ready
     if endpoint is None:
         return ()

@@ -21,7 +21,7 @@ NO_MONEY = OutputsAbandoned("budget.total was reached first; set a longer budget
 
 
 def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend | None:
-    """None if the run has no budget and has rented nothing."""
+    """Return the run's estimated spend, or None if it has no budget and has rented nothing."""
     account = state.account
     leases = (
         node.record.lease for node in state.nodes.values() if not (node.bill or place_of(node))
@@ -49,7 +49,7 @@ def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend |
 
 
 def wait_for_budget(node: ManagedNode, account: Account, shape: ClusterShape) -> str | None:
-    """What a node that is held back waits for, if that is the budget."""
+    """Describe how the budget holds this node back, or return None if it does not."""
     if account.doubt and node.quote is not None:
         return "stopped machines to tell whether budget.total is spent; raise it to go on now"
     if shape.budget is None or shape.budget.per_hour is None or node.quote is None:
@@ -62,14 +62,14 @@ def wait_for_budget(node: ManagedNode, account: Account, shape: ClusterShape) ->
 
 
 def why_stopped(account: Account, now: datetime) -> str:
-    """The event of a budget that stops the run."""
+    """Return the event text for a run that is stopped because its budget is spent."""
     total = dollars(account.used_up)
     spent = f"about {dollars(account.spent(now))} of budget.total = {total} is spent"
     return f"{spent}: stopping all nodes and fetching their outputs; raise the total to go on"
 
 
 def why_blocked(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> News | None:
-    """The event of a failure after which only the user can help.  It is told once."""
+    """Return a BLOCKED event if this change is a new failure that only the user can resolve."""
     if new.failed_rentals > old.failed_rentals >= RENTALS_MAX - 1 and not lifecycle_of(new).is_job:
         again = f"the next is rented in an hour, or after `restart {new.record.logical_node_id}`"
         return News(EventKind.BLOCKED, f"{new.retry.last_error}; {again}")

@@ -8,22 +8,27 @@ from cluster_reconciler.actors.system.describe import OPERATIONS, STAGES
 from cluster_reconciler.messages.uncoded import is_end_of_command, split_reason, step_of, translator
 
 in_known_words = lru_cache(maxsize=1024)(translator(STAGES, OPERATIONS))
-"""Cached, because failures and waits repeat."""
+"""Replaces internal names of stages and operations in a text by plain words.  It is cached, because
+failures and waits repeat.
+"""
 
 
 def cause_of(reason: str) -> str:
-    """Of a reason, what a person reads first: without the command and its output."""
+    """Return the readable cause in a failure reason, without the command and its output."""
     return cause_and_details(reason)[0]
 
 
 def cause_and_details(reason: str) -> tuple[str, str]:
-    """The cause in the words that people know, and the command with its output, if any."""
+    """Split a failure reason into its readable cause, and the command with its output."""
     cause, details = split_reason(reason)
     return in_known_words(cause), details
 
 
 def failure_news(reason: str, restart_at: datetime | None, at: datetime, restarts: int) -> News:
-    """The event of a failed attempt or life.  `restart_at` is None if there is no further try."""
+    """Return the event for a failed attempt or command.
+
+    `restart_at` is None after the last try.
+    """
     cause, details = cause_and_details(reason)
     if not is_end_of_command(cause):
         cause = f"failed: {cause}"
@@ -33,7 +38,7 @@ def failure_news(reason: str, restart_at: datetime | None, at: datetime, restart
 
 
 def retry_news(reason: str, due: datetime | None, at: datetime) -> News:
-    """The event of a failed effect."""
+    """Return the event for a failed operation that is retried at `due`."""
     cause, details = cause_and_details(reason)
     after = "" if due is None else f", next try in {span(due, at)}"
     kind = EventKind.RETRY
@@ -41,6 +46,6 @@ def retry_news(reason: str, due: datetime | None, at: datetime) -> News:
 
 
 def span(due: datetime, at: datetime) -> str:
-    """Rather than a time of day: the reader may be in another time zone."""
+    """Format the seconds from `at` to `due`.  Unlike a time of day, this needs no time zone."""
     seconds = (due - at).total_seconds()
     return f"{seconds:.2g} s" if seconds < 10 else f"{seconds:.0f} s"

@@ -64,146 +64,148 @@ class FailureNote(Struct, frozen=True, gc=False):
     attempt: NodeAttemptId
     reason: str
     exit_code: int | None = None
-    """If the command's end is the cause.  Signal N is 128 + N, as in a shell."""
+    """The exit code, if the command's end caused the failure.  Signal N is 128 + N."""
     host: str | None = None
     """Where the attempt ran: see `NodeStatus.host`."""
 
 
 class NodeUsage(Struct, frozen=True, gc=False):
-    """What a node uses, as last measured.  None: not known."""
+    """A node's latest measured resource usage.  Unknown values are None."""
 
     cpu: float | None = None
-    """Cores in use, over the last interval."""
+    """The mean number of CPU cores in use over the last interval."""
     memory: int | None = None
-    """In bytes."""
+    """The memory in use, in bytes."""
     gpu: float | None = None
-    """In percent, as the mean over the node's devices."""
+    """The GPU utilisation in percent, averaged over the node's devices."""
     gpu_memory: int | None = None
-    """In bytes, as the sum over the node's devices."""
+    """The GPU memory in use on all the node's devices, in bytes."""
     idle_for: timedelta | None = None
-    """For how long its GPUs have been idle, or its CPU if it has none.  None also at work."""
+    """How long the GPUs have been idle, or the CPU if there are none.  It is None while busy."""
     silent_for: timedelta | None = None
-    """For how long the command of a job or gang has printed nothing."""
+    """The time since the command of a job or gang last printed anything."""
 
 
 class NodeStatus(Struct, frozen=True, gc=False):
-    """One node as it is now."""
+    """The current status of one node."""
 
     node: LogicalNodeId
     group: NodeGroupId
     provider: ProviderKind
     desired: bool
     attempt: NodeAttemptId | None
-    """None: the node is wanted, and not inserted yet."""
+    """The current attempt, or None if the node has no attempt yet."""
     stage: NodeStage
     intent: NodeIntent
     ready: bool
     waits_for: str | None
-    """None: the node is as desired, or its next step is due at once."""
+    """A description of what the node is waiting for, or None if it is not waiting."""
     until: datetime | None
-    """When that wait ends at the latest, or is looked at again if it depends on other nodes.
-    None while it waits for a node that it names, or that is replaced before it:
-    that node has the deadlines."""
+    """The latest time at which the wait ends or is checked again.  It is None while the node waits
+    for another node's address or replacement, since that node has the deadline.
+    """
     started_at: datetime | None
     """When the attempt began."""
     lease_id: str | None
     session_id: int | None
     consecutive_failures: int
     last_error: str | None
-    """Current: only while the node fails."""
+    """The current error, which is set only while the node is failing."""
     last_failure: FailureNote | None
     """The latest failure of this node, also if it is over."""
     last_error_attempt: NodeAttemptId | None = None
     """The attempt that `last_error` is about, which may be an earlier one."""
     details: dict[str, str] = {}
-    """What its provider says about it, such as the path of its logs."""
+    """The provider's details about the node, such as the path of its logs."""
     restarts: int = 0
     """How many attempts of this node came before the present one."""
     unreachable: bool = False
-    """Its machine does not answer, so `ready` is only the last that was heard of it."""
+    """Whether the node's machine does not answer.  `ready` is then the last known value."""
     stopped: bool = False
-    """It was stopped, and is not `desired` until it is started."""
+    """Whether the user has stopped the node.  It is not `desired` until it is started again."""
     exit_code: int | None = None
-    """Of the last command that ended without being asked to, also after the node's restart."""
+    """The exit code of the last command that ended by itself.  It is kept after a restart."""
     host: str | None = None
-    """Its machine, as the user names it; "localhost" for this one.  None: it has none now."""
+    """The name of the node's machine, "localhost" for this one, or None if it has no machine."""
     address: str | None = None
-    """What other nodes get for `address:NODE`."""
+    """The address that other nodes get for `address:NODE`."""
     ports: tuple[str, ...] = ()
-    """Its ready port, such as "80", and published ports, such as "0.0.0.0:8080->80/tcp"."""
+    """The ready port, such as "80", and the published ports, such as "0.0.0.0:8080->80/tcp"."""
     is_job: bool = False
     result: Literal["succeeded", "failed", "skipped"] | None = None
-    """Of a job, once its outputs are fetched and its machine is gone."""
+    """The job's result, which is set once its outputs are fetched and its machine is gone."""
     verdict: str | None = None
-    """Why it has failed, or is skipped."""
+    """The reason why the job has failed or was skipped."""
     phase: Literal["queued", "setup", "finishing"] | None = None
     duration: timedelta | None = None
-    """For how long its command ran, until the next one starts.  Only with a lifecycle."""
+    """How long the last command ran.  It is set only with a lifecycle, until the next start."""
     outputs: str | None = None
-    """The folder that its outputs were fetched to."""
+    """The folder to which the node's outputs were fetched."""
     missing_outputs: tuple[str, ...] = ()
     has_old_code: bool = False
-    """Its group has a later snapshot of `copy`."""
+    """Whether the group has a newer snapshot of `copy` than this node."""
     price: float | None = None
-    """Of its machine, in US dollars per hour."""
+    """The price of the node's machine, in US dollars per hour."""
     usage: NodeUsage | None = None
-    """None: nothing runs there, or nothing current is known."""
+    """The node's resource usage, or None if nothing runs or there is no recent measurement."""
     origin: str | None = None
     """The id of the fetch that has filled `outputs`."""
     code: str | None = None
-    """The fingerprint of the snapshot that it has got."""
+    """The fingerprint of the code snapshot that the node received."""
     command_digest: str | None = None
-    """Of a job whose command has succeeded.  It is equal for equal commands."""
+    """A digest of the command with which the job succeeded.  Equal commands have equal digests."""
     has_old_command: bool = False
-    """It has succeeded with another command, setup, image or `env` than its group has now."""
+    """Whether the group's command, setup, image or `env` has changed since this job succeeded."""
     checkpoint: str | None = None
-    """The newest copy of its `checkpoints`, unless a fetch has brought later ones."""
+    """The folder with the newest copy of the `checkpoints`, unless a fetch brought later ones."""
     checkpoint_at: datetime | None = None
-    """When its command wrote them."""
+    """The time at which the command wrote the copied checkpoints."""
     is_torn: bool = False
-    """The checkpoints among its `outputs` may be cut short, so they are not put back."""
+    """Whether the fetched checkpoints may be incomplete, in which case they are not restored."""
     is_idle: bool = False
-    """It has been idle for five minutes, and costs money, holds GPUs or is a silent job or gang."""
+    """Whether the node has been idle for five minutes while it costs money, holds GPUs, or is a job
+    or gang that prints nothing.
+    """
     wait_kind: WaitKind | None = None
-    """The code for `waits_for`.  None if that is None."""
+    """A machine-readable code for `waits_for`, or None if the node is not waiting."""
     cost: float | None = None
-    """Of a job with a result: the estimate for all its machines, in US dollars."""
+    """The estimated cost of all machines of a finished job, in US dollars."""
     values: dict[str, str] = {}
-    """Its row of the group's `matrix`."""
+    """The task's row of its group's `matrix`."""
     is_pool: bool = False
-    """It holds a machine for the tasks of a group with `reuse`, and is neither job nor service."""
+    """Whether the node only holds a machine for the tasks of a group with `reuse`."""
     runs_on: LogicalNodeId | None = None
-    """Of such a task: the node whose machine it has now."""
+    """The pool node whose machine this task is using, in a group with `reuse`."""
     starts_alone: bool = False
-    """It waits in a scheduler's queue, and its command starts there without a reconciler."""
+    """Whether the node is in a scheduler's queue and will start even without a reconciler."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):
-    """`wanted` is the sum of all others except `leaving`."""
+    """The number of nodes in each state.  `wanted` is the sum of all others except `leaving`."""
 
     wanted: int
     ready: int
     starting: int
-    """On the way to ready."""
+    """The number of nodes that are starting and not ready yet."""
     replacing: int
-    """Wanted, and the present attempt is being cleaned up, or waits for that."""
+    """The number of wanted nodes whose current attempt is being cleaned up, or is about to be."""
     backing_off: int
-    """Wanted, destroyed, waiting for its restart deadline."""
+    """The number of wanted nodes that have no machine and are waiting to be restarted."""
     missing: int
-    """Wanted, and not inserted yet."""
+    """The number of wanted nodes whose first attempt has not begun."""
     leaving: int
-    """Not wanted, and not gone yet."""
+    """The number of nodes that are no longer wanted, but still exist."""
     queued: int = 0
-    """It waits for `after` or `parallel`, without a machine."""
+    """The number of nodes that wait without a machine because of `after` or `parallel`."""
     finishing: int = 0
-    """A job whose command has ended for good, and whose machine is not gone yet."""
+    """The number of jobs whose last try has ended, but whose machine still exists."""
     succeeded: int = 0
     failed: int = 0
     skipped: int = 0
 
 
 class ClusterStatus(Struct, frozen=True, gc=False):
-    """The whole cluster at one moment."""
+    """The status of the whole cluster at one moment."""
 
     at: datetime
     run_id: RunId
@@ -213,20 +215,20 @@ class ClusterStatus(Struct, frozen=True, gc=False):
     converged: bool
     counts: StatusCounts
     nodes: tuple[NodeStatus, ...]
-    """In the order of node ids, counted nodes of a group in number order."""
+    """The status of each node, sorted by group name and then by number."""
     requeue_at: datetime | None
     warnings: tuple[str, ...] = ()
     """Problems that belong to no single node, such as a failed pass or leftover machines."""
     unattended: timedelta | None = None
-    """How long nodes go on without a reconciler: the least that their providers name, if any."""
+    """The shortest time for which any provider keeps its nodes without a reconciler, if known."""
     stalled: tuple[Stall, ...] = ()
-    """The changes and restarts that wait for a node that fails.  Each is also a warning."""
+    """The rolling updates and restarts that a failing node blocks.  Each is also a warning."""
     finished: bool = False
-    """There are jobs, and each has its result."""
+    """Whether the cluster has jobs and all of them have a result."""
     failure: str | None = None
-    """The first cause for which a job has failed."""
+    """The cause of the first job failure, or None if no job has failed."""
     spend: Spend | None = None
-    """None: the run has no budget, and has rented nothing."""
+    """The estimated spend, or None if the run has no budget and has rented nothing."""
 
 
 _OPERATIONS = {
@@ -257,7 +259,7 @@ def cluster_status(
     warnings: tuple[str, ...] = (),
     retry: RetryPolicy = RetryPolicy(),  # noqa: B008 - frozen
 ) -> ClusterStatus:
-    """A snapshot.
+    """Build the cluster's status from its observed state and desired shape.
 
     `plan` is the latest pass's: it says which nodes wait under a limit, and whether the attempt ids
     are used up.  `requeue_at` is when the next pass is due.
@@ -316,7 +318,11 @@ def cluster_status(
 
 
 def _shown(state: ClusterState, desired: ExpandedShape, now: datetime) -> list[LogicalNodeId]:
-    """A task that was taken out of a `matrix` shows only while it has a machine."""
+    """Return the sorted ids of the nodes that the status lists.
+
+    Unused pool nodes are left out, as are tasks that were removed from a `matrix` and have no
+    machine.
+    """
     gone = {
         n
         for n in desired.removed & state.nodes.keys()
@@ -332,7 +338,7 @@ def _shown(state: ClusterState, desired: ExpandedShape, now: datetime) -> list[L
 
 
 def _is_spare(node: ManagedNode | None, now: datetime) -> bool:
-    """Whether a pool's node has neither a machine nor a failure to show."""
+    """Return whether a pool's node has neither a machine nor a failure to show."""
     if node is None or node.record.stage is not NodeStage.DESTROYED:
         return node is None
     life = node.life or Life()
@@ -375,7 +381,7 @@ def _turn_for_repair(others: int) -> str:
 
 
 def _natural(node_id: LogicalNodeId) -> tuple[str, int, str]:
-    """Sorts g-2 before g-10."""
+    """Return a sort key that puts g-2 before g-10."""
     group, _, index = node_id.rpartition("-")
     return (group, int(index) if index.isdecimal() else 0, node_id)
 
@@ -402,7 +408,7 @@ def _stopped(spec: LogicalNodeSpec, note: FailureNote | None, now: datetime) -> 
 def _missing(
     spec: LogicalNodeSpec, failure: FailureNote | None, now: datetime, exhausted: bool
 ) -> NodeStatus:
-    """The status of a node that is wanted and not inserted."""
+    """Return the status of a wanted node whose first attempt has not begun."""
     wait = _NO_ATTEMPT_ID if exhausted else Wait("the next pass", now, WaitKind.TURN)
     return NodeStatus(
         node=spec.logical_node_id,
@@ -524,12 +530,12 @@ def _counts(nodes: tuple[NodeStatus, ...]) -> StatusCounts:
 
 
 def _is_leaving(node: NodeStatus) -> bool:
-    """A stopped job keeps its result without a machine."""
+    """Return whether an unwanted node still exists, other than as a stopped job's result."""
     return node.attempt is not None and not (node.is_job and node.stage is NodeStage.DESTROYED)
 
 
 def _count_name(node: NodeStatus) -> str:
-    """The name of the count that the node belongs to."""
+    """Return the name of the `StatusCounts` field in which the node is counted."""
     if not node.desired:
         return "leaving"
     if word := node.result or (node.phase if node.phase != "setup" else None):

@@ -11,16 +11,20 @@ from cluster_reconciler.messages.pools import is_pool
 
 
 class Versions:
-    """For one shape."""
+    """Compares the code and command that each node ran with those of the current shape."""
 
     def __init__(self, desired: ExpandedShape) -> None:
         self._desired = desired
         self._digests: dict[tuple[int, str], tuple[BootSpec, str]] = {}
-        """The tasks of a sweep share one object, which is held so that its id stays its own."""
+        """Cached command digests by boot spec id and image.  The tasks of a sweep share one boot
+        spec, which is kept here so that its id is not reused.
+        """
 
     def fields(self, node: ManagedNode) -> dict[str, Any]:
-        """Those that `NodeStatus` and `NodeView` have for this.  Nothing is compared with the shape
-        of a drain, which has no groups."""
+        """Return the status fields for the node's code and command, and whether they are outdated.
+
+        Nothing counts as outdated during a drain, whose shape has no groups.
+        """
         if (life := node.life) is None or is_pool(node.record.desired):
             return {}
         spec = node.record.desired
@@ -43,7 +47,9 @@ class Versions:
 
 
 def command_digest(boot: BootSpec, image: str) -> str:
-    """Of what decides a result.  Limits, checks and resources do not."""
+    """Return a digest of the settings that affect a result: command, setup, image, env and
+    inputs.
+    """
     lifecycle = boot.lifecycle or Lifecycle()
     named = sorted(boot.env.items()), [*boot.env_file], sorted(lifecycle.inputs.items())
     parts = boot.start_swactor_command, [*boot.args], lifecycle.setup, image, named
@@ -51,5 +57,8 @@ def command_digest(boot: BootSpec, image: str) -> str:
 
 
 def _fingerprint(snapshot: str) -> str:
-    """As `executors.code.fingerprint_in`, whose module is slow to import for a client."""
+    """Return the fingerprint in a snapshot's path.
+
+    This repeats `executors.code.fingerprint_in`, whose module is too slow for a client to import.
+    """
     return os.path.basename(snapshot).partition(".")[0]

@@ -1,4 +1,4 @@
-"""The waits in a status, and the ends of those that a node's own settings limit.
+"""Describes what nodes are waiting for, and when their configured time limits end.
 
 The state holds only the decider's deadlines, which are later.  When a wait began is counted back
 from them.
@@ -27,7 +27,7 @@ _STOPS = frozenset(
 
 
 class Wait(NamedTuple):
-    """`NodeStatus.waits_for`, `until` and `wait_kind`."""
+    """A description of what a node is waiting for, with its deadline and kind."""
 
     what: str | None
     until: datetime | None = None
@@ -38,14 +38,17 @@ NO_WAIT = Wait(None, None, None)
 
 
 def wait_to_restart(until: datetime | None) -> Wait:
-    """Of a node that has failed."""
+    """Return the wait of a failed node that restarts at `until`."""
     return Wait("its restart after a failure", until, WaitKind.RESTART)
 
 
 def wait_to_start(
     node: ManagedNode, now: datetime, retry: RetryPolicy
 ) -> tuple[str, datetime | None]:
-    """What a node that has not joined waits for.  No time: only the decider's deadline is left."""
+    """Return what a starting node is waiting for, and when that check's time limit ends.
+
+    The time is None if only the decider's general deadline applies.
+    """
     boot, facts = node.record.desired.boot, node.record.bootstrap
     stage = facts.last_stage if facts is not None else None
     if stage is BootstrapStage.BOOT_CHECKING:
@@ -61,8 +64,10 @@ def wait_to_start(
 
 
 def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> datetime | None:
-    """When the node's command is killed, and after that, when it should be gone.  None: none is
-    being stopped, or both times are over."""
+    """Return when a stopping command will be killed or, after that, when it should be gone.
+
+    Return None if no command is being stopped, or if both times have passed.
+    """
     boot, facts, pending = node.record.desired.boot, node.record.bootstrap, node.pending
     if pending is None or pending.kind not in _STOPS or not boot.start_swactor_command:
         return None
@@ -76,7 +81,10 @@ def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> da
 def _end(
     deadline: datetime, timeout: timedelta, more: timedelta, limit: timedelta, now: datetime
 ) -> datetime | None:
-    """The end of `limit`, in a wait whose deadline is `timeout + more` after its beginning."""
+    """Return the time `limit` after a wait began, or None if that is past or beyond the deadline.
+
+    The wait began `timeout + more` before `deadline`.
+    """
     try:
         end = min(deadline - timeout - more, now) + limit
     except OverflowError:  # The policy waits for ever.

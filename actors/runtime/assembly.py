@@ -381,7 +381,10 @@ class Assembly:
         self._observed(identity, SwactorJoined(session, named))
 
     def lost(self, identity: AttemptIdentity, reason: object) -> None:
-        """Report a lost node to the driver.  `reason` comes from a provider and may be of any type."""
+        """Report a lost node to the driver.
+
+        `reason` comes from a provider and may be of any type.
+        """
         text = reason if isinstance(reason, str) else repr(reason)
         text = self._executors.masked(identity.attempt, text)
         self._observed(identity, NodeLost(text, self._exit_code(identity)))

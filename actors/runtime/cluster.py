@@ -439,7 +439,9 @@ class Cluster:
         return any(g.count and g.boot.lifecycle and g.boot.lifecycle.is_job for g in groups)
 
     def _may_wait_for_jobs(self, deadline: float) -> bool:
-        """Return whether to keep waiting: time is left, and nothing suggests that jobs have ended."""
+        """Return whether to keep waiting: time is left, and nothing suggests that jobs have
+        ended.
+        """
         self._calls.refuse_if_over()
         is_news = self._news.may_have_finished.is_set() or not self._has_jobs()
         return not is_news and monotonic() < deadline

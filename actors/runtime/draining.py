@@ -34,7 +34,10 @@ class Draining:
         possibly_left: Callable[[], tuple[LeftLease, ...]],
         before: Callable[[], None],
     ) -> None:
-        """Prepare for a drain.  `before` is called just before the driver stops accepting changes."""
+        """Prepare for a drain.
+
+        `before` is called just before the driver stops accepting changes.
+        """
         self._assembly, self._driver, self._calls = assembly, assembly.driver, calls
         self._providers, self._possibly_left, self._before = providers, possibly_left, before
         # By identity: two minutes that a caller gives are a fixed limit, while the default grows.
@@ -51,7 +54,9 @@ class Draining:
         return default_limit(self._specs(), self._driver.desired.shape.limits)
 
     def _specs(self) -> list[LogicalNodeSpec]:
-        """Return each node's spec, preferring the one it was started with, which governs its stop."""
+        """Return each node's spec, preferring the one it was started with, which governs
+        its stop.
+        """
         present = {name: node.record.desired for name, node in self._assembly.state().nodes.items()}
         return list({**self._driver.desired.nodes, **present}.values())
 
@@ -84,7 +89,10 @@ class Draining:
             provider.limit_rescues(limit.total_seconds())
 
     def finish(self, generation: int, deadline: DrainDeadline) -> None:
-        """Wait for the drain that `begin` started.  Raises DrainIncomplete if machines may remain."""
+        """Wait for the drain that `begin` started.
+
+        Raises DrainIncomplete if machines may remain.
+        """
         while not (in_time := self._calls.wait_converged(generation, min(LOOK_S, deadline.left()))):
             if deadline.left() <= 0:
                 break

@@ -87,7 +87,9 @@ class DriverActor(ContainedActor):
             self.broken = error
 
     def story(self, node: LogicalNodeId) -> list[str]:
-        """Return the recent messages and events of one node as text without secrets, oldest first."""
+        """Return the recent messages and events of one node as text without secrets, oldest
+        first.
+        """
         lines = []
         for entry in self._latest.copy():
             if isinstance(entry, ClusterEvent):

@@ -78,7 +78,9 @@ class ClusterInternals:
         return sorted({group.provider for group in groups if group.group_id in avoiding})
 
     def moment(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
-        """Return the current shape and nodes or, once a drain has begun, those from just before it."""
+        """Return the current shape and nodes or, once a drain has begun, those from just
+        before it.
+        """
         if self.before_drain is not None:
             return self.before_drain
         desired, seen = self._driver.desired, status()

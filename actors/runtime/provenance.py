@@ -72,7 +72,9 @@ class Provenance:
         self._lock = threading.Lock()
 
     def carry_out(self, provisioner: Provisioner, command: NodeManagerCommand) -> OperationOutcome:
-        """Run a provider command, locating input folders for a start and marking fetched folders."""
+        """Run a provider command, locating input folders for a start and marking fetched
+        folders.
+        """
         node = self._state().nodes.get(provisioner.identity.node)
         if node is None or (life := node.life) is None:
             return provisioner.carry_out(command)

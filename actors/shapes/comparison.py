@@ -114,7 +114,10 @@ def change_words(change: ValueChange) -> str:
 
 
 def _changed_fields(change: ValueChange) -> list[str]:
-    """Describe the fields that differ between two JSON values.  Invalid JSON gives an empty list."""
+    """Describe the fields that differ between two JSON values.
+
+    Invalid JSON gives an empty list.
+    """
     texts = change.old, change.new
     try:
         old, new = (dict(_fields(json.loads(str(text or "{}")), "")) for text in texts)

@@ -46,21 +46,21 @@ from cluster_reconciler.messages.matrix import Row
 from cluster_reconciler.messages.money import MARGIN, UNTIL_SPENT
 
 VERSION = 5
-"""The latest.  A file gets the lowest version that can express it: see `version_of`."""
+"""The newest format version.  A file gets the lowest version that suffices (`version_of`)."""
 RESTING_MANY = 50
 _CHANGE = re.compile(rb'\{"version":\d+,"checksum":.*?"series":"\w+"\}')
 
 
 class StoreRefused(PicklableError):
-    """The file cannot be read, is damaged, or is of a newer version."""
+    """The state file cannot be read, is damaged, or has a newer format."""
 
 
 class StoreTooNew(StoreRefused):
-    """A newer release has written it.  Without it, a start could end healthy machines."""
+    """A newer release wrote the state file.  Ignoring the file could destroy healthy machines."""
 
 
 def too_new(file: object, found: int, known: int) -> str:
-    """The message for a file of a later format."""
+    """Return the error message for a file whose format is newer than this release can read."""
     return (
         f"{file} was written by a newer release (format {found}; this one reads format {known}), "
         "so the run is left as it is; upgrade cluster-reconciler"
@@ -73,30 +73,34 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
     node: LogicalNodeId
     attempt: NodeAttemptId
     spec: int
-    """A key of `Stored.specs`."""
+    """The key of the attempt's spec in `Stored.specs`."""
     lease: LeaseFacts | None = None
     ready: bool = False
     ending: bool = False
-    """It has failed or is being deleted."""
+    """Whether the attempt has failed or is being deleted."""
     addresses: Addresses = ()
     started_at: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
     trial_time: timedelta | None = None
     life: Life | None = None
-    """Without its peers, and without what only matters to the process that runs."""
+    """The state of the node's command, without gang peers and without transient fields."""
     bill: Bill | None = None
-    """Its `since` is the latest time at which the writer is known to have run."""
+    """The machine's bill.  Its `since` is the last time that the reconciler is known to have run.
+    """
     cost: float | None = None
-    """Of the node's machines that are gone."""
+    """The total cost of the node's destroyed machines, in US dollars."""
     values: Row = {}
-    """Those of its spec."""
+    """The task's row of its group's `matrix`."""
 
     @property
     def stopped_price(self) -> float | None:
-        """See `LeaseMetadata`."""
+        """Return the hourly price of the machine while it is stopped, if the lease gives one."""
         return self.lease.metadata.stopped_price if self.lease else None
 
     def cost_alone(self, now: datetime, lasts: timedelta | None) -> float:
-        """See `Stored.spend`.  A machine that was being ended has kept its rate."""
+        """Estimate the machine's cost up to now, if it ran at most `lasts` without a reconciler.
+
+        A machine that was being destroyed keeps its stored rate.
+        """
         if self.bill is None:
             return 0.0
         keeps_rate, disk = self.ending and not self.bill.rate, self.stopped_price or 0.0
@@ -104,35 +108,37 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class Stored(Struct, frozen=True):
-    """What the file says."""
+    """The content of a run's state file."""
 
     shape: ClusterShape
-    """The last one that was accepted.  After a drain has begun it has no groups."""
+    """The last accepted shape.  It has no groups once a drain has begun."""
     next_attempt: int = 1
-    """Higher than every attempt so far."""
+    """The next attempt number to use, which is higher than all earlier ones."""
     draining: bool = False
-    """A drain has begun.  It is complete if there are no attempts."""
+    """Whether a drain has begun.  The drain is complete if there are no attempts."""
     attempts: tuple[StoredAttempt, ...] = ()
     specs: dict[int, LogicalNodeSpec] = {}
-    """Those of the attempts, without the node's id and values, so that a group needs only one."""
+    """The attempts' specs, without node ids and matrix values so that a group can share one."""
     restarts: dict[LogicalNodeId, int] = {}
     notes: dict[str, Any] = {}
-    """See `RunStore.note`."""
+    """The JSON values that callers have saved with `RunStore.note`."""
     resting: tuple[StoredAttempt, ...] = ()
-    """Destroyed attempts of nodes with lives: a job's result, or the tries that it has used."""
+    """The destroyed attempts that are kept for a job's result or for the tries that it has used."""
     peers: dict[NodeGroupId, tuple[str, ...]] = {}
-    """Of the gangs that run.  With each member they would take space by the square of its size."""
+    """The member addresses of each running gang, stored once per gang to save space."""
     spent: float = 0.0
-    """US dollars, for the machines that are gone."""
+    """The cost of all destroyed machines, in US dollars."""
     used_up: float = 0.0
-    """See `Account.used_up`."""
+    """The `budget.total` that stopped the run, or 0 if the budget has not stopped it."""
     gatherings: dict[NodeGroupId, Gathering] = {}
     lost_outputs: dict[LogicalNodeId, str] = {}
-    """Why the drain has given up the outputs of these nodes.  It outlasts their removal."""
+    """The reason for each node whose outputs the drain gave up.  Entries outlast their nodes."""
 
     def lasts(self, lasts: timedelta | None) -> timedelta | None:
-        """How long machines whose timers run for so long last without a reconciler: the timers also
-        end them when the budget's total is reached.  None: they have no timers."""
+        """Return how long the machines run without a reconciler, or None if they have no timers.
+
+        The result is the timers' duration `lasts`, or less if the total budget runs out first.
+        """
         bills = [one.bill for one in self.attempts if one.bill is not None]
         total = self.shape.budget.total if self.shape.budget else None
         left = (total or 0.0) - self.spent - sum(bill.before for bill in bills)
@@ -141,8 +147,10 @@ class Stored(Struct, frozen=True):
         return HOUR * min(lasts / HOUR, left / sum(bill.price for bill in bills))
 
     def spend(self, now: datetime, lasts: timedelta | None = None) -> Spend | None:
-        """The estimate for a run without a reconciler, whose machines end after `lasts`.  None: it
-        has no budget, and has rented nothing."""
+        """Estimate the spend of a run without a reconciler, whose machines end after `lasts`.
+
+        Return None if the run has no budget and has rented nothing.
+        """
         bills, lasts = [one.bill for one in self.attempts if one.bill], self.lasts(lasts)
         if not (bills or self.spent or self.shape.budget):
             return None
@@ -160,7 +168,9 @@ class Stored(Struct, frozen=True):
         )
 
     def nodes_with_lives(self, now: datetime) -> dict[LogicalNodeId, ManagedNode]:
-        """The latest attempt of each, with its spec and life, but without its machine."""
+        """Return each node with a lifecycle, rebuilt from its latest attempt without its
+        machine.
+        """
         attempts = sorted((*self.resting, *self.attempts), key=lambda one: one.attempt)
         return {
             one.node: replace(fresh_node(one.attempt, self.spec_of(one), now), life=one.life)
@@ -169,18 +179,18 @@ class Stored(Struct, frozen=True):
         }
 
     def spec_of(self, attempt: StoredAttempt) -> LogicalNodeSpec:
-        """What the attempt was made for."""
+        """Return the attempt's full spec, with its node id and matrix values filled in."""
         return replace(spec_for(attempt.node, self.specs[attempt.spec]), values=attempt.values)
 
 
 def spec_for(node: LogicalNodeId, spec: LogicalNodeSpec) -> LogicalNodeSpec:
-    """The same spec for another node."""
+    """Return a copy of the spec with another node id."""
     join = replace(spec.swarm_join, expected_logical_node_id=node)
     return replace(spec, logical_node_id=node, swarm_join=join)
 
 
 def shared_part(spec: LogicalNodeSpec) -> LogicalNodeSpec:
-    """The spec as `Stored.specs` has it."""
+    """Return the spec without its node id and matrix values, as `Stored.specs` holds it."""
     return replace(spec_for(LogicalNodeId(""), spec), values={})
 
 
@@ -192,12 +202,13 @@ class _File(_Versioned, omit_defaults=True):
     checksum: int
     run: msgspec.Raw
     series: str = ""
-    """Empty: no changes follow.  Otherwise their file exists.  Only files with results have one,
-    and those have a version that 0.2.0 does not read."""
+    """A random id that links this file to its lines in the changes file, or empty without one.
+    Only files with results have an id, and release 0.2.0 refuses their format version.
+    """
 
 
 class _Written(Struct):
-    """What is on disk, while changes may be appended."""
+    """The state of the last write, which decides whether the next change can be appended."""
 
     series: str
     resting: tuple[StoredAttempt, ...]
@@ -206,14 +217,17 @@ class _Written(Struct):
 
 
 def encoded(stored: Stored, series: str = "") -> bytes:
-    """The content of the file."""
+    """Serialise the state as one line of JSON, with its format version and checksum."""
     run = msgspec.json.encode(stored)
     file = _File(version_of(stored), crc32(run + series.encode()), msgspec.Raw(run), series)
     return msgspec.json.encode(file) + b"\n"
 
 
 def version_of(stored: Stored) -> int:
-    """An older release ignores the fields that it does not know, so it must refuse such a file."""
+    """Return the lowest format version that can express this state.
+
+    Older releases ignore unknown fields, so the version must make them refuse such a file.
+    """
     boots = [g.boot for g in stored.shape.groups] + [spec.boot for spec in stored.specs.values()]
     lifecycles = [boot.lifecycle for boot in boots if boot.lifecycle]
     if stored.shape.rows or any(one.checkpoints or one.checkpoint_every for one in lifecycles):
@@ -232,12 +246,15 @@ def version_of(stored: Stored) -> int:
 
 
 def decoded(content: bytes, name: object) -> Stored:
-    """Without the changes.  Raises StoreRefused, which calls the file by this name."""
+    """Parse a state file, ignoring its changes file.  Raises StoreRefused, which cites `name`."""
     return _decoded(content, name)[0]
 
 
 def _changes_in(content: bytes, name: object) -> Iterator[tuple[Stored, str] | None]:
-    """None stands for a damaged line.  Raises StoreTooNew."""
+    """Yield the state and series of each line in a changes file, or None for a damaged line.
+
+    Raises StoreTooNew.
+    """
 
     def valid(line: bytes) -> tuple[Stored, str] | None:
         try:
@@ -257,8 +274,11 @@ def _changes_in(content: bytes, name: object) -> Iterator[tuple[Stored, str] | N
 
 
 def _with_changes(stored: Stored, changes: Iterable[Stored | None]) -> Stored:
-    """A job's result is stored before its machine is destroyed.  So the results of a damaged line
-    (None) are also among the attempts of the line before it."""
+    """Apply the appended changes to the stored state.  None stands for a damaged line.
+
+    The results of a damaged line are recovered from the attempts of the line before it, because a
+    result is stored before its machine is destroyed.
+    """
     resting, specs, first = list(stored.resting), dict(stored.specs), stored.shape
     recovered: dict[LogicalNodeId, StoredAttempt] = {}
     for later in changes:
@@ -308,29 +328,36 @@ def _content_of(path: Path) -> bytes | None:
 
 
 def warning_of(loss: str) -> str:
-    """For a start that goes on without a part of what was stored."""
+    """Return the warning for a start that continues although some stored state was lost."""
     return f"{loss}; the run goes on with what is left, and jobs whose results are lost run again"
 
 
 class RunStore:
-    """The file of one run.  Anyone may read it; the cluster that is started with it writes it."""
+    """Reads and writes a run's state file.  Anyone may read, but only the run's cluster writes."""
 
     def __init__(self, path: Path | str, *, run: str = "", file: str = "") -> None:
-        """The run's name and its shape file are for the records of fetched folders."""
+        """Use the state file at `path`.
+
+        `run` and `file` are the run's name and shape file, which are recorded on fetched folders.
+        """
         self.path, self.run, self.file = Path(path).absolute(), run, file
         self.notes: dict[str, Any] = {}
-        """What was noted through this object."""
+        """The values that were saved with `note`."""
         self.noted: Callable[[], object] = lambda: None
-        """Set by the cluster, to write the file."""
+        """A callback that the running cluster sets, to write the file after each `note`."""
         self.loss: str | None = None
-        """What the latest `read` had to do without.  It may be wrong while a cluster writes."""
+        """A description of the data that the last `read` found missing or damaged, or None.  It may
+        be wrong while a cluster is writing.
+        """
         self._changes = Path(f"{self.path}.changes")
         self._is_damaged = self._is_last = False
         self._written: _Written | None = None
 
     def read(self) -> Stored | None:
-        """All that is intact of the file and its changes; see `loss`.  None: there is no file.
-        Raises StoreRefused."""
+        """Return the intact part of the stored state, or None if there is no file.
+
+        `loss` then describes any damage.  Raises StoreRefused if the state cannot be used.
+        """
         self.loss, self._is_damaged = None, False
         # In this order: a file that is replaced in between is newer than these changes.
         lines, content = _content_of(self._changes), _content_of(self.path)
@@ -354,19 +381,25 @@ class RunStore:
         if lines is None or len(valid) < len(changes):
             fault = "is missing" if lines is None else "has a damaged line"
             self.loss = self.loss or f"{self._changes} {fault}"
-        # The file has those of another series already.
+        # Changes of another series are already part of the main file.
         own = (one and one[0] for one in changes if one is None or one[1] == series)
         return _with_changes(stored, own)
 
     def note(self, key: str, value: object) -> None:
-        """Keep a JSON value of the caller's in `Stored.notes`.  While a cluster runs, this waits
-        for the disk for a short time; before, it is written at the start.  Raises TypeError."""
+        """Save a JSON value in `Stored.notes`.  Raises TypeError if it cannot be encoded.
+
+        While a cluster runs, this briefly waits for the disk.  Earlier notes are written at the
+        start.
+        """
         self.notes.update(msgspec.json.decode(msgspec.json.encode({key: value})))
         self.noted()
 
     def lock(self) -> ExitStack:
-        """Keep other clusters away until the result is closed.  Raises BlockingIOError.  A disk
-        that cannot give a lock stops nothing."""
+        """Lock the store against other clusters until the result is closed.
+
+        Raises BlockingIOError if it is locked already.  A disk that cannot lock is used without a
+        lock.
+        """
         with ExitStack() as held:
             try:
                 self.path.parent.mkdir(0o700, parents=True, exist_ok=True)
@@ -379,24 +412,27 @@ class RunStore:
             return held.pop_all()
 
     def place_aside(self) -> Path:
-        """An unused name for a file that was refused."""
+        """Return an unused path under which a damaged state file can be kept."""
         names = (Path(f"{self.path}.refused-{number}") for number in count(1))
         return next(name for name in names if not os.path.lexists(name))
 
     def move_to(self, aside: Path) -> None:
-        """Move a file that was refused, with its changes.  Raises OSError."""
+        """Move a damaged state file and its changes file to `aside`.  Raises OSError."""
         self.path.rename(aside)
         self._changes.rename(f"{aside}.changes")
 
     def write(self, stored: Stored) -> None:
-        """Store it, so that a crash leaves the old or the new state.  Raises OSError."""
+        """Write the state so that a crash leaves either the old or the new one.  Raises OSError."""
         written, self._written = self._written, None  # After a failure the file is replaced.
         if written is None or not self._append(stored, written):
             written = self._replace(stored)
         self._written = written
 
     def begin_anew(self, *, is_last: bool = False) -> None:
-        """The next write leaves everything in the one file.  `is_last`: no changes follow it."""
+        """Make the next write replace the whole file.
+
+        With `is_last`, it leaves no changes file.
+        """
         self._written, self._is_last = None, is_last
 
     def _append(self, stored: Stored, written: _Written) -> bool:

@@ -1,4 +1,5 @@
-"""From the stored file, the providers' listings and the shape to the first state.  Pure.
+"""Builds a reconciler's initial state from the state file, the providers' listings and the shape.
+It does no I/O.
 
 The runtime, the simulator and the search all use it.  See "Taking over" in docs/design.md.
 
@@ -47,42 +48,44 @@ from cluster_reconciler.messages.pools import Turn, is_pool, is_pooled
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between, code_that_stays
 
 RESERVED_IDS = 1_000
-"""So many attempt ids are skipped where the file may lack the latest attempts."""
+"""The number of attempt ids to skip when the state file may lack the latest attempts."""
 
 ATTACH_MAX = timedelta(hours=1)
-"""However long `unattended` is, a node that cannot be attached is replaced after this."""
+"""The longest time to try reattaching to a node before replacing it, whatever `unattended` is."""
 ATTACH_TO_JOB = timedelta(days=365)
-"""A job that is to finish may still run.  Its provider decides when its machine is given up."""
+"""The practically unlimited time to reattach to a job with `unattended = "finish"`.  The job may
+still be running, so its provider decides when to give up.
+"""
 
 LISTED_WITHIN = timedelta(minutes=5)
-"""An older machine that a listing lacks is left out of the rate.  This destroys nothing."""
+"""The age after which an unlisted machine is assumed to cost nothing.  It is not destroyed."""
 
 
 class Listing(Struct, frozen=True):
-    """What one provider says at the start."""
+    """One provider's machines and takeover settings, as reported when a cluster starts."""
 
     leases: tuple[ListedLease, ...] | None
-    """None: it has not answered."""
+    """The leases that the provider has listed, or None if it did not answer."""
     unattended: timedelta | None
-    """None: it is no `KeepsNodes`."""
+    """How long nodes run without a reconciler, or None if they cannot be taken over."""
     ends_after: Callable[[LogicalNodeSpec], timedelta | None] = lambda _spec: None
-    """See `Rents`."""
+    """A function that returns how long a rented machine lasts without a reconciler."""
     finishes_jobs: bool = False
 
 
 class FoundMachines(Struct, frozen=True):
-    """The machines of an earlier process, by their nodes.  False if there are none."""
+    """The nodes that had machines at a takeover, by outcome.  It is falsy if there are none."""
 
     kept: tuple[LogicalNodeId, ...] = ()
-    """They fit the shape.  One whose command turns out to have ended is restarted."""
+    """The nodes whose machines fit the shape.  A command that has ended is restarted."""
     replaced: tuple[LogicalNodeId, ...] = ()
-    """They have changed, have ended, or cannot be taken over."""
+    """The nodes whose machines are outdated, have ended, or cannot be taken over."""
     removed: tuple[LogicalNodeId, ...] = ()
-    """The shape does not have the node, or the node has another machine."""
+    """The nodes whose machines are not needed: the node is unwanted, or has another machine."""
     gone: tuple[LogicalNodeId, ...] = ()
-    """The file has them, and the listing does not.  A direct look decides."""
+    """The nodes whose stored machines are not listed.  Each machine is looked up directly."""
     unknown: tuple[LogicalNodeId, ...] = ()
-    """The file has them, and their provider has not answered or was not given."""
+    """The nodes with stored machines whose provider did not answer or is not configured."""
 
     def __bool__(self) -> bool:
         return any(asdict(self).values())
@@ -104,25 +107,25 @@ class EarlierAttempt(Struct, frozen=True, gc=False):
     lease: LeaseFacts | None
     is_listed: bool = False
     has_stopped: bool = False
-    """It is a rented machine that is listed as dead."""
+    """Whether the attempt has a rented machine that its provider lists as dead."""
 
 
 class FirstState(Struct, frozen=True):
-    """What a process begins with."""
+    """The state with which a reconciler starts after taking over a run."""
 
     shape: ClusterShape
-    """The given one, with the stops and restarts of the file unless it has its own."""
+    """The requested shape, with the stored stops and restarts unless it has its own."""
     first_attempt: NodeAttemptId
     inherited: Inherited
     attempts: tuple[EarlierAttempt, ...]
-    """Those of `inherited`."""
+    """The earlier attempts that are taken over, with their leases."""
     without_provider: tuple[EarlierAttempt, ...]
-    """Nothing can be done for them, so they stay in the file."""
+    """The stored attempts whose provider is not configured.  They stay in the state file."""
     found: FoundMachines
 
     @property
     def leases(self) -> dict[NodeAttemptId, LeaseFacts | None]:
-        """For `Executors`."""
+        """Return the known lease of each inherited attempt, for the executors."""
         return {one.identity.attempt: one.lease for one in self.attempts}
 
 
@@ -133,7 +136,10 @@ def first_state(
     *,
     refused: bool = False,
 ) -> FirstState:
-    """`listings`: of every provider.  `refused`: there was a file that cannot be used."""
+    """Combine the stored state, all providers' listings and the shape into the initial state.
+
+    `refused` means that there was a state file, but it could not be used.
+    """
     if stored is not None and not (shape.stopped or shape.restarts):
         shape = shape.with_orders_of(stored.shape).canonical()
     if stored is not None:
@@ -183,8 +189,11 @@ def first_state(
 def _in_turns(
     attempts: Iterable[EarlierAttempt], turns: Iterable[Turn], desired: ExpandedShape
 ) -> list[EarlierAttempt]:
-    """Gives each task the place that its provider names.  A machine that only a listing has goes
-    after that task, because nobody knows what its setup was."""
+    """Return the attempts with each pooled task assigned to the machine that its provider reports.
+
+    A machine that is listed but not stored is released after that task, because its setup is
+    unknown.
+    """
     every = {one.identity: one for one in attempts}
     placed: dict[LogicalNodeId, list[EarlierAttempt]] = {}
     for one in every.values():
@@ -215,7 +224,10 @@ def _in_turns(
 def _overtaken(
     slots: Mapping[LogicalNodeId, InheritedNode], old: ExpandedShape, new: ExpandedShape
 ) -> dict[LogicalNodeId, InheritedNode]:
-    """The file may have been edited while no reconciler ran."""
+    """Return the nodes that must run again because a job before them has changed, marked as such.
+
+    The shape file may have been edited while no reconciler was running.
+    """
     nodes = {
         slot: replace(fresh_node(one.attempt, one.spec, END_OF_TIME), life=one.life)
         for slot, one in slots.items()
@@ -224,8 +236,11 @@ def _overtaken(
 
 
 def _account(stored: Stored | None, shape: ClusterShape) -> Account | None:
-    """After a complete drain a new run begins, unless its budget had ended the last one.  A start
-    without groups only completes the end of that run."""
+    """Return the spend to carry over from the stored run, or None to start from zero.
+
+    A complete drain resets the spend, unless the budget caused it.  A start without groups only
+    finishes the old run, so it keeps the spend.
+    """
     if stored is None or (
         shape.groups and stored.draining and not (stored.attempts or stored.used_up)
     ):
@@ -237,7 +252,7 @@ def _account(stored: Stored | None, shape: ClusterShape) -> Account | None:
 
 
 def _fate(one: EarlierAttempt, listing: Listing | None, wanted: LogicalNodeSpec | None) -> str:
-    """The field of `FoundMachines` that names it."""
+    """Return the name of the `FoundMachines` field in which the attempt belongs."""
     if listing is None or listing.leases is None:
         return "unknown"
     if not one.is_listed:
@@ -254,7 +269,7 @@ def _fate(one: EarlierAttempt, listing: Listing | None, wanted: LogicalNodeSpec 
 def _earlier(
     stored: Stored, listings: Mapping[ProviderKind, Listing], desired: ExpandedShape
 ) -> Iterator[EarlierAttempt]:
-    """First the attempts of the file, then those that only a listing has."""
+    """Yield the attempts in the state file, and then those that only a provider lists."""
     listed: dict[tuple[ProviderKind, AttemptIdentity], list[ListedLease]] = {}
     for kind, listing in listings.items():
         for lease in listing.leases or ():
@@ -293,8 +308,11 @@ def _with_end(
     entry: StoredAttempt,
     machines: list[ListedLease],
 ) -> EarlierAttempt:
-    """A machine that is gone or has stopped can have cost money only until its timer.  One that had
-    stopped before the file was written has cost no more than it did then."""
+    """Return the attempt with its billing limited, if its machine is gone or has stopped.
+
+    Such a machine can have run only until its timer ended.  One that had stopped before the file
+    was written keeps its stored rate.
+    """
     is_live = any(machine.state is LeaseState.LIVE for machine in machines)
     if (bill := one.node.bill) is None or listing is None or is_live:
         return one
@@ -341,7 +359,10 @@ def _only_listed(
 
 
 def _assumed_life(spec: LogicalNodeSpec, desired: ExpandedShape) -> Life | None:
-    """Its start attaches to whatever the machine has, or tells that this is another command."""
+    """Return a placeholder life for a machine that is not stored, or None without a lifecycle.
+
+    Starting it attaches to whatever runs on the machine, or reports a different command.
+    """
     if (lifecycle := spec.boot.lifecycle) is None:
         return None
     size = group.count if (group := desired.lives.get(spec.group_id)) else 0
@@ -349,8 +370,11 @@ def _assumed_life(spec: LogicalNodeSpec, desired: ExpandedShape) -> Life | None:
 
 
 def _fits(machine: ListedLease, spec: LogicalNodeSpec) -> bool:
-    """A digest that cannot be compared is no change.  The provider compares the command when it
-    attaches."""
+    """Return whether a listed machine was made for this spec, judging by its digest.
+
+    A digest of an unknown format counts as a match.  The provider compares the command when it
+    attaches.
+    """
     return not machine.digest.startswith((VERSION, OF_THE_MACHINE)) or machine.digest == digest_of(
         spec
     )
@@ -363,7 +387,7 @@ def _joined(
     machines: list[ListedLease],
     listing: Listing | None,
 ) -> EarlierAttempt:
-    """What the file and the listing say together."""
+    """Combine an attempt's stored entry with the machines that its provider lists for it."""
     own = [one for one in machines if entry.lease and one.lease.lease_id == entry.lease.lease_id]
     machine = min(own or machines, key=lambda one: one.state is LeaseState.DEAD, default=None)
     unattended = ATTACH_MAX if listing is None else listing.unattended
@@ -391,7 +415,7 @@ def _joined(
 
 
 def unknown_spec(identity: AttemptIdentity, kind: ProviderKind) -> LogicalNodeSpec:
-    """Stands for the spec of a machine that is only removed."""
+    """Return a placeholder spec for an unrecognised machine that will only be removed."""
     group = NodeGroupId(identity.node.rpartition("-")[0])
     spec = LogicalNodeSpec(identity.run_id, identity.node, group, RoleId("unknown"), kind)
     return spec_for(identity.node, spec)

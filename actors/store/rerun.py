@@ -22,17 +22,17 @@ from cluster_reconciler.messages.pools import is_pool
 
 
 class EarlierJob(Struct, frozen=True):
-    """What a job of the ended run has left."""
+    """The result and files that a job left when its run ended."""
 
     attempt: int
     is_done: bool
-    """It does not run again.  Any other job gets its `outputs` back."""
+    """Whether the job is complete.  Any other job runs again, with its `outputs` restored."""
     duration: timedelta | None
     outputs: str
     origin: str = ""
     version: Version = Version()
     saved_to: str = ""
-    """It is put back in place of `outputs`."""
+    """The folder of the checkpoint copy to restore instead of `outputs`, if there is one."""
     saved_at: datetime | None = None
     values: Row = {}
     cost: float | None = None
@@ -41,9 +41,11 @@ class EarlierJob(Struct, frozen=True):
 def continued(
     shape: ClusterShape, jobs: Mapping[str, EarlierJob], at: datetime, spent: float = 0.0
 ) -> Stored:
-    """Jobs that the shape does not know by this name and these values are ignored.  New attempts
-    are numbered above the earlier ones, whose logs the run keeps.  `spent`: what the ended run has
-    cost."""
+    """Build the stored state from which a new run continues the jobs of an ended run.
+
+    Jobs whose name and matrix values are not in the shape are ignored.  New attempts are numbered
+    above the earlier ones, whose logs are kept.  `spent` is the cost of the ended run.
+    """
     desired = expand_shape(shape)
     keys = {name: key for key, name in enumerate(desired.lives, 1)}
     specs: dict[int, LogicalNodeSpec] = {}
@@ -72,7 +74,7 @@ def continued(
 
 
 def _removed(desired: ExpandedShape) -> dict[LogicalNodeId, LogicalNodeSpec]:
-    """The tasks that were taken out of a `matrix`, as they would be if they came back."""
+    """Return the specs that the tasks removed from a `matrix` would have if they came back."""
     shape = desired.shape
     whole = (replace(desired.lives[name], matrix=rows) for name, rows in shape.rows.items())
     specs = (spec for group in whole for spec in shape.specs_of(group))

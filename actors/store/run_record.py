@@ -24,7 +24,10 @@ BILLED_EVERY = timedelta(seconds=20)
 
 
 class RunRecord:
-    """A look costs only as much as has changed.  Not safe for threads."""
+    """Tracks the part of the driver's state that must be stored, updating only what changed.
+
+    It is not thread-safe.
+    """
 
     def __init__(
         self,
@@ -32,19 +35,21 @@ class RunRecord:
         first: FirstState,
         to_wall_time: Callable[[datetime], datetime] = lambda moment: moment,
     ) -> None:
-        """`to_wall_time` turns the driver's time into that of the next process."""
+        """Record the driver's initial state.  `to_wall_time` converts its times for storage."""
         self._driver, self._to_wall_time = driver, to_wall_time
         self._account, self._billed_at = driver.state.account, driver.state.account.at
         self._found = first.leases
-        """Leases that the driver knows only after its first operation."""
+        """The inherited leases, which the driver learns of only from an attempt's first operation.
+        """
         self._specs: dict[NodeGroupId, dict[int, LogicalNodeSpec]] = {}
         self._keys = 0
         self._attempts: dict[LogicalNodeId, StoredAttempt] = {}
         self._resting: dict[LogicalNodeId, StoredAttempt] = {}
         self._resting_specs: Counter[int] = Counter()
-        """Counted, so that a write need not look at all results of a sweep."""
+        """The number of destroyed attempts that use each spec, so that a write need not scan them.
+        """
         self._seen: dict[LogicalNodeId, tuple[ManagedNode, int]] = {}
-        """Each node's value and restarts at the latest look."""
+        """The state and restart count of each node when it was last recorded."""
         self._peers: dict[NodeGroupId, tuple[str, ...]] = {}
         self._lost_outputs: dict[LogicalNodeId, str] = {}
         self._restarts = dict(driver.restarts)
@@ -68,13 +73,16 @@ class RunRecord:
             for one in first.without_provider
         )
         self.version = 1
-        """Counts the changes."""
+        """A counter that increases with each change that must be stored."""
         self.versions: dict[LogicalNodeId, int] = {}
-        """The version with the latest change of each node."""
+        """The value of `version` at each node's latest change."""
         self.look(driver.state.nodes)
 
     def look(self, touched: Iterable[LogicalNodeId]) -> None:
-        """Take in the shape and these nodes, in the driver's thread."""
+        """Record changes of the shape, the spend and these nodes.
+
+        Call it in the driver's thread.
+        """
         driver = self._driver
         if self._run[0] is not driver.desired.shape or self._run[1] != driver.draining:
             self._run = driver.desired.shape, driver.draining
@@ -133,7 +141,7 @@ class RunRecord:
             self._restarts[slot] = restarts
 
     def stored(self, *, is_last: bool = False) -> Stored:
-        """The content of the file.  `is_last`: this process makes no more attempts."""
+        """Return the state to write.  With `is_last`, no attempt ids are reserved for later use."""
         attempts = (*map(self._billed, self._attempts.values()), *self._without_provider)
         resting = tuple(self._resting.values())
         self._resting_specs = +self._resting_specs
@@ -174,7 +182,10 @@ class RunRecord:
         return replace(entry, bill=replace(bill, since=self._to_wall_time(bill.since)))
 
     def timeout_for(self, slot: LogicalNodeId) -> timedelta | None:
-        """For how long the node's machine stays while its success cannot be stored."""
+        """Return how long to keep a succeeded job's machine while its result cannot be stored.
+
+        Return None for any other node, and during a drain.
+        """
         entry, node = self._attempts.get(slot), self._driver.state.nodes.get(slot)
         if self._run[1] or node is None or entry is None or entry.life is None:
             return None
@@ -222,7 +233,7 @@ class RunRecord:
 
 
 def _lasting(life: Life) -> Life:
-    """The next process begins its own waits, and its own fetch."""
+    """Return the life without the transient fields, such as waits and fetch progress."""
     fetch = None if type(life.fetch) is Fetching else life.fetch
     life = replace(life, peers=(), inputs=(), shared=(), unwatched_s=0)
     return replace(life, next_at=None, fetch=fetch, fetched_most=0, stuck_since=None)

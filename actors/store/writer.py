@@ -25,19 +25,22 @@ from cluster_reconciler.messages import (
 )
 
 WAIT_S = 3.0
-"""After this the disk counts as hanging."""
+"""The number of seconds to wait for a write before the disk counts as unresponsive."""
 GATHER_S = 0.2
-"""How long changes gather for which nobody waits."""
+"""The number of seconds for which changes are batched when nobody is waiting for the write."""
 RETRY_S = 1.0
 
 
 def must_be_stored(effect: PlannedEffect) -> bool:
-    """Whether the file must have the node's latest facts before this effect runs."""
+    """Return whether the node's latest state must be on disk before this effect runs."""
     return not isinstance(effect.command, LookupEndpoint | BootstrapConvergenceObserved)
 
 
 class StoreWriter:
-    """Safe for threads.  Its lock is never held during a write."""
+    """Writes the state file in a background thread.
+
+    It is thread-safe, and never holds its lock during a write.
+    """
 
     def __init__(
         self,
@@ -46,25 +49,28 @@ class StoreWriter:
         aside: Path | None,
         warn: Callable[[str | None], None],
     ) -> None:
-        """`aside`: where the present file is moved before the first write."""
+        """Create the writer.
+
+        If `aside` is set, the existing file is moved there before any write.
+        """
         self._store, self._record, self._aside, self._warn = store, record, aside, warn
         self._lock = threading.RLock()
         self._work, self._done = threading.Condition(self._lock), threading.Condition(self._lock)
         self._written, self._awaited = 0, record.version
-        """Versions of the record."""
+        """The record's version that is on disk, and the highest version that a caller waits for."""
         self._is_failing = self._is_closed = False
         self._failing_since = monotonic()
         self._thread = threading.Thread(target=self._run, name="store-writer", daemon=True)
 
     def start(self) -> None:
-        """Write the first state, and wait for it."""
+        """Start the writer thread, and wait until the initial state is written."""
         self._store.noted = self._noted
         self._store.begin_anew()
         self._thread.start()
         self.flush()
 
     def look(self, touched: Iterable[LogicalNodeId]) -> None:
-        """See `RunRecord.look`."""
+        """Record the changes of these nodes, and schedule a write if one is needed."""
         with self._lock:
             was_idle = self._record.version == self._written
             self._record.look(touched)
@@ -72,8 +78,11 @@ class StoreWriter:
                 self._work.notify()
 
     def before(self, effect: PlannedEffect) -> None:
-        """Called in the executor's thread.  Raises CallFailed: the effect would destroy the only
-        evidence of a job's success, and a kill would then let the job run again."""
+        """Wait, in the executor's thread, until the state that this effect relies on is stored.
+
+        Raises CallFailed if the write fails and the effect would destroy the only evidence of a
+        job's success, because the job would then run again after a kill.
+        """
         if not must_be_stored(effect):
             return
         with self._lock:
@@ -91,7 +100,7 @@ class StoreWriter:
             self._wait_for(self._record.version)
 
     def close(self, seconds: float) -> None:
-        """Write once more, after the executors are closed."""
+        """Write the final state, waiting at most `seconds`.  Close the executors first."""
         with self._lock:
             self._is_closed = True
             self._work.notify()

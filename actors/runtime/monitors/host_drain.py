@@ -220,7 +220,9 @@ class HostDrain:
         return f"{text}; {force} stops its nodes anyway, {resume} ends the drain"
 
     def _look_at_silence(self) -> dict[str, str]:
-        """Give up nodes on hosts that were unreachable too long, and return warnings for the rest."""
+        """Give up nodes on hosts that were unreachable too long, and return warnings for
+        the rest.
+        """
         limits = {
             group.group_id: group.replace_after for group in self._driver.desired.shape.with_pools()
         }

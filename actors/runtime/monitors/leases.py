@@ -312,7 +312,9 @@ class LeaseCheck:
         )
 
     def unchecked(self) -> list[Unchecked]:
-        """Return the reasons why the listing after a drain could not confirm that nothing is left."""
+        """Return the reasons why the listing after a drain could not confirm that nothing
+        is left.
+        """
         reasons = [reason for of_topic in self._unchecked.copy().values() for reason in of_topic]
         if self._can.outages is not None:
             reasons += self._can.outages.unchecked(self._run_id)
@@ -414,7 +416,9 @@ class LeaseCheck:
                 return leases
 
     def _is_newest(self) -> bool:
-        """Return whether this thread runs the newest listing, which alone may update the warnings."""
+        """Return whether this thread runs the newest listing, which alone may update the
+        warnings.
+        """
         return self._last is not None and self._last[0] is threading.current_thread()
 
     def _has_stayed(self, lease: ListedLease, ended_at: datetime, deadline: float) -> bool:
@@ -457,7 +461,10 @@ class LeaseCheck:
         self._warn(f"{topic} of {self._provider.kind}", unchecked.text if unchecked else None)
 
     def _show(self, unknown: Iterable[ListedLease]) -> None:
-        """Store the unknown leases and update the warning about them.  The caller holds the lock."""
+        """Store the unknown leases and update the warning about them.
+
+        The caller holds the lock.
+        """
         self.unknown = tuple(lease for lease in unknown if lease.identity not in self._reported)
         kind = self._provider.kind
         text = (

@@ -77,7 +77,9 @@ class ProviderFaults:
                 self._report(text)
 
     def dropped(self, identity: AttemptIdentity, text: str) -> None:
-        """Warn that a provider's report about the attempt was dropped, with `text` as the reason."""
+        """Warn that a provider's report about the attempt was dropped, with `text` as the
+        reason.
+        """
         shown = f"{identity.node}: {text}"
         with self._lock:
             self._dropped[identity.node] = identity.attempt, shown

@@ -252,7 +252,9 @@ class RunUsage:
         at_work = {view.group for view in views if view.ready and not _seems_hung(view)}
 
         def judged(view: NodeStatus) -> NodeStatus:
-            """Mark a node that seems hung as idle, unless it may be waiting for a busy gang member."""
+            """Mark a node that seems hung as idle, unless it may be waiting for a busy gang
+            member.
+            """
             node = nodes.get(view.node) if _seems_hung(view) else None
             if node is None or (lifecycle_of(node).together and view.group in at_work):
                 return view

@@ -24,7 +24,9 @@ from cluster_reconciler.messages.boot import PORT_MAX
 
 
 def judge_addresses(document: Document, checked: Checked) -> None:
-    """Report references to unknown nodes, circular references and unreachable addresses in `env`."""
+    """Report references to unknown nodes, circular references and unreachable addresses in
+    `env`.
+    """
     groups = {group.group_id: group for group in checked.groups.values()}
     counts = {name: group.count for name, group in groups.items()}
     key_paths: dict[NodeGroupId, dict[LogicalNodeId, Path]] = {}

@@ -156,7 +156,9 @@ def _has_odd_characters(document: Document, path: Path, text: str) -> bool:
 
 
 def _judge_plain_value(document: Document, path: Path, text: str) -> None:
-    """Add a notice for an `env` value that looks like a reference or `$NAME` but is not expanded."""
+    """Add a notice for an `env` value that looks like a reference or `$NAME` but is not
+    expanded.
+    """
     if text.startswith(secret_references.LITERAL):
         return
     if secret_references.begins_like_reference(text):
