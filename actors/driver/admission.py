@@ -126,8 +126,12 @@ def why_refused(
         reason = f"stale: it is of attempt {attempt}, the node is at attempt {node.attempt}"
     else:
         reason = refusal(node, observation)
-    if reason and type(observation) is OperationSucceeded and (found := id_in(observation.outcome)):
-        return f"{reason}; it has {found}"
+    if (
+        reason
+        and type(observation) is OperationSucceeded
+        and (outcome_id := id_in(observation.outcome))
+    ):
+        return f"{reason}; it has {outcome_id}"
     return reason
 
 
@@ -196,7 +200,7 @@ class Machines:
         if nodes is not self._nodes or len(self._given) > 2 * len(nodes) + _FORGOTTEN_MIN:
             self._nodes = nodes
             self._given = {
-                held: other for other, node in nodes.items() if (held := _machine_of(node))
+                owned: other for other, node in nodes.items() if (owned := _machine_of(node))
             }
         other = self._given.get(machine, node_id)
         if other != node_id and other in nodes and _machine_of(nodes[other]) == machine:

@@ -223,18 +223,18 @@ class Driver:
                 try:
                     self._answer(message)
                 except ShapeRefused as refused:
-                    self._tell(EventKind.REFUSED, f"shape refused: {refused.reason}")
+                    self._report(EventKind.REFUSED, f"shape refused: {refused.reason}")
             case Drain(wait):
                 self.drain(wait)
             case UpdateRetry(RetryPolicy() as policy):
                 self._retry = policy
             case _ if isinstance(message, NodeAction):
                 # An action is valid only in the pass that planned it.
-                self._tell(EventKind.REFUSED, f"ignored, only a pass acts: {message}")
+                self._report(EventKind.REFUSED, f"ignored, only a pass acts: {message}")
                 self.request_pass()
             case _:
-                found = type(message).__name__
-                self._tell(EventKind.REFUSED, f"ignored a message of unknown type {found}")
+                type_name = type(message).__name__
+                self._report(EventKind.REFUSED, f"ignored a message of unknown type {type_name}")
 
     def request_pass(self, *, by_tick: bool = False) -> None:
         """Queue a pass, unless one is queued.  A pass that was already queued at the previous tick
@@ -261,12 +261,12 @@ class Driver:
         self.gangs.accept(self.state, desired)
         if desired.shape.groups:
             self.last_seen.clear()
-        self._tell(EventKind.GENERATION, text)
+        self._report(EventKind.GENERATION, text)
         for node_id in again:
             node = self.state.nodes[node_id]
             self._put(node_id, replace(node, life=marked(node.life)))
             text = "the jobs before it have changed, so it runs again after them"
-            self._tell(EventKind.PROGRESS, text, node_id, node.attempt)
+            self._report(EventKind.PROGRESS, text, node_id, node.attempt)
         self.request_pass()
 
     def drain(self, wait: timedelta | None = None, status: ClusterStatus | None = None) -> int:
@@ -321,10 +321,10 @@ class Driver:
                 self.request_pass()
             case OrderNodes(shape=ClusterShape() as shape):
                 self._offer(shape)
-                told = len(self._outputs)
+                output_count = len(self._outputs)
                 for node_id, renewed in begun_anew(question, self.state):
                     self._put(node_id, renewed)
-                del self._outputs[told:]  # The events would read as if jobs were taken out.
+                del self._outputs[output_count:]  # The events would read as if jobs were taken out.
                 self._accept(*ordered(question, self.state, self.desired, self._now))
             case OrderNodes():
                 self._accept(*ordered(question, self.state, self.desired, self._now))
@@ -346,7 +346,7 @@ class Driver:
             node_id, attempt, observation = news_of(message)
         except ValueError as error:
             text = f"ignored a malformed {type(message).__name__}: {error}"
-            self._tell(EventKind.REFUSED, text)
+            self._report(EventKind.REFUSED, text)
         else:
             self._fold(node_id, attempt, observation)
 
@@ -356,7 +356,7 @@ class Driver:
         node = self.state.nodes.get(node_id)
         reason = why_refused(node, node_id, attempt, observation)
         if node is None or reason is not None:
-            self._tell(EventKind.REFUSED, late_report(reason), node_id, attempt)
+            self._report(EventKind.REFUSED, late_report(reason), node_id, attempt)
             return
         if self._machines:
             observation = self._machines.checked(self.state.nodes, node_id, observation)
@@ -383,7 +383,7 @@ class Driver:
         """Apply the executors' immediate answer to an output."""
         output, warning, failure = answered.output, answered.warning, answered.failure
         if warning is not None:
-            self._tell(EventKind.WARNING, *warning)
+            self._report(EventKind.WARNING, *warning)
         if isinstance(output, Expire):
             node, not_run = self.state.nodes[output.node], answered.never_runs
             self._put(output.node, expire(node, self._now, self._retry, not_run=not_run))
@@ -403,7 +403,7 @@ class Driver:
         except Exception as error:
             # The state is still consistent: nodes are replaced whole.  The safety tick tries again.
             self.defect = f"{type(error).__name__}: {error}"
-            self._tell(EventKind.WARNING, f"internal error: {self.defect}; please report it")
+            self._report(EventKind.WARNING, f"internal error: {self.defect}; please report it")
             raise
         finally:
             self.processing = False
@@ -414,7 +414,7 @@ class Driver:
             self._keep_total()
         self._judge_hosts()
         for kind, text in self.gangs.advance(self.state, self.planning, now):
-            self._tell(kind, text)
+            self._report(kind, text)
         plan = self.planning.decide(self.state, self.desired, now)
         if self._guard:
             self._guard.plan(self.state, self.desired, now, plan)
@@ -426,7 +426,7 @@ class Driver:
             reason = transitions.refusal(self.state, action)
             if reason is not None:
                 text = f"stale {type(action).__name__}: {reason}"
-                self._tell(EventKind.REFUSED, text, action.node)
+                self._report(EventKind.REFUSED, text, action.node)
                 allocating = allocating and type(action) not in ALLOCATED
                 self.request_pass()
                 continue
@@ -446,8 +446,8 @@ class Driver:
         self._outputs.append(WakeAt(wake))
         converged = self.planning.is_converged(self.state, self.desired)
         news = self._changes.after(plan, self.planning, self.state, self.desired, converged)
-        for one in news:
-            event = ClusterEvent(self._now, one.kind, None, None, one.text, step=one.step)
+        for change in news:
+            event = ClusterEvent(self._now, change.kind, None, None, change.text, step=change.step)
             self._outputs.append(replace(event, generation=plan.observed_generation))
         self._outputs.append(PassDone(plan.observed_generation, converged))
 
@@ -455,10 +455,10 @@ class Driver:
         if self.draining:
             return  # The last status still names the bad hosts.
         for kind, text in self.hosts.judge(self.state, self.desired):
-            self._tell(kind, text)
+            self._report(kind, text)
         for node, text in self.hosts.revisions(self.state, self.desired):
             self._put(node_id := node.record.logical_node_id, node)
-            self._tell(EventKind.PROGRESS, text, node_id, node.attempt)
+            self._report(EventKind.PROGRESS, text, node_id, node.attempt)
 
     def _keep_total(self) -> None:
         """Enforce `budget.total`: begin a drain in time, and give up outputs once it is spent."""
@@ -472,7 +472,7 @@ class Driver:
         if step is BudgetStep.STOP:
             self.state = stopped_in_time(self.state, shape, now, self.draining)
             if not self.draining:
-                self._tell(EventKind.BUDGET_SPENT, why_stopped(self.state.account, now))
+                self._report(EventKind.BUDGET_SPENT, why_stopped(self.state.account, now))
                 self.drain(status=self.status(now))
         elif step is BudgetStep.GIVE_UP:
             for node_id, node in self.state.nodes.items():
@@ -486,7 +486,7 @@ class Driver:
         old = self.state.nodes.get(node_id)
         node = transitions.apply(old, action, now, self._retry)
         if type(action) is BeginDelete and action.reason and node and not node.record.failed_at:
-            self._tell(EventKind.WARNING, f"{action.reason}; restarting", node_id, node.attempt)
+            self._report(EventKind.WARNING, f"{action.reason}; restarting", node_id, node.attempt)
         self._put(node_id, node, type(action) in ALLOCATED)
         if type(action) is Amend:
             self.amended.append(node_id)
@@ -552,11 +552,11 @@ class Driver:
             self._history.add_cost(task.record.logical_node_id, cost)
 
     def _differs(self, how: str) -> None:
-        self._tell(EventKind.WARNING, how)
+        self._report(EventKind.WARNING, how)
         if self._guard:
             self._guard.differs(how)
 
-    def _tell(
+    def _report(
         self,
         kind: EventKind,
         text: str,

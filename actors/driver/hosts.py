@@ -26,7 +26,7 @@ class _Avoided(Struct, frozen=True):
     since: NodeAttemptId
     """The first attempt that avoids the host.  Such attempts get it only if there is no other."""
     text: str
-    is_told: bool
+    is_reported: bool
 
 
 class Hosts:
@@ -65,39 +65,41 @@ class Hosts:
         for group in sorted(self._changed):
             judge, before, now = self._judges[group], self._avoided.get(group, {}), {}
             for host, standing in sorted(judge.standings().items()):
-                one, is_told = before.get(host), judge.has_better(host)
-                if one is None or (one.standing, one.is_told) != (standing, is_told):
+                entry, is_reported = before.get(host), judge.has_better(host)
+                if entry is None or (entry.standing, entry.is_reported) != (standing, is_reported):
                     kind, text = why_avoided(host, group, standing, judge.witnesses(host))
-                    since = state.next_attempt_id if one is None else one.since
-                    one = _Avoided(standing, since, text, is_told)
-                    if is_told:  # Until a job has succeeded, all may be about to fail.
+                    since = state.next_attempt_id if entry is None else entry.since
+                    entry = _Avoided(standing, since, text, is_reported)
+                    if is_reported:  # Until a job has succeeded, all may be about to fail.
                         yield kind, text
-                now[host] = one
-            for host in (host for host, one in before.items() if one.is_told and host not in now):
+                now[host] = entry
+            for host in (
+                host for host, entry in before.items() if entry.is_reported and host not in now
+            ):
                 yield EventKind.PROGRESS, f"host {host} gets jobs of {group} again"
             self._avoided[group] = now
 
     def _begin_anew(self, state: ClusterState, desired: ExpandedShape) -> None:
         """Rebuild the evidence about hosts, ignoring results from before a change or restart."""
-        self._avoided = {group: some for group, some in self._avoided.items() if some}
+        self._avoided = {group: hosts for group, hosts in self._avoided.items() if hosts}
         lives: dict[NodeGroupId, dict[LogicalNodeId, Life]] = {name: {} for name in self._avoided}
         for node_id, node in state.nodes.items() if desired.lives else ():
             if node.life is not None and _counts(node, node.life, desired):
                 lives.setdefault(node.record.group_id, {})[node_id] = _evidence(node)
-        self._judges = {group: Judge(some) for group, some in lives.items()}
+        self._judges = {group: Judge(group_lives) for group, group_lives in lives.items()}
         self._desired, self._changed = desired, {*lives}
 
     def revisions(
         self, state: ClusterState, desired: ExpandedShape
     ) -> list[tuple[ManagedNode, str]]:
         """Return the updated nodes of the jobs that must move to another host, with the reasons."""
-        found: list[tuple[ManagedNode, str]] = []
+        moves: list[tuple[ManagedNode, str]] = []
         changed, self._changed = self._changed, set()
         for group in sorted(changed):
             judge, avoided = self._judges[group], self._avoided[group]
             due, judge.due = judge.due, set()
             if avoided and group in desired.pools:
-                found += _leaving(desired.members[desired.pools[group]], avoided, state)
+                moves += _leaving(desired.members[desired.pools[group]], avoided, state)
             for node_id in sorted(due):
                 node = state.nodes.get(node_id)
                 if node is None or (life := node.life) is None or node_id not in desired.nodes:
@@ -107,8 +109,8 @@ class Hosts:
                 if not revised and host in avoided and node.attempt < avoided[host].since:
                     revised = replace(life, leaves=True)
                 if revised is not None:
-                    found.append((replace(node, life=revised), why_leaving(life, revised, host)))
-        return found
+                    moves.append((replace(node, life=revised), why_leaving(life, revised, host)))
+        return moves
 
     def resumed(self, hosts: Collection[str], state: ClusterState) -> list[ManagedNode]:
         """Return the updated nodes whose failures on these hosts are forgiven by `hosts resume`."""
@@ -130,16 +132,16 @@ class Hosts:
                     self._avoided.get(node.record.group_id, ())
                 ):
                     waiting.setdefault(host, []).append(node_id)
-        avoided = (one.text for some in self._avoided.values() for one in some.values())
-        return (*avoided, *(why_waiting(*one) for one in sorted(waiting.items())))
+        avoided = (entry.text for hosts in self._avoided.values() for entry in hosts.values())
+        return (*avoided, *(why_waiting(*item) for item in sorted(waiting.items())))
 
     def avoided_by(self, node: ManagedNode, state: ClusterState) -> frozenset[str]:
         """Return the hosts on which this node should not run.  Any thread may call this."""
         group = node.record.group_id
         judge = self._judges.get(group)
-        own = judge.doubted(node.life) if judge and node.life else ()
+        suspected = judge.doubted(node.life) if judge and node.life else ()
         for_tasks = self._of_tasks(served_by(group), state) if is_pool(node.record.desired) else ()
-        return frozenset((*self._avoided.get(group, ()), *for_tasks, *own))
+        return frozenset((*self._avoided.get(group, ()), *for_tasks, *suspected))
 
     def _of_tasks(self, group: NodeGroupId, state: ClusterState) -> Iterator[str]:
         """Yield the hosts that the group avoids, and those that its waiting tasks avoid."""

@@ -84,22 +84,22 @@ class Inherited(Struct, frozen=True, omit_defaults=True):
 def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPolicy) -> None:
     """Load the inherited nodes and spend into the driver.  Call this before its first pass."""
     account = inherited.account or Account()
-    for one in inherited.nodes:
-        node_id = one.spec.logical_node_id
+    for earlier in inherited.nodes:
+        node_id = earlier.spec.logical_node_id
         wanted = driver.desired.nodes.get(node_id)
         # The decider is faster with the shape's own object.
-        spec = wanted if wanted is not None and wanted == one.spec else one.spec
-        node = _first_node(one, spec, now, retry)
-        if one.bill is not None:
-            bill = one.bill.after_absence(
-                now, one.lasts, one.stopped_price, keeps_rate=one.keeps_rate
+        spec = wanted if wanted is not None and wanted == earlier.spec else earlier.spec
+        node = _first_node(earlier, spec, now, retry)
+        if earlier.bill is not None:
+            bill = earlier.bill.after_absence(
+                now, earlier.lasts, earlier.stopped_price, keeps_rate=earlier.keeps_rate
             )
-            if one.stopped_price:
-                bill = bill.doubted(bill.before - one.bill.before)
-            node = replace(node, bill=replace(bill, rate=0.0) if one.costs_nothing else bill)
+            if earlier.stopped_price:
+                bill = bill.doubted(bill.before - earlier.bill.before)
+            node = replace(node, bill=replace(bill, rate=0.0) if earlier.costs_nothing else bill)
             account = account.changed(spec.group_id, None, node.bill, now)
-        if one.cost is not None:
-            driver.costs[node_id] = one.cost
+        if earlier.cost is not None:
+            driver.costs[node_id] = earlier.cost
         driver.state.nodes[node_id] = node
     driver.state = replace(driver.state, account=account)
     rules = LifeRules(driver.state, driver.desired, Groups(), now)
@@ -120,27 +120,27 @@ def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPol
 
 
 def _first_node(
-    one: InheritedNode, spec: LogicalNodeSpec, now: datetime, retry: RetryPolicy
+    earlier: InheritedNode, spec: LogicalNodeSpec, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    fresh = transitions.fresh_node(one.attempt, spec, min(one.started_at or now, now))
-    create = OperationId(one.attempt, FIRST_SEQUENCE)
+    fresh = transitions.fresh_node(earlier.attempt, spec, min(earlier.started_at or now, now))
+    create = OperationId(earlier.attempt, FIRST_SEQUENCE)
     node = replace(
         fresh,
         record=replace(fresh.record, stage=LEASE_REQUESTED),
         next_operation_sequence=FIRST_SEQUENCE + 1,
         retry=RetryState(ambiguous_operation=create, ambiguous_since=now),
-        trial_time=one.trial_time,
-        life=one.life or fresh.life,
+        trial_time=earlier.trial_time,
+        life=earlier.life or fresh.life,
     )
     if is_pooled(spec) and place_of(node) is None:  # No turn stored means no create yet.
         node = replace(fresh, life=node.life, next_operation_sequence=node.next_operation_sequence)
-    if one.ending:
-        about = spec.logical_node_id, one.attempt
-        node = replace(node, retry=RetryState()) if one.is_gone else node
+    if earlier.ending:
+        about = spec.logical_node_id, earlier.attempt
+        node = replace(node, retry=RetryState()) if earlier.is_gone else node
         deleting = transitions.apply(node, BeginDelete(*about), now, retry)
-        if one.is_gone:
+        if earlier.is_gone:
             deleting = transitions.apply(deleting, MarkDestroyed(*about), now, retry)
         assert deleting is not None, "only a Reap removes a node"
         return deleting
-    until = None if one.attach_time is None else later(now, one.attach_time)
-    return replace(node, addresses=one.addresses, attach_until=until)
+    until = None if earlier.attach_time is None else later(now, earlier.attach_time)
+    return replace(node, addresses=earlier.addresses, attach_until=until)

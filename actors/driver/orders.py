@@ -56,13 +56,13 @@ def begun_anew(
 
     Stale nodes repeat their setup.  A state of None means that the node is forgotten.
     """
-    found: list[tuple[LogicalNodeId, ManagedNode | None]] = []
+    changes: list[tuple[LogicalNodeId, ManagedNode | None]] = []
     for name, node in state.nodes.items():
         if node.life and name in order.stale and is_live(node):
-            found.append((name, replace(node, life=replace(node.life, set_up=""))))
+            changes.append((name, replace(node, life=replace(node.life, set_up=""))))
         elif order.verb == "anew" and node.life and node.record.stage is DESTROYED:
-            found.append((name, None))
-    return found
+            changes.append((name, None))
+    return changes
 
 
 def _refuse_skipped(
@@ -78,15 +78,17 @@ def _refuse_skipped(
         group = group_of(min(nodes)) if nodes else None
         if group not in blamed or (order.verb == "start" and nodes & before.stopped.keys()):
             continue
-        has = {one for node in nodes for one in groups.members[group].get(node, ())}
-        if has.isdisjoint({Condition.HAS_MACHINE, Condition.CONCLUDED}):
+        conditions = {
+            condition for node in nodes for condition in groups.members[group].get(node, ())
+        }
+        if conditions.isdisjoint({Condition.HAS_MACHINE, Condition.CONCLUDED}):
             raise ShapeError(f"{name} cannot run, because {_ways_on(blamed[group], groups, after)}")
 
 
 def _ways_on(job: NodeGroupId, groups: Groups, desired: ExpandedShape) -> str:
     """Describe which tasks of the job have failed, and the commands that let later steps run."""
     members = groups.members[job]
-    failed = sorted(node for node, has in members.items() if Condition.FAILED in has)
+    failed = sorted(node for node, conditions in members.items() if Condition.FAILED in conditions)
     holding = [node for node in failed if node not in desired.stopped]
     them = "it" if len(holding or failed) == 1 else "them"
     cause = f"{listed(holding or failed)} {'has' if them == 'it' else 'have'} failed"
@@ -145,7 +147,9 @@ def _failed_machines(
     """Return the nodes in these tasks' pools whose setup has failed with no tries left."""
     pools = filter(None, map(desired.pools.get, {*map(group_of, tasks)}))
     nodes = (state.nodes.get(name) for pool in pools for name in desired.members[pool])
-    return {one.record.logical_node_id for one in nodes if one and one.life and one.life.result}
+    return {
+        node.record.logical_node_id for node in nodes if node and node.life and node.life.result
+    }
 
 
 def moving(state: ClusterState, shape: ClusterShape) -> set[LogicalNodeId]:

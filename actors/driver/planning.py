@@ -81,7 +81,7 @@ class Planning(IncrementalReconciler):
         if plan is None or self._compare:
             full = reconcile(state, desired, now)
             if plan is not None:
-                self._hold_to(full, plan, state, now)
+                self._compare_with(full, plan, state, now)
             self.waiting = set(full.held_back)
             plan = full
         self.latest = plan
@@ -93,23 +93,23 @@ class Planning(IncrementalReconciler):
 
     def overdue(self, observed: ClusterState, now: datetime) -> list[LogicalNodeId]:
         """Return the nodes whose operation or wait has passed its deadline."""
-        found = super().overdue(observed, now) if self._trusted else None
-        if found is not None and not self._always:
-            return found
+        incremental = super().overdue(observed, now) if self._trusted else None
+        if incremental is not None and not self._always:
+            return incremental
         every = _all_overdue(observed, now)
-        if found is not None and found != every:
-            self._distrust(f"overdue are {_short(found)}; of all nodes it is {_short(every)}")
+        if incremental is not None and incremental != every:
+            self._distrust(f"overdue are {_short(incremental)}; of all nodes it is {_short(every)}")
         return every
 
     def is_converged(self, observed: ClusterState, desired: ExpandedShape) -> bool:
         """Return whether the nodes match the shape.  Call this after `decide`, in the same pass."""
         compare, self._compare = self._compare, self._always
-        found = super().is_converged(observed, desired) if self._trusted else None
-        if found is not None and not compare:
-            return found
+        incremental = super().is_converged(observed, desired) if self._trusted else None
+        if incremental is not None and not compare:
+            return incremental
         converged = is_converged(observed, desired)
-        if found is not None and found != converged:
-            self._distrust(f"converged is {found}; of all nodes it is {converged}")
+        if incremental is not None and incremental != converged:
+            self._distrust(f"converged is {incremental}; of all nodes it is {converged}")
         return converged
 
     def have_finished(self, observed: ClusterState, desired: ExpandedShape) -> bool:
@@ -118,18 +118,18 @@ class Planning(IncrementalReconciler):
             return super().have_finished(observed, desired)
         return Groups.of(observed, desired, END_OF_TIME).have_finished(desired)
 
-    def _hold_to(
+    def _compare_with(
         self, full: ReconcilePlan, plan: ReconcilePlan, state: ClusterState, now: datetime
     ) -> None:
         """Check the incremental plan, in-flight counts and overdue nodes against a full scan."""
         self.compared += 1
         named = self._with_names(plan)
-        held = {gate: number for gate, number in self._in_flight.items() if number}
+        counts = {gate: number for gate, number in self._in_flight.items() if number}
         due = super().overdue(state, now)
         if named != full:
             self._distrust(_difference(named, full))
-        elif held != in_flight(state):
-            self._distrust(f"in flight are {held}; of all nodes it is {in_flight(state)}")
+        elif counts != in_flight(state):
+            self._distrust(f"in flight are {counts}; of all nodes it is {in_flight(state)}")
         elif due != (every := _all_overdue(state, now)):
             self._distrust(f"overdue are {_short(due)}; of all nodes it is {_short(every)}")
 
@@ -152,12 +152,14 @@ def _short(value: object) -> str:
     return str(value)[:SHOWN_MAX]
 
 
-def _difference(found: ReconcilePlan, full: ReconcilePlan) -> str:
+def _difference(incremental: ReconcilePlan, full: ReconcilePlan) -> str:
     """Describe both plans, starting at the first action in which they differ."""
     same = 0
-    for ours, theirs in zip(found.actions, full.actions, strict=False):
+    for ours, theirs in zip(incremental.actions, full.actions, strict=False):
         if ours != theirs:
             break
         same += 1
-    said, meant = (_short(replace(plan, actions=plan.actions[same:])) for plan in (found, full))
-    return f"after {same} equal actions it is {said}; of all nodes it is {meant}"
+    actual, expected = (
+        _short(replace(plan, actions=plan.actions[same:])) for plan in (incremental, full)
+    )
+    return f"after {same} equal actions it is {actual}; of all nodes it is {expected}"

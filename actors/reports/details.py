@@ -43,29 +43,29 @@ def described(
     own remaining nodes are missing.
     """
     able = by_kind(providers, lambda can: can.descriptions)
-    found: dict[LogicalNodeId, dict[str, str]] = {}
+    details: dict[LogicalNodeId, dict[str, str]] = {}
     over, asking = threading.Event(), []
-    untold: dict[str, str] = {}
+    why_missing: dict[str, str] = {}
     for kind, provider in able.items():
         name = f"describe-{status.run_id}-{kind}"
         if sum(thread.name == name for thread in threading.enumerate()) >= UNANSWERED_MAX:
-            untold[kind] = f"not asked: {UNANSWERED_MAX} earlier questions are unanswered"
+            why_missing[kind] = f"not asked: {UNANSWERED_MAX} earlier questions are unanswered"
             continue
-        untold[kind] = f"not told within {limit.total_seconds():g} s"
+        why_missing[kind] = f"not told within {limit.total_seconds():g} s"
         nodes = [n for n in status.nodes if n.provider == kind and n.attempt is not None]
-        work = partial(_ask_all, status.run_id, nodes, provider, found, over)
+        work = partial(_ask_all, status.run_id, nodes, provider, details, over)
         thread = threading.Thread(target=work, name=name, daemon=True)
         try:
             thread.start()
             asking.append(thread)
         except RuntimeError:
-            untold[kind] = "not asked: no thread can be started"
+            why_missing[kind] = "not asked: no thread can be started"
     deadline = monotonic() + limit.total_seconds()
     for thread in asking:
         thread.join(max(0.0, deadline - monotonic()))
     over.set()
     return tuple(
-        replace(node, details=found.get(node.node, {"details": untold[node.provider]}))
+        replace(node, details=details.get(node.node, {"details": why_missing[node.provider]}))
         if node.provider in able and node.attempt is not None
         else node
         for node in status.nodes
@@ -76,22 +76,22 @@ def _ask_all(
     run_id: RunId,
     nodes: Iterable[NodeStatus],
     provider: DescribesNodes,
-    found: dict[LogicalNodeId, dict[str, str]],
+    details: dict[LogicalNodeId, dict[str, str]],
     over: threading.Event,
 ) -> None:
     for node in nodes:
         if over.is_set():
             return
         assert node.attempt is not None, f"{node.node}: nothing is to be described"
-        found[node.node] = _details(AttemptIdentity(run_id, node.node, node.attempt), provider)
+        details[node.node] = _details(AttemptIdentity(run_id, node.node, node.attempt), provider)
 
 
 def _details(identity: AttemptIdentity, provider: DescribesNodes) -> dict[str, str]:
     try:
-        found = _described(provider.describe_node(identity))
+        answer = _described(provider.describe_node(identity))
     except BaseException as error:  # noqa: BLE001 - a provider's fault must not fail the status
-        found = {"details": f"cannot be told: {said(error)}"}
-    details = {one_line(name): one_line(text) for name, text in found.items()}
+        answer = {"details": f"cannot be told: {said(error)}"}
+    details = {one_line(name): one_line(text) for name, text in answer.items()}
     return dict(islice(details.items(), DETAILS_MAX))
 
 
@@ -100,5 +100,5 @@ def _described(answer: object) -> dict[str, str]:
         return msgspec.convert(answer, dict[str, str])
     except msgspec.ValidationError:
         is_dict = isinstance(answer, dict)
-        what = "a dict with a key or value that is no str" if is_dict else kind_of(answer)
-        return {"details": f"cannot be told: expected dict[str, str]: found {what}"}
+        actual = "a dict with a key or value that is no str" if is_dict else kind_of(answer)
+        return {"details": f"cannot be told: expected dict[str, str]: found {actual}"}

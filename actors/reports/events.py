@@ -140,7 +140,11 @@ def node_events(
         return [ClusterEvent(at, EventKind.RESTARTED, node_id, new.attempt, text)]
     was, record, attempt = old.record, new.record, new.attempt
     if new.missing is not old.missing and record is was:
-        text = "its machine is there" if new.missing is None else _doubted(new.missing.reason)
+        text = (
+            "its machine is there"
+            if new.missing is None
+            else _missing_machine_text(new.missing.reason)
+        )
         return [ClusterEvent(at, EventKind.WARNING, node_id, attempt, text)]
     events = []
     if new.intent is not old.intent:
@@ -266,11 +270,11 @@ def _exit_code(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None
     if type(cause) is NodeLost or type(cause) is BootstrapFailed:
         return cause.exit_code
     failure = new.active_bootstrap, new.record.failed_reason
-    ends = (one for one in old.kept if type(one) is BootstrapFailed)
+    ends = (report for report in old.kept if type(report) is BootstrapFailed)
     return next((end.exit_code for end in ends if (end.session_id, end.reason) == failure), None)
 
 
-def _doubted(reason: str) -> str:
+def _missing_machine_text(reason: str) -> str:
     return f"{cause_of(reason)}; the node goes on while the machine is looked for directly"
 
 

@@ -64,10 +64,14 @@ def gang_news(
 
 def gang_warnings(state: ClusterState, desired: ExpandedShape) -> tuple[str, ...]:
     """Return a warning for each gang that has released machines and is still incomplete."""
-    failing = ((name, one) for name, one in (state.gatherings or {}).items() if one.rounds)
+    failing = (
+        (name, gathering)
+        for name, gathering in (state.gatherings or {}).items()
+        if gathering.rounds
+    )
     return tuple(
-        _why_not_whole(one, desired.lives[name])
-        for name, one in sorted(failing)
+        _why_not_whole(gathering, desired.lives[name])
+        for name, gathering in sorted(failing)
         if name in desired.lives
     )
 
@@ -92,8 +96,8 @@ def wait_of_released(gathering: Gathering, group: RunNodeGroupSpec, lacking: str
     if has_given_up(gathering):
         return Wait(f"`restart {group.group_id}`: its gang has rented machines in vain too often")
     if gathering.pause is None:
-        what = f"its gang: {lacking} must get a machine before it rents one again"
-        return Wait(what, None, WaitKind.GANG)
+        text = f"its gang: {lacking} must get a machine before it rents one again"
+        return Wait(text, None, WaitKind.GANG)
     until = ends_at(gathering, group)
     return Wait("its gang's next try to get all its machines", until, WaitKind.GANG)
 

@@ -42,5 +42,5 @@ def why_leaving(was: Life, now: Life, host: str) -> str:
     if not (more := now.returned - was.returned):
         return f"gives its machine back unused, because host {host} is avoided"
     tries = "another try" if more == 1 else f"{more} more tries"
-    hosts = listed([one.host for one in now.setbacks])
+    hosts = listed([setback.host for setback in now.setbacks])
     return f"gets {tries} on another host, because it has failed on {hosts} and others do better"

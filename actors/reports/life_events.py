@@ -48,7 +48,7 @@ def life_events(
             yield News(EventKind.PROGRESS, "running its setup", Step.SETUP_BEGINS)
         elif was.has_run:
             yield News(EventKind.RESTARTED, f"restarting (restart {restarts})")
-    if now.end is not None and now.end != was.end and not _is_told(was.end, now.end):
+    if now.end is not None and now.end != was.end and not _is_reported(was.end, now.end):
         yield from _end(node, now, at, restarts)
     elif now.end and was.may_run and not now.may_run and is_unread(replace(node, life=was)):
         yield failure_news(now.end.reason, None, at, restarts)  # Its machine knew no better.
@@ -64,19 +64,19 @@ def life_events(
     if now.saved_at and now.saved_to != was.saved_to:
         yield News(EventKind.PROGRESS, f"copied its checkpoints to {now.saved_to}", Step.SAVED)
     if now.place and now.place != was.place:
-        yield _placed(now.place)
+        yield _turn_news(now.place)
     if now.fetch != was.fetch:
         yield from _fetch(node, now)
 
 
-def _placed(place: Place) -> News:
-    if not place.spoiled:
-        return News(EventKind.STAGE, f"it has its turn on {place.node}")
-    text = f"the machine of {place.node} takes no further task: {place.spoiled}"
+def _turn_news(slot: Place) -> News:
+    if not slot.spoiled:
+        return News(EventKind.STAGE, f"it has its turn on {slot.node}")
+    text = f"the machine of {slot.node} takes no further task: {slot.spoiled}"
     return News(EventKind.PROGRESS, text)
 
 
-def _is_told(was: Ending | None, now: Ending) -> bool:
+def _is_reported(was: Ending | None, now: Ending) -> bool:
     """Return whether an ending repeats a reported cause, only adding that the machine is
     used up.
     """
@@ -115,8 +115,8 @@ def _fetch(node: ManagedNode, life: Life) -> Iterator[News]:
         case Fetched(files, size, missing, earlier):
             if files:
                 moved = f"; what was there is now in {earlier}" if earlier else ""
-                what = f"{counted(files, 'file')} ({size_text(size)})"
-                yield News(EventKind.FETCHED, f"fetched {what} to {life.fetched_to}{moved}")
+                subject = f"{counted(files, 'file')} ({size_text(size)})"
+                yield News(EventKind.FETCHED, f"fetched {subject} to {life.fetched_to}{moved}")
             if files and (life.saved_to or life.is_torn) and not life.has_succeeded:
                 why = "its last checkpoints may be incomplete"
                 then = f"go on from {life.saved_to}" if life.saved_to else "start from scratch"
@@ -124,8 +124,8 @@ def _fetch(node: ManagedNode, life: Life) -> Iterator[News]:
             # An unfinished job is not expected to have its results.
             if missing and (life.has_succeeded or not lifecycle_of(node).is_job):
                 outputs = lifecycle_of(node).without_summary(missing)
-                what = f"output {listed(outputs)}" if outputs else f"summary {missing[0]}"
-                yield News(EventKind.WARNING, f"has no {what}")
+                subject = f"output {listed(outputs)}" if outputs else f"summary {missing[0]}"
+                yield News(EventKind.WARNING, f"has no {subject}")
         case NotFetched(reason):
             yield News(EventKind.WARNING, lost_outputs(reason), Step.OUTPUTS_LOST)
 

@@ -60,8 +60,8 @@ class Lives:
         resting = (
             state.nodes[node_id]
             for members in self.groups.members.values()
-            for node_id, has in members.items()
-            if not has.isdisjoint(_HAS_RESULT)
+            for node_id, conditions in members.items()
+            if not conditions.isdisjoint(_HAS_RESULT)
         )
         self._results = results_of(resting, desired, now)
         """The results of the jobs whose machines are gone.  Other results are not shown yet."""
@@ -75,31 +75,31 @@ class Lives:
         node, spec = self._state.nodes.get(node_id), self._desired.lives.get(group)
         lifecycle = lifecycle_of(node) if node and node.life else spec and spec.boot.lifecycle
         life = (node and node.life) or Life()
-        has = self.groups.members[group].get(node_id, frozenset())
-        found: dict[str, Any] = {"is_job": bool(lifecycle and lifecycle.is_job)}
+        conditions = self.groups.members[group].get(node_id, frozenset())
+        fields: dict[str, Any] = {"is_job": bool(lifecycle and lifecycle.is_job)}
         if lifecycle and lifecycle.reuse and served_by(group) != group:
-            found = {"is_pool": True, "ready": Condition.WARM in has}
+            fields = {"is_pool": True, "ready": Condition.WARM in conditions}
         elif life.place is not None:
-            found["runs_on"] = life.place.node
+            fields["runs_on"] = life.place.node
         if result := self._results.get(node_id):
-            found["result"], found["verdict"] = str(result.outcome), error_of(result)
-            found["last_error"], found["cost"] = None, self._costs.get(node_id)
-        elif self._is_skipped(group, has):
-            found |= {"result": "skipped", "verdict": self._why_skipped(self._skipped[group])}
+            fields["result"], fields["verdict"] = str(result.outcome), error_of(result)
+            fields["last_error"], fields["cost"] = None, self._costs.get(node_id)
+        elif self._is_skipped(group, conditions):
+            fields |= {"result": "skipped", "verdict": self._why_skipped(self._skipped[group])}
         else:
-            found["phase"] = self._phase(node, life, group, has)
-        if life.end is not None and "is_pool" not in found:
-            found["duration"] = life.duration
+            fields["phase"] = self._phase(node, life, group, conditions)
+        if life.end is not None and "is_pool" not in fields:
+            fields["duration"] = life.duration
             if (code := life.exit_code) is not None:
-                found["exit_code"] = code
+                fields["exit_code"] = code
         if outputs := life.outputs:
-            found["outputs"], found["origin"] = outputs, life.origin or None
+            fields["outputs"], fields["origin"] = outputs, life.origin or None
         if life.saved_to:
-            found["checkpoint"], found["checkpoint_at"] = life.saved_to, life.saved_at
+            fields["checkpoint"], fields["checkpoint_at"] = life.saved_to, life.saved_at
         if lifecycle and type(life.fetch) is Fetched:
-            found["missing_outputs"] = lifecycle.without_summary(life.fetch.missing)
-            found["is_torn"] = life.is_torn
-        return found | self._versions.fields(node) if node else found
+            fields["missing_outputs"] = lifecycle.without_summary(life.fetch.missing)
+            fields["is_torn"] = life.is_torn
+        return fields | self._versions.fields(node) if node else fields
 
     def _why_skipped(self, blamed: NodeGroupId) -> str:
         if self._desired.pools.get(served_by(blamed)) != blamed:
@@ -107,17 +107,25 @@ class Lives:
         results = filter(None, map(self._results.get, self._desired.members[blamed]))
         return f"no machine of {blamed} could be set up: {next(map(error_of, results), '')}"
 
-    def _is_skipped(self, group: NodeGroupId, has: frozenset[Condition]) -> bool:
-        return group in self._skipped and Condition.WANTED in has and has.isdisjoint(_HAS_BEGUN)
+    def _is_skipped(self, group: NodeGroupId, conditions: frozenset[Condition]) -> bool:
+        return (
+            group in self._skipped
+            and Condition.WANTED in conditions
+            and conditions.isdisjoint(_HAS_BEGUN)
+        )
 
     def _phase(
-        self, node: ManagedNode | None, life: Life, group: NodeGroupId, has: frozenset[Condition]
+        self,
+        node: ManagedNode | None,
+        life: Life,
+        group: NodeGroupId,
+        conditions: frozenset[Condition],
     ) -> str | None:
-        if Condition.NEEDS_MACHINE in has:
+        if Condition.NEEDS_MACHINE in conditions:
             return "queued" if self._queue(group) else None
         if node is None or node.record.stage is DESTROYED:
             return None
-        if life.has_succeeded or Condition.CONCLUDED in has:
+        if life.has_succeeded or Condition.CONCLUDED in conditions:
             return "finishing"
         return "setup" if life.is_setup and life.runs else None
 
@@ -125,13 +133,13 @@ class Lives:
         """Return what the node's lifecycle makes it wait for, or None if the general rules
         apply.
         """
-        node, has = (
+        node, conditions = (
             self._state.nodes.get(node_id),
             self.groups.members[group].get(node_id, frozenset()),
         )
-        if self._is_skipped(group, has):
+        if self._is_skipped(group, conditions):
             return NO_WAIT
-        if Condition.NEEDS_MACHINE in has and (queue := self._queue(group)):
+        if Condition.NEEDS_MACHINE in conditions and (queue := self._queue(group)):
             return queue
         if node is None or (life := node.life) is None:
             return None
@@ -161,7 +169,7 @@ class Lives:
         if is_pooled(spec) and life.place is None and is_live(node):
             machines = self._desired.members.get(pool_of(group), ())
             way_out = f"; `start {pool_of(group)}` allows more"
-            way_out *= any(one in self._desired.stopped for one in machines)
+            way_out *= any(machine in self._desired.stopped for machine in machines)
             return Wait(f"a machine of {pool_of(group)}{way_out}", None, WaitKind.POOL)
         if not is_pool(spec):
             return None
@@ -194,27 +202,27 @@ class Lives:
         if group not in self._late:
             condition, lacks, words = _GANG_WAITS[step]
             members = self.groups.members[group].items()
-            late = sorted(n for n, has in members if (condition not in has) == lacks)
+            late = sorted(n for n, conditions in members if (condition not in conditions) == lacks)
             self._late[group] = f"its gang: {listed(late)} must {words}"
         return Wait(self._late[group], None, WaitKind.GANG)
 
     def _partial(self, node: ManagedNode) -> Wait:
         group = node.record.group_id
-        has = self.groups.members[group][node.record.logical_node_id]
-        what = f"its gang: {self._members(group, Condition.LACKS)} must get a machine"
+        conditions = self.groups.members[group][node.record.logical_node_id]
+        text = f"its gang: {self._members(group, Condition.LACKS)} must get a machine"
         until = None
-        if Condition.KEEPS in has:
-            what += f"; it keeps its own, with its files, until `stop {group}`"
+        if Condition.KEEPS in conditions:
+            text += f"; it keeps its own, with its files, until `stop {group}`"
         elif until := ends_at(self._gatherings.get(group, ASKS), self._desired.lives[group]):
-            what += ", or it gives its own back (gather_timeout)"
-        return Wait(what, until, WaitKind.GANG)
+            text += ", or it gives its own back (gather_timeout)"
+        return Wait(text, until, WaitKind.GANG)
 
     def _members(
         self, group: NodeGroupId, condition: Condition, without: frozenset[str] = frozenset()
     ) -> str:
         if (group, condition) not in self._named:
-            found = members_with(condition, group, self.groups) - without
-            self._named[group, condition] = listed(sorted(found))
+            members = members_with(condition, group, self.groups) - without
+            self._named[group, condition] = listed(sorted(members))
         return self._named[group, condition]
 
     def _fetch(self, node: ManagedNode, life: Life) -> Wait | None:
@@ -222,17 +230,19 @@ class Lives:
             return None
         timeout = lifecycle_of(node).fetch_timeout
         until = None if keeps_disk(node) else later(life.stuck_since or self._now, timeout)
-        what = "the fetch of its outputs"
+        text = "the fetch of its outputs"
         if type(life.fetch) is Fetching:
-            return Wait(f"{what}: {progress_text(life.fetch)}", until, WaitKind.FETCH)
-        return Wait(what, until)
+            return Wait(f"{text}: {progress_text(life.fetch)}", until, WaitKind.FETCH)
+        return Wait(text, until)
 
     def first_failure(self) -> str | None:
         """Return the name and cause of the job that failed first, or None if none has failed."""
         if not self.groups.total[Condition.FAILED]:
             return None
         nodes = self._state.nodes
-        failed = [name for name, one in self._results.items() if one.outcome is JobResult.FAILED]
+        failed = [
+            name for name, result in self._results.items() if result.outcome is JobResult.FAILED
+        ]
         # A pool has failed only if its tasks are skipped.
         blamed = {*self._skipped.values()}
         failed = [

@@ -26,8 +26,8 @@ def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend |
     leases = (
         node.record.lease for node in state.nodes.values() if not (node.bill or place_of(node))
     )
-    told = (lease.metadata for lease in leases if lease is not None)
-    unpriced = sum(one.is_rented and one.price is None for one in told)
+    metadata = (lease.metadata for lease in leases if lease is not None)
+    unpriced = sum(machine.is_rented and machine.price is None for machine in metadata)
     if not (shape.budget or account.groups or account.closed or unpriced):
         return None
     due = None if account.stop else budget_step(account, shape, now)[1]

@@ -264,7 +264,7 @@ def cluster_status(
     `plan` is the latest pass's: it says which nodes wait under a limit, and whether the attempt ids
     are used up.  `requeue_at` is when the next pass is due.
     """
-    held = frozenset(plan.held_back if plan is not None else ())
+    held_back = frozenset(plan.held_back if plan is not None else ())
     exhausted = plan is not None and plan.allocator_exhausted
     notes, restarted, codes = failures or {}, restarts or {}, exit_codes or {}
     repairs = Counter(node.record.group_id for node in state.nodes.values() if node.under_repair)
@@ -280,7 +280,7 @@ def cluster_status(
             return _missing(spec, note, now, exhausted)
         if node_id in changes.spared:
             spec = node.record.desired
-        if node_id in held and needs_repair(node):
+        if node_id in held_back and needs_repair(node):
             wait = Wait(_turn_for_repair(repairs[node.record.group_id]), requeue_at, WaitKind.TURN)
         elif order.until and node.pending is None and order.holds(node):
             wait = _wait_to_stop(order, node)
@@ -288,7 +288,7 @@ def cluster_status(
             wait = _wait_for_named(named, desired)
         elif node_id in changes.spared and is_steady(node, node.record.desired):
             wait = Wait(changes.waits[node.record.group_id], None, WaitKind.TURN)
-        elif node_id in held and node.record.stage is not NodeStage.DESTROYED:
+        elif node_id in held_back and node.record.stage is not NodeStage.DESTROYED:
             money = wait_for_budget(node, state.account, desired.shape)
             turn = Wait("its turn under its provider's limit", requeue_at, WaitKind.TURN)
             wait = Wait(money) if money else turn
@@ -494,14 +494,14 @@ def _wait(
     match row.name:
         case "pending":
             assert node.pending is not None, f"{record.logical_node_id}: nothing is pending"
-            what = _OPERATIONS[node.pending.kind]
+            text = _OPERATIONS[node.pending.kind]
             kind = WaitKind.POLL if node.pending.kind in _POLLS else WaitKind.OTHER
             if node.missing is not None and node.pending.kind is OperationKind.LOOKUP_ENDPOINT:
-                what, kind = _LOOK_FOR_MISSING, WaitKind.OTHER
+                text, kind = _LOOK_FOR_MISSING, WaitKind.OTHER
             if killed_at := end_of_stop_time(node, now, retry):
-                what, until = _stop_of(node), killed_at
+                text, until = _stop_of(node), killed_at
             only = " (adopt only)" if node.pending.adopt_only else ""
-            return Wait(f"{what}, {node.pending.id}{only}", until, kind)
+            return Wait(f"{text}, {node.pending.id}{only}", until, kind)
         case "restart" if exhausted:
             return _NO_ATTEMPT_ID
         case "await restart":
@@ -509,15 +509,15 @@ def _wait(
         case "cleanup backoff":
             return Wait("the next try of its cleanup", until, WaitKind.POLL)
         case "await join":
-            what, own_limit = wait_to_start(node, now, retry)
+            text, own_limit = wait_to_start(node, now, retry)
             has_limit = start_allowance(node) != IN_QUEUE  # That deadline only stands for "never".
-            return Wait(what, own_limit or (until if has_limit else None))
+            return Wait(text, own_limit or (until if has_limit else None))
         case "backoff":
             if is_in_doubt(node):
                 return Wait(f"the next try of {_LOOK_FOR_MISSING}", until, WaitKind.POLL)
             probing = node.progress is not None and node.progress.wait is ProgressWait.ENDPOINT
-            what = "the next look for its address" if probing else "the next try"
-            return Wait(what, until, WaitKind.POLL)
+            text = "the next look for its address" if probing else "the next try"
+            return Wait(text, until, WaitKind.POLL)
         case _:
             return NO_WAIT
 

@@ -29,16 +29,19 @@ class Versions:
             return {}
         spec = node.record.desired
         command = self._digest(spec.boot, spec.shape.image) if life.has_succeeded else ""
-        own = life.version or Version(_fingerprint(life.code), command)
-        found: dict[str, Any] = {"code": own.code or None, "command_digest": own.command or None}
+        version = life.version or Version(_fingerprint(life.code), command)
+        fields: dict[str, Any] = {
+            "code": version.code or None,
+            "command_digest": version.command or None,
+        }
         if group := self._desired.lives.get(spec.group_id):
-            code = _fingerprint(self._desired.shape.code.get(spec.group_id, "")) or own.code
-            found["has_old_code"] = own.code not in {"", code}
-            found["has_old_command"] = own.command not in {
+            code = _fingerprint(self._desired.shape.code.get(spec.group_id, "")) or version.code
+            fields["has_old_code"] = version.code not in {"", code}
+            fields["has_old_command"] = version.command not in {
                 "",
                 self._digest(group.boot, group.shape.image),
             }
-        return found
+        return fields
 
     def _digest(self, boot: BootSpec, image: str) -> str:
         if (key := (id(boot), image)) not in self._digests:

@@ -52,15 +52,15 @@ def wait_to_start(
     boot, facts = node.record.desired.boot, node.record.bootstrap
     stage = facts.last_stage if facts is not None else None
     if stage is BootstrapStage.BOOT_CHECKING:
-        what, limit = "its boot checks", time_to_verify(boot)
+        text, limit = "its boot checks", time_to_verify(boot)
     elif stage is BootstrapStage.SWACTOR_STARTING and boot.ready is not None:
         ready = ready_of(boot.ready, node.record.logical_node_id)
-        what, limit = _sign_of(ready), ready.timeout
+        text, limit = _sign_of(ready), ready.timeout
     else:
         return "the node to join the swarm", None
     if not limit or node.progress is None:
-        return what, None
-    return what, _end(node.progress.deadline, retry.join_timeout, start_allowance(node), limit, now)
+        return text, None
+    return text, _end(node.progress.deadline, retry.join_timeout, start_allowance(node), limit, now)
 
 
 def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> datetime | None:

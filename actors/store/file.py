@@ -139,7 +139,7 @@ class Stored(Struct, frozen=True):
 
         The result is the timers' duration `lasts`, or less if the total budget runs out first.
         """
-        bills = [one.bill for one in self.attempts if one.bill is not None]
+        bills = [entry.bill for entry in self.attempts if entry.bill is not None]
         total = self.shape.budget.total if self.shape.budget else None
         left = (total or 0.0) - self.spent - sum(bill.before for bill in bills)
         if lasts is None or not bills or left <= 0:
@@ -151,11 +151,11 @@ class Stored(Struct, frozen=True):
 
         Return None if the run has no budget and has rented nothing.
         """
-        bills, lasts = [one.bill for one in self.attempts if one.bill], self.lasts(lasts)
+        bills, lasts = [entry.bill for entry in self.attempts if entry.bill], self.lasts(lasts)
         if not (bills or self.spent or self.shape.budget):
             return None
-        total = self.spent + sum(one.cost_alone(now, lasts) for one in self.attempts)
-        disks = [one.stopped_price for one in self.attempts if one.stopped_price is not None]
+        total = self.spent + sum(entry.cost_alone(now, lasts) for entry in self.attempts)
+        disks = [entry.stopped_price for entry in self.attempts if entry.stopped_price is not None]
         running = [bill.price for bill in bills if lasts is None or now - bill.since < lasts]
         return Spend(
             round(total, 6),
@@ -171,11 +171,13 @@ class Stored(Struct, frozen=True):
         """Return each node with a lifecycle, rebuilt from its latest attempt without its
         machine.
         """
-        attempts = sorted((*self.resting, *self.attempts), key=lambda one: one.attempt)
+        attempts = sorted((*self.resting, *self.attempts), key=lambda entry: entry.attempt)
         return {
-            one.node: replace(fresh_node(one.attempt, self.spec_of(one), now), life=one.life)
-            for one in attempts
-            if one.life is not None
+            entry.node: replace(
+                fresh_node(entry.attempt, self.spec_of(entry), now), life=entry.life
+            )
+            for entry in attempts
+            if entry.life is not None
         }
 
     def spec_of(self, attempt: StoredAttempt) -> LogicalNodeSpec:
@@ -230,9 +232,11 @@ def version_of(stored: Stored) -> int:
     """
     boots = [g.boot for g in stored.shape.groups] + [spec.boot for spec in stored.specs.values()]
     lifecycles = [boot.lifecycle for boot in boots if boot.lifecycle]
-    if stored.shape.rows or any(one.checkpoints or one.checkpoint_every for one in lifecycles):
+    if stored.shape.rows or any(
+        lifecycle.checkpoints or lifecycle.checkpoint_every for lifecycle in lifecycles
+    ):
         return 5
-    if any(one.reuse for one in lifecycles):
+    if any(lifecycle.reuse for lifecycle in lifecycles):
         return 5
     if any(boot.env_file for boot in boots) or any(e.inputs or e.setup_time for e in lifecycles):
         return 5
@@ -283,16 +287,20 @@ def _with_changes(stored: Stored, changes: Iterable[Stored | None]) -> Stored:
     recovered: dict[LogicalNodeId, StoredAttempt] = {}
     for later in changes:
         if later is None:
-            recovered |= {one.node: one for one in stored.attempts if one.life and one.life.result}
+            recovered |= {
+                entry.node: entry for entry in stored.attempts if entry.life and entry.life.result
+            }
         else:
             stored = later
             resting += later.resting
             specs |= later.specs
-    known = {one.node for one in (*stored.attempts, *resting)}
+    known = {entry.node for entry in (*stored.attempts, *resting)}
     resting += (
-        replace(one, ending=True, bill=None) for one in recovered.values() if one.node not in known
+        replace(entry, ending=True, bill=None)
+        for entry in recovered.values()
+        if entry.node not in known
     )
-    used = {one.spec for one in (*stored.attempts, *resting)}
+    used = {entry.spec for entry in (*stored.attempts, *resting)}
     specs = {key: spec for key, spec in specs.items() if key in used or key in stored.specs}
     shape = first if first.rows else stored.shape
     return replace(stored, shape=shape, resting=tuple(resting), specs=specs)
@@ -364,26 +372,28 @@ class RunStore:
         changes = list(_changes_in(lines or b"", self._changes))
         valid = [change for change in changes if change]
         try:
-            found = None if content is None else _decoded(content, self.path)
+            base = None if content is None else _decoded(content, self.path)
         except StoreRefused as refused:
             if isinstance(refused, StoreTooNew) or not valid:
                 raise
             self.loss = f"{refused}; it is kept as {self.place_aside().name}"
-            found, self._is_damaged = None, True
-        if found is None:
+            base, self._is_damaged = None, True
+        if base is None:
             if not valid:
                 return None
             self.loss = self.loss or f"{self.path} is missing"
-            found = replace(valid[0][0], resting=()), valid[-1][1]
-        stored, series = found
+            base = replace(valid[0][0], resting=()), valid[-1][1]
+        stored, series = base
         if not series:
             return stored
         if lines is None or len(valid) < len(changes):
             fault = "is missing" if lines is None else "has a damaged line"
             self.loss = self.loss or f"{self._changes} {fault}"
         # Changes of another series are already part of the main file.
-        own = (one and one[0] for one in changes if one is None or one[1] == series)
-        return _with_changes(stored, own)
+        applicable = (
+            change and change[0] for change in changes if change is None or change[1] == series
+        )
+        return _with_changes(stored, applicable)
 
     def note(self, key: str, value: object) -> None:
         """Save a JSON value in `Stored.notes`.  Raises TypeError if it cannot be encoded.
@@ -400,16 +410,16 @@ class RunStore:
         Raises BlockingIOError if it is locked already.  A disk that cannot lock is used without a
         lock.
         """
-        with ExitStack() as held:
+        with ExitStack() as cleanup:
             try:
                 self.path.parent.mkdir(0o700, parents=True, exist_ok=True)
                 descriptor = os.open(f"{self.path}.lock", os.O_RDWR | os.O_CREAT, 0o600)
-                held.callback(os.close, descriptor)
+                cleanup.callback(os.close, descriptor)
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError as error:
                 if isinstance(error, BlockingIOError):
                     raise
-            return held.pop_all()
+            return cleanup.pop_all()
 
     def place_aside(self) -> Path:
         """Return an unused path under which a damaged state file can be kept."""

@@ -126,7 +126,7 @@ class FirstState(Struct, frozen=True):
     @property
     def leases(self) -> dict[NodeAttemptId, LeaseFacts | None]:
         """Return the known lease of each inherited attempt, for the executors."""
-        return {one.identity.attempt: one.lease for one in self.attempts}
+        return {earlier.identity.attempt: earlier.lease for earlier in self.attempts}
 
 
 def first_state(
@@ -150,13 +150,13 @@ def first_state(
     listed = [lease for listing in listings.values() for lease in listing.leases or ()]
     turns = [lease.turn for lease in listed if lease.turn is not None]
     every = _in_turns(_earlier(stored or Stored(shape), listings, expanded), turns, expanded)
-    every.sort(key=lambda one: (one.node.ending, -one.identity.attempt))
+    every.sort(key=lambda earlier: (earlier.node.ending, -earlier.identity.attempt))
     slots: dict[LogicalNodeId, InheritedNode] = {}
     taken: dict[NodeAttemptId, EarlierAttempt] = {}
-    found: dict[str, list[LogicalNodeId]] = {}
+    by_fate: dict[str, list[LogicalNodeId]] = {}
     beyond = {lease.identity for lease in listed if lease.out_of_reach}
-    for one in (one for one in every if one.identity not in beyond):
-        node, node_id = one.node, one.identity.node
+    for earlier in (earlier for earlier in every if earlier.identity not in beyond):
+        node, node_id = earlier.node, earlier.identity.node
         listing, slot = listings.get(node.spec.provider), node_id
         if node.is_gone:
             slots.setdefault(slot, node)
@@ -166,12 +166,12 @@ def first_state(
             if slot in slots:
                 slot = surplus_id(node_id, node.attempt)
                 node = replace(node, spec=spec_for(slot, node.spec), ending=True)
-            slots[slot], taken[node.attempt] = node, one
-        if one.lease is not None and not is_pooled(node.spec):
-            found.setdefault(_fate(one, listing, wanted.get(slot)), []).append(node_id)
+            slots[slot], taken[node.attempt] = node, earlier
+        if earlier.lease is not None and not is_pooled(node.spec):
+            by_fate.setdefault(_fate(earlier, listing, wanted.get(slot)), []).append(node_id)
     if stored is not None and expanded.followers:
         slots |= _overtaken(slots, expand_shape(stored.shape, expanded), expanded)
-    first = max((one.identity.attempt for one in every), default=0) + 1
+    first = max((earlier.identity.attempt for earlier in every), default=0) + 1
     if refused or (every and (stored is None or stored.next_attempt < first)):
         first += RESERVED_IDS
     restarts = {n: count for n, count in stored.restarts.items() if n in wanted} if stored else {}
@@ -181,8 +181,12 @@ def first_state(
         NodeAttemptId(min(max(first, stored.next_attempt if stored else 1), ATTEMPT_ID_MAX)),
         Inherited(tuple(slots.values()), restarts, _account(stored, shape), gatherings),
         tuple(taken.values()),
-        tuple(one for one in every if not (one.node.spec.provider in listings or one.node.is_gone)),
-        FoundMachines(**{fate: tuple(sorted(nodes)) for fate, nodes in found.items()}),
+        tuple(
+            earlier
+            for earlier in every
+            if not (earlier.node.spec.provider in listings or earlier.node.is_gone)
+        ),
+        FoundMachines(**{fate: tuple(sorted(nodes)) for fate, nodes in by_fate.items()}),
     )
 
 
@@ -194,30 +198,34 @@ def _in_turns(
     A machine that is listed but not stored is released after that task, because its setup is
     unknown.
     """
-    every = {one.identity: one for one in attempts}
-    placed: dict[LogicalNodeId, list[EarlierAttempt]] = {}
-    for one in every.values():
-        if one.node.life is not None and one.node.life.place is not None:
-            placed.setdefault(one.node.life.place.node, []).append(one)
+    every = {earlier.identity: earlier for earlier in attempts}
+    tasks_by_machine: dict[LogicalNodeId, list[EarlierAttempt]] = {}
+    for earlier in every.values():
+        if earlier.node.life is not None and earlier.node.life.place is not None:
+            tasks_by_machine.setdefault(earlier.node.life.place.node, []).append(earlier)
 
-    def change(one: EarlierAttempt, life: Life | None, *, ending: bool) -> None:
-        every[one.identity] = replace(one, node=replace(one.node, life=life, ending=ending))
+    def change(earlier: EarlierAttempt, life: Life | None, *, ending: bool) -> None:
+        every[earlier.identity] = replace(
+            earlier, node=replace(earlier.node, life=life, ending=ending)
+        )
 
     for turn in turns:
-        task, place = every[turn.task], turn.place
-        machine = every[replace(turn.task, node=place.node, attempt=place.attempt)]
-        if task in (others := placed.get(place.node, [])):
+        task, slot = every[turn.task], turn.place
+        machine = every[replace(turn.task, node=slot.node, attempt=slot.attempt)]
+        if task in (others := tasks_by_machine.get(slot.node, [])):
             continue
         for before in others:  # They have left since the file was written.
             change(before, replace(before.node.life or Life(), place=None), ending=True)
-        life, own = task.node.life, machine.node.life
-        if life is None or own is None:  # A spec is unknown, so the files go with the machine.
+        life, machine_life = task.node.life, machine.node.life
+        if (
+            life is None or machine_life is None
+        ):  # A spec is unknown, so the files go with the machine.
             del every[turn.task]
             change(machine, _assumed_life(machine.node.spec, desired), ending=True)
             continue
-        change(task, replace(life, place=place), ending=task.node.ending)
-        if own.has_run:
-            change(machine, Life(set_up=own.set_up, leaves=True), ending=False)
+        change(task, replace(life, place=slot), ending=task.node.ending)
+        if machine_life.has_run:
+            change(machine, Life(set_up=machine_life.set_up, leaves=True), ending=False)
     return list(every.values())
 
 
@@ -229,8 +237,8 @@ def _overtaken(
     The shape file may have been edited while no reconciler was running.
     """
     nodes = {
-        slot: replace(fresh_node(one.attempt, one.spec, END_OF_TIME), life=one.life)
-        for slot, one in slots.items()
+        slot: replace(fresh_node(node.attempt, node.spec, END_OF_TIME), life=node.life)
+        for slot, node in slots.items()
     }
     return {n: replace(slots[n], life=marked(slots[n].life)) for n in overtaken(nodes, old, new)}
 
@@ -251,18 +259,18 @@ def _account(stored: Stored | None, shape: ClusterShape) -> Account | None:
     return None if account == Account() else account
 
 
-def _fate(one: EarlierAttempt, listing: Listing | None, wanted: LogicalNodeSpec | None) -> str:
+def _fate(earlier: EarlierAttempt, listing: Listing | None, wanted: LogicalNodeSpec | None) -> str:
     """Return the name of the `FoundMachines` field in which the attempt belongs."""
     if listing is None or listing.leases is None:
         return "unknown"
-    if not one.is_listed:
+    if not earlier.is_listed:
         return "gone"
     if wanted is None:
         return "removed"
-    stays = change_between(one.node.spec, wanted) in {SpecChange.NONE, SpecChange.IN_PLACE}
-    has_result = one.node.life is not None and one.node.life.result is not None
-    keeps_disk = one.lease is not None and one.lease.metadata.stopped_price is not None
-    goes_on = has_result or not (one.node.ending or (one.has_stopped and not keeps_disk))
+    stays = change_between(earlier.node.spec, wanted) in {SpecChange.NONE, SpecChange.IN_PLACE}
+    has_result = earlier.node.life is not None and earlier.node.life.result is not None
+    keeps_disk = earlier.lease is not None and earlier.lease.metadata.stopped_price is not None
+    goes_on = has_result or not (earlier.node.ending or (earlier.has_stopped and not keeps_disk))
     return "kept" if stays and goes_on else "replaced"
 
 
@@ -275,9 +283,11 @@ def _earlier(
         for lease in listing.leases or ():
             listed.setdefault((kind, lease.identity), []).append(lease)
             if (turn := lease.turn) is not None:
-                place = turn.place.lease_of(kind, turn.task.attempt)
-                listed[kind, turn.task] = [ListedLease(turn.task, place, digest=turn.digest)]
-    used = {(kind, one.lease.lease_id) for (kind, _), some in listed.items() for one in some}
+                task_lease = turn.place.lease_of(kind, turn.task.attempt)
+                listed[kind, turn.task] = [ListedLease(turn.task, task_lease, digest=turn.digest)]
+    used = {
+        (kind, machine.lease.lease_id) for (kind, _), leases in listed.items() for machine in leases
+    }
     for entry in stored.attempts:
         identity = AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt)
         spec, known = stored.spec_of(entry), entry
@@ -289,20 +299,26 @@ def _earlier(
         if known.life is not None and known.life.runs and not known.life.is_setup:
             life = replace(known.life, peers=stored.peers.get(spec.group_id, ()))
             known = replace(known, life=life)
-        own = listings.get(spec.provider)
-        yield _with_end(_joined(identity, spec, known, machines, own), stored, own, entry, machines)
+        provider_listing = listings.get(spec.provider)
+        yield _with_end(
+            _joined(identity, spec, known, machines, provider_listing),
+            stored,
+            provider_listing,
+            entry,
+            machines,
+        )
     for entry in stored.resting:
         identity = AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt)
         spec = stored.spec_of(entry)
         machines = listed.pop((spec.provider, identity), [])
-        one = _joined(identity, spec, entry, machines, listings.get(spec.provider))
-        yield replace(one, node=replace(one.node, ending=True, is_gone=not machines))
+        earlier = _joined(identity, spec, entry, machines, listings.get(spec.provider))
+        yield replace(earlier, node=replace(earlier.node, ending=True, is_gone=not machines))
     if listed:
         yield from _only_listed(stored, listed, listings, desired)
 
 
 def _with_end(
-    one: EarlierAttempt,
+    earlier: EarlierAttempt,
     stored: Stored,
     listing: Listing | None,
     entry: StoredAttempt,
@@ -314,9 +330,9 @@ def _with_end(
     was written keeps its stored rate.
     """
     is_live = any(machine.state is LeaseState.LIVE for machine in machines)
-    if (bill := one.node.bill) is None or listing is None or is_live:
-        return one
-    node = replace(one.node, keeps_rate=entry.ending or entry.ready)
+    if (bill := earlier.node.bill) is None or listing is None or is_live:
+        return earlier
+    node = replace(earlier.node, keeps_rate=entry.ending or entry.ready)
     if listing.leases is not None:
         # A new machine may not be listed yet, and an empty listing is doubted.
         is_old = entry.started_at is not None and bill.since - entry.started_at >= LISTED_WITHIN
@@ -325,7 +341,7 @@ def _with_end(
         lasts = stored.lasts(listing.ends_after(node.spec))
         disk = (entry.stopped_price or 0.0) if machines else 0.0
         node = replace(node, lasts=lasts, costs_nothing=has_ended, stopped_price=disk)
-    return replace(one, node=node, has_stopped=bool(machines))
+    return replace(earlier, node=node, has_stopped=bool(machines))
 
 
 def _only_listed(
@@ -336,9 +352,11 @@ def _only_listed(
 ) -> Iterator[EarlierAttempt]:
     before, wanted = stored.shape.expand(), desired.nodes
     # A listing that lags must not bring back an attempt from before a job's result.
-    latest = {one.node: one.attempt for one in (*stored.attempts, *stored.resting) if one.life}
+    latest = {
+        entry.node: entry.attempt for entry in (*stored.attempts, *stored.resting) if entry.life
+    }
     for (kind, identity), machines in listed.items():
-        specs = [some[identity.node] for some in (wanted, before) if identity.node in some]
+        specs = [nodes[identity.node] for nodes in (wanted, before) if identity.node in nodes]
         fits = next((s for s in specs if s.provider == kind and _fits(machines[0], s)), None)
         # A node of an old spec cannot be attached without the addresses that it was given.
         ending = fits is None or (
@@ -388,8 +406,14 @@ def _joined(
     listing: Listing | None,
 ) -> EarlierAttempt:
     """Combine an attempt's stored entry with the machines that its provider lists for it."""
-    own = [one for one in machines if entry.lease and one.lease.lease_id == entry.lease.lease_id]
-    machine = min(own or machines, key=lambda one: one.state is LeaseState.DEAD, default=None)
+    matching = [
+        listed
+        for listed in machines
+        if entry.lease and listed.lease.lease_id == entry.lease.lease_id
+    ]
+    machine = min(
+        matching or machines, key=lambda listed: listed.state is LeaseState.DEAD, default=None
+    )
     unattended = ATTACH_MAX if listing is None else listing.unattended
     is_dead = machine is not None and machine.state is LeaseState.DEAD
     # A machine with lives is of use without a running command: it has files, and perhaps a result.

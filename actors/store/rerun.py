@@ -78,4 +78,4 @@ def _removed(desired: ExpandedShape) -> dict[LogicalNodeId, LogicalNodeSpec]:
     shape = desired.shape
     whole = (replace(desired.lives[name], matrix=rows) for name, rows in shape.rows.items())
     specs = (spec for group in whole for spec in shape.specs_of(group))
-    return {one.logical_node_id: one for one in specs if one.logical_node_id in desired.removed}
+    return {spec.logical_node_id: spec for spec in specs if spec.logical_node_id in desired.removed}

@@ -58,19 +58,19 @@ class RunRecord:
         self._run = driver.desired.shape, driver.draining
         self._without_provider = tuple(
             StoredAttempt(
-                one.identity.node,
-                one.node.attempt,
-                self._key(one.node.spec),
-                one.lease,
-                one.node.attach_time is not None,
-                one.node.ending,
-                one.node.addresses,
-                life=one.node.life,
-                bill=one.node.bill,
-                cost=one.node.cost,
-                values=one.node.spec.values,
+                earlier.identity.node,
+                earlier.node.attempt,
+                self._key(earlier.node.spec),
+                earlier.lease,
+                earlier.node.attach_time is not None,
+                earlier.node.ending,
+                earlier.node.addresses,
+                life=earlier.node.life,
+                bill=earlier.node.bill,
+                cost=earlier.node.cost,
+                values=earlier.node.spec.values,
             )
-            for one in first.without_provider
+            for earlier in first.without_provider
         )
         self.version = 1
         """A counter that increases with each change that must be stored."""
@@ -151,14 +151,14 @@ class RunRecord:
             for group, specs in self._specs.items()
             if (kept := {key: spec for key, spec in specs.items() if key in used})
         }
-        specs = {key: spec for some in self._specs.values() for key, spec in some.items()}
+        specs = {key: spec for of_group in self._specs.values() for key, spec in of_group.items()}
         following = self._driver.state.next_attempt_id + (0 if is_last else RESERVED_IDS)
         shape, draining = self._run
         restarts = {} if draining else dict(self._restarts)
         self._peers = {group: hosts for group, hosts in self._peers.items() if group in self._specs}
         gatherings = {
-            group: replace(one, since=one.since and self._to_wall_time(one.since))
-            for group, one in self._gatherings.items()
+            group: replace(gathering, since=gathering.since and self._to_wall_time(gathering.since))
+            for group, gathering in self._gatherings.items()
         }
         return Stored(
             shape,
@@ -204,13 +204,13 @@ class RunRecord:
         else:
             node_id = identity_in(record.run_id, slot, node.attempt).node
             key = self._key(record.desired)
-        found = self._found.get(node.attempt) if node.retry.ambiguous_operation else None
+        inherited_lease = self._found.get(node.attempt) if node.retry.ambiguous_operation else None
         ready = record.ready or node.attach_until is not None
         return StoredAttempt(
             node_id,
             node.attempt,
             key,
-            record.lease or found,
+            record.lease or inherited_lease,
             ready,
             not is_live(node),
             node.addresses,
