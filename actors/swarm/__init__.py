@@ -1,4 +1,4 @@
-"""Which nodes have joined the cluster, and which are lost."""
+"""Tracks which nodes have joined the cluster, and which are lost."""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,4 @@
-"""The address that the swarm listener listens on, and the one that nodes are told."""
+"""Parses and opens the swarm listener's address, and derives the address that nodes use."""
 
 import errno
 import ipaddress
@@ -14,8 +14,11 @@ class SwarmListenError(Exception):
 def open_listening(
     listen: str, *, allow_remote: bool, advertise: str | None
 ) -> tuple[socket.socket, str]:
-    """A listening socket for `host:port` (`[host]:port` for IPv6; port 0: any free one), and the
-    address that nodes are told.  Raises SwarmListenError."""
+    """Open a listening socket, and return it with the address that nodes should connect to.
+
+    `listen` is `host:port`, or `[host]:port` for IPv6.  Port 0 picks a free port.  Raises
+    SwarmListenError.
+    """
     host, port = parse_address(listen)
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
@@ -56,7 +59,7 @@ def open_listening(
 
 
 def parse_address(text: str) -> tuple[str, int]:
-    """Host and port of `host:port` or `[host]:port`; raises SwarmListenError for other texts."""
+    """Split `host:port` or `[host]:port`.  Raises SwarmListenError for any other text."""
     host, colon, port = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
@@ -73,5 +76,5 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 def format_address(host: str, port: int) -> str:
-    """The address as `host:port` or `[host]:port`."""
+    """Format an address as `host:port`, or as `[host]:port` for IPv6."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -48,40 +48,44 @@ ACCEPT_PAUSE = timedelta(milliseconds=200)
 NO_DESCRIPTORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 IDLE_WAIT_S = 5.0
 MANY, GATHER_S = 50, 0.02
-"""With so many connections, heartbeats gather for this time: waking costs more than reading."""
+"""The number of connections from which heartbeats are read in batches, and the seconds between
+batches.  Waking the thread costs more than reading.
+"""
 
 
 class Refusal(Struct, frozen=True):
     """The answer to a hello that is refused."""
 
     kind: str
-    """The log folds refusals of the same kind and host, so a peer must not be able to vary it."""
+    """The category by which repeated refusals are merged in the log.  A peer must not be able to
+    vary it.
+    """
     reason: str
 
 
 class FrameHandler(Protocol):
-    """Decides about messages.  It is called on the loop's thread only, and must not block."""
+    """Handles the messages of swarm connections, in the loop's thread and without blocking."""
 
     def hello(self, connection: ConnectionId, hello: Hello) -> Welcome | Refusal:
-        """A new connection has sent its hello."""
+        """Accept or refuse a new connection's hello message."""
 
     def heartbeats(self, connections: list[ConnectionId]) -> None:
-        """These members have sent a heartbeat in this round."""
+        """Record that these connections have sent a heartbeat in this round of the loop."""
 
     def leave(self, connection: ConnectionId, reason: str) -> None:
-        """A member leaves; its connection is closed after this."""
+        """Record that a member is leaving.  Its connection is closed afterwards."""
 
     def disconnected(self, connection: ConnectionId) -> None:
-        """A member's connection has ended."""
+        """Record that a member's connection has ended."""
 
     def is_judging(self) -> bool:
-        """Whether a member may be lost although no connection is open."""
+        """Return whether members' timeouts must be checked even though no connection is open."""
 
     def stalled(self, now: datetime) -> None:
-        """The thread did not run for longer than `stall_after`.  Called before anything is read."""
+        """Handle a pause of the thread longer than `stall_after`, before any message is read."""
 
     def end_of_round(self, now: datetime) -> None:
-        """All messages that had arrived were handed over."""
+        """Finish a round of the loop, after all received messages have been handled."""
 
 
 class _Connection(Struct, eq=False):
@@ -89,16 +93,16 @@ class _Connection(Struct, eq=False):
     socket: socket.socket
     peer: str
     deadline: datetime
-    """When it is closed, unless it is a member's."""
+    """The time at which the connection is closed, unless it belongs to a member by then."""
     buffer: FrameBuffer = field(default_factory=FrameBuffer)
     answers: bytearray = bytearray()
     is_member: bool = False
     refused: bool = False
-    """It may still read the reason.  What it sends is ignored."""
+    """Whether the peer was refused.  It can still read the reason, but its data is ignored."""
 
 
 class ConnectionLoop:
-    """The thread and its connections.  Other threads may call only `wake` and `close`."""
+    """Serves all swarm connections in one thread.  Others may call only `wake` and `close`."""
 
     def __init__(
         self,
@@ -121,11 +125,11 @@ class ConnectionLoop:
         self._log = FoldedLog(clock)
         self._connections: dict[ConnectionId, _Connection] = {}
         self._waiting: OrderedDict[ConnectionId, _Connection] = OrderedDict()
-        """Those without a hello, earliest deadline first."""
+        """The connections that have not sent a hello yet, earliest deadline first."""
         self._draining: OrderedDict[ConnectionId, _Connection] = OrderedDict()
-        """The refused ones, earliest deadline first."""
+        """The refused connections that are still open, earliest deadline first."""
         self._heard: list[ConnectionId] = []
-        """Those that have sent a heartbeat in this round."""
+        """The connections that have sent a heartbeat in this round."""
         self._next_identifier: ConnectionId = 1
         self._accept_again_at: datetime | None = None
         self._closing = threading.Event()
@@ -144,14 +148,14 @@ class ConnectionLoop:
         self._has_run = True
 
     def wake(self) -> None:
-        """Start a round now.  Any thread may call it, also after `close`."""
+        """Wake the loop's thread.  Any thread may call this, even after `close`."""
         try:
             self._waker.send(b"w")
         except OSError:
             return  # Full: the thread will wake anyway.  Closed: it has ended.
 
     def close(self, timeout: timedelta) -> bool:
-        """End the thread and close every socket; False: it still runs after `timeout`."""
+        """Stop the thread and close every socket.  Return False if it outlasts `timeout`."""
         self._closing.set()
         self.wake()
         if not self._has_run:
@@ -199,7 +203,7 @@ class ConnectionLoop:
             self._close_all()
 
     def _wait_s(self) -> float:
-        """How long to wait at most if no socket has anything to do."""
+        """Return the longest time, in seconds, to wait for activity on the sockets."""
         if self._connections or self._handler.is_judging():
             return self._round_s
         return IDLE_WAIT_S if self._accept_again_at is None else ACCEPT_PAUSE.total_seconds()
@@ -258,7 +262,10 @@ class ConnectionLoop:
             self._selector.register(accepted, selectors.EVENT_READ, connection)
 
     def _make_room(self, now: datetime, error: OSError) -> bool:
-        """Free a descriptor by closing a connection without a hello; False: accepting pauses."""
+        """Close a non-member connection to free a file descriptor.
+
+        If there is none, pause accepting and return False.
+        """
         self._log.write("ERROR", "descriptors", f"swarm: cannot accept connections: {error}")
         if self._evict("the listener has no free descriptors"):
             return True

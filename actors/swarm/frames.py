@@ -22,12 +22,12 @@ from cluster_reconciler.executors.picklable import PicklableError
 SWARM_VERSION = 1
 
 FRAME_BYTES_MAX = 64 * 1024
-"""The size of the JSON object, without the length before it."""
+"""The largest size of a frame's JSON body, without its length prefix."""
 
 LENGTH_BYTES = 4
 
 KEEPERS_HEARTBEAT = b'\0\0\0\x15{"type": "heartbeat"}'
-"""Nearly all that a listener reads, so it is recognized without being decoded."""
+"""The exact bytes of a keeper's heartbeat frame, which is recognised without decoding."""
 
 
 class FrameError(PicklableError):
@@ -52,24 +52,24 @@ class Hello(Struct, frozen=True, tag="hello"):
 
 
 class Heartbeat(Struct, frozen=True, tag="heartbeat"):
-    """The client is alive."""
+    """The periodic message by which a client shows that it is alive."""
 
 
 class Leave(Struct, frozen=True, tag="leave"):
-    """The client leaves."""
+    """The message by which a client leaves the swarm."""
 
     reason: str = ""
 
 
 class Welcome(Struct, frozen=True, tag="welcome"):
-    """The client is a member, and must send a heartbeat every `heartbeat_s` seconds."""
+    """The reply that admits a client, which must then send a heartbeat every `heartbeat_s`."""
 
     heartbeat_s: float
     version: int = SWARM_VERSION
 
 
 class Refused(Struct, frozen=True, tag="refused"):
-    """The client is not a member.  The connection is closed after this."""
+    """The reply that rejects a client.  The connection is closed afterwards."""
 
     reason: str
 
@@ -88,7 +88,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 def decode(frame: bytes) -> ClientMessage:
-    """The message in a frame; raises FrameError if there is none."""
+    """Decode a frame into a client's message.  Raises FrameError if it is invalid."""
     try:
         message: ClientMessage = _decode(frame)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -101,7 +101,10 @@ def decode(frame: bytes) -> ClientMessage:
 
 
 def _refuse_other_version(frame: bytes) -> None:
-    """The hello of another version may have other fields, so the version is the better reason."""
+    """Raise FrameError if an undecodable frame names another protocol version.
+
+    That version's hello may have other fields, so the version is the more useful error.
+    """
     try:
         version = _decode_versioned(frame).version
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
@@ -118,7 +121,7 @@ def _other_version(version: int) -> FrameError:
 
 
 def encode(message: ServerMessage | ClientMessage) -> bytes:
-    """The frame of a message, with its length."""
+    """Encode a message as a frame with a length prefix."""
     body = _encode(message)
     assert len(body) <= FRAME_BYTES_MAX, f"a frame of {len(body)} bytes"
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
@@ -129,10 +132,10 @@ class FrameBuffer:
 
     def __init__(self) -> None:
         self.held = bytearray()
-        """The beginning of the next frame."""
+        """The bytes received so far of the next, incomplete frame."""
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """The frames that `data` completes.
+        """Add received bytes, and yield each frame that they complete.
 
         Raises:
             FrameError: the next frame is empty or larger than `FRAME_BYTES_MAX`.  Nothing after it

@@ -47,35 +47,41 @@ LostCallback = Callable[[AttemptIdentity, str], None]
 
 RECONNECT_GRACE_MAX = timedelta(seconds=2)
 TIMEOUT_GRACES = 5
-"""For so many graces a member may be in doubt."""
+"""The number of extra grace periods that a silent member gets before it counts as lost."""
 TIMEOUT_MAX = timedelta(minutes=10)
 ROUND_MAX = timedelta(milliseconds=250)
 ROUND_MIN = timedelta(milliseconds=10)
 
 
 class SwarmSource(Protocol):
-    """Tells which nodes are members of the swarm.  Safe for threads."""
+    """Reports which nodes are members of the swarm.  Implementations must be thread-safe."""
 
     def start(self, joined: JoinedCallback, lost: LostCallback) -> None:
-        """Start; called once.  Call `joined` once for each session of an attempt, and later `lost`
-        when that membership ends, both on the same thread.  Neither blocks."""
+        """Start reporting membership changes.  The cluster calls this once.
+
+        Call `joined` once for each session of an attempt, and `lost` when that membership ends,
+        both in the same thread.  Neither callback blocks.
+        """
 
     def ticket(self, identity: AttemptIdentity) -> SwarmTicket:
-        """What the attempt's node needs to join.  Each call returns the same."""
+        """Return the address and token with which the attempt joins.  They never change."""
 
     def retire(self, identity: AttemptIdentity) -> None:
-        """The attempt is over: refuse its token and close its connections."""
+        """Close an ended attempt's connections, and refuse its token from now on."""
 
     def is_alive(self, identity: AttemptIdentity) -> bool:
-        """Whether the attempt's node is a member now."""
+        """Return whether the attempt's node is currently a member."""
 
     def close(self, timeout: timedelta) -> None:
-        """Stop.  Nothing is reported after this."""
+        """Stop within `timeout`, and report no membership changes afterwards."""
 
 
 def token_of(secret: bytes, identity: AttemptIdentity) -> str:
-    """The token that proves that a node belongs to the attempt.  The node's name comes last: it may
-    contain a colon, and no two attempts may have the same text."""
+    """Return the token with which a node proves that it belongs to the attempt.
+
+    The node's name comes last in the signed text, because it may contain a colon, and the text must
+    be unique.
+    """
     text = f"{identity.run_id}:{identity.attempt}:{identity.node}"
     return hmac.digest(secret, text.encode("utf-8", "surrogatepass"), "sha256").hex()
 
@@ -136,7 +142,7 @@ class SwarmListener:
         self._lock = threading.Lock()
         """Guards the members and the two queues below."""
         self._events: list[Joined | Lost | Doubted] = []
-        """To be reported by the loop's thread."""
+        """The membership changes that the loop's thread has yet to report."""
         self._to_drop: list[ConnectionId] = []
         """Connections of retired attempts."""
         self._joined: JoinedCallback | None = None
@@ -159,14 +165,17 @@ class SwarmListener:
         )
 
     def report_doubts(self, doubted: LostCallback) -> None:
-        """For a caller that can look at a machine directly; call it before `start`.  Where the
-        network may be at fault, the end of a grace is told to `doubted`.  The member is lost only
-        if it stays away for `TIMEOUT_GRACES` more; `members` has the rule for an outage."""
+        """Report silent members to `doubted`, instead of as lost, when the network may be at fault.
+
+        This suits a caller that can check a machine directly, and must be called before `start`.  A
+        member is then lost only after `TIMEOUT_GRACES` more grace periods.  `members` has the rule
+        for an outage.
+        """
         self._doubted = doubted
         self._members.timeout = self._timeout
 
     def warnings(self) -> tuple[str, ...]:
-        """Names the members that are in doubt, since their nodes still count as ready."""
+        """Return a warning that names the silent members, whose nodes still count as ready."""
         with self._lock:
             nodes = [identity.node for identity in self._members.in_doubt()]
             is_outage = self._members.is_outage()
@@ -181,20 +190,20 @@ class SwarmListener:
         return (text,) if nodes else ()
 
     def start(self, joined: JoinedCallback, lost: LostCallback) -> None:
-        """See `SwarmSource`.  Both are called on the listener's thread."""
+        """Start accepting nodes.  Both callbacks run in the listener's thread."""
         assert self._joined is None, "a swarm listener is started once"
         self._joined, self._lost = joined, lost
         self._loop.start()
         logger.info("nodes connect to {}", self.address)
 
     def ticket(self, identity: AttemptIdentity) -> SwarmTicket:
-        """See `SwarmSource`.  A retired attempt gets a ticket too, but is refused with it."""
+        """Return the address and token with which the attempt joins, unless it is retired."""
         with self._lock:
             self._members.expect(identity)
         return SwarmTicket(self.address, token_of(self._secret, identity), self.heartbeat)
 
     def retire(self, identity: AttemptIdentity) -> None:
-        """See `SwarmSource`.  This retires earlier attempts of the same node as well."""
+        """Disconnect the attempt, and refuse it and the node's earlier attempts from now on."""
         with self._lock:
             connection = self._members.retire(identity)
             if connection is not None:
@@ -203,12 +212,12 @@ class SwarmListener:
             self._loop.wake()
 
     def is_alive(self, identity: AttemptIdentity) -> bool:
-        """See `SwarmSource`.  A node counts as alive until its grace is over."""
+        """Return whether the node is a member whose grace period has not run out."""
         with self._lock:
             return self._members.is_alive(identity)
 
     def process_dead(self, identity: AttemptIdentity, reason: str) -> None:
-        """The node's process has ended: if the node is a member, it is lost now."""
+        """Report the node as lost at once, if it is a member, because its process has ended."""
         with self._lock:
             lost = self._members.process_dead(identity, reason)
             if lost is not None:
@@ -217,7 +226,7 @@ class SwarmListener:
             self._loop.wake()
 
     def close(self, timeout: timedelta) -> None:
-        """See `SwarmSource`.  Members get no message, their connections just end."""
+        """Stop the listener, and close all connections without sending a message."""
         self._closed = True
         if not self._loop.close(timeout):
             logger.warning(

@@ -40,7 +40,7 @@ _NO_TIME = timedelta(0)
 
 
 class Joined(Struct, frozen=True):
-    """A node has joined."""
+    """The event that a node has joined the swarm."""
 
     identity: AttemptIdentity
     session_id: BootstrapSessionId
@@ -48,32 +48,32 @@ class Joined(Struct, frozen=True):
 
 
 class Lost(Struct, frozen=True):
-    """A member is lost."""
+    """The event that a member of the swarm is lost."""
 
     identity: AttemptIdentity
     reason: str
     connection: ConnectionId | None
-    """Its open connection, to be closed."""
+    """The member's open connection, if any, which the caller must close."""
 
 
 class Doubted(Struct, frozen=True):
-    """A member's grace is over, but it may be well."""
+    """The event that a member has been silent beyond its grace period, but may still be healthy."""
 
     identity: AttemptIdentity
     reason: str
 
 
 class Admitted(Struct, frozen=True):
-    """The hello was accepted."""
+    """The result of an accepted hello message."""
 
     joined: Joined | None
-    """None: a reconnect."""
+    """The join event to report, or None if the member has only reconnected."""
     replaced: ConnectionId | None
     """The member's earlier connection, to be closed."""
 
 
 class NotAdmitted(Struct, frozen=True):
-    """The hello was refused."""
+    """The result of a refused hello message."""
 
     reason: str
 
@@ -83,14 +83,14 @@ class _Member(Struct):
     swactor_id: SwactorId
     connection: ConnectionId | None
     heard_at: datetime
-    """The time of its hello or latest heartbeat."""
+    """The time of the member's hello or latest heartbeat."""
     arrived_at: datetime
-    """The time of its hello, or of the heartbeat that ended a doubt."""
+    """The time of the member's hello, or of the heartbeat that ended a suspicion."""
     disconnected_at: datetime | None = None
-    """Set while `connection` is None."""
+    """The time at which the connection ended, or None while the member is connected."""
     doubted_at: datetime | None = None
     cut_off: bool = False
-    """During its present doubt, most members were in doubt."""
+    """Whether most members were silent at the same time as this one, which suggests an outage."""
 
     @property
     def in_doubt(self) -> bool:
@@ -104,16 +104,18 @@ class _Ended(Struct, frozen=True):
 
 
 class Members:
-    """The members of the swarm.  Not safe for threads.  `now` must never go back."""
+    """Tracks swarm membership and timeouts.  It is not thread-safe, and `now` must not go back."""
 
     def __init__(
         self, grace: timedelta, reconnect_grace: timedelta, *, local: bool = False
     ) -> None:
-        """`local`: all members connect from this machine."""
+        """Start with no members.  `local` means that all members connect from this machine."""
         self.timeout = timedelta(0)
-        """How long a member may be in doubt."""
+        """How long a silent member stays suspected, after its grace period, before it is lost."""
         self._open_since: datetime | None = None
-        """The first arrival since a member was given up to try the way.  None: none has come."""
+        """The time of the first join or return since a member was given up to test the network, or
+        None if there has been none.
+        """
         self._local = local
         self._grace = grace
         self._reconnect_grace = reconnect_grace
@@ -130,7 +132,7 @@ class Members:
         return len(self._members)
 
     def expect(self, identity: AttemptIdentity) -> None:
-        """A ticket is issued.  No effect if the attempt is retired."""
+        """Allow the attempt to join, unless it is retired."""
         if not self._is_retired(identity):
             self._expected.add(identity)
 
@@ -147,20 +149,20 @@ class Members:
         return member.connection
 
     def is_alive(self, identity: AttemptIdentity) -> bool:
-        """Whether the attempt is a member, connected or not, and not in doubt."""
+        """Return whether the attempt is an unsuspected member, connected or not."""
         return identity in self._members and not self._members[identity].in_doubt
 
     def in_doubt(self) -> list[AttemptIdentity]:
-        """The members that were `Doubted`, and not heard since."""
+        """Return the members that are suspected because they have been silent."""
         return sorted(identity for identity, member in self._members.items() if member.in_doubt)
 
     def is_outage(self) -> bool:
-        """Whether some members may be kept beyond their timeout, because they are cut off."""
+        """Return whether an apparent network outage may keep members beyond their timeout."""
         may_go = 0 if self._open_since is None else 1
         return sum(member.cut_off for member in self._members.values()) > may_go
 
     def expects(self, identity: AttemptIdentity) -> bool:
-        """Whether the attempt has a ticket and is not retired."""
+        """Return whether the attempt has a ticket and is not retired."""
         return identity in self._expected
 
     def admit(
@@ -171,7 +173,7 @@ class Members:
         connection: ConnectionId,
         now: datetime,
     ) -> Admitted | NotAdmitted:
-        """A hello with a valid token came on a new connection."""
+        """Accept or refuse a new connection whose hello has a valid token."""
         if identity not in self._expected:
             over = "is over" if self._is_retired(identity) else "is not known here"
             return NotAdmitted(f"{identity} {over}: its token is stale")
@@ -201,7 +203,7 @@ class Members:
         return Admitted(joined, replaced)
 
     def heard(self, connection: ConnectionId, now: datetime) -> None:
-        """A heartbeat came."""
+        """Record a heartbeat, which ends any suspicion of the member."""
         identity = self._of_connection.get(connection)
         if identity is not None:
             member = self._members[identity]
@@ -211,32 +213,32 @@ class Members:
                 self._open_since = self._open_since or now
 
     def left(self, connection: ConnectionId, reason: str) -> Lost | None:
-        """A leave came."""
+        """Remove the member that has sent a leave message, and return its `Lost` event."""
         identity = self._of_connection.get(connection)
         if identity is None:
             return None
         return self._lose(identity, reason or "it left")
 
     def disconnected(self, connection: ConnectionId, now: datetime) -> None:
-        """The connection has ended, or was closed by the listener."""
+        """Record that a connection has ended, which starts its member's time to reconnect."""
         identity = self._of_connection.pop(connection, None)
         if identity is not None:
             member = self._members[identity]
             member.connection, member.disconnected_at = None, now
 
     def process_dead(self, identity: AttemptIdentity, reason: str) -> Lost | None:
-        """The node's process has ended."""
+        """Remove a member whose process has ended, and return its `Lost` event."""
         return self._lose(identity, reason) if identity in self._members else None
 
     def begin_anew(self, now: datetime) -> None:
-        """The listener was held up: every grace starts again now."""
+        """Restart every member's grace period, after the listener itself was paused."""
         for member in self._members.values():
             member.heard_at = now
             if member.disconnected_at is not None:
                 member.disconnected_at = now
 
     def judge(self, now: datetime) -> list[Lost | Doubted]:
-        """Doubt or remove the members whose time is over, in the order of their identities."""
+        """Suspect or remove the members that have timed out, and return the events in order."""
         reasons = {
             identity: reason
             for identity, member in self._members.items()
@@ -266,14 +268,19 @@ class Members:
         return found
 
     def _way_proven_at(self) -> datetime | None:
-        """The latest arrival of a member that was then heard for the whole timeout."""
+        """Return when the network last provably worked: the latest arrival of a member that then
+        stayed in contact for the whole timeout.
+        """
         present = (member for member in self._members.values() if not member.in_doubt)
         stayed = (m.arrived_at for m in present if m.heard_at - m.arrived_at >= self.timeout)
         return max(stayed, default=None)
 
     def _gives_up(self, member: _Member, proven_at: datetime | None, now: datetime) -> bool:
-        """Decide on a member that is cut off and whose timeout is over.  Without proof that the
-        way works, this uses up the one try."""
+        """Return whether to give up a member that has timed out during an apparent outage.
+
+        Without proof that the network works, only one member is given up, so that its replacement
+        tests the network.
+        """
         if proven_at and member.doubted_at and proven_at >= member.doubted_at:
             return True
         if self._open_since is None or now - self._open_since < self.timeout:
@@ -282,14 +289,20 @@ class Members:
         return True
 
     def _most_are_silent(self, now: datetime) -> bool:
-        """That points to a common cause, such as a tunnel or an overloaded machine.  Half the grace
-        counts, because their last heartbeats came at different moments."""
+        """Return whether most members are silent, which suggests a broken tunnel or an overload.
+
+        Half the grace period counts as silence, because their last heartbeats came at different
+        times.
+        """
         half = self._grace / 2
         silent = sum(now - member.heard_at >= half for member in self._members.values())
         return silent > max(1, len(self._members) // 2)
 
     def _verdict(self, member: _Member, now: datetime) -> str | None:
-        """Why the member's time is over; None: it is not.  Adding to a grace could overflow."""
+        """Return why the member has timed out, or None if it has not.
+
+        The comparisons subtract, because adding to a grace period could overflow.
+        """
         more = self.timeout if member.in_doubt else _NO_TIME
         if member.disconnected_at is not None:
             if now - member.disconnected_at - more >= self._reconnect_grace:

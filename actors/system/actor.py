@@ -36,7 +36,7 @@ from cluster_reconciler.actors.system.threads import ReusedThreads
 from cluster_reconciler.executors.log import logger
 
 HIGH_WATER = 1_000
-"""How many waiting messages cause a warning.  The next one comes at twice as many."""
+"""The mailbox length that triggers a warning.  The threshold doubles after each warning."""
 
 _STOP = object()
 """The message that ends an actor."""
@@ -51,7 +51,7 @@ _current = _Current()
 
 
 class _Envelope(Struct, frozen=True):
-    """A message, the actor that told it, and when."""
+    """A message with its sender and the time at which it was sent."""
 
     message: object
     sender: str
@@ -86,7 +86,7 @@ class ActorStartFailed(Exception):
 
 
 class ActorSystem:
-    """The actors of one runtime.  Safe for threads."""
+    """A thread-safe registry of the actors of one cluster."""
 
     def __init__(
         self, name: str, clock: Clock, *, ticks: Callable[[], float] = time.monotonic
@@ -98,9 +98,9 @@ class ActorSystem:
         self.undelivered = 0
         """How many messages were not handled because their actor had ended."""
         self.next_sequence: Callable[[], int] = count(1).__next__
-        """The number of the next message that any actor handles."""
+        """A function that returns the next sequence number for a handled message."""
         self.threads = ReusedThreads()
-        """For its short-lived actors."""
+        """The thread pool for the system's short-lived actors."""
         self._actors: dict[str, ContainedActor] = {}
         """The live actors by name, oldest first."""
         self._stopping = False
@@ -130,12 +130,12 @@ class ActorSystem:
                 del self._actors[actor.name]
 
     def find(self, name: str) -> "ContainedActor | None":
-        """The live actor of that name."""
+        """Return the live actor with this name, or None."""
         with self._lock:
             return self._actors.get(name)
 
     def names(self) -> tuple[str, ...]:
-        """The names of the live actors, oldest first."""
+        """Return the names of the live actors, oldest first."""
         with self._lock:
             return tuple(self._actors)
 
@@ -197,29 +197,31 @@ class ContainedActor(pykka.ThreadingActor):
         self._watchers: list[Callable[[str], None]] = []
         self._lock = threading.Lock()
         self.death: str | None = None
-        """Why it ended, if not by `stop`; set before `ended`."""
+        """The reason why the actor died, or None if it runs or was stopped.  It is set before
+        `ended`.
+        """
         self.ended = _Latch()
-        """Set when it will handle no more messages."""
+        """A latch that is set when the actor will handle no more messages."""
         self._has_thread = False
         self._looping_in: int | None = None
         self._has_left = _Latch()
-        """Set when its loop has returned."""
+        """A latch that is set when the actor's message loop has returned."""
         self._thread: threading.Thread | None = None
-        """None also if the thread is not its own."""
+        """The actor's dedicated thread, or None if it has no thread or uses a pooled one."""
         system.add(self)
 
     @staticmethod
     def _create_actor_inbox() -> queue.SimpleQueue[Any]:
-        """Called by pykka.  Its own queue would do as well, but is slower."""
+        """Create the mailbox.  This overrides pykka's default queue, which is slower."""
         return queue.SimpleQueue()
 
     @property
     def depth(self) -> int:
-        """How many messages wait."""
+        """Return the number of messages waiting in the mailbox."""
         return self._inbox.qsize()
 
     def is_alive(self) -> bool:
-        """Whether a message told now may still be handled."""
+        """Return whether a message sent now may still be handled."""
         return not self.actor_stopped.is_set()
 
     def tell(self, message: object) -> None:
@@ -234,7 +236,7 @@ class ContainedActor(pykka.ThreadingActor):
             self._report_leftovers()
 
     def stop(self) -> None:
-        """Let the actor end after the messages that were told before; returns at once."""
+        """Ask the actor to stop after the messages already sent, without waiting for that."""
         if self.is_alive():
             self.tell(_STOP)
 
@@ -252,7 +254,7 @@ class ContainedActor(pykka.ThreadingActor):
     def start_contained(
         self, start: Callable[[str, Callable[[], None]], None] | None = None
     ) -> None:
-        """Start the actor's thread.  `start(name, loop)` gives it a thread that may outlast it.
+        """Run the actor in a new thread, or in the thread that `start(name, loop)` provides.
 
         Raises:
             ActorStartFailed: no thread could be started.
@@ -271,8 +273,10 @@ class ContainedActor(pykka.ThreadingActor):
             raise ActorStartFailed(f"actor {self.name} got no thread: {error}") from error
 
     def join(self, timeout: timedelta) -> bool:
-        """Wait until the actor and its own thread have ended; False: not within `timeout`.  An
-        actor without a thread handles what is in its mailbox."""
+        """Wait until the actor and its own thread have ended, and return False on timeout.
+
+        An actor without a thread handles its remaining messages in the caller's thread.
+        """
         thread = self._thread
         if self._looping_in == threading.get_ident():
             return self.ended.is_set()
@@ -290,8 +294,10 @@ class ContainedActor(pykka.ThreadingActor):
         return not thread.is_alive()
 
     def pump_one(self) -> bool:
-        """Handle one message in the caller's thread; False: there is none, or the actor has ended.
-        Only for an actor without a thread."""
+        """Handle one message in the caller's thread, for an actor that has no thread.
+
+        Return False if there is no message or the actor has ended.
+        """
         assert not self._has_thread, f"actor {self.name} has a thread of its own"
         if self.ended.is_set() or self._inbox.empty():
             return False
@@ -306,7 +312,7 @@ class ContainedActor(pykka.ThreadingActor):
         return True
 
     def on_contained(self, message: object, error: Exception) -> None:
-        """Called after a message has failed and the failure was logged."""
+        """React to a message whose handler raised.  The error is already logged."""
 
     def _warn_of_depth(self, depth: int) -> None:
         while self._warn_at <= depth:

@@ -12,10 +12,10 @@ END_OF_TIME = datetime.max.replace(tzinfo=UTC)
 
 
 class Clock(Protocol):
-    """Tells the time."""
+    """A source of the current time."""
 
     def now(self) -> datetime:
-        """The present time in UTC, never earlier than an answer before."""
+        """Return the current time in UTC, which never goes backwards."""
 
 
 class SystemClock:
@@ -32,7 +32,7 @@ class SystemClock:
         self._zero = monotonic()
 
     def now(self) -> datetime:
-        """The present time, at most `END_OF_TIME`."""
+        """Return the current time, capped at `END_OF_TIME`."""
         try:
             return self._start + timedelta(0, self._monotonic() - self._zero)
         except OverflowError:
@@ -40,13 +40,13 @@ class SystemClock:
 
 
 class ManualClock:
-    """Moves only when it is told to, for tests."""
+    """A clock for tests that moves only when it is advanced or set."""
 
     def __init__(self, start: datetime) -> None:
         self._now = _utc(start)
 
     def now(self) -> datetime:
-        """The time that was set last."""
+        """Return the time to which the clock was last moved."""
         return self._now
 
     def advance(self, by: timedelta) -> datetime:

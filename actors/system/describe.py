@@ -83,7 +83,7 @@ STAGES: Mapping[NodeStage | BootstrapStage, str] = {
     BootstrapStage.CANCELLED: "its command is stopped",
     BootstrapStage.COPYING: "its files arrive",
 }
-"""How far a node has come."""
+"""The words that messages use for each stage of a node."""
 
 OPERATIONS: Mapping[OperationKind, str] = {
     OperationKind.CREATE_LEASE: "make its machine",
@@ -95,7 +95,7 @@ OPERATIONS: Mapping[OperationKind, str] = {
     OperationKind.STOP_COMMAND: "stop its command",
     OperationKind.FETCH_OUTPUTS: "fetch its outputs",
 }
-"""What a provider is asked to do."""
+"""The words that messages use for each operation of a provider."""
 
 _FAILED = {
     Disposition.DEFINITE: "failed",
@@ -105,7 +105,7 @@ _FAILED = {
 
 
 def described(message: object) -> str:
-    """`describe`, also for a message with fields of the wrong type."""
+    """Describe a message like `describe`, but without raising if it is malformed."""
     try:
         return describe(message)
     except Exception as error:  # noqa: BLE001 - the rest of the story must stay readable
@@ -113,8 +113,10 @@ def described(message: object) -> str:
 
 
 def describe(message: object) -> str:
-    """The message in a few words; empty if its type says everything.  For a message that has
-    another one in a field `message`, the type and words of that one."""
+    """Describe a message in a few words, or return an empty string if its type says everything.
+
+    A wrapper with a `message` field is described by the message inside.
+    """
     match message:
         case UpdateDesired():
             return _update(message)

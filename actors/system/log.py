@@ -1,4 +1,4 @@
-"""The log's side of the mailbox: each message at TRACE, and failures that repeat folded.
+"""Logs each handled message at TRACE level, and limits the logging of repeated failures.
 
 An identical failure is written at its 1st, 2nd, 4th, 8th, ... occurrence, then hourly, with its
 count.  `RepeatedFailureFilter` is pure; only `FoldedLog` reads a clock and writes.
@@ -37,8 +37,10 @@ def log_message(record: MailboxRecord) -> None:
 
 
 def traceback_text(error: BaseException) -> str:
-    """The traceback as plain text.  loguru's own (`opt(exception=...)`) prints the values of
-    variables with its default sinks, and in an executor some of these are secrets."""
+    """Format the error's traceback as plain text, without the values of variables.
+
+    loguru's `opt(exception=...)` prints those values by default, and they may be secrets.
+    """
     return "".join(traceback.format_exception(error)).rstrip()
 
 
@@ -55,7 +57,7 @@ class RepeatedFailureFilter:
             raise ValueError(f"at least 1 key must be remembered, found keys_max={keys_max}")
         self._keys_max = keys_max
         self._repeats: OrderedDict[Hashable, _Repeats] = OrderedDict()
-        """Ordered by the latest occurrence.  If it is full, the oldest one is dropped."""
+        """The count of each failure, least recent first.  The oldest is dropped when it is full."""
         self._lock = threading.Lock()
 
     def count(self, key: Hashable, now: datetime) -> int | None:
@@ -77,7 +79,7 @@ class RepeatedFailureFilter:
             return repeats.count
 
     def forget(self, key: Hashable) -> None:
-        """The failure is over: its next occurrence counts as the first."""
+        """Reset a failure's count, so that its next occurrence is logged as the first."""
         with self._lock:
             self._repeats.pop(key, None)
 
@@ -100,8 +102,9 @@ class FoldedLog:
 
 
 def _hide_details_from_the_first_sink() -> None:
-    """While a program has only the sink that loguru begins with, our messages below WARNING are not
-    shown.  Any sink that the program adds, and any LOGURU_LEVEL, brings them.
+    """Hide this package's messages below WARNING while loguru has only its default sink.
+
+    They appear once the program adds a sink or sets LOGURU_LEVEL.
 
     loguru can't change a sink that exists, and a new one would have another id: the program's
     `logger.remove(0)` would fail.  So this sets the sink's private filter.

@@ -1,4 +1,4 @@
-"""What is known of a message that an actor handles, and which node it is about."""
+"""Metadata about the messages that actors handle, including the node that each concerns."""
 
 from datetime import datetime
 from typing import NamedTuple, final
@@ -19,7 +19,7 @@ from cluster_reconciler.messages import (
 
 
 class Correlation(NamedTuple):
-    """What a message is about.  None: not about a single node, attempt or operation."""
+    """The node, attempt and operation that a message concerns, each None if it does not apply."""
 
     node: LogicalNodeId | None = None
     attempt: NodeAttemptId | None = None
@@ -30,24 +30,24 @@ class MailboxRecord(Struct, frozen=True, gc=False):
     """One handled message without its content, which may be secret."""
 
     sequence: int
-    """Grows with each message that any actor of the system begins to handle."""
+    """The message's position among all messages that the system's actors have handled."""
     at: datetime
     actor: str
     message_type: str
     sender: str
-    """The actor that told it; empty: no actor."""
+    """The name of the sending actor, or empty if the sender was not an actor."""
     node: LogicalNodeId | None
     attempt: NodeAttemptId | None
     operation: OperationId | None
     depth: int
-    """How many messages were waiting behind it."""
+    """The number of messages that were waiting behind this one."""
     latency: float
-    """Seconds from telling to handling; 0.0: not known."""
+    """The seconds between sending and handling the message, or 0.0 if unknown."""
 
 
 @final
 class Delivery(Struct, frozen=True):
-    """One handled message, with those fields of its record that can't be worked out later."""
+    """A message being handled, with its sequence number, time, sender and queue statistics."""
 
     message: object
     sequence: int
@@ -58,7 +58,7 @@ class Delivery(Struct, frozen=True):
     latency: float = 0.0
 
     def record(self) -> MailboxRecord:
-        """What a log may show of it."""
+        """Return the message's metadata without its content, so that it is safe to log."""
         return MailboxRecord(
             self.sequence,
             self.at,
@@ -72,8 +72,10 @@ class Delivery(Struct, frozen=True):
 
 
 def correlate(message: object) -> Correlation:
-    """The node, attempt and operation that the message is about.  A message of the executors' own
-    tells it by a field `effect` (a `PlannedEffect`) or `identity` (an `AttemptIdentity`)."""
+    """Return the node, attempt and operation that a message concerns.
+
+    The executors' internal messages give these in an `effect` or `identity` field.
+    """
     fields = getattr(type(message), "__struct_fields__", ())
     about = message
     if "effect" in fields or "identity" in fields:

@@ -13,9 +13,11 @@ from cluster_reconciler.actors.system.actor import ActorSystem, ContainedActor
 from cluster_reconciler.executors.provider import ActorHandle, Behaviour
 
 THREAD_STACK_BYTES = 4 * 1024 * 1024
-"""Address space, of which only the used part takes memory.  On CPython 3.11, an endless recursion
-in a provider overflows a stack of 256 KiB to 2 MiB before it reaches the recursion limit, and the
-process ends with a segmentation fault.  With 4 MiB it raises RecursionError, which is contained."""
+"""The stack size of executor threads.  Only the used part takes memory.
+
+On CPython 3.11, endless recursion in a provider overflows a stack of up to 2 MiB and crashes the
+process.  With 4 MiB it raises RecursionError, which can be handled.
+"""
 
 
 class BehaviourActor(ContainedActor):
@@ -31,7 +33,7 @@ class BehaviourActor(ContainedActor):
 
 
 def _free_name(system: ActorSystem, wanted: str) -> str:
-    """An actor may still be ending when the next one of its name is wanted."""
+    """Return `wanted`, with a number added if an actor of that name has not ended yet."""
     name, number = wanted, 1
     while system.find(name) is not None:
         number += 1
@@ -40,14 +42,14 @@ def _free_name(system: ActorSystem, wanted: str) -> str:
 
 
 class ThreadSpawner:
-    """Each actor has a daemon thread to itself while it lives.  Safe for threads."""
+    """Runs each actor in its own daemon thread.  It is thread-safe."""
 
     def __init__(self, system: ActorSystem) -> None:
         self._system = system
         self._lock = threading.Lock()
 
     def spawn(self, name: str, behaviour: Behaviour, died: Callable[[str], None]) -> ActorHandle:
-        """See `Spawner`; a name that is taken gets a number.
+        """Start an actor in a thread.  A name that is already taken gets a number.
 
         Raises:
             ActorStartFailed: the system is stopping, or no thread could be started.
@@ -63,9 +65,9 @@ class _SteppedActor(BehaviourActor):
     """An actor that a test can kill."""
 
     turns: "deque[_SteppedActor]"
-    """Its spawner's."""
+    """The spawner's queue of actors that have a message waiting."""
     doomed = False
-    """It dies when it gets its next message."""
+    """Whether the actor will die on its next message."""
 
     def on_receive(self, message: object) -> None:
         if self.doomed:
@@ -92,7 +94,7 @@ class SteppingSpawner:
         self._handling: set[_SteppedActor] = set()
 
     def spawn(self, name: str, behaviour: Behaviour, died: Callable[[str], None]) -> ActorHandle:
-        """See `Spawner`; a name that is taken gets a number."""
+        """Create an actor without a thread.  A name that is already taken gets a number."""
         actor = _SteppedActor(self._system, _free_name(self._system, name), behaviour)
         actor.turns = self._turns
         actor.watch(died)
@@ -100,12 +102,14 @@ class SteppingSpawner:
 
     @property
     def queued(self) -> int:
-        """How many messages wait for `pump`."""
+        """Return the number of messages that are waiting for `pump`."""
         return len(self._waiting())
 
     def pump(self) -> bool:
-        """Let one actor handle one message; False: there is none.  Actors that are in the middle of
-        a message, in which this may be called, are left out."""
+        """Let one actor handle one message, and return False if none is waiting.
+
+        A handler may call this too.  Actors that are in the middle of a message are skipped.
+        """
         while (actor := self._next()) is not None:
             self._handling.add(actor)
             try:
@@ -116,7 +120,7 @@ class SteppingSpawner:
         return False
 
     def kill(self, nth: int) -> bool:
-        """Kill the nth actor that has a message, modulo their number; False: there is none."""
+        """Kill the nth actor that has a message, wrapping around.  Return False if none has one."""
         waiting = self._waiting()
         if waiting:
             waiting[nth % len(waiting)].doomed = True

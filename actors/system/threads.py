@@ -1,5 +1,4 @@
-"""Threads for short-lived actors.  One that has just become free takes the next actor, because
-whoever starts a thread has to wait until it runs."""
+"""A thread pool for short-lived actors, which saves the wait for a new thread to start."""
 
 import threading
 from collections.abc import Callable
@@ -10,14 +9,16 @@ LINGER_S = 0.5
 FREE_NAME = "executor-free"
 
 _stack_size_lock = threading.Lock()
-"""The stack size is a setting of the whole process."""
+"""The lock for changing the thread stack size, which is a process-wide setting."""
 
 _Work = tuple[str, Callable[[], object]]
 
 
 class ReusedThreads:
-    """Work never waits for other work: without a free thread it gets a new one, which is why
-    `ThreadPoolExecutor` with its fixed size and lasting threads does not fit.  Safe for threads."""
+    """An unbounded, thread-safe pool whose idle threads exit after a short time.
+
+    Unlike in a `ThreadPoolExecutor`, work never queues behind other work.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -25,7 +26,7 @@ class ReusedThreads:
         self._is_closed = False
 
     def run(self, name: str, work: Callable[[], object], stack_bytes: int) -> None:
-        """Do the work on a daemon thread of this name.  Raises RuntimeError if there is none."""
+        """Run `work` in a daemon thread with this name.  Raises RuntimeError if none can start."""
         with self._lock:
             if self._free:
                 self._free.popitem()[1].put((name, work))  # The latest, so that the others end.

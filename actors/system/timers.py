@@ -17,7 +17,7 @@ from cluster_reconciler.actors.system.log import traceback_text
 from cluster_reconciler.executors.log import logger
 
 LONGEST_WAIT = timedelta(hours=1)
-"""The thread waits no longer than this at once: platforms limit the length of a wait."""
+"""The longest single sleep of the timer thread, since platforms limit the length of a wait."""
 
 FIRST_WAIT = timedelta(seconds=1)
 """The longest wait after a callback.  Most callbacks lead to a new timer, and the thread need not
@@ -37,7 +37,7 @@ class Timers(Protocol):
 class _Entry(Struct, frozen=True):
     at: datetime
     order: int
-    """Timers that are due at the same time are called in the order in which they were set."""
+    """The timer's creation number, which orders timers that are due at the same time."""
     key: str
     callback: Callable[[], None]
 
@@ -55,18 +55,18 @@ class ManualTimers:
         self.next_order = 0
 
     def schedule(self, key: str, at: datetime, callback: Callable[[], None]) -> None:
-        """See `Timers`."""
+        """Set a timer for `at`, replacing any timer with the same key."""
         if at.tzinfo is None:
             raise ValueError(f"timer {key!r} needs an aware time, found the naive {at}")
         self.current[key] = _Entry(at, self.next_order, key, callback)
         self.next_order += 1
 
     def cancel(self, key: str) -> None:
-        """See `Timers`."""
+        """Cancel the timer with this key, if there is one."""
         self.current.pop(key, None)
 
     def next_due(self) -> datetime | None:
-        """When the next timer is due; None: there is none."""
+        """Return when the next timer is due, or None if no timer is set."""
         return min([entry.at for entry in self.current.values()], default=None)
 
     def take_due(self, now: datetime, before_order: int) -> _Entry | None:
@@ -104,12 +104,15 @@ class ThreadTimers:
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._sleeps_until: datetime | None = None
-        """When the thread looks at the timers by itself; None: it is about to."""
+        """The time at which the sleeping timer thread wakes, or None if it is awake."""
         self._thread: threading.Thread | None = None
         self._closed = False
 
     def schedule(self, key: str, at: datetime, callback: Callable[[], None]) -> None:
-        """See `Timers`.  Does nothing after `close`."""
+        """Set a timer for `at`, replacing any with the same key.
+
+        This does nothing after `close`.
+        """
         with self._lock:
             if self._closed:
                 logger.debug("timer {!r} is ignored: {} are closed", key, self._name)
@@ -123,12 +126,12 @@ class ThreadTimers:
                 self._changed.notify()
 
     def cancel(self, key: str) -> None:
-        """See `Timers`.  Does not wait for a callback that is running."""
+        """Cancel the timer with this key, without waiting for a running callback."""
         with self._lock:
             self._schedule.cancel(key)
 
     def close(self, timeout: timedelta) -> bool:
-        """Cancel all timers and end the thread; False: a callback still runs after `timeout`."""
+        """Cancel all timers and stop the thread.  Return False if a callback outlasts `timeout`."""
         with self._lock:
             self._closed = True
             self._schedule.current.clear()
@@ -151,7 +154,7 @@ class ThreadTimers:
                 logger.critical("timer {!r} failed\n{}", entry.key, traceback_text(error))
 
     def _next_due(self) -> _Entry | None:
-        """Wait for the next due entry; None: closed.  Call it with the lock held."""
+        """Wait for the next due timer, or return None once closed.  The caller holds the lock."""
         longest = FIRST_WAIT
         while not self._closed:
             now = self._clock.now()

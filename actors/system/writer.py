@@ -1,4 +1,4 @@
-"""Writes lines on threads of their own, so that only these wait for a slow reader."""
+"""Writes lines in a background thread, so that a slow reader blocks no other thread."""
 
 from collections.abc import Callable
 
@@ -10,12 +10,15 @@ LINES_MAX = 10_000
 
 
 def missing(lines: int) -> str:
-    """Return the line that stands where this many lines are missing."""
+    """Return the placeholder line that says how many lines were dropped."""
     return f"{counted(lines, 'line')} not shown: nobody read them"
 
 
 class Writer:
-    """Takes lines from any thread, also as a sink of loguru.  Only `end` waits."""
+    """Queues lines from any thread and writes them in the background.
+
+    It can serve as a loguru sink.  Only `end` blocks.
+    """
 
     def __init__(
         self,
@@ -23,15 +26,18 @@ class Writer:
         lost: Callable[[OSError], None],
         missing: Callable[[int], str | None] = missing,
     ) -> None:
-        """`write` gets the new lines, or an empty text after a quarter of a second, and whether
-        these are the last.  `lost` gets its OSError, after which nothing more is written."""
+        """Start the writer thread.
+
+        `write(text, is_last)` gets the new lines, or an empty text every quarter of a second.  If
+        it raises OSError, `lost` gets the error and nothing more is written.
+        """
         self._write = write
         self._lost = lost
         self._missing = missing
         """Returns the line that stands for a number of dropped lines, or None to write nothing."""
         self._has_ended = False
         self._is_over = False
-        """Nothing more is written."""
+        """Whether writing has stopped, after the last line or an error."""
         self._lines: Backlog[str | int | None] = Backlog(
             "writer", self._handle, LINES_MAX, missing=int, tick_s=0.25
         )
@@ -53,10 +59,10 @@ class Writer:
         return self._lines.settle(seconds)
 
     stop = end
-    """Called by loguru when it removes the sink."""
+    """An alias of `end`, which loguru calls when it removes the sink."""
 
     def _handle(self, lines: list[str | int | None]) -> None:
-        """None comes after the last line."""
+        """Write a batch of lines.  A number counts dropped lines, and None marks the end."""
         if self._is_over:
             return
         if None in lines:

@@ -1,4 +1,4 @@
-"""Lets a provider call of a test take a minute of the test's clock.
+"""Lets provider calls in tests take simulated time.
 
 Such a call must not block the thread that moves the clock, so each call has a thread of its own.
 Only one of all these threads runs at a time, which keeps the order the same in every run.
@@ -20,21 +20,21 @@ class _Worker:
 
     def __init__(self) -> None:
         self.number = 0
-        """Counts the pieces of work in the order in which they began."""
+        """The sequence number of the current piece of work."""
         self.work: Callable[[], object] | None = None
-        """None: the thread must end."""
+        """The function to run next, or None to end the thread."""
         self.until: datetime | None = None
         self.error: BaseException | None = None
         self.ended = False
         self.go = threading.Lock()
-        """Released to let this thread run, as `back` is to return to the test's thread."""
+        """The lock that is released to run this thread.  `back` returns control to the test."""
         self.back = threading.Lock()
         self.go.acquire()
         self.back.acquire()
         threading.Thread(target=self.loop, name="paused-calls", daemon=True).start()
 
     def loop(self) -> None:
-        """The body of the thread."""
+        """Run each piece of work when it is this thread's turn, until there is none."""
         _current.worker = self
         while True:
             self.go.acquire()
@@ -49,7 +49,7 @@ class _Worker:
 
 
 _current = threading.local()
-"""`worker`: that of this thread."""
+"""Thread-local storage whose `worker` attribute is the current thread's worker."""
 
 
 def _end(idle: list[_Worker]) -> None:
@@ -60,12 +60,15 @@ def _end(idle: list[_Worker]) -> None:
 
 
 class PausedCalls:
-    """Runs work that may pause.  The work calls `pause`, and the test's thread everything else."""
+    """Runs functions that can pause for simulated time.
+
+    Those functions call `pause`.  Only the test's thread calls the other methods.
+    """
 
     def __init__(self, now: Callable[[], datetime]) -> None:
         self._now = now
         self._workers: dict[int, _Worker] = {}
-        """The paused ones, in the order in which they paused."""
+        """The paused workers, in the order in which they paused."""
         self._idle: list[_Worker] = []
         self._begun = 0
         weakref.finalize(self, _end, self._idle)
@@ -78,7 +81,7 @@ class PausedCalls:
         self._step(worker)
 
     def pause(self, seconds: float) -> None:
-        """Called by the work: wait for this long, while the others go on."""
+        """Suspend the calling work for this much simulated time, while other work continues."""
         worker: _Worker = _current.worker
         worker.until = later(self._now(), timedelta(seconds=seconds))
         self._workers[worker.number] = worker
@@ -87,11 +90,11 @@ class PausedCalls:
 
     @property
     def due_at(self) -> datetime | None:
-        """When the next paused work continues; None: nothing is paused."""
+        """Return when the next paused work resumes, or None if nothing is paused."""
         return min((s.until for s in self._workers.values() if s.until is not None), default=None)
 
     def resume_due(self) -> bool:
-        """Continue all work that is due, one after another; False: there was none."""
+        """Resume all paused work that is due, in order, and return whether there was any."""
         now = self._now()
         due = [s for s in self._workers.values() if s.until is not None and s.until <= now]
         for worker in sorted(due, key=lambda s: (s.until, s.number)):

@@ -52,7 +52,7 @@ __all__ = ["DEFAULT_START", "InvariantBroken", "Reentered", "SteppingCluster"]
 DEFAULT_START = datetime(2026, 1, 1, tzinfo=UTC)
 
 DRIVE_MAX = 1_000_000
-"""More messages than this in one `drive` are an endless loop, which is an error."""
+"""The most messages that one `drive` handles before it reports an endless loop."""
 
 
 class Reentered(RuntimeError):
@@ -64,7 +64,7 @@ class _World:
 
     tell: Callable[[object], None]
     note: Callable[[ClusterEvent], None]
-    """Both are the actor's, which is made later."""
+    """The actor's function for recording an event.  It and `tell` are set once the actor exists."""
 
     def __init__(self, start: datetime, executor: Executor | None) -> None:
         self.clock = ManualClock(start)
@@ -91,7 +91,7 @@ class _World:
         self.passes += 1
 
     def submit(self, effect: PlannedEffect) -> ExecutorResult | None:
-        """An effect that the executor refuses is not dispatched."""
+        """Pass the effect to the executor, and record it as dispatched unless that raises."""
         answer = None
         if self.executor is not None:
             submit = self.executor.submit
@@ -110,7 +110,7 @@ class _World:
             retire(identity.attempt)
 
     def _ask(self, call: ExecutorCall, operation: OperationId) -> bool:
-        """An executor may lack these methods.  Then all that it has taken may be running."""
+        """Call the executor's `withdraw` or `expire`, or return False if it lacks that method."""
         if (ask := getattr(self.executor, call, None)) is None:
             return False
         return bool(self.recording.ask(call, operation, ask) if self.recording else ask(operation))
@@ -130,10 +130,14 @@ class SteppingCluster:
         first_attempt: int = 1,
         check_invariants: bool = True,
     ) -> None:
-        """`executor`: anything with `submit(effect)`, and if it likes `withdraw`, `expire` and
-        `retire`, which `executors.Executors` has; None: effects are only recorded.
-        `safety_tick`: None: there is none.  Raises ShapeError, and ValueError for a safety tick
-        that is not above 0, a first attempt below 1 or a start without a time zone."""
+        """Create a driver for the shape, with a manual clock that begins at `start`.
+
+        `executor` needs `submit(effect)`, and may have `withdraw`, `expire` and `retire`.  Without
+        one, effects are only recorded.  Without `safety_tick`, there are no periodic passes.
+
+        Raises ShapeError, or ValueError if `safety_tick` is not positive, `first_attempt` is below
+        1, or `start` has no time zone.
+        """
         if safety_tick is not None:
             safety_tick = duration("safety_tick", safety_tick, above=timedelta(0))
         if first_attempt < 1:
@@ -208,7 +212,7 @@ class SteppingCluster:
 
     @property
     def due_at(self) -> datetime | None:
-        """When the next timer or safety tick is due; None: there is none."""
+        """Return when the next timer or safety tick is due, or None if there is none."""
         return min(
             (at for at in (self._world.wake, self._next_tick) if at is not None), default=None
         )
@@ -222,7 +226,7 @@ class SteppingCluster:
             self.tell(SafetyTick())
 
     def _after(self, message: object) -> None:
-        """Called after each message, also if it failed.  For subclasses."""
+        """Do nothing.  Subclasses override this hook, which runs after every message."""
 
     def _carry_out(self, outputs: Sequence[Output]) -> None:
         carry_out(outputs, self._driver, self.now, self._world)
@@ -274,14 +278,14 @@ class SteppingCluster:
         self.tell(Trigger())
 
     def update_desired(self, shape: ClusterShape) -> None:
-        """Offer a new shape at once, not by the mailbox.  Raises ShapeRefused."""
+        """Set a new shape at once, bypassing the mailbox.  Raises ShapeRefused."""
         self._carry_out(self._driver.offer(shape, self.now))
 
     # -- what came out ----------------------------------------------------------------------------
 
     @property
     def events(self) -> tuple[ClusterEvent, ...]:
-        """All events, oldest first."""
+        """Return all events, oldest first."""
         return tuple(self._world.events)
 
     def forget_events(self) -> None:
@@ -290,48 +294,48 @@ class SteppingCluster:
 
     @property
     def passes(self) -> int:
-        """How many passes have completed."""
+        """Return the number of completed reconcile passes."""
         return self._world.passes
 
     @property
     def state(self) -> ClusterState:
-        """A copy of the observed state."""
+        """Return a copy of the observed state."""
         return self._driver.state.copied()
 
     @property
     def plan(self) -> ReconcilePlan | None:
-        """The latest pass's plan."""
+        """Return the plan of the latest pass."""
         return self._driver.planning.named()
 
     @property
     def requeue_at(self) -> datetime | None:
-        """When the latest plan asks for the next pass."""
+        """Return the time at which the latest plan wants the next pass."""
         return self.plan.requeue_at if self.plan is not None else None
 
     @property
     def converged(self) -> bool:
-        """Whether the state matches the latest accepted shape."""
+        """Return whether the state matches the latest accepted shape."""
         return is_converged(self._driver.state, self._driver.desired)
 
     @property
     def queued(self) -> bool:
-        """Whether a pass is queued."""
+        """Return whether a reconcile pass is queued."""
         return self._driver.queued
 
     @property
     def desired(self) -> ClusterShape:
-        """The latest accepted shape."""
+        """Return the latest accepted shape."""
         return self._driver.desired.shape
 
     @property
     def now(self) -> datetime:
-        """The time of the test's clock."""
+        """Return the time of the test's clock."""
         return self._world.clock.now()
 
     def status(self) -> ClusterStatus:
-        """The status that a user would see."""
+        """Return the status that a user would see."""
         return self._driver.status(self.now)
 
     def story(self, node_id: str) -> list[str]:
-        """The messages and events of one node, oldest first."""
+        """Return the messages and events of one node as text, oldest first."""
         return self._actor.story(LogicalNodeId(node_id))

@@ -45,14 +45,17 @@ def check_machines(
     live: AbstractSet[AttemptIdentity],
     doubles: AbstractSet[AttemptIdentity],
 ) -> None:
-    """The part of `check_world` about machines, which must be true at any time."""
+    """Assert that the state accounts for every live machine, and that no attempt had two.
+
+    Unlike the rest of `check_world`, this must hold at any time.
+    """
     assert not doubles, f"two machines or sessions of one attempt: {sorted(doubles)}"
     stray = live - accounted(state, run_id)
     assert not stray, f"machines that nobody knows of: {sorted(stray)}"
 
 
 def accounted(state: ClusterState, run_id: RunId) -> frozenset[AttemptIdentity]:
-    """The attempts whose machine the state knows, or will look for because it may exist."""
+    """Return the attempts whose machine the state knows of, or will look for as it may exist."""
     return frozenset(
         identity_in(run_id, node_id, node.attempt)
         for node_id, node in state.nodes.items()

@@ -11,12 +11,12 @@ from cluster_reconciler.executors.durations import duration
 
 
 class RecordedCluster(SteppingCluster):
-    """A `SteppingCluster` that can be recorded."""
+    """A `SteppingCluster` that can write a trace and simulate a suspended machine."""
 
     handled = 0
     """How many messages the driver has handled."""
     after_message: Callable[[object], None] | None = None
-    """Called after each message, also if it failed."""
+    """An optional callback that gets each handled message, even one that failed."""
 
     def record(self, sink: TraceSink) -> None:
         """Write each message that is handled from now on to `sink`, such as a `TraceWriter`.  The
@@ -25,17 +25,17 @@ class RecordedCluster(SteppingCluster):
 
     @property
     def clock(self) -> ManualClock:
-        """The test's clock."""
+        """Return the test's clock."""
         return self._world.clock
 
     @property
     def depth(self) -> int:
-        """How many messages wait in the mailbox."""
+        """Return the number of messages waiting in the mailbox."""
         return self._actor.depth
 
     @property
     def wake_at(self) -> datetime | None:
-        """When the driver's timer is due; None: it is not set."""
+        """Return when the driver's timer is due, or None if it is not set."""
         return self._world.wake
 
     def sleep(self, seconds: float | timedelta) -> None:
@@ -46,7 +46,7 @@ class RecordedCluster(SteppingCluster):
         self._fire(self.now)
 
     def lose_wake(self) -> bool:
-        """Drop the driver's timer; False: it was not set."""
+        """Discard the driver's timer, and return whether it was set."""
         lost, self._world.wake = self._world.wake is not None, None
         return lost
 

@@ -14,23 +14,23 @@ from cluster_reconciler.messages import AttemptIdentity, RunId
 
 @runtime_checkable
 class Witness(Protocol):
-    """Knows what really exists."""
+    """Reports which machines really exist, so that tests can check the driver's state."""
 
     @property
     def live(self) -> AbstractSet[AttemptIdentity]:
-        """The attempts that have a machine now."""
+        """Return the attempts that have a machine now."""
 
     @property
     def doubles(self) -> AbstractSet[AttemptIdentity]:
-        """The attempts that ever had two machines, or two live sessions, at once."""
+        """Return the attempts that ever had two machines, or two live sessions, at once."""
 
     @property
     def changes(self) -> int:
-        """A number that changes whenever `live` or `doubles` may have changed."""
+        """Return a number that changes whenever `live` or `doubles` may have changed."""
 
 
 class _Listing:
-    """A witness that asks `list_leases`."""
+    """A `Witness` that learns which machines exist from the provider's `list_leases`."""
 
     def __init__(self, provider: Provider, run_id: RunId) -> None:
         self._provider = provider
@@ -54,12 +54,12 @@ class _Listing:
 
     @property
     def changes(self) -> int:
-        """The listing may have changed at any time."""
+        """Return a new number on every call, since the listing may change at any time."""
         self._asked += 1
         return self._asked
 
 
 def witness_of(provider: Provider, run_id: RunId) -> Witness:
-    """The provider's attribute `world` if it is a `Witness`, or else one that asks its listing."""
+    """Return the provider's `world` if it is a `Witness`, or else one based on its listing."""
     account = getattr(provider, "world", None)
     return account if isinstance(account, Witness) else _Listing(provider, run_id)

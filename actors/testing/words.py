@@ -44,7 +44,7 @@ G0 = LogicalNodeId("g-0")
 
 
 def at(seconds: float) -> datetime:
-    """The time this many seconds after `T0`."""
+    """Return the time this many seconds after `T0`."""
     return T0 + timedelta(seconds=seconds)
 
 
@@ -55,7 +55,7 @@ def group(
     run: int = 7,
     wants: DesiredNodeShape = DesiredNodeShape(),  # noqa: B008 - frozen
 ) -> RunNodeGroupSpec:
-    """A node group."""
+    """Build a group of workers on the `memory` provider."""
     return RunNodeGroupSpec(
         RunId(run),
         NodeGroupId(name),
@@ -67,23 +67,23 @@ def group(
 
 
 def shape(*groups: RunNodeGroupSpec, generation: int = 1, run: int = 7) -> ClusterShape:
-    """A shape of these groups, or of one group `g`."""
+    """Build a shape with these groups, or with the default group `g`."""
     return ClusterShape(RunId(run), generation, groups or (group(),))
 
 
 def version(number: int) -> ClusterShape:
-    """Generation `number` of a shape whose boot command changes each time."""
+    """Build generation `number` of a shape whose command differs in each generation."""
     boot = BootSpec(start_swactor_command=f"serve v{number}")
     return shape(replace(group(), boot=boot), generation=number)
 
 
 def op(attempt: int, sequence: int) -> OperationId:
-    """An operation id."""
+    """Build an operation id."""
     return OperationId(NodeAttemptId(attempt), sequence)
 
 
 def lease(name: str = "lease-1") -> LeaseFacts:
-    """A lease at provider `memory`."""
+    """Build a lease at the `memory` provider."""
     return LeaseFacts(ProviderKind("memory"), ProviderLeaseId(name))
 
 
@@ -95,12 +95,12 @@ JOINED = SwactorJoined(SESSION, SwactorId("swactor-1"))
 def cluster(
     desired: ClusterShape | None = None, *, retry: RetryPolicy = NO_JITTER, start: datetime = T0
 ) -> SteppingCluster:
-    """A new cluster that has handled nothing yet."""
+    """Create a test cluster that has handled no message yet."""
     return SteppingCluster(desired or shape(), retry=retry, start=start)
 
 
 def node(c: SteppingCluster, node_id: str = "g-0") -> ManagedNode:
-    """The node's value in the state."""
+    """Return the node's current state."""
     return c.state.nodes[LogicalNodeId(node_id)]
 
 
@@ -125,7 +125,7 @@ def seen(c: SteppingCluster, observation: NodeObservation, attempt: int = 1) -> 
 
 
 def bootstrapping(c: SteppingCluster) -> None:
-    """Bring `g-0` to a lease with an endpoint and a running session."""
+    """Advance node `g-0` until it has a machine and its startup is in progress."""
     [create] = c.drive()
     [start] = answer(c, create, LEASED)
     after_start = answer(c, start, BootstrapStarted(SESSION))
@@ -133,7 +133,7 @@ def bootstrapping(c: SteppingCluster) -> None:
 
 
 def ready(c: SteppingCluster) -> None:
-    """Bring `g-0` to ready."""
+    """Advance node `g-0` until it is ready."""
     bootstrapping(c)
     [hand_over] = seen(c, JOINED)
     after_hand_over = answer(c, hand_over, BootstrapConvergenceAccepted())
@@ -142,13 +142,13 @@ def ready(c: SteppingCluster) -> None:
 
 
 def planned(c: SteppingCluster) -> list[NodeAction]:
-    """The latest plan's actions."""
+    """Return the actions of the latest plan."""
     assert c.plan is not None
     return list(c.plan.actions)
 
 
 def brief(effects: list[PlannedEffect]) -> list[tuple[OperationId, type]]:
-    """Each effect as its operation and the type of its command."""
+    """Return the operation id and command type of each effect."""
     return [(effect.operation, type(effect.command)) for effect in effects]
 
 
@@ -164,5 +164,5 @@ class Submitting:
 
 
 def closed_queue(_effect: PlannedEffect) -> None:
-    """For `Submitting`: refuses every effect."""
+    """Refuse the effect by raising.  Pass this to `Submitting` to simulate a closed executor."""
     raise RuntimeError("queue closed")

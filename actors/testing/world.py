@@ -49,7 +49,7 @@ from cluster_reconciler.messages.ids import identity_in
 Now = Callable[[], datetime]
 
 ROUNDS_MAX = 1_000
-"""More rounds than this in one `settle` are an endless loop, which is an error."""
+"""The most rounds that one `settle` runs before it reports an endless loop."""
 
 
 class _Planned(Struct, frozen=True):
@@ -67,12 +67,15 @@ class _WayOut:
         return getattr(self._world.executors, name)
 
     def submit(self, effect: PlannedEffect) -> ExecutorResult | None:
-        """See `SteppingWorld.submit`."""
+        """Pass the effect to the world's `submit`, which a subclass may override."""
         return self._world.submit(effect)
 
 
 class SteppingWorld:
-    """See the module.  Tests may use `cluster`, `provider`, `providers` and `executors`."""
+    """Runs a real driver, executors and providers step by step on a simulated clock.
+
+    Tests may use its `cluster`, `provider`, `providers` and `executors`.
+    """
 
     def __init__(
         self,
@@ -87,10 +90,13 @@ class SteppingWorld:
         check_leaks: bool = True,
         first_attempt: int = 1,
     ) -> None:
-        """`providers`: makes the providers, and is given the clock; see `witness` for how they say
-        which machines exist.  None: one of kind "memory" with this settle time.  `order`: the order
-        in which the effects of a round are carried out.  `check_leaks`: False for a provider that
-        lies about what it has ended.  Raises ShapeError."""
+        """Build the simulated cluster.  Raises ShapeError.
+
+        `providers` gets the clock's `now` and returns the providers; `witness` explains how they
+        report their machines.  The default is one `MemoryProvider` with this `settle_time`.
+        `order` is the order in which a round's effects run.  Turn `check_leaks` off for a provider
+        that lies about what it has destroyed.
+        """
         self.cluster = RecordedCluster(
             shape,
             executor=_WayOut(self),
@@ -133,8 +139,10 @@ class SteppingWorld:
     # -- stepping ---------------------------------------------------------------------------------
 
     def round(self) -> bool:
-        """Drive, then carry out all dispatched effects before any result is handled; False: there
-        were none."""
+        """Let the driver handle its messages, then run all dispatched effects.
+
+        Return whether there were any.  Their results stay in the driver's mailbox.
+        """
         self.cluster.drive()
         pumped = False
         while self.pump():
@@ -174,7 +182,7 @@ class SteppingWorld:
         self._go_to(end)
 
     def run_to_next(self) -> bool:
-        """Let time pass until something is due, and settle; False: nothing is."""
+        """Advance to the next due moment and settle.  Return False if nothing is scheduled."""
         self.settle()
         due = self.due_at
         if due is None or due >= END_OF_TIME:
@@ -200,8 +208,10 @@ class SteppingWorld:
         return (self.now - begun).total_seconds()
 
     def sleep(self, seconds: float | timedelta) -> None:
-        """Suspend driver and executors for this long, while the acts of `after` happen in time.
-        Then everything that was due happens at once, and it settles."""
+        """Suspend the driver and the executors for this long, then let them catch up.
+
+        Callbacks scheduled with `after` still run on time.
+        """
         self._pass_time(seconds, self.cluster.sleep)
         self._happen()
 
@@ -227,7 +237,7 @@ class SteppingWorld:
         self.settle()
 
     def _do_what_is_planned(self) -> None:
-        """An act that is added for the present time happens when time goes on."""
+        """Run the due callbacks of `after`.  Any that they add wait for the next step."""
         now = self.now
         count = next((n for n, p in enumerate(self._planned) if p.at > now), len(self._planned))
         due, self._planned = self._planned[:count], self._planned[count:]
@@ -236,14 +246,14 @@ class SteppingWorld:
 
     @property
     def due_at(self) -> datetime | None:
-        """When the next deadline, tick, act of `after` or paused call is due."""
+        """Return when the next deadline, tick, scheduled callback or paused call is due."""
         planned = self._planned[0].at if self._planned else None
         moments = (self.cluster.due_at, self._calls.due_at, planned)
         return min((moment for moment in moments if moment is not None), default=None)
 
     @property
     def now(self) -> datetime:
-        """The time of the test's clock."""
+        """Return the time of the test's clock."""
         return self._clock.now()
 
     # -- between driver and executors, for subclasses ---------------------------------------------
@@ -260,30 +270,33 @@ class SteppingWorld:
     # -- what a test does to the world ------------------------------------------------------------
 
     def after(self, seconds: float, act: Callable[[], object]) -> None:
-        """Call `act` after this time, while `run` lets it pass."""
+        """Schedule `act` to be called after this much simulated time."""
         planned = _Planned(later(self.now, timedelta(seconds=seconds)), act)
         insort(self._planned, planned, key=lambda planned: planned.at)
 
     def may_pause(self) -> None:
-        """Allow `pause` from now on."""
+        """Allow provider calls to use `pause` from now on."""
         self._threaded = True
 
     def can_pause(self) -> bool:
-        """Whether the next call may pause.  If not, it needs no thread of its own."""
+        """Return whether the next provider call may pause, and so needs its own thread."""
         return self._threaded
 
     def pause(self, seconds: float) -> None:
-        """Called in a provider's call, after `may_pause`: let it take this long."""
+        """Make the current provider call take this much simulated time.  Call `may_pause` first."""
         self._calls.pause(seconds)
 
     def kill_executor(self, nth: int) -> bool:
-        """Kill one of the executors' actors that have a message; False: there is none."""
+        """Kill the nth executor actor that has a message.  Return False if none has one."""
         return self._spawner.kill(nth)
 
     def slow(
         self, calls: CallScript, seconds: float, *, times: int | None = 1, late_reply: bool = False
     ) -> None:
-        """Let these calls take this long.  `late_reply`: their effect happens at the start."""
+        """Make these provider calls take `seconds`.
+
+        With `late_reply`, only the reply is delayed.
+        """
         self.may_pause()
 
         def fault(_call: Call, effect: Callable[[], object]) -> object:
@@ -305,42 +318,42 @@ class SteppingWorld:
 
     @property
     def wanted(self) -> ExpandedShape:
-        """The latest accepted shape, expanded to nodes."""
+        """Return the latest accepted shape, expanded to nodes."""
         return self.cluster._driver.desired
 
     def node(self, node_id: str) -> ManagedNode:
-        """The node's value in the state."""
+        """Return the node's current state."""
         return self.cluster.state.nodes[LogicalNodeId(node_id)]
 
     def identity(self, node_id: str, attempt: int | None = None) -> AttemptIdentity:
-        """The identity of the node's present attempt, or of the given one."""
+        """Return the identity of the node's current attempt, or of the given attempt."""
         number = NodeAttemptId(attempt) if attempt is not None else self.node(node_id).attempt
         return identity_in(self.cluster.desired.run_id, LogicalNodeId(node_id), number)
 
     @property
     def ready(self) -> frozenset[str]:
-        """The nodes that are ready."""
+        """Return the names of the nodes that are ready."""
         nodes = self.cluster.state.nodes.items()
         return frozenset(node_id for node_id, node in nodes if node.record.ready)
 
     @property
     def provider(self) -> MemoryProvider:
-        """The first provider that can be scripted.  Raises ValueError if there is none."""
+        """Return the first `MemoryProvider`.  Raises ValueError if there is none."""
         if not self.providers:
             raise ValueError("none of the providers is a MemoryProvider, which can be scripted")
         return self.providers[0]
 
     @property
     def live(self) -> frozenset[AttemptIdentity]:
-        """The attempts that have a machine, of all providers."""
+        """Return the attempts that have a machine at any provider."""
         return frozenset(identity for witness in self._witnesses for identity in witness.live)
 
     def check(self) -> None:
-        """Check what must be true when nothing is left to do; see `oracle.check_world`."""
+        """Assert the invariants that hold when no message is waiting (`oracle.check_world`)."""
         check_world(self.cluster.state, self.wanted, *self._machines())
 
     def check_machines(self) -> None:
-        """Check the part that must be true at any time; see `oracle.check_machines`."""
+        """Assert that no machine is leaked or duplicated, which must hold at any time."""
         check_machines(self.cluster.state, self.wanted.shape.run_id, *self._machines())
 
     def _machines(self) -> tuple[frozenset[AttemptIdentity], frozenset[AttemptIdentity]]:
@@ -350,7 +363,7 @@ class SteppingWorld:
         return self.live - self.excused, doubles
 
     def _check_what_changed(self) -> None:
-        """Skip the check if neither the state nor the machines have changed."""
+        """Run `check`, unless neither the state nor the machines have changed."""
         changes = (witness.changes for witness in self._witnesses)
         seen = (self.cluster.handled, len(self.excused), self.check_leaks, *changes)
         if seen != self._checked:

@@ -48,7 +48,7 @@ _encode_into: Callable[[object, bytearray], None] = msgspec.msgpack.Encoder(
 ).encode_into
 
 SPECS_MAX = 16_384
-"""How many specs keep their checksum in `_spec_sums`."""
+"""The most spec checksums that are cached."""
 
 _RECORD = ManagedNode.__struct_fields__.index("record")
 _MISSING = ManagedNode.__struct_fields__.index("missing")
@@ -66,7 +66,7 @@ _scratch = _Scratch()
 
 
 def _sum_of(value: object) -> int:
-    """The checksum of a value.  Raises TypeError: msgspec cannot encode it."""
+    """Return the checksum of a value.  Raises TypeError if msgspec cannot encode it."""
     buffer = _scratch.buffer
     _encode_into(value, buffer)
     return crc32(buffer)
@@ -74,7 +74,9 @@ def _sum_of(value: object) -> int:
 
 _READY = BootSpec.__struct_fields__.index("ready")
 _ENV_FILE = BootSpec.__struct_fields__.index("env_file")
-"""From the 16th field on, MessagePack begins a struct with other bytes, even if it omits them."""
+"""The index of the first boot field that is summed separately.  From the 16th field on, MessagePack
+starts a struct with other bytes even if fields are omitted, which would change old checksums.
+"""
 _SummedBoot = msgspec.defstruct(
     "_SummedBoot",
     [
@@ -84,7 +86,7 @@ _SummedBoot = msgspec.defstruct(
     omit_defaults=True,
     gc=False,
 )
-"""Older traces know only the fields before `ready`.  The others count only where they are set."""
+"""A `BootSpec` for checksums, which omits unset newer fields so that old traces still match."""
 
 
 @cache
@@ -94,8 +96,10 @@ def _older_type(table: type[Struct], field: str) -> type[Struct]:
 
 
 def _unless_set(value: Struct, field: str) -> Struct:
-    """The value without this field and the later ones, which older traces do not know, unless one
-    of them is set."""
+    """Return the struct without `field` and all later fields, unless one of them is set.
+
+    This keeps the checksums of traces from before those fields valid.
+    """
     values, known = astuple(value), value.__struct_fields__.index(field)
     return value if any(values[known:]) else _older_type(type(value), field)(*values[:known])
 
@@ -124,7 +128,7 @@ def _summed_spec(spec: LogicalNodeSpec) -> Struct:
 
 
 class _SummedCreate(Struct, gc=False, tag="CreateLease", omit_defaults=True):
-    """Older traces do not know `price_max` and `place`."""
+    """A `CreateLease` for checksums, which omits unset fields that older traces lack."""
 
     spec: Struct
     adopt_only: bool
@@ -152,7 +156,7 @@ class EffectChecksum(Struct, frozen=True, gc=False):
 
 
 def effect_mark(effect: PlannedEffect) -> EffectChecksum:
-    """The mark of an effect.  Raises TypeError: msgspec cannot encode it."""
+    """Return the effect with its checksum.  Raises TypeError if msgspec cannot encode it."""
     return EffectChecksum(effect, _effect_sum(effect))
 
 
@@ -164,11 +168,11 @@ class NodeChecksum(Struct, frozen=True, array_like=True, gc=False):
     stage: NodeStage
     ready: bool
     pending: int
-    """The sequence number of the pending operation; 0: none."""
+    """The sequence number of the pending operation, or 0 if there is none."""
     deadline: datetime | None
-    """Of the pending operation."""
+    """The deadline of the pending operation."""
     failures: int
-    """Consecutive ones."""
+    """The number of consecutive failures."""
     next_effect_at: datetime | None
     restart_at: datetime | None
     progress_deadline: datetime | None
@@ -179,14 +183,13 @@ class NodeChecksum(Struct, frozen=True, array_like=True, gc=False):
 
 
 NodeChecksums = dict[LogicalNodeId, NodeChecksum | None]
-"""None: the node was removed."""
+"""The checksum of each changed node, or None for a node that was removed."""
 
 
 def state_checksums(
     state: ClusterState, touched: Iterable[LogicalNodeId]
 ) -> tuple[str, NodeChecksums]:
-    """The digest, which is a checksum of the nodes that a message changed and of the state's two
-    counters, and the marks of these nodes.
+    """Return a digest of the changed nodes and the state's counters, and each node's checksum.
 
     Nodes that did not change need not be in it: if the digests of two runs are equal at every
     message, their states are equal.
@@ -198,7 +201,7 @@ def state_checksums(
 def change_checksums(
     next_attempt: int, generation: int, changed: Mapping[LogicalNodeId, ManagedNode | None]
 ) -> tuple[str, NodeChecksums]:
-    """`state_checksums`, from the parts of the state that it needs."""
+    """Return a digest of these counters and changed nodes, and each node's checksum."""
     found = _begin(next_attempt, generation)
     marks: NodeChecksums = {}
     for node_id in sorted(changed) if len(changed) > 1 else changed:
@@ -211,12 +214,12 @@ def change_checksums(
 
 @lru_cache(maxsize=16)
 def _begin(next_attempt: int, generation: int) -> int:
-    """Cached, since most messages change neither counter."""
+    """Return the checksum of the two counters.  It is cached, since they rarely change."""
     return _sum_of((next_attempt, generation))
 
 
 def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
-    """The checksum of a node.
+    """Return the checksum of a node.
 
     Field names are left out: they are half of the bytes and the same for every node.  Older traces
     do not know `missing`, `under_repair` and `exited`.  So the first is left out where it is not
@@ -282,12 +285,13 @@ def _node_mark(node: ManagedNode, checksum: int) -> NodeChecksum:
 
 
 NAMED_MAX = 64
-"""If more nodes than this are held back, the mark has only their number: the cost of a pass must
-not grow with it."""
+"""The most held-back nodes whose names go into a plan's checksum.  Beyond that only their number is
+recorded, to keep a pass cheap.
+"""
 
 
 class PlanChecksum(Struct, frozen=True, gc=False, omit_defaults=True):
-    """What a pass decided, and when the next one is due."""
+    """A trace's summary of one pass: its actions' checksum, and when the next pass is due."""
 
     actions_sum: int
     """The checksum of all actions, in order."""
@@ -299,7 +303,7 @@ class PlanChecksum(Struct, frozen=True, gc=False, omit_defaults=True):
     observed_generation: int = 0
     held_back: int = 0
     held_back_sum: int = 0
-    """The checksum of their names; 0 if there are none, or more than `NAMED_MAX`."""
+    """The checksum of the held-back nodes' names, or 0 for none or more than `NAMED_MAX`."""
     allocator_exhausted: bool = False
 
 
@@ -309,7 +313,7 @@ def plan_mark(
     wake_at: datetime | None,
     held_back: Collection[LogicalNodeId] | int,
 ) -> PlanChecksum:
-    """The mark of a pass.
+    """Return the summary and checksums of a pass's plan.
 
     Args:
         plan: what the pass decided.
@@ -338,8 +342,10 @@ def plan_mark(
 def _actions(
     actions: Sequence[NodeAction], submitted: Sequence[EffectChecksum]
 ) -> tuple[int, dict[str, int]]:
-    """The checksum of all actions, and the number of each type.  Of a Dispatch, its effect is
-    summed."""
+    """Return the checksum of all actions, and the number of each type.
+
+    For a Dispatch, only its effect is included in the checksum.
+    """
     known = {id(mark.effect): mark.sum for mark in submitted}
     found = 0
     counts: dict[str, int] = {}

@@ -60,20 +60,20 @@ _PLAN_FIELDS = (
 
 
 class Unlike(Struct, frozen=True):
-    """One thing that the replay does otherwise than the run did."""
+    """A difference between the recorded run and its replay."""
 
     reason: str
     node: LogicalNodeId | None = None
-    """None: the difference does not belong to one node."""
+    """The node that differs, or None if the difference concerns no single node."""
     field: str = ""
-    """A field of the node, or `plan.requeue_at`, `effects`, `calls`, `raised`, ..."""
+    """The name of what differs: a node's field, or a name such as `plan.requeue_at` or `calls`."""
     expected: str = ""
     """The value in the run; empty if the trace holds only its checksum."""
     found: str = ""
     """The value in the replay."""
 
     def placed(self, number: int, line: TraceLine) -> "Difference":
-        """The same with its place in the file, where the header is line 1."""
+        """Return this difference with its location in the trace, whose header is line 1."""
         kind = getattr(line.message, "message_type", type(line.message).__name__)
         return Difference(
             *astuple(self), line=number, sequence=line.sequence, at=line.at, message=kind
@@ -81,7 +81,7 @@ class Unlike(Struct, frozen=True):
 
 
 class Difference(Unlike, frozen=True, kw_only=True):
-    """The first difference.  After it, the replayed states are no longer those of the run."""
+    """The first difference between a run and its replay, with its location in the trace."""
 
     line: int
     sequence: int
@@ -93,7 +93,7 @@ class Difference(Unlike, frozen=True, kw_only=True):
 
 
 def unlike_raised(said: str | None, found: str | None) -> Unlike | None:
-    """Compare whether the driver returned or raised; of exceptions only the types are compared."""
+    """Return a difference if the run and the replay did not raise the same type of exception."""
     if _type_of(said) == _type_of(found):
         return None
     run, replay = _ended(said), _ended(found)
@@ -110,7 +110,7 @@ def _type_of(raised: str | None) -> str | None:
 
 
 def unlike_calls(calls: Calls, answers: Sequence[SubmitAnswer]) -> Unlike | None:
-    """Compare the calls to the executor, in their order."""
+    """Return the first difference between the replayed and the recorded executor calls."""
     replayed = (f"{call} {operation}" for call, operation in calls)
     recorded = (f"{said.call} {said.operation}" for said in answers)
     for asked, run in zip_longest(replayed, recorded, fillvalue=""):
@@ -129,7 +129,7 @@ def unlike_calls(calls: Calls, answers: Sequence[SubmitAnswer]) -> Unlike | None
 def unlike_effects(
     effects: Sequence[PlannedEffect], answers: Sequence[SubmitAnswer]
 ) -> Unlike | None:
-    """Compare the checksums of the submitted effects."""
+    """Return a difference for the first effect whose checksum is not the recorded one."""
     submitted = (answer for answer in answers if answer.call is ExecutorCall.SUBMIT)
     for effect, said in zip(effects, submitted, strict=False):
         if said.effect is None or effect_mark(effect).sum == said.effect:
@@ -146,7 +146,10 @@ def unlike_effects(
 def unlike_state(
     line: TraceLine, state: ClusterState, touched: Sequence[LogicalNodeId]
 ) -> Unlike | None:
-    """Compare the states after the message.  `touched`: the changed nodes, sorted."""
+    """Return how the replayed state differs from the recorded one, or None.
+
+    `touched` has the sorted ids of the changed nodes.
+    """
     found, marks = state_checksums(state, touched)
     if not line.digest or found == line.digest:
         return None
@@ -211,7 +214,7 @@ def _unlike_marks(node_id: LogicalNodeId, was: NodeChecksum, now: NodeChecksum) 
 
 
 def unlike_plan(said: PlanChecksum | None, found: PlanChecksum | None) -> Unlike | None:
-    """Compare the plans of a pass; no difference if the trace holds no plan."""
+    """Return how the replayed plan differs from the recorded one, if the trace has one."""
     if said is None or said == found:
         return None
     if found is None:

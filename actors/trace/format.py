@@ -1,4 +1,4 @@
-"""What stands in a trace file: a header, then one line for each message that the driver handled.
+"""The format of a trace file: a header, then one line for each message that the driver handled.
 
 Each line is a JSON object.  It ends with a checksum over itself and all lines before it, so a line
 that was changed, removed, doubled or moved is found, even if the replay would not notice.  The
@@ -58,7 +58,7 @@ class TraceVersionError(TraceError):
 
 
 class TraceHeader(Struct, frozen=True, tag="header"):
-    """The first line: what a replay starts from."""
+    """The first line of a trace, with the shape and settings from which a replay starts."""
 
     shape: ClusterShape
     policy: RetryPolicy
@@ -66,18 +66,18 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     started_at: _Aware
     version: int = TRACE_VERSION
     versions: dict[str, str] = {}
-    """See `program_versions`."""
+    """The versions of the program and its dependencies that wrote the trace."""
     first_attempt: NodeAttemptId = FIRST_ATTEMPT
     providers: tuple[str, ...] | None = None
-    """The providers that a shape may name; None: any."""
+    """The providers that a shape may name, or None to allow any."""
     check_invariants: bool = False
     """Whether the driver checked its invariants and raised if one was broken."""
     check_machines: bool = False
     """Whether the driver refused a machine that another node had; version 0.1.0 did not."""
     inherited: Inherited | None = None
-    """What the driver took over from an earlier process."""
+    """The state that the driver took over from an earlier process, if any."""
     orders_stops: bool = False
-    """Whether nodes stopped after those that name them; in earlier releases all stopped at once."""
+    """Whether a node stopped only after the users of its address.  Older releases did not wait."""
     limits_gangs: bool = False
     """Whether `gather_timeout` applied; in earlier releases a gang held its machines for ever."""
     obeys_zero_retries: bool = False
@@ -103,18 +103,18 @@ class SubmitAnswer(Struct, frozen=True, gc=False, omit_defaults=True):
 
     operation: OperationId
     result: ExecutorResult | None = None
-    """None: the result comes later, as a message."""
+    """The immediate result, or None if the result arrives later as a message."""
     raised: str | None = None
     """The text of the exception, if the executor raised one."""
     call: ExecutorCall = ExecutorCall.SUBMIT
     withdrawn: bool = False
-    """Of withdraw and expire: the operation had not begun, and will not begin."""
+    """Whether a withdraw or expire call cancelled the operation before it began."""
     effect: int | None = None
-    """Of submit: the checksum of the submitted effect, see `effect_mark`."""
+    """The checksum of the effect, for a submit call."""
 
 
 class TraceLine(Struct, frozen=True, tag="message", gc=False, omit_defaults=True):
-    """One handled message."""
+    """A trace's record of one handled message and its consequences."""
 
     sequence: int
     at: _Aware
@@ -122,26 +122,28 @@ class TraceLine(Struct, frozen=True, tag="message", gc=False, omit_defaults=True
     actor: str
     message: DriverMessage | UpdateRetry | OpaqueMessage
     answers: tuple[SubmitAnswer, ...] = ()
-    """In the order of the driver's calls to the executor."""
+    """The executor's answers, in the order of the driver's calls."""
     digest: str = ""
-    """Of the state after the message, see `state_checksums`; empty if none could be computed."""
+    """The checksum of the state after the message, or empty if it could not be computed."""
     nodes: NodeChecksums = {}
     """The nodes that the message changed."""
     plan: PlanChecksum | None = None
-    """What a pass decided; None for any other message."""
+    """The summary of the plan if the message ran a pass, or else None."""
     raised: str | None = None
     """Type and text of the exception, if the driver raised one."""
 
 
 class TraceAltered(Struct, frozen=True):
-    """The checksum of the line before this one does not fit: that line was changed, or lines before
-    it were removed, doubled or moved."""
+    """A marker that a trace line's checksum is wrong.
+
+    The line was changed, or earlier lines were removed, duplicated or moved.
+    """
 
     line: int
 
 
 class TraceTorn(Struct, frozen=True):
-    """The last line is incomplete; all lines before it were read."""
+    """A marker that the trace's last line is incomplete.  All earlier lines were read."""
 
     line: int
     reason: str
@@ -150,11 +152,11 @@ class TraceTorn(Struct, frozen=True):
 decode_line = msgspec.json.Decoder(TraceLine).decode
 
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
-"""What decoding a damaged line raises.  RecursionError: the JSON is nested too deeply."""
+"""The exceptions that decoding a damaged or too deeply nested line can raise."""
 
 
 def program_versions() -> dict[str, str]:
-    """The versions of this program and of what it runs on.  For people: a replay ignores them."""
+    """Return the versions of this program, Python and the main dependencies, for information."""
     from importlib.metadata import PackageNotFoundError, version  # noqa: PLC0415 - slow to import
 
     found = {"python": platform.python_version(), "platform": platform.platform(terse=True)}
@@ -180,13 +182,13 @@ class Chain:
         self._latest = 0
 
     def close(self, line: bytearray) -> None:
-        """Add the checksum and a newline.  The line is a JSON object with a field."""
+        """Append the running checksum and a newline to a line that is a non-empty JSON object."""
         del line[-1]
         self._latest = latest = crc32(line, self._latest)
         line += b',"chain":"%08x"}\n' % latest
 
     def fits(self, raw: bytes) -> bool:
-        """Whether the checksum of a line that was read is right.
+        """Return whether the checksum of a line that was read is correct.
 
         The next line is compared with the checksum that stands in this one, right or wrong: so one
         change is reported once, not at every line after it.

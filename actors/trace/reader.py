@@ -27,15 +27,17 @@ from cluster_reconciler.messages import ClusterShape, UpdateDesired
 TraceItem = TraceHeader | TraceLine | TraceTorn | TraceAltered
 
 LINE_BYTES_MAX = 256 * 2**20
-"""Far above a pass over 100 000 nodes.  A file without line ends must not fill the memory."""
+"""The size limit of a trace line, so that a file without newlines cannot exhaust the memory.  A
+pass over 100 000 nodes needs far less.
+"""
 
 
 class NoTrace(TraceError):
-    """The file is something else than a trace."""
+    """The file is not a trace."""
 
 
 class UnreadableLine(TraceError):
-    """`fault` begins with the word "line"."""
+    """A line of the trace cannot be decoded.  `fault` is the message without the file's path."""
 
     def __init__(self, path: Path, number: int, error: Exception) -> None:
         self.fault = f"line {number} cannot be read: {error}"
@@ -43,7 +45,7 @@ class UnreadableLine(TraceError):
 
 
 class _AnyHeader(Struct, tag="header"):
-    """What the headers of all versions have in common."""
+    """The header fields that all versions of the trace format share."""
 
     version: int
 
@@ -68,7 +70,10 @@ def read_trace(path: Path) -> Iterator[TraceItem]:
 
 
 def next_line(path: Path, file: BinaryIO, begun: bytes = b"") -> bytes:
-    """Read the next line, or on from its `begun` part.  Raises TraceError if it is too long."""
+    """Read the next line, or the rest of the partial line `begun`.
+
+    Raises TraceError if the line is too long.
+    """
     line = begun + file.readline(LINE_BYTES_MAX + 1 - len(begun))
     if len(line) > LINE_BYTES_MAX:
         found = f"it has a line of more than {LINE_BYTES_MAX // 2**20} MiB"
@@ -77,7 +82,7 @@ def next_line(path: Path, file: BinaryIO, begun: bytes = b"") -> bytes:
 
 
 def read_lines(path: Path, lines: Iterable[bytes]) -> Iterator[TraceItem]:
-    """The same, of the lines of a file that somebody else reads."""
+    """Parse the given lines of a trace, and yield the same items as `read_trace`."""
     chain, rest = Chain(), iter(lines)
     first = next(rest, b"")
     try:
@@ -117,8 +122,10 @@ def _read_header(path: Path, raw: bytes) -> TraceHeader:
 
 
 def _as_it_ran(shape: ClusterShape, raw: bytes) -> ClusterShape:
-    """The shape of a line.  Runs of older versions replaced all lost nodes of a group at once, and
-    their shapes have no `repair_share`."""
+    """Return the shape with `repair_share` set to 1 if the trace line has no such field.
+
+    Older versions replaced all lost nodes of a group at once.
+    """
     if b'"repair_share":' in raw:
         return shape
     return replace(shape, groups=tuple(replace(g, repair_share=1.0) for g in shape.groups))

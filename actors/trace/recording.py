@@ -50,7 +50,7 @@ class Submitted(Struct, frozen=True, gc=False):
 
 
 class Pass(Struct, frozen=True, gc=False):
-    """What a pass decided; see `plan_mark`."""
+    """The plan, wake-up time and held-back nodes of one reconcile pass."""
 
     plan: ReconcilePlan
     wake_at: datetime | None
@@ -58,26 +58,26 @@ class Pass(Struct, frozen=True, gc=False):
 
 
 class Handled(Struct, frozen=True, gc=False):
-    """What the driver did for one message.  Nothing of it changes when the driver goes on."""
+    """An immutable record of what the driver did for one message."""
 
     sequence: int
     at: datetime
     actor: str
     calls: Sequence[Submitted | SubmitAnswer]
-    """To the executors, in order."""
+    """The driver's calls to the executors, in order."""
     next_attempt: int
     generation: int
     changed: dict[LogicalNodeId, ManagedNode | None]
-    """None: the node was removed."""
+    """The new state of each changed node, or None for a node that was removed."""
     decided: Pass | None = None
     raised: str | None = None
 
 
 class TraceSink(Protocol):
-    """Where the lines go, such as a `TraceWriter`."""
+    """A destination for trace records, such as a `TraceWriter`."""
 
     def add(self, message: object, handled: Handled) -> None:
-        """See `TraceWriter.add`."""
+        """Add one handled message to the trace."""
 
 
 class TraceRecording:
@@ -118,7 +118,7 @@ class TraceRecording:
         self._wake_at = moment
 
     def handled(self, delivery: Delivery, driver: Driver, raised: str | None) -> None:
-        """Hand over a message that the driver has handled."""
+        """Pass a handled message, with its calls and changed nodes, to the trace writer."""
         message, calls, wake_at = delivery.message, self._calls, self._wake_at
         self._calls, self._wake_at = [], None
         decided = None
@@ -148,7 +148,7 @@ class TraceRecording:
 
 
 def line_of(shown: object, handled: Handled) -> TraceLine:
-    """The line with all its checksums.  `shown` stands for the message, and is not looked at."""
+    """Build a trace line with all its checksums.  `shown` becomes its message unchanged."""
     answers, submitted = _answers(handled.calls) if handled.calls else ((), ())
     digest, plan, decided = "", None, handled.decided
     nodes: NodeChecksums = {}
@@ -175,7 +175,7 @@ def line_of(shown: object, handled: Handled) -> TraceLine:
 def _answers(
     calls: Sequence[Submitted | SubmitAnswer],
 ) -> tuple[tuple[SubmitAnswer, ...], Sequence[EffectChecksum]]:
-    """The calls as a line has them, and the marks of their effects."""
+    """Return the executor calls in their trace form, and the checksums of their effects."""
     answers, marks = [], []
     for call in calls:
         if not isinstance(call, Submitted):
@@ -192,8 +192,7 @@ def _answers(
 
 
 def _contents(asked: Asked) -> object:
-    """The message that the driver acted on, or None: the caller had cancelled it, or the driver
-    takes no such message."""
+    """Return the request inside an `Asked`, or None if it was cancelled or changes nothing."""
     if asked.reply.cancelled() or not isinstance(
         asked.message, UpdateDesired | UpdateRetry | Drain | OrderNodes
     ):

@@ -51,7 +51,7 @@ from cluster_reconciler.messages import (
 
 
 class NodeChange(Struct, frozen=True, gc=False):
-    """One node before and after one message; None: it did not exist."""
+    """A node's state before and after one message.  None means that it did not exist."""
 
     node: LogicalNodeId
     before: ManagedNode | None
@@ -59,24 +59,24 @@ class NodeChange(Struct, frozen=True, gc=False):
 
 
 class OperationStep(Struct, frozen=True, gc=False):
-    """What became of one operation."""
+    """One step in an operation's history, such as its dispatch or its answer."""
 
     what: str
-    """`answered` by this message, or `dispatched`, `expired` or `withdrawn` by the driver."""
+    """The kind of step: `dispatched`, `answered`, `expired` or `withdrawn`."""
     effect: PlannedEffect
     seconds: float | None = None
-    """Since it was dispatched."""
+    """The seconds since the operation was dispatched."""
 
 
 class Replayed(Struct, frozen=True):
-    """What the driver did for one line."""
+    """The events, effects and changes that replaying one trace line produced."""
 
     line: TraceLine
     events: tuple[ClusterEvent, ...] = ()
     effects: tuple[PlannedEffect, ...] = ()
-    """Submitted to the executor."""
+    """The effects that the driver submitted to the executor."""
     steps: tuple[OperationStep, ...] = ()
-    """Of operations, in their order."""
+    """The dispatches, answers and cancellations of operations, in order."""
     changes: tuple[NodeChange, ...] = ()
     """The nodes that changed, sorted by id."""
     raised: str | None = None
@@ -94,11 +94,11 @@ class Replay:
 
     def __init__(self, header: TraceHeader, *, quick: bool = False) -> None:
         self.difference: Difference | None = None
-        """The first line that differs."""
+        """The first difference from the recorded run, if any."""
         self.altered_line: int | None = None
-        """The first line that is not as it was written."""
+        """The number of the first line whose checksum is wrong, if any."""
         self.torn: str | None = None
-        """Where the file breaks off."""
+        """A description of where the trace is cut off, or None if it is complete."""
         self._quick = quick
         self._host = _ReplayHost(header.started_at)
         self._driver = Driver(
@@ -116,29 +116,32 @@ class Replay:
         if header.inherited is not None:
             inherit(self._driver, header.inherited, header.started_at, header.policy)
         self.sequence = 0
-        """Of the latest message."""
+        """The sequence number of the latest replayed message."""
         self.messages = self.passes = self.effects = self.defects = 0
-        """How many were replayed; a defect is an exception that the driver raised."""
+        """The numbers of replayed messages, passes, effects and driver exceptions."""
         self._seen: dict[LogicalNodeId, ManagedNode] = dict(self._driver.state.nodes)
         """The nodes after the latest line."""
         self.compared = 0
-        """Lines whose state was compared: those with a digest."""
+        """The number of lines whose state was compared with a recorded digest."""
         self.plans_compared = 0
         self.effects_compared = 0
 
     @property
     def state(self) -> ClusterState:
-        """The state after the latest line."""
+        """Return the cluster's state after the latest line."""
         return self._driver.state
 
     @property
     def status(self) -> ClusterStatus:
-        """The same for people."""
+        """Return the cluster's status after the latest line."""
         return self._driver.status(self._host.at)
 
     def run(self, items: Iterable[TraceItem], until: int | None = None) -> Iterator[Replayed]:
-        """Replay the lines, and note what is wrong with the file.  It ends after the sequence
-        `until`, and unless it is quick at the first difference."""
+        """Replay the lines, yield each result, and record any damage to the file.
+
+        This stops after sequence number `until` and, unless `quick` is set, at the first
+        difference.
+        """
         for item in items:
             if isinstance(item, TraceLine):
                 if until is not None and item.sequence > until:
@@ -201,7 +204,9 @@ class Replay:
     def _unlike(
         self, line: TraceLine, changes: tuple[NodeChange, ...], raised: str | None
     ) -> Unlike | None:
-        """The first difference; causes are compared before their effects."""
+        """Return the first difference from the recorded line, checking causes before their
+        effects.
+        """
         unlike = unlike_raised(line.raised, raised) or unlike_calls(self._host.calls, line.answers)
         if unlike is not None:
             return unlike
@@ -236,9 +241,9 @@ class _ReplayHost:
         self._began: dict[OperationId, tuple[datetime, PlannedEffect]] = {}
         """Operations that have no answer yet."""
         self.effects: list[PlannedEffect] = []
-        """Submitted for this line."""
+        """The effects submitted while replaying the current line."""
         self.woken_at: datetime | None = None
-        """What the driver set its timer to for this line."""
+        """The time to which the driver set its timer while replaying the current line."""
 
     def begin(self, line: TraceLine) -> None:
         """Forget the line before and take the answers of the next one."""
@@ -260,7 +265,7 @@ class _ReplayHost:
     # -- what the driver wants done ---------------------------------------------------------------
 
     def submit(self, effect: PlannedEffect) -> ExecutorResult | None:
-        """Answer as in the run."""
+        """Record the effect, and return or raise what the executor did in the recorded run."""
         self.effects.append(effect)
         self._began[effect.operation] = self.at, effect
         self.steps.append(OperationStep("dispatched", effect))
@@ -272,14 +277,14 @@ class _ReplayHost:
         return said.result
 
     def withdraw(self, operation: OperationId) -> bool:
-        """Answer as in the run."""
+        """Return whether the recorded run withdrew the operation before it began."""
         withdrawn = self._asked(ExecutorCall.WITHDRAW, operation)
         if withdrawn:
             self._over("withdrawn", operation)
         return withdrawn
 
     def expire(self, operation: OperationId) -> bool:
-        """Answer as in the run."""
+        """Return whether the recorded run cancelled the overdue operation before it began."""
         self._over("expired", operation)
         return self._asked(ExecutorCall.EXPIRE, operation)
 
@@ -290,7 +295,7 @@ class _ReplayHost:
         return said is not None and said.withdrawn
 
     def retire(self, identity: AttemptIdentity) -> None:
-        """Nothing to release."""
+        """Do nothing, since a replay holds no resources for an attempt."""
 
     def _answer(self, call: ExecutorCall, operation: OperationId) -> SubmitAnswer | None:
         self.calls.append((call, operation))
@@ -300,15 +305,15 @@ class _ReplayHost:
         return said if (said.call, said.operation) == (call, operation) else None
 
     def tell_driver(self, message: object) -> None:
-        """Ignored: the trace holds the driver's messages to itself."""
+        """Do nothing, since the trace already has the driver's messages to itself."""
 
     def wake_at(self, moment: datetime | None) -> None:
-        """Note the moment; the message that the timer sent is in the trace."""
+        """Record the wake-up time without setting a timer, whose message is in the trace."""
         self.woken_at = moment
 
     def happened(self, event: ClusterEvent) -> None:
-        """Note the event."""
+        """Record the event."""
         self.events.append(event)
 
     def pass_done(self, generation: int, converged: bool) -> None:
-        """Ignored: no caller waits for a replayed cluster."""
+        """Do nothing, since no caller waits for a replayed cluster."""

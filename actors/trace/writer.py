@@ -71,19 +71,19 @@ _encode, _encode_into = _ENCODER.encode, _ENCODER.encode_into
 _decode = msgspec.json.Decoder(DriverMessage | UpdateRetry | OpaqueMessage).decode
 
 WAITING_MAX = 10_000_000
-"""About how many bytes of memory wait to be encoded."""
+"""The approximate bytes of unencoded messages above which the driver encodes them itself."""
 
 _VALUE_BYTES = 1_000
-"""About what a changed node takes of them, and what a message takes beside its text."""
+"""The estimated memory of one changed node, and the overhead of one queued message."""
 
 GATHER_S = 0.005
 """How long the thread lets messages gather, so that it is not woken for each."""
 
 BYTES_MAX = 64_000_000
-"""How much waits for a disk that is slow or hangs.  Then the trace ends."""
+"""The most bytes that may wait for a slow disk before the trace is ended."""
 
 CLOSE_S = 1.0
-"""How long `close` waits for such a disk."""
+"""The number of seconds that `close` waits for a slow disk."""
 
 _MESSAGES = frozenset(
     {DeadlineDue, Drain, ExecutorResult, NodeObserved, RunPass, SafetyTick, Trigger}
@@ -93,7 +93,7 @@ _WITHOUT_FIELDS: dict[type, bytes] = {
     kind: _encode(kind()) for kind in (RunPass, SafetyTick, Trigger)
 }
 _WAKE = b""
-"""In place of lines: messages wait to be encoded."""
+"""A queue entry that wakes the writer thread to encode the waiting messages."""
 
 
 class TraceWriter:
@@ -134,10 +134,11 @@ class TraceWriter:
         self._waiting: deque[tuple[bytes, Handled]] = deque()
         self._waiting_bytes = 0
         self._is_woken = False
-        """The thread will look at `_waiting`.  Reset before it looks, and read after a message is
-        added: so none is left behind, and `add` needs no lock."""
+        """Whether the thread is already due to read `_waiting`.  It is reset before that read and
+        checked after each append, so no message is missed and `add` needs no lock.
+        """
         self._lock = threading.Lock()
-        """Held while lines are encoded, never while they are written."""
+        """The lock held while lines are encoded, but never while they are written."""
         self._chain = Chain()
         self._line = bytearray()
         """The line being encoded.  One buffer for all lines: that is cheaper than new memory."""
@@ -146,7 +147,7 @@ class TraceWriter:
             path, "wb", buffering=0, opener=partial(os.open, mode=0o600)
         )
         self._lines: Backlog[bytes | None] = Backlog("trace", self._work, BYTES_MAX)
-        """None comes after the last line."""
+        """The queue of encoded lines for the writer thread.  None marks its end."""
         self._has_ended = False
         shown = redact(shape) if redact is not None else shape
         if not isinstance(shown, ClusterShape):
@@ -172,8 +173,10 @@ class TraceWriter:
         self._send(bytes(self._line))
 
     def add(self, message: object, handled: Handled) -> None:
-        """Have the line of one handled message written.  Never raises.  Does nothing after `close`,
-        or after a write has failed."""
+        """Queue one handled message for writing.
+
+        This never raises, and does nothing after `close` or a failed write.
+        """
         if self._has_ended:
             return
         # The message alone is encoded at once, as the cheapest copy: its sender may still change a
@@ -198,7 +201,10 @@ class TraceWriter:
         plan: PlanChecksum | None = None,
         raised: str | None = None,
     ) -> None:
-        """`add` as version 0.1.0 has it, with the checksums; `TraceLine` explains the arguments."""
+        """Write a line whose checksums the caller has computed, as in version 0.1.0's API.
+
+        `TraceLine` explains the arguments.
+        """
         if self._has_ended:
             return
         shown: Any = msgspec.Raw(self._encoded(message, is_checked=bool(nodes)))
@@ -218,7 +224,9 @@ class TraceWriter:
             logger.error("trace {}: its end is missing, the disk has not taken it yet", self.path)
 
     def _encoded(self, message: object, *, is_checked: bool) -> bytes:
-        """The message as JSON, or else the name of its type."""
+        """Encode the message as JSON or, if that is impossible, a placeholder with its type
+        name.
+        """
         shown, kind = message, type(message)
         # The exact type: an instance of a subclass would be written under a name that no reader
         # knows.
@@ -267,7 +275,10 @@ class TraceWriter:
         return self._line
 
     def _send(self, lines: bytes) -> None:
-        """Have the lines written.  The caller holds the lock."""
+        """Queue lines for the disk, or end the trace if too many wait.
+
+        The caller holds the lock.
+        """
         if self._has_ended or self._lines.put(lines, len(lines)):
             return
         self._lines.put(ENDED, size=0)
@@ -279,7 +290,7 @@ class TraceWriter:
         self._lines.put(None, size=0)
 
     def _work(self, lines: list[bytes | None]) -> None:
-        """One round of the thread.  What it encodes comes back to it in the next one."""
+        """Write the queued lines, then encode the waiting messages for the next round."""
         self._write_all(lines)
         if _WAKE in lines and not self._has_ended:
             sleep(GATHER_S)
@@ -303,7 +314,7 @@ class TraceWriter:
 
 
 def _can_be_read(message: object, encoded: bytes) -> bool:
-    """Whether decoding gives an equal message.
+    """Return whether decoding the bytes gives an equal message.
 
     A host may put values into a message that its types forbid; the reader would fail at that line.
     A message that changed a node needs no check: the driver takes none that is malformed.
@@ -315,7 +326,10 @@ def _can_be_read(message: object, encoded: bytes) -> bool:
 
 
 def _keep_older(path: Path) -> None:
-    """The trace of an earlier run may be needed: it gets the first free number behind its name."""
+    """Rename an existing trace by appending the first free number to its name.
+
+    Raises FileExistsError if the file is not a trace.
+    """
     place = path.resolve()
     if not place.is_file() or place.stat().st_size == 0:
         return
