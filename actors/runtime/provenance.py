@@ -378,7 +378,8 @@ def _describe_content(folder: str) -> str:
 
 def _why_no_input(maker: str, folder: str, moved_to: str | None) -> str:
     if moved_to is not None:
-        cause = f"in its workdir, {_describe_content(folder)}, and not the outputs of this run's {maker}"
+        content = _describe_content(folder)
+        cause = f"in its workdir, {content}, and not the outputs of this run's {maker}"
         return f"{cause}; move {moved_to} back there, or give each run its own outputs_to"
     content = _describe_content(folder) if os.path.lexists(folder) else f"{folder} is gone"
     return f"it needs the outputs of {maker}, but {content}; put them back, or run {maker} again"

@@ -21,10 +21,12 @@ def open_listening(
     """
     host, port = parse_address(listen)
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        candidates = socket.getaddrinfo(
+            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
     except (OSError, UnicodeError) as error:
         raise SwarmListenError(f"swarm listen {listen!r}: no such host: {error}") from error
-    family, _, _, _, address = found[0]
+    family, _, _, _, address = candidates[0]
     ip = ipaddress.ip_address(str(address[0]).partition("%")[0])
     if not ip.is_loopback and not allow_remote:
         raise SwarmListenError(

@@ -141,19 +141,19 @@ class FrameBuffer:
             FrameError: the next frame is empty or larger than `FRAME_BYTES_MAX`.  Nothing after it
                 can be read.
         """
-        held = self.held
-        held += data
+        pending = self.held
+        pending += data
         start = 0
-        while len(held) - start >= LENGTH_BYTES:
+        while len(pending) - start >= LENGTH_BYTES:
             body = start + LENGTH_BYTES
-            length = int.from_bytes(held[start:body], "big")
+            length = int.from_bytes(pending[start:body], "big")
             if not 0 < length <= FRAME_BYTES_MAX:
                 raise FrameError(
                     "length",
                     f"a frame of {length} bytes is announced, expected 1 to {FRAME_BYTES_MAX}",
                 )
-            if len(held) - body < length:
+            if len(pending) - body < length:
                 break
             start = body + length
-            yield bytes(held[body:start])
-        del held[:start]
+            yield bytes(pending[body:start])
+        del pending[:start]

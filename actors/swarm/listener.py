@@ -147,7 +147,7 @@ class SwarmListener:
         """Connections of retired attempts."""
         self._joined: JoinedCallback | None = None
         self._lost: LostCallback | None = None
-        self._doubted: LostCallback | None = None
+        self._suspected: LostCallback | None = None
         self._closed = False
         listening, self.address = open_listening(
             listen, allow_remote=allow_remote, advertise=advertise
@@ -171,7 +171,7 @@ class SwarmListener:
         member is then lost only after `TIMEOUT_GRACES` more grace periods.  `members` has the rule
         for an outage.
         """
-        self._doubted = doubted
+        self._suspected = doubted
         self._members.timeout = self._timeout
 
     def warnings(self) -> tuple[str, ...]:
@@ -239,88 +239,88 @@ class _Gate:
     """The listener's `FrameHandler`, which the loop's thread calls."""
 
     def __init__(self, listener: SwarmListener) -> None:
-        self._of = listener
+        self._listener = listener
 
     def hello(self, connection: ConnectionId, hello: Hello) -> Welcome | Refusal:
-        of = self._of
+        listener = self._listener
         identity = AttemptIdentity(
             RunId(hello.run_id), LogicalNodeId(hello.node), NodeAttemptId(hello.attempt)
         )
-        expected = token_of(of._secret, identity).encode()
+        expected = token_of(listener._secret, identity).encode()
         if not hmac.compare_digest(expected, hello.token.encode("utf-8", "surrogatepass")):
-            with of._lock:
-                known = of._members.expects(identity)
+            with listener._lock:
+                known = listener._members.expects(identity)
             # A peer may invent any number of names, so only known ones have their own log line.
             kind = f"token: {identity}" if known else "token"
             return Refusal(kind, f"wrong token for {one_line(str(identity), 200)}")
-        with of._lock:
-            answer = of._members.admit(
+        with listener._lock:
+            answer = listener._members.admit(
                 identity,
                 BootstrapSessionId(hello.session_id),
                 SwactorId(hello.swactor_id),
                 connection,
-                of._clock.now(),
+                listener._clock.now(),
             )
             if not isinstance(answer, NotAdmitted) and answer.joined is not None:
-                of._events.append(answer.joined)
+                listener._events.append(answer.joined)
         if isinstance(answer, NotAdmitted):
             return Refusal(f"not admitted: {identity}", one_line(answer.reason))
         if answer.replaced is not None:
-            of._loop.drop(answer.replaced, None)
-        return Welcome(of.heartbeat.total_seconds())
+            listener._loop.drop(answer.replaced, None)
+        return Welcome(listener.heartbeat.total_seconds())
 
     def heartbeats(self, connections: list[ConnectionId]) -> None:
-        of = self._of
-        with of._lock:
-            now = of._clock.now()
+        listener = self._listener
+        with listener._lock:
+            now = listener._clock.now()
             for connection in connections:
-                of._members.heard(connection, now)
+                listener._members.heard(connection, now)
 
     def leave(self, connection: ConnectionId, reason: str) -> None:
-        of = self._of
-        with of._lock:
-            lost = of._members.left(connection, one_line(reason))
+        listener = self._listener
+        with listener._lock:
+            lost = listener._members.left(connection, one_line(reason))
             if lost is not None:
-                of._events.append(lost)
+                listener._events.append(lost)
 
     def disconnected(self, connection: ConnectionId) -> None:
-        of = self._of
-        with of._lock:
-            of._members.disconnected(connection, of._clock.now())
+        listener = self._listener
+        with listener._lock:
+            listener._members.disconnected(connection, listener._clock.now())
 
     def is_judging(self) -> bool:
-        with self._of._lock:
-            return len(self._of._members) > 0
+        with self._listener._lock:
+            return len(self._listener._members) > 0
 
     def stalled(self, now: datetime) -> None:
-        with self._of._lock:
-            self._of._members.begin_anew(now)
+        with self._listener._lock:
+            self._listener._members.begin_anew(now)
 
     def end_of_round(self, now: datetime) -> None:
-        of = self._of
-        with of._lock:
-            if now >= of._judge_at:
-                of._judge_at = now + of._judge_every
-                of._events.extend(of._members.judge(now))
-            events, of._events = of._events, []
-            drops, of._to_drop = of._to_drop, []
+        listener = self._listener
+        with listener._lock:
+            if now >= listener._judge_at:
+                listener._judge_at = now + listener._judge_every
+                listener._events.extend(listener._members.judge(now))
+            events, listener._events = listener._events, []
+            drops, listener._to_drop = listener._to_drop, []
         for connection in drops:
-            of._loop.drop(connection, "the attempt is over")
+            listener._loop.drop(connection, "the attempt is over")
         for event in events:
             if isinstance(event, Lost) and event.connection is not None:
-                of._loop.drop(event.connection, f"lost: {event.reason}")
-            self._tell(event)
+                listener._loop.drop(event.connection, f"lost: {event.reason}")
+            self._report(event)
 
-    def _tell(self, event: Joined | Lost | Doubted) -> None:
-        of = self._of
-        if of._closed or of._joined is None or of._lost is None:
+    def _report(self, event: Joined | Lost | Doubted) -> None:
+        listener = self._listener
+        if listener._closed or listener._joined is None or listener._lost is None:
             return
         try:
             if isinstance(event, Joined):
-                of._joined(event.identity, event.session_id, event.swactor_id)
+                listener._joined(event.identity, event.session_id, event.swactor_id)
             elif isinstance(event, Lost):
-                of._lost(event.identity, event.reason)
-            elif of._doubted is not None:
-                of._doubted(event.identity, event.reason)
+                listener._lost(event.identity, event.reason)
+            elif listener._suspected is not None:
+                listener._suspected(event.identity, event.reason)
         except Exception as error:  # noqa: BLE001  the swarm must go on
             logger.error("swarm: telling of {} failed\n{}", event.identity, traceback_text(error))

@@ -247,25 +247,25 @@ class Members:
         }
         if not reasons:
             return []
-        silence_tells = self._local and not self._most_are_silent(now)
+        silence_is_conclusive = self._local and not self._most_are_silent(now)
         proven_at = self._way_proven_at()
-        found: list[Lost | Doubted] = []
+        events: list[Lost | Doubted] = []
         for identity, reason in sorted(reasons.items()):
             member = self._members[identity]
-            hangs = silence_tells and member.connection is not None
+            hangs = silence_is_conclusive and member.connection is not None
             if member.cut_off:
                 if self._gives_up(member, proven_at, now):
-                    found.append(self._lose(identity, reason))
+                    events.append(self._lose(identity, reason))
             elif hangs or member.in_doubt or not self.timeout:
-                found.append(self._lose(identity, reason))
+                events.append(self._lose(identity, reason))
             else:
                 member.doubted_at = now
-                found.append(Doubted(identity, reason))
-        doubted = [member for member in self._members.values() if member.in_doubt]
-        if len(doubted) > len(self._members) // 2:
-            for member in doubted:
+                events.append(Doubted(identity, reason))
+        suspected = [member for member in self._members.values() if member.in_doubt]
+        if len(suspected) > len(self._members) // 2:
+            for member in suspected:
                 member.cut_off = True
-        return found
+        return events
 
     def _way_proven_at(self) -> datetime | None:
         """Return when the network last provably worked: the latest arrival of a member that then

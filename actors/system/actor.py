@@ -55,7 +55,7 @@ class _Envelope(Struct, frozen=True):
 
     message: object
     sender: str
-    told_at: float
+    sent_at: float
 
 
 class _Latch:
@@ -249,7 +249,7 @@ class ContainedActor(pykka.ThreadingActor):
                 return
             death = self.death
         if death is not None:
-            self._tell_watcher(died, death)
+            self._notify_watcher(died, death)
 
     def start_contained(
         self, start: Callable[[str, Callable[[], None]], None] | None = None
@@ -375,19 +375,19 @@ class ContainedActor(pykka.ThreadingActor):
             self.name,
             envelope.sender,
             depth,
-            system.ticks() - envelope.told_at,
+            system.ticks() - envelope.sent_at,
         )
         if logger.wants("TRACE"):
             log_message(delivery.record())
 
     def _contain(self, message: object, error: Exception) -> None:
         self.contained += 1
-        kind, said = type(message).__name__, described(message)
+        kind, description = type(message).__name__, described(message)
         logger.error(
             "actor {}: handling {}{} failed, it goes on\n{}",
             self.name,
             kind,
-            f" ({said})" if said else "",
+            f" ({description})" if description else "",
             traceback_text(error),
             actor=self.name,
         )
@@ -409,9 +409,9 @@ class ContainedActor(pykka.ThreadingActor):
         self.system.remove(self)
         if death is not None:
             for died in watchers:
-                self._tell_watcher(died, death)
+                self._notify_watcher(died, death)
 
-    def _tell_watcher(self, died: Callable[[str], None], death: str) -> None:
+    def _notify_watcher(self, died: Callable[[str], None], death: str) -> None:
         try:
             died(f"actor {self.name} died: {death}")
         except Exception as error:  # noqa: BLE001  the other watchers must be called too

@@ -131,8 +131,8 @@ def describe(message: object) -> str:
             return "behind the results that had come" if judged else ""
     if "message" in getattr(type(message), "__struct_fields__", ()):
         wrapped: object = getattr(message, "message", None)
-        said = describe(wrapped)
-        return f"{type(wrapped).__name__}{': ' if said else ''}{said}"
+        description = describe(wrapped)
+        return f"{type(wrapped).__name__}{': ' if description else ''}{description}"
     return ""
 
 
@@ -146,12 +146,12 @@ def _update(message: UpdateDesired) -> str:
 
 
 def _result(message: ExecutorResult) -> str:
-    said = []
+    parts = []
     if message.outcome is not None:
-        said.append(_outcome(message.outcome))
+        parts.append(_outcome(message.outcome))
     if message.error is not None:
-        said.append(_error(message.error))
-    return f"{message.operation} {' and '.join(said) or 'without outcome or error'}"
+        parts.append(_error(message.error))
+    return f"{message.operation} {' and '.join(parts) or 'without outcome or error'}"
 
 
 def _observation(observation: NodeObservation) -> str:  # noqa: PLR0912 - a case for each kind

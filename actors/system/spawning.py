@@ -130,10 +130,10 @@ class SteppingSpawner:
         return [a for a in self._turns if not a.ended.is_set() and a not in self._handling]
 
     def _next(self) -> _SteppedActor | None:
-        places = range(len(self._turns))
-        for place in places if self._order == "fifo" else reversed(places):
-            actor = self._turns[place]
+        positions = range(len(self._turns))
+        for position in positions if self._order == "fifo" else reversed(positions):
+            actor = self._turns[position]
             if actor not in self._handling:
-                del self._turns[place]
+                del self._turns[position]
                 return actor
         return None

@@ -111,7 +111,9 @@ class SteppingWorld:
             if providers is not None
             else (MemoryProvider(now=self._clock.now, settle_time=settle_time),)
         )
-        self.providers = tuple(each for each in made if isinstance(each, MemoryProvider))
+        self.providers = tuple(
+            provider for provider in made if isinstance(provider, MemoryProvider)
+        )
         """The providers that can be scripted."""
         self._witnesses = tuple(witness_of(provider, shape.run_id) for provider in made)
         self.check_leaks = check_leaks

@@ -202,14 +202,14 @@ def change_checksums(
     next_attempt: int, generation: int, changed: Mapping[LogicalNodeId, ManagedNode | None]
 ) -> tuple[str, NodeChecksums]:
     """Return a digest of these counters and changed nodes, and each node's checksum."""
-    found = _begin(next_attempt, generation)
+    combined = _begin(next_attempt, generation)
     marks: NodeChecksums = {}
     for node_id in sorted(changed) if len(changed) > 1 else changed:
         node = changed[node_id]
         checksum = _node_sum(node_id, node)
-        found = crc32(checksum.to_bytes(4), found)
+        combined = crc32(checksum.to_bytes(4), combined)
         marks[node_id] = None if node is None else _node_mark(node, checksum)
-    return found.to_bytes(4).hex(), marks
+    return combined.to_bytes(4).hex(), marks
 
 
 @lru_cache(maxsize=16)
@@ -347,7 +347,7 @@ def _actions(
     For a Dispatch, only its effect is included in the checksum.
     """
     known = {id(mark.effect): mark.sum for mark in submitted}
-    found = 0
+    combined = 0
     counts: dict[str, int] = {}
     for action in actions:
         if type(action) is Dispatch:
@@ -358,7 +358,7 @@ def _actions(
             checksum = _sum_of(replace(action, desired=_summed_spec(action.desired)))
         else:
             checksum = _sum_of(action)
-        found = crc32(checksum.to_bytes(4), found)
+        combined = crc32(checksum.to_bytes(4), combined)
         name = type(action).__name__
         counts[name] = counts.get(name, 0) + 1
-    return found, counts
+    return combined, counts

@@ -72,7 +72,7 @@ class Unlike(Struct, frozen=True):
     found: str = ""
     """The value in the replay."""
 
-    def placed(self, number: int, line: TraceLine) -> "Difference":
+    def located(self, number: int, line: TraceLine) -> "Difference":
         """Return this difference with its location in the trace, whose header is line 1."""
         kind = getattr(line.message, "message_type", type(line.message).__name__)
         return Difference(
@@ -92,11 +92,11 @@ class Difference(Unlike, frozen=True, kw_only=True):
         return f"line {self.line} (message {self.sequence}): {self.reason}"
 
 
-def unlike_raised(said: str | None, found: str | None) -> Unlike | None:
+def unlike_raised(recorded: str | None, replayed: str | None) -> Unlike | None:
     """Return a difference if the run and the replay did not raise the same type of exception."""
-    if _type_of(said) == _type_of(found):
+    if _type_of(recorded) == _type_of(replayed):
         return None
-    run, replay = _ended(said), _ended(found)
+    run, replay = _ended(recorded), _ended(replayed)
     reason = f"in the run the driver {run}, in the replay it {replay}"
     return Unlike(reason, None, "raised", run, replay)
 
@@ -112,7 +112,7 @@ def _type_of(raised: str | None) -> str | None:
 def unlike_calls(calls: Calls, answers: Sequence[SubmitAnswer]) -> Unlike | None:
     """Return the first difference between the replayed and the recorded executor calls."""
     replayed = (f"{call} {operation}" for call, operation in calls)
-    recorded = (f"{said.call} {said.operation}" for said in answers)
+    recorded = (f"{answer.call} {answer.operation}" for answer in answers)
     for asked, run in zip_longest(replayed, recorded, fillvalue=""):
         if not asked:
             reason = f"the run asked the executor to {run}, the replay did not"
@@ -131,8 +131,8 @@ def unlike_effects(
 ) -> Unlike | None:
     """Return a difference for the first effect whose checksum is not the recorded one."""
     submitted = (answer for answer in answers if answer.call is ExecutorCall.SUBMIT)
-    for effect, said in zip(effects, submitted, strict=False):
-        if said.effect is None or effect_mark(effect).sum == said.effect:
+    for effect, recorded in zip(effects, submitted, strict=False):
+        if recorded.effect is None or effect_mark(effect).sum == recorded.effect:
             continue
         kind = kind_of(effect.command)
         reason = (
@@ -150,12 +150,12 @@ def unlike_state(
 
     `touched` has the sorted ids of the changed nodes.
     """
-    found, marks = state_checksums(state, touched)
-    if not line.digest or found == line.digest:
+    digest, marks = state_checksums(state, touched)
+    if not line.digest or digest == line.digest:
         return None
     kind = type(line.message).__name__
     about = (
-        f"after this {kind} the state has digest {found}, the trace says {line.digest}; "
+        f"after this {kind} the state has digest {digest}, the trace says {line.digest}; "
         f"the replay changed {some(touched, NAMED_MAX) or 'no node'}"
     )
     if isinstance(line.message, OpaqueMessage):
@@ -174,8 +174,10 @@ def unlike_state(
 
 
 def _unlike_nodes(run: NodeChecksums, replay: NodeChecksums) -> Unlike | None:
-    found = (_unlike_node(node_id, run, replay) for node_id in sorted(run.keys() | replay.keys()))
-    return next(filter(None, found), None)
+    differences = (
+        _unlike_node(node_id, run, replay) for node_id in sorted(run.keys() | replay.keys())
+    )
+    return next(filter(None, differences), None)
 
 
 def _unlike_node(
@@ -213,21 +215,21 @@ def _unlike_marks(node_id: LogicalNodeId, was: NodeChecksum, now: NodeChecksum) 
     return Unlike(reason, node_id, "other")
 
 
-def unlike_plan(said: PlanChecksum | None, found: PlanChecksum | None) -> Unlike | None:
+def unlike_plan(recorded: PlanChecksum | None, replayed: PlanChecksum | None) -> Unlike | None:
     """Return how the replayed plan differs from the recorded one, if the trace has one."""
-    if said is None or said == found:
+    if recorded is None or recorded == replayed:
         return None
-    if found is None:
+    if replayed is None:
         return Unlike("the run had a plan, the replay has none", None, "plan", "a plan", "none")
     for name in _PLAN_FIELDS:
-        expected, has = _shown(getattr(said, name)), _shown(getattr(found, name))
-        if expected != has:
+        expected, actual = _shown(getattr(recorded, name)), _shown(getattr(replayed, name))
+        if expected != actual:
             field = f"plan.{name}"
-            reason = f"{field}: the run had {expected}, the replay has {has}"
-            return Unlike(reason, None, field, expected, has)
-    name = "actions" if said.actions_sum != found.actions_sum else "held_back"
+            reason = f"{field}: the run had {expected}, the replay has {actual}"
+            return Unlike(reason, None, field, expected, actual)
+    name = "actions" if recorded.actions_sum != replayed.actions_sum else "held_back"
     reason = f"plan.{name}: as many of each kind as in the run, but not the same"
-    return Unlike(reason, None, f"plan.{name}", "", _shown(getattr(found, name)))
+    return Unlike(reason, None, f"plan.{name}", "", _shown(getattr(replayed, name)))
 
 
 def _shown(value: object) -> str:

@@ -159,13 +159,13 @@ def program_versions() -> dict[str, str]:
     """Return the versions of this program, Python and the main dependencies, for information."""
     from importlib.metadata import PackageNotFoundError, version  # noqa: PLC0415 - slow to import
 
-    found = {"python": platform.python_version(), "platform": platform.platform(terse=True)}
+    versions = {"python": platform.python_version(), "platform": platform.platform(terse=True)}
     for name in ("cluster-reconciler", "pykka", "msgspec"):
         try:
-            found[name] = version(name)
+            versions[name] = version(name)
         except PackageNotFoundError:
-            found[name] = "unknown"
-    return found
+            versions[name] = "unknown"
+    return versions
 
 
 _KEY = b',"chain":"'
@@ -196,6 +196,6 @@ class Chain:
         line = raw.removesuffix(b"\n")
         body, tail = line[:-_TAIL], line[-_TAIL:]
         expected = b"%b%08x%b" % (_KEY, crc32(body, self._latest), _END)
-        found = tail[len(_KEY) : -len(_END)]
-        self._latest = int(found, 16) if _SUM.fullmatch(found) else crc32(body, self._latest)
+        written = tail[len(_KEY) : -len(_END)]
+        self._latest = int(written, 16) if _SUM.fullmatch(written) else crc32(body, self._latest)
         return tail == expected

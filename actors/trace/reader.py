@@ -114,9 +114,9 @@ def read_lines(path: Path, lines: Iterable[bytes]) -> Iterator[TraceItem]:
 
 
 def _read_header(path: Path, raw: bytes) -> TraceHeader:
-    found = _decode_version(raw).version
-    if found != TRACE_VERSION:
-        raise TraceVersionError(path, found)
+    version = _decode_version(raw).version
+    if version != TRACE_VERSION:
+        raise TraceVersionError(path, version)
     header = _decode_header(raw)
     return replace(header, shape=_as_it_ran(header.shape, raw))
 

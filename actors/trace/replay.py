@@ -195,7 +195,7 @@ class Replay:
             return
         unlike = self._unlike(line, changes, raised)
         if unlike is not None:
-            self.difference = unlike.placed(self.messages + 1, line)
+            self.difference = unlike.located(self.messages + 1, line)
             return
         self.compared += bool(line.digest)
         self.plans_compared += line.plan is not None
@@ -224,8 +224,8 @@ class Replay:
         if line.plan is None or planning.latest is None:
             return unlike_plan(line.plan, None)
         marks = [effect_mark(effect) for effect in self._host.effects]
-        found = plan_mark(planning.latest, marks, self._host.woken_at, planning.waiting)
-        return unlike_plan(line.plan, found)
+        replayed = plan_mark(planning.latest, marks, self._host.woken_at, planning.waiting)
+        return unlike_plan(line.plan, replayed)
 
 
 class _ReplayHost:
@@ -256,11 +256,11 @@ class _ReplayHost:
             self._over("answered", answered)
             self._began.pop(answered, None)
 
-    def _over(self, what: str, operation: OperationId) -> None:
+    def _over(self, step: str, operation: OperationId) -> None:
         if operation in self._began:
             began, effect = self._began[operation]
             seconds = round((self.at - began).total_seconds(), 6)
-            self.steps.append(OperationStep(what, effect, seconds))
+            self.steps.append(OperationStep(step, effect, seconds))
 
     # -- what the driver wants done ---------------------------------------------------------------
 
@@ -269,12 +269,12 @@ class _ReplayHost:
         self.effects.append(effect)
         self._began[effect.operation] = self.at, effect
         self.steps.append(OperationStep("dispatched", effect))
-        said = self._answer(ExecutorCall.SUBMIT, effect.operation)
-        if said is None:
+        recorded = self._answer(ExecutorCall.SUBMIT, effect.operation)
+        if recorded is None:
             return None
-        if said.raised is not None:
-            raise RuntimeError(said.raised)
-        return said.result
+        if recorded.raised is not None:
+            raise RuntimeError(recorded.raised)
+        return recorded.result
 
     def withdraw(self, operation: OperationId) -> bool:
         """Return whether the recorded run withdrew the operation before it began."""
@@ -289,10 +289,10 @@ class _ReplayHost:
         return self._asked(ExecutorCall.EXPIRE, operation)
 
     def _asked(self, call: ExecutorCall, operation: OperationId) -> bool:
-        said = self._answer(call, operation)
-        if said is not None and said.raised is not None:
-            raise RuntimeError(said.raised)
-        return said is not None and said.withdrawn
+        recorded = self._answer(call, operation)
+        if recorded is not None and recorded.raised is not None:
+            raise RuntimeError(recorded.raised)
+        return recorded is not None and recorded.withdrawn
 
     def retire(self, identity: AttemptIdentity) -> None:
         """Do nothing, since a replay holds no resources for an attempt."""
@@ -301,8 +301,8 @@ class _ReplayHost:
         self.calls.append((call, operation))
         if not self._answers:
             return None
-        said = self._answers.popleft()
-        return said if (said.call, said.operation) == (call, operation) else None
+        recorded = self._answers.popleft()
+        return recorded if (recorded.call, recorded.operation) == (call, operation) else None
 
     def tell_driver(self, message: object) -> None:
         """Do nothing, since the trace already has the driver's messages to itself."""

@@ -330,17 +330,17 @@ def _keep_older(path: Path) -> None:
 
     Raises FileExistsError if the file is not a trace.
     """
-    place = path.resolve()
-    if not place.is_file() or place.stat().st_size == 0:
+    real_path = path.resolve()
+    if not real_path.is_file() or real_path.stat().st_size == 0:
         return
-    with place.open("rb") as file:
+    with real_path.open("rb") as file:
         if file.read(len(BEGINS)) != BEGINS:
             reason = "this file is there already and is no trace; choose another name"
             raise FileExistsError(errno.EEXIST, reason, str(path))
-    names = (place.with_name(f"{place.name}.{number}") for number in count(1))
+    names = (real_path.with_name(f"{real_path.name}.{number}") for number in count(1))
     older = next(name for name in names if not name.exists())
     try:
-        place.rename(older)
+        real_path.rename(older)
     except OSError as error:
         logger.warning("the older trace {} is lost, it cannot be renamed: {}", path, error)
     else:
