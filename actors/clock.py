@@ -1,4 +1,4 @@
-"""The path of `actors.system.clock` in version 0.1.0."""
+"""Keeps the import path that `actors.system.clock` had in version 0.1.0."""
 
 from cluster_reconciler.actors.system.clock import Clock, ManualClock, SystemClock
 

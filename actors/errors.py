@@ -1,4 +1,4 @@
-"""The path of `actors.runtime.errors` in version 0.1.0."""
+"""Keeps the import path that `actors.runtime.errors` had in version 0.1.0."""
 
 from cluster_reconciler.actors.runtime.errors import (
     ClusterClosed,

@@ -1,4 +1,4 @@
-"""The path of `actors.driver.guard` in version 0.1.0."""
+"""Keeps the import path that `actors.driver.guard` had in version 0.1.0."""
 
 from cluster_reconciler.actors.driver.guard import InvariantBroken, InvariantGuard
 

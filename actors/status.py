@@ -1,4 +1,4 @@
-"""The path of `actors.reports.status` in version 0.1.0."""
+"""Keeps the import path that `actors.reports.status` had in version 0.1.0."""
 
 from cluster_reconciler.actors.reports.status import (
     ClusterStatus,

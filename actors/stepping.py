@@ -1,4 +1,4 @@
-"""The path of `actors.testing.cluster` in version 0.1.0."""
+"""Keeps the import path that `actors.testing.cluster` had in version 0.1.0."""
 
 from cluster_reconciler.actors.testing.cluster import (
     DEFAULT_START,

@@ -1,4 +1,4 @@
-"""The path of `actors.testing.oracle` in version 0.1.0."""
+"""Keeps the import path that `actors.testing.oracle` had in version 0.1.0."""
 
 from cluster_reconciler.actors.testing.oracle import accounted, check_machines, check_world
 

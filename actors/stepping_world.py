@@ -1,4 +1,4 @@
-"""The path of `actors.testing.world` in version 0.1.0."""
+"""Keeps the import path that `actors.testing.world` had in version 0.1.0."""
 
 from cluster_reconciler.actors.testing.world import SteppingWorld
 

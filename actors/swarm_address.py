@@ -1,4 +1,4 @@
-"""The path of `actors.swarm.address` in version 0.1.0."""
+"""Keeps the import path that `actors.swarm.address` had in version 0.1.0."""
 
 from cluster_reconciler.actors.swarm.address import SwarmListenError
 

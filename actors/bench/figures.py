@@ -41,7 +41,7 @@ class Value(Struct, frozen=True):
     aim: float | None = None
     aim_is: str | None = None
     met: bool | None = None
-    """These three are always None.  They are released keys of the JSON."""
+    """Always None, like `aim` and `aim_is`.  They remain because they are released JSON keys."""
 
 
 FIGURES = (

@@ -41,7 +41,7 @@ MB = 1e6
 
 
 def start_cost(nodes: int = NODES) -> dict[str, float]:
-    """Bring so many idle nodes from nothing to ready.  Seconds and megabytes."""
+    """Start this many idle local nodes, and return the time in seconds and the memory in MB."""
     with TemporaryDirectory(prefix="bench-") as folder:
         others = set(family([os.getpid()]))
         began, cpu = time.perf_counter(), time.process_time()
@@ -58,7 +58,7 @@ def start_cost(nodes: int = NODES) -> dict[str, float]:
 
 
 def flood_cost(size: int = FLOOD_BYTES) -> dict[str, float]:
-    """Let one ready node print so many bytes as fast as it can."""
+    """Measure the time, CPU and memory used when a node prints `size` bytes at full speed."""
     with TemporaryDirectory(prefix="bench-") as folder:
         go, done, trace = (Path(folder, name) for name in ("go", "done", "trace"))
         command = (
@@ -119,7 +119,7 @@ def _keepers(cluster: Cluster) -> Iterator[int]:
 
 
 def family(roots: Iterable[int]) -> Iterator[int]:
-    """These processes and all below them."""
+    """Yield these process ids and those of all their descendants."""
     children = defaultdict(list)
     for pid in (int(path.name) for path in Path("/proc").glob("[0-9]*")):
         if fields := _stat(pid):
@@ -131,12 +131,12 @@ def family(roots: Iterable[int]) -> Iterator[int]:
 
 
 def memory_of(pid: int) -> int:
-    """Its PSS in bytes: memory that processes share is divided among them."""
+    """Return the process's PSS in bytes, which divides shared memory among its users."""
     return _bytes(pid, "smaps_rollup", "Pss")
 
 
 def _cpu(pid: int) -> float:
-    """Seconds that the process has used, with its children that have ended."""
+    """Return the CPU seconds used by the process and its finished children."""
     return sum(map(int, _stat(pid)[11:15])) / os.sysconf("SC_CLK_TCK")
 
 
@@ -149,7 +149,7 @@ def _bytes(pid: int, file: str, key: str) -> int:
 
 
 def _read(pid: int, file: str) -> str:
-    """Empty if the process has ended, or is hidden from this user."""
+    """Read one of the process's /proc files, or return an empty string if that fails."""
     with suppress(OSError):
         return Path(f"/proc/{pid}/{file}").read_text(encoding="utf-8", errors="replace")
     return ""

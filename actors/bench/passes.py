@@ -27,7 +27,7 @@ _NO_VALUES = (type, FunctionType, MethodType, ModuleType)
 
 
 def pass_cost(ready: Ready, *, turns: int, planned: int) -> dict[str, float]:
-    """Measure a full pass, a bare walk and planning on the same cluster, in turns.  Microseconds.
+    """Measure a full pass, a bare loop over the nodes and incremental planning, in microseconds.
 
     Other programs can only make a turn slower, so the minimum of all turns counts.  For planning, a
     turn takes the median wall time of `planned` nodes, or of all if there are fewer.
@@ -100,8 +100,10 @@ def _after_loss(
 
 
 def memory_cost(ready: Ready) -> dict[str, float]:
-    """Bytes per node.  What the state shares with the desired shape counts for the shape, and the
-    incremental reconciler counts with what it keeps beyond both."""
+    """Measure the bytes per node of the state, the desired shape and the incremental planner.
+
+    A shared object is counted once: for the shape, or else for the state.
+    """
     nodes = len(ready.state.nodes)
     seen: set[int] = set()
     desired = size_of(ready.desired, seen)

@@ -53,7 +53,7 @@ class OurCluster:
         return self.loop.timed(Trigger())
 
     def full_pass(self) -> float:
-        """The same for a safety tick and its pass over every node."""
+        """Return seconds of CPU time for a safety tick and its pass over every node."""
         return self.loop.timed(SafetyTick())
 
     def close(self) -> None:
@@ -61,7 +61,7 @@ class OurCluster:
 
 
 class Side(Protocol):
-    """A cluster of a peer, which starts without nodes."""
+    """A cluster of another tool that the benchmark measures.  It starts without nodes."""
 
     def converge(self) -> float:
         """Start all nodes and return seconds of CPU time; call this only once."""
@@ -77,7 +77,7 @@ class Peer(Struct, frozen=True):
     """The reconciler of another tool."""
 
     name: str
-    """The name of its package."""
+    """The name of the other tool's Python package."""
     install: str
     """The requirement to install with pip."""
     begin: Callable[[int], Side]
@@ -96,7 +96,7 @@ class Times(Struct):
     converge: list[float] = []
     steady: list[float] = []
     full_pass: list[float] = []
-    """Empty for a peer."""
+    """The times of our passes over every node.  The list is empty for another tool."""
 
     def add(self, cluster: Side) -> None:
         """Measure one turn of a new cluster."""
@@ -107,7 +107,10 @@ class Times(Struct):
 def measure_peer(
     peer: Peer, nodes: int, progress: Callable[[str], None], ours: type[OurCluster] = OurCluster
 ) -> Compared | Missing:
-    """`Missing`: it is not installed or does not work.  This calls `progress` before each turn."""
+    """Benchmark another tool against ours, calling `progress` before each turn.
+
+    Return `Missing` if the tool is not installed or does not work.
+    """
     try:
         found = metadata.version(peer.name)
     except metadata.PackageNotFoundError:

@@ -107,7 +107,7 @@ def repair_cost(ready: Ready, *, rate: int = RATE, seconds: float) -> dict[str, 
 
 
 def far_apart(names: Sequence[T]) -> Iterator[T]:
-    """Return each name once, each far from the previous one."""
+    """Yield each name once, in an order that jumps far through the list at each step."""
     golden = round(len(names) * 0.618)
     # A step that shares a divisor with the length would skip some names.
     step = next(step for step in count(max(1, golden)) if gcd(step, len(names)) == 1)
@@ -115,8 +115,10 @@ def far_apart(names: Sequence[T]) -> Iterator[T]:
 
 
 def event_cost(ready: Ready, *, events: int) -> dict[str, float]:
-    """Lose and repair `events` nodes, one after the other.  Microseconds of CPU time; that of a
-    whole repair includes the time to create the replies."""
+    """Lose and repair `events` nodes in turn, and return the CPU times in microseconds.
+
+    The time of a whole repair includes creating the replies.
+    """
     production = at_rest(ready)
     dispatched, repaired = [], []
     with quiet():

@@ -46,13 +46,13 @@ def _processor() -> str:
 
 
 class Compared(Struct, frozen=True):
-    """The comparison with one peer.
+    """The benchmark comparison with one other tool, called the peer.
 
     Times are medians in seconds of CPU time.  Ratios are the peer's time divided by ours.
     """
 
     peer: str
-    """The name of its package."""
+    """The name of the other tool's Python package."""
     version: str
     nodes: int
     converge_seconds: float
@@ -73,14 +73,14 @@ class Compared(Struct, frozen=True):
     full_pass_ratio: float
     aim: float | None = None
     met: bool | None = None
-    """These two are always None.  They are released keys of the JSON."""
+    """Always None, like `aim`.  Both remain because they are released JSON keys."""
 
 
 class Missing(Struct, frozen=True):
     """A peer that could not be measured here."""
 
     peer: str
-    """The name of its package."""
+    """The name of the other tool's Python package."""
     install: str
     """The requirement to install with pip."""
     reason: str
@@ -107,9 +107,9 @@ class BenchReport(Struct, frozen=True, tag_field="type", tag="bench"):
     quick: bool
     """True if measured with few repeats (`--quick`)."""
     values: tuple[Value, ...]
-    """Sorted by number of nodes, smallest first; the figures of tracing and `local` come last."""
+    """The measured figures, smallest cluster first.  Those of tracing and `local` come last."""
     peers: tuple[Compared, ...] = ()
-    """Empty without `--peers`."""
+    """The comparisons with other tools, which are made only with `--peers`."""
     missing_peers: tuple[Missing, ...] = ()
     """Peers that `--peers` could not measure."""
     profile: tuple[ProfileLine, ...] = ()

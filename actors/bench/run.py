@@ -118,7 +118,7 @@ class _Size:
 
     @cached_property
     def _in_batches(self) -> tuple[Ready, Work]:
-        """A ready cluster, which the other measurements start with, and its cost."""
+        """Return a converged cluster for the other measurements, and the cost of converging it."""
         self._say("converges in batches, no limit")
         return self._least(self._unlimited, one_at_a_time=False)
 

@@ -8,7 +8,9 @@ from importlib import import_module
 def lazy_names(
     package: str, homes: Mapping[str, Sequence[str]]
 ) -> tuple[Callable[[str], object], Callable[[], list[str]], list[str]]:
-    """`__getattr__`, `__dir__` and `__all__` for a package.  `homes`: module to the names it has.
+    """Return `__getattr__`, `__dir__` and `__all__` for a package that imports names lazily.
+
+    `homes` maps each module to the names that it provides.
 
     Call it where type checkers don't look: with a `__getattr__`, they would accept any name.  Show
     them imports of the form `Name as Name`, which they take for exports.

@@ -14,7 +14,7 @@ class MetricsAddress(Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: object) -> "MetricsAddress":
-        """From `HOST:PORT`, `[IPV6]:PORT` or `PORT`, which means loopback.  Raises ValueError."""
+        """Parse `HOST:PORT`, `[IPV6]:PORT`, or a bare `PORT` on loopback.  Raises ValueError."""
         found = re.fullmatch(r"(?:(?:\[([^]]+)\]|([^:]+)):)?([0-9]{1,5})", str(text))
         try:
             if found is None or int(found[3]) > 65535:
@@ -30,12 +30,12 @@ class MetricsAddress(Struct, frozen=True):
 
     @property
     def url(self) -> str:
-        """What Prometheus scrapes."""
+        """Return the URL that Prometheus scrapes."""
         return f"http://{self}/metrics"
 
     @property
     def caution(self) -> str | None:
-        """For an address that other machines may reach."""
+        """Return a warning if other machines may reach this address, or None for loopback."""
         if ip_address(self.host).is_loopback:
             return None
         return (

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def refuse_without_library() -> None:
-    """Raises ClusterError."""
+    """Raise ClusterError if prometheus-client is not installed."""
     try:
         require("metrics", "prometheus_client")
     except ProviderError as missing:
@@ -31,7 +31,7 @@ def refuse_without_library() -> None:
 
 
 def sync_of(cluster: "Cluster | AsyncCluster") -> Cluster:
-    """Raises ValueError."""
+    """Return the `Cluster` itself, or the one an `AsyncCluster` wraps.  Raises ValueError."""
     if not isinstance(found := getattr(cluster, "sync", cluster), Cluster):
         raise ValueError(f"expected a Cluster or an AsyncCluster, found {type(cluster).__name__}")
     return found
@@ -49,7 +49,10 @@ class MetricsCollector:
     """
 
     def __init__(self, *clusters: "Cluster | AsyncCluster") -> None:
-        """Raises ClusterError without the extra `metrics`, and what `add` raises."""
+        """Collect the metrics of these clusters.
+
+        Raises ClusterError if the `metrics` extra is not installed, and the errors of `add`.
+        """
         refuse_without_library()
         self._lock = threading.Lock()
         self._runs: dict[str, tuple[Assembly, CensusTaker]] = {}
@@ -57,8 +60,10 @@ class MetricsCollector:
             self.add(cluster)
 
     def add(self, cluster: "Cluster | AsyncCluster", name: str | None = None) -> None:
-        """`name` is the value of the label `run`; None: the cluster's `run_id`.  Raises ValueError
-        if an open cluster has that name."""
+        """Add a cluster, with `name` as its `run` label.  The default is its `run_id`.
+
+        Raises ValueError if an open cluster already has that name.
+        """
         self._add(sync_of(cluster), name)
 
     def _add(
@@ -78,13 +83,13 @@ class MetricsCollector:
         self._runs = {name: run for name, run in self._runs.items() if not run[0].host.news.closed}
 
     def describe(self) -> "list[Metric]":
-        """For the registry: all metrics, without samples."""
+        """Return all metrics without samples, as the Prometheus registry requires."""
         from prometheus_client import Metric  # noqa: PLC0415 - an extra
 
         return [Metric(PREFIX + name, text, kind) for name, (kind, text) in METRICS.items()]
 
     def collect(self) -> "list[Metric]":
-        """For the registry: the present values.  It never waits for a cluster."""
+        """Return the current metrics of all open clusters, without waiting for their drivers."""
         with self._lock:
             self._forget_closed()
             runs = dict(self._runs)

@@ -41,7 +41,7 @@ STATES = (
     "failed",
     "skipped",
 )
-"""All values of `state_word`."""
+"""All node states that `state_word` can return."""
 
 METRICS: dict[str, tuple[Literal["gauge", "counter", "histogram"], str]] = {
     "nodes": ("gauge", "Nodes by their state, as `status` shows it."),
@@ -76,25 +76,26 @@ METRICS: dict[str, tuple[Literal["gauge", "counter", "histogram"], str]] = {
 
 
 REST = 50
-"""A census is reused for so many times the CPU time that it took.  So scrapes of any frequency cost
-2 % of a core at most, and a small cluster's figures are always fresh."""
+"""How long node counts are cached, as a multiple of the CPU time needed to compute them.  Scrapes
+then cost at most 2 % of a core, and a small cluster's figures are always fresh.
+"""
 
 WhyStalled = Callable[[ClusterStatus], str | None]
 
 
 class GroupCensus(Struct):
-    """The nodes of one group."""
+    """The node counts and resource usage of one group."""
 
     wanted: int = 0
     states: Counter[str] = field(default_factory=Counter)
     idle: int = 0
     idle_per_hour: float = 0.0
     usage: list[NodeUsage] = []
-    """Of those that were measured."""
+    """The resource usage of each node that has a measurement."""
 
 
 class Census(Struct, frozen=True):
-    """The figures that need a look at every node."""
+    """The metric values that require a scan of all nodes."""
 
     groups: dict[NodeGroupId, GroupCensus]
     converged: bool
@@ -103,17 +104,20 @@ class Census(Struct, frozen=True):
 
 
 class CensusTaker:
-    """Safe for threads.  Scrapes that come together share one census."""
+    """Computes and caches a cluster's node counts for scrapes.  It is thread-safe."""
 
     def __init__(self, assembly: Assembly, why_stalled: WhyStalled | None = None) -> None:
-        """`why_stalled` knows of stalls that the cluster's own status lacks."""
+        """Start with an empty cache.
+
+        `why_stalled` reports stalls that the status does not show.
+        """
         self._assembly, self._why_stalled = assembly, why_stalled
         self._lock = threading.Lock()
         self._latest: Census | None = None
         self._good_until = 0.0
 
     def latest(self) -> Census:
-        """See `REST`."""
+        """Return the cached node counts, recomputing them if they have expired."""
         with self._lock:
             if self._latest is None or monotonic() >= self._good_until:
                 began = thread_time()
@@ -155,7 +159,10 @@ class Value(NamedTuple):
 
 
 def values_of(assembly: Assembly, census: Census) -> Iterator[Value]:
-    """Zeros are included, because an alert sees no rise of a series that begins at 1."""
+    """Yield all metric samples of one cluster.
+
+    Zeros are included, because an alert cannot see the increase of a series that begins at 1.
+    """
     totals = dict(assembly.driver.totals)
     for name in sorted({*census.groups, *(name for name, _ in totals)}):
         group, labels = census.groups.get(name) or GroupCensus(), {"group": str(name)}
@@ -181,7 +188,7 @@ def values_of(assembly: Assembly, census: Census) -> Iterator[Value]:
 
 
 def _of_usage(group: GroupCensus, labels: dict[str, str]) -> Iterator[Value]:
-    """What was not measured is absent, since a zero would look like an idle group."""
+    """Yield a group's usage samples.  Unmeasured values are omitted, as zero would look idle."""
     yield Value("nodes_idle", labels, group.idle)
     yield Value("idle_dollars_per_second", labels, group.idle_per_hour / HOUR_S)
     if cores := [one.cpu for one in group.usage if one.cpu is not None]:

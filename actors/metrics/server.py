@@ -24,9 +24,11 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.runtime.async_cluster import AsyncCluster
 
 CLIENTS_MAX = 16
-"""A further client pushes the oldest one out, so silent clients cannot keep Prometheus away."""
+"""The most concurrent clients.  A new one evicts the oldest, so idle clients cannot block
+Prometheus.
+"""
 CLIENT_S = 10.0
-"""For the whole request and its answer."""
+"""The time limit, in seconds, for a request and its response."""
 POLL_S = 0.25
 
 _ADVICE = {
@@ -37,10 +39,10 @@ _ADVICE = {
 
 
 class MetricsServer:
-    """Made by `serve_metrics`.  As a context manager it closes at the end."""
+    """An HTTP server for metrics, created by `serve_metrics`.  It is also a context manager."""
 
     def __init__(self, collector: MetricsCollector, address: MetricsAddress) -> None:
-        """Raises ClusterError."""
+        """Start serving in a background thread.  Raises ClusterError if that fails."""
         try:
             self._listener = _Listener(address, _handler_for(collector))
         except OSError as error:
@@ -117,7 +119,7 @@ def _handler_for(collector: MetricsCollector) -> type[BaseRequestHandler]:
 
 
 class _Listener(ThreadingTCPServer):
-    """Not an `HTTPServer`, which asks the DNS for its own name."""
+    """A TCP server that limits its clients.  Unlike `HTTPServer`, it makes no DNS lookup."""
 
     allow_reuse_address = daemon_threads = True
     request_queue_size = 128
@@ -126,7 +128,7 @@ class _Listener(ThreadingTCPServer):
         self.address_family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
         self._changed = threading.Condition()
         self._clients: dict[socket.socket, float] = {}
-        """With their deadlines, oldest first.  Each has a thread."""
+        """The deadline of each connected client, oldest first.  Each client has a thread."""
         super().__init__((address.host, address.port), handler)
 
     def get_request(self) -> tuple[socket.socket, Any]:

@@ -334,7 +334,7 @@ def _with_end(
         return earlier
     node = replace(earlier.node, keeps_rate=entry.ending or entry.ready)
     if listing.leases is not None:
-        # A new machine may not be listed yet, and an empty listing is doubted.
+        # A new machine may not be listed yet, and an empty listing may be wrong.
         is_old = entry.started_at is not None and bill.since - entry.started_at >= LISTED_WITHIN
         was_used = entry.ready or (entry.life is not None and entry.life.has_run)
         has_ended = is_old and was_used and bool(listing.leases) and not machines

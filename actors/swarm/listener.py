@@ -89,8 +89,8 @@ def token_of(secret: bytes, identity: AttemptIdentity) -> str:
 class SwarmListener:
     """A `SwarmSource` that nodes connect to.  It listens at once, and answers after `start`.
 
-    Durations are timedeltas or seconds.  In a cluster, the end of a grace may only put a member in
-    doubt: see `report_doubts`.
+    Durations are timedeltas or seconds.  In a cluster, a member may be only suspected, not lost,
+    when its grace period ends: see `report_doubts`.
 
     Args:
         listen: `host:port`; port 0 is any free one, and `address` then tells which.

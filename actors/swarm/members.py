@@ -4,12 +4,12 @@
 - A member is one session of one attempt.  `Joined` is reported at its first hello.  `Lost` is
   reported when it leaves, when its process has ended, after the grace without a heartbeat, and
   after the reconnect grace without a connection.  A retired attempt is not reported as lost.
-- With `timeout`, the end of a grace only puts a member in doubt, because the network may be at
-  fault.  It may come back, and is lost when the timeout is over too.  There is no doubt about a
-  member that is silent on an open local connection, unless most others are silent too: it hangs.
-- Members that are in doubt while most are count as cut off.  The timeout ends for one of them, so
-  that its successor tries the way to the listener.  The others are lost only when a node has joined
-  or come back since, and has been heard for the whole timeout.
+- With `timeout`, a member is only suspected when its grace period ends, because the network may be
+  at fault.  It may come back, and is lost when the timeout is over too.  A member that is silent on
+  an open local connection is hung, and is lost at once unless most others are silent too.
+- While most members are suspected, they count as cut off.  One of them is given up, so that its
+  replacement tests the network.  The others are lost only when a node has joined or come back
+  since, and has stayed in contact for the whole timeout.
 - A second connection of the same session and swactor replaces the first without a report: the node
   has reconnected.  Another swactor in the same session is refused, because it is another node.
 - A later session of the attempt replaces the earlier one without a loss, because the attempt goes

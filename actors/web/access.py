@@ -1,4 +1,4 @@
-"""Who may ask, and for how long.
+"""Authenticates the dashboard's requests, and limits its connections.
 
 Other users of the machine, other servers on its ports, and any site in the owner's browser can all
 reach a port on loopback.  Only the token tells the owner from them.
@@ -18,7 +18,7 @@ CONNECTIONS_MAX = 128
 STRANGER_S = 10.0
 """How long a connection may stay without having shown the token."""
 OWNER_S = 120.0
-"""How long it may stay after its last request has begun, also if the answer is not read."""
+"""The seconds that an authenticated connection may stay open after its last request began."""
 
 HEADERS = {
     "Content-Security-Policy": (
@@ -33,7 +33,7 @@ HEADERS = {
     "Server": "cluster-reconciler",
 }
 _LOOPBACK = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:[0-9]{1,5})?", re.IGNORECASE | re.ASCII)
-"""With any port, because `ssh -L` may listen on another one."""
+"""A pattern for a loopback Host header.  Any port matches, as `ssh -L` may use another one."""
 
 
 class Refusal(Exception):
@@ -45,7 +45,10 @@ class Refusal(Exception):
 
 
 def check_site(headers: Mapping[str, str]) -> None:
-    """Raises Refusal for a site that points its name at loopback, or calls from its own page."""
+    """Raise Refusal unless the request's Host is loopback and its Origin is the dashboard.
+
+    This blocks DNS rebinding and cross-site requests.
+    """
     host = headers.get("Host", "")
     if not _LOOPBACK.fullmatch(host):
         raise Refusal(403, "the dashboard answers only at 127.0.0.1 or localhost; use that address")
@@ -54,7 +57,7 @@ def check_site(headers: Mapping[str, str]) -> None:
 
 
 def check_token(headers: Mapping[str, str], token: str) -> None:
-    """Raises Refusal."""
+    """Raise Refusal unless the request carries the correct bearer token."""
     given = headers.get("Authorization", "").encode(errors="replace")
     if not hmac.compare_digest(given, f"Bearer {token}".encode()):
         remedy = "open the whole address that `dashboard` has printed"
@@ -62,15 +65,15 @@ def check_token(headers: Mapping[str, str], token: str) -> None:
 
 
 class Connections:
-    """Bounds their number and their time.  Those without the token make way first."""
+    """Limits the number and lifetime of connections, closing unauthenticated ones first."""
 
     def __init__(self, server: web.Server) -> None:
         self._server, self._is_due = server, False
         self._open: dict[web.RequestHandler, tuple[bool, float]] = {}
-        """For each: whether it has shown the token, and when its time is up."""
+        """For each connection, whether it is authenticated and when it expires."""
 
     def accept(self) -> asyncio.Protocol:
-        """The protocol of a new connection."""
+        """Register a new connection, and return its protocol handler."""
         new = self._server()
         self._open[new] = False, monotonic() + STRANGER_S
         if not self._is_due:  # Once for all that arrive together.
@@ -79,11 +82,11 @@ class Connections:
         return new
 
     def trust(self, request: web.BaseRequest) -> None:
-        """It has shown the token."""
+        """Mark the request's connection as authenticated, and extend its lifetime."""
         self._open[request.protocol] = True, monotonic() + OWNER_S
 
     def sweep(self) -> None:
-        """Close those whose time is up, and those that are too many."""
+        """Close the connections that have expired or exceed the limit."""
         self._is_due, now = False, monotonic()
         live = sorted((one for one in self._open if one.transport), key=self._open.__getitem__)
         late = (one for one, (_, at) in self._open.items() if at < now)
@@ -93,7 +96,7 @@ class Connections:
                 one.transport.abort()
 
     def close(self) -> None:
-        """All of them, at once."""
+        """Abort all connections."""
         for one in self._open:
             if one.transport:
                 one.transport.abort()

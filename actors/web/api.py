@@ -1,4 +1,4 @@
-"""The requests of the page.  They are not a public interface."""
+"""The HTTP API that the dashboard's page calls.  It is not a public interface."""
 
 from collections.abc import Callable
 from functools import partial
@@ -23,7 +23,7 @@ _Name = Annotated[str, Meta(min_length=1, max_length=1000)]
 
 
 class Problem(Struct, frozen=True, omit_defaults=True):
-    """The answer with a status from 400 on."""
+    """The JSON body of an error response."""
 
     error: str
     quote: Quote | None = None
@@ -47,11 +47,11 @@ class _Scale(_Empty, frozen=True):
         dict[_Name, Annotated[int, Meta(ge=0, lt=10**18)]], Meta(min_length=1, max_length=NAMES_MAX)
     ]
     quote: Quote | None = None
-    """The one that the user has seen and agreed to."""
+    """The price quote that the user has seen and accepted."""
 
 
 class _Reading(Struct, frozen=True, forbid_unknown_fields=True):
-    """What follows `?`."""
+    """The query parameters of a GET request."""
 
     node: Annotated[tuple[_Name, ...], Meta(max_length=NAMES_MAX)] = ()
     tail: Annotated[int, Meta(ge=1, le=TAIL_MAX)] | None = None
@@ -63,13 +63,16 @@ class _Reading(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def as_response(answer: object, status: int = 200) -> web.Response:
-    """In JSON."""
+    """Return an HTTP response with `answer` encoded as JSON."""
     body = msgspec.json.encode(answer)
     return web.Response(body=body, status=status, content_type="application/json")
 
 
 def _large(request: web.Request, json: bytes, packed: bytes) -> web.Response:
-    """Thousands of nodes are megabytes, through a tunnel."""
+    """Return a JSON response, compressed if the client accepts gzip.
+
+    The status of thousands of nodes takes megabytes, and may pass through an SSH tunnel.
+    """
     if "gzip" not in request.headers.get("Accept-Encoding", ""):
         return web.Response(body=json, content_type="application/json")
     headers = {"Content-Encoding": "gzip"}
@@ -77,13 +80,13 @@ def _large(request: web.Request, json: bytes, packed: bytes) -> web.Response:
 
 
 class Api:
-    """Its handlers raise Refusal or ControlError."""
+    """The request handlers of the dashboard.  They raise Refusal or ControlError on failure."""
 
     def __init__(self, runs: Runs) -> None:
         self._runs = runs
 
     def routes(self) -> list[web.RouteDef]:
-        """All are below /api/."""
+        """Return the API's routes, which all begin with /api/."""
         readers = self._timeline, self._events, self._logs, self._results
         changers = self._restart, self._rerun, self._quote, self._scale, self._down
         return [
@@ -150,7 +153,7 @@ class Api:
 
 
 def _scale_if_agreed(asked: _Scale, run: Run) -> Quote | None:
-    """Returns the present quote if it needs a yes."""
+    """Scale the run and return None, or return a price quote that the user must accept first."""
     quote = run.quote(asked.counts)
     if quote and (quote.machines or quote.repeats) and not _covers(asked.quote, quote):
         return quote

@@ -17,9 +17,9 @@ from cluster_reconciler.actors.reports.event_kinds import EventKind
 from cluster_reconciler.messages import Step
 
 EVENTS_MAX = 30_000
-"""In memory.  It is more than the journal keeps."""
+"""The most events kept in memory for a run, which is more than its journal keeps."""
 NODE_EVENTS_MAX, SPANS_MAX, TEXT_MAX = 1000, 200, 500
-"""For the timeline of one node."""
+"""The limits of one node's timeline: events read, spans shown, and characters per text."""
 
 
 Phase = Literal["queued", "booting", "setup", "running", "finishing", "stopping", "backoff"]
@@ -37,20 +37,20 @@ class Span(Struct, frozen=True, gc=False):
     attempt: int | None
     outcome: Outcome | None = None
     text: str = ""
-    """Why it has ended so, or else what the node waits for."""
+    """The reason for the phase's outcome, or else what the node is waiting for."""
 
 
 class Timeline(Struct, frozen=True):
-    """The phases of some nodes."""
+    """The phases that each requested node has gone through."""
 
     now: datetime
     nodes: dict[str, list[Span]]
     dropped: bool
-    """Earlier phases are no longer kept."""
+    """Whether earlier phases are missing because they are no longer kept."""
 
 
 class History:
-    """For one thread at a time."""
+    """Reads a run's event journal incrementally.  Only one thread may use it at a time."""
 
     def __init__(self, folder: Path) -> None:
         self._reader = EventReader(folder)
@@ -59,13 +59,15 @@ class History:
         self._has_dropped = False
 
     def events(self, folder: Path, names: Sequence[str], tail: int) -> list[RunEvent]:
-        """The last ones of these nodes or groups, or of all."""
+        """Return the last `tail` events of the named nodes or groups, or of all if none is
+        named.
+        """
         self._read(folder)
         found = (x for x in reversed(self._events) if not is_step(x) and is_about(x, names))
         return [*islice(found, tail)][::-1]
 
     def timeline(self, folder: Path, names: Sequence[str], status: RunStatus) -> Timeline:
-        """A name that is not known has no phases."""
+        """Return the phases of the named nodes.  An unknown node has none."""
         self._read(folder)
         views, dropped = {node.node: node for node in status.nodes}, self._has_dropped
         jobs = {group.group for group in status.groups if group.is_job}
@@ -108,7 +110,7 @@ def _nodes_of(event: RunEvent) -> Sequence[str]:
 
 
 def _from_status(node: NodeView) -> list[Span]:
-    """A node that has been calm for long has no event left."""
+    """Return a single "running" span for a running node whose events are no longer kept."""
     if node.state != "running" or node.started_at is None:
         return []
     text = "with its start, whose steps are no longer kept"
@@ -116,9 +118,10 @@ def _from_status(node: NodeView) -> list[Span]:
 
 
 def spans_of(events: Iterable[RunEvent], *, is_job: bool) -> list[Span]:
-    """Oldest first.  Only the last one may be open.  The first events may be missing.
+    """Convert a node's events to its phases, oldest first.  Only the last phase may be open.
 
-    A service is running when it is ready.  A job is when its command starts, as it may end before.
+    The earliest events may be missing.  A service counts as running once it is ready.  A job counts
+    from the start of its command, since it may end before it is ready.
     """
     track = _Track(is_job)
     for event in events:
@@ -164,7 +167,7 @@ class _Track:
         return None
 
     def _take_turn(self, event: RunEvent) -> None:
-        """These are noted apart from the node's own events, which may have overtaken them."""
+        """Apply a queue event, unless the node's own events, recorded separately, are newer."""
         if event.step == Step.UNQUEUED:
             if self._phase == "queued" and self.spans[-1].attempt is None:
                 self._end(event, "stopped", event.text)
@@ -172,7 +175,9 @@ class _Track:
             self._begin("queued", event, event.text)
 
     def _take_step(self, event: RunEvent) -> None:
-        """After a takeover the steps of a start come again, for a node that goes on running."""
+        """Apply a progress event, ignoring start steps that a takeover repeats for a
+        running node.
+        """
         step, text, phase = event.step, event.text, self._phase
         if step == Step.QUEUED and phase in {None, "booting"}:
             self._begin("queued", event, text)
@@ -201,7 +206,7 @@ class _Track:
             self._conclude(event, "succeeded")
 
     def _conclude(self, event: RunEvent, outcome: Outcome) -> None:
-        """A result shows also if its beginning is not known."""
+        """End the current phase with this outcome, creating a phase if none is open."""
         if self._phase is None:
             self._begin("running", event)
         self._end(event, outcome, event.text)
@@ -213,7 +218,7 @@ class _Track:
             self.spans.append(Span(phase, start, None, event.attempt, text=text))
 
     def _end(self, event: RunEvent, outcome: Outcome | None = None, text: str = "") -> None:
-        """The clock may have been set back."""
+        """End the open phase, never before its start even if the clock was set back."""
         if self._phase is not None:
             last = self.spans[-1]
             end = max(event.at, last.start)

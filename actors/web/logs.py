@@ -17,39 +17,39 @@ from cluster_reconciler.actors.control.run_dir.journal import OutputReader
 
 LINES_MAX, TEXT_MAX = 1000, 512 * 1024
 READ_S = 0.3
-"""After so long, the remaining nodes are left to the next answer."""
+"""The seconds spent reading logs for one response.  Remaining nodes are read for the next."""
 READERS_MAX = 16
 
 
 class Query(Struct, frozen=True):
-    """Which lines.  They are of the command's present start and later ones, as with `logs -f`."""
+    """A selection of log lines.  By default it begins at the command's current start."""
 
     names: tuple[str, ...]
     search: str
-    """Plain text, in any case.  It is looked for in all starts of the last three attempts."""
+    """Plain text to find, ignoring case, in all starts of the last three attempts."""
     previous: bool
     tail: int | None = None
-    """Only so many, and its cursor leads nowhere."""
+    """The most lines to return.  If it is set, the returned cursor cannot be continued."""
 
 
 class Lines(Struct, frozen=True):
-    """The latest of the lines since a cursor."""
+    """The newest log lines since a cursor, with the cursor for the next request."""
 
     lines: list[LogLine]
     cursor: str
     skipped: int
-    """So many earlier lines did not fit."""
+    """The number of earlier lines that did not fit into the response."""
     unread: int
-    """So many nodes were not looked at yet.  Their lines come with the next answers."""
+    """The number of nodes whose logs are not read yet.  Later responses have their lines."""
     reset: bool
-    """These lines are from the beginning, and replace what was shown."""
+    """Whether reading has started over, so that these lines replace those already shown."""
 
 
 class _Reader:
     def __init__(self, query: Query, folder: Path) -> None:
         self.query, self._output = query, OutputReader(folder)
         self._starts: dict[str, tuple[int, int] | None] = {}
-        """For each node that was looked at, the start that was asked for."""
+        """The attempt and life whose output was requested, for each node read so far."""
         self._round: deque[str] = deque()
 
     def read(self, folder: Path, nodes: Sequence[str], *, reset: bool) -> Lines:
@@ -83,7 +83,7 @@ class _Reader:
 
 
 def _fitting(lines: list[LogLine], most: int) -> list[LogLine]:
-    """The latest ones, in the order of their times."""
+    """Return the newest lines that fit the count and size limits, in time order."""
     latest, size = [], 0
     for index in heapq.nlargest(most, range(len(lines)), key=lambda n: (lines[n].at, n)):
         if (size := size + len(lines[index].text)) > TEXT_MAX:
@@ -93,14 +93,17 @@ def _fitting(lines: list[LogLine], most: int) -> list[LogLine]:
 
 
 class Logs:
-    """The readers of one run, for one thread at a time."""
+    """Reads one run's logs for the dashboard.  Only one thread may use it at a time."""
 
     def __init__(self) -> None:
         self._readers: dict[str, _Reader] = {}
-        """By the cursor that each has given last.  The one that was used last is at the end."""
+        """The open readers by their latest cursor, least recently used first."""
 
     def read(self, folder: Path, query: Query, cursor: str, status: RunStatus) -> Lines:
-        """A cursor works once.  With an unknown one, as after a lost answer, it begins anew."""
+        """Return the matching lines since `cursor`, which can be used only once.
+
+        With an unknown cursor, as after a lost response, reading starts over.
+        """
         names, groups = {*query.names}, {group.group for group in status.groups}
         members = (node.node for node in status.nodes if not names or node.group in names)
         nodes = [*dict.fromkeys([*members, *sorted(names - groups)])]

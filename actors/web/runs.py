@@ -1,4 +1,4 @@
-"""The runs that the page shows.  However many tabs look at one, it is asked once in an interval."""
+"""Polls the runs that the dashboard shows, sharing each answer among all browser tabs."""
 
 import asyncio
 import gzip
@@ -28,20 +28,24 @@ from cluster_reconciler.actors.web.logs import Lines, Logs, Query
 from cluster_reconciler.actors.web.thread_pools import Lane, Shared, in_thread
 
 INTERVAL_S, INTERVAL_MAX_S, PAUSE_FACTOR = 0.9, 30.0, 15
-"""An answer is work for the reconciler, so the pause after it is a multiple of its time."""
+"""The shortest and longest pause between status requests, in seconds, and the pause as a multiple
+of the response time.  This limits the load on the reconciler.
+"""
 DETAILS_S, DETAILS_MAX_S, DETAILS_FACTOR = 15.0, 120.0, 100
-"""The same for the details, for which it asks the providers and reads the project's files."""
+"""The shortest and longest pause between detailed status requests, and its multiple of the response
+time.  These requests query the providers and read the project's files.
+"""
 TIMEOUT_S, LIST_TIMEOUT_S = 3.0, 0.2
-"""How long a request waits for the reconciler."""
+"""The seconds to wait for the reconciler: for a run's page, and for the list of runs."""
 STALE_S = 10.0
-"""So long after the next answer was due, the last one is no longer shown."""
+"""The seconds for which a cached status is still shown after its refresh was due."""
 DOWN_S = 2.0
-"""`down` counts as accepted if it has not been refused by then."""
+"""The seconds after which a `down` that has not failed counts as accepted."""
 
 _SLOW = "the reconciler has not answered yet; it may be busy or paused"
 
 RECENT = timedelta(seconds=60)
-"""A node in a crash loop runs most of the time, and must not look healthy in between."""
+"""How long a node counts as recently restarted, so that a crash loop never looks healthy."""
 
 _AT_REST = {"queued", "stopped", "unknown"}
 
@@ -49,8 +53,10 @@ T = TypeVar("T")
 
 
 class Trouble(Struct, frozen=True):
-    """Numbers of nodes, for the list of runs, which does not load their nodes.  Jobs that have
-    their result are counted in RunInfo."""
+    """The numbers of a run's failing, restarted and idle nodes, for the list of runs.
+
+    Jobs that have a result are counted in `RunInfo` instead.
+    """
 
     failing: int = 0
     restarted: int = 0
@@ -59,7 +65,10 @@ class Trouble(Struct, frozen=True):
 
 
 def trouble_of(status: RunStatus) -> Trouble:
-    """Each node counts once, for what is most urgent.  `assets/health.js` judges alike."""
+    """Count the run's failing, recently restarted and idle nodes.
+
+    Each node counts once, in the most urgent category.  `assets/health.js` has the same rules.
+    """
     failing, restarted, idle = 0, 0, []
     for node in status.nodes:
         if node.result or node.state in _AT_REST:
@@ -83,32 +92,32 @@ class Seen(Struct, frozen=True):
 
     @classmethod
     def of(cls, status: RunStatus) -> "Seen":
-        """For a thread, as it takes a while."""
+        """Encode and compress a status.  This is slow, so call it outside the event loop."""
         json = msgspec.json.encode(status)
         return cls(status, json, gzip.compress(json, 1), trouble_of(status))
 
 
 class Listing(Struct, frozen=True, omit_defaults=True):
-    """The runs that go on, then those that have ended."""
+    """The dashboard's list of runs: the active ones first, then those that have ended."""
 
     runs: list[RunInfo]
     chosen: str | None
-    """The id of the one that the command line means."""
+    """The id of the run that the `dashboard` command selects, if any."""
     troubles: dict[str, Trouble] = {}
-    """By id."""
+    """The counts of nodes that need attention, by run id."""
 
 
 class _End(Struct, frozen=True):
-    """What `down` has to say."""
+    """The outcome of a `down` that was requested from the dashboard."""
 
     notes: tuple[str, ...] = ()
     has_failed: bool = False
     has_ended: bool = False
-    """If not, a later end outdates the notes."""
+    """Whether the run has ended.  If not, the notes are hidden once it ends later."""
 
 
 class Watched:
-    """One run, from its start until it has left the archive.  Use it in the event loop."""
+    """Serves the dashboard's requests for one active or ended run.  Use it in the event loop."""
 
     def __init__(self, folder: RunFolder) -> None:
         self._folder = folder
@@ -116,19 +125,19 @@ class Watched:
         self._ending: asyncio.Future[_End] | None = None
         self._end = _End()
         self._cost = INTERVAL_S / 4
-        """What the last answer took.  A guess stands for the one before the first."""
+        """The seconds that the last status request took, or an estimate before the first."""
         self._history, self._logs = History(folder.path), Logs()
         self._for_orders, self._for_files, self._for_logs = Lane(), Lane(), Lane()
         self._summaries, self._for_results = Summaries(), Lane()
 
     def moved(self, folder: RunFolder) -> None:
-        """Tell it where the run is now."""
+        """Update the run's folder, which moves when the run is archived."""
         if folder.path != self._folder.path:
             self._folder = folder
             self._seen.outdate()
 
     async def status(self) -> Seen:
-        """If the reconciler takes long: its answer before, or else what is stored."""
+        """Return the run's status, or a cached or stored one if the reconciler is slow."""
         had_answered = self._is_fresh(STALE_S)
         await self._seen.refresh(TIMEOUT_S)
         if not (seen := self._seen.value) or not self._is_fresh(STALE_S):
@@ -138,7 +147,7 @@ class Watched:
         return seen
 
     async def info(self) -> tuple[RunInfo, Trouble]:
-        """For the list, which makes do with an older answer and hardly waits."""
+        """Return the run's entry for the list of runs, preferring cached data to waiting."""
         known = self._seen.value and self._seen.value.status.run.state
         if known != "ended" and (is_archived(self._folder) or not self._is_fresh(STALE_S / 2)):
             await self._seen.refresh(LIST_TIMEOUT_S)
@@ -184,31 +193,33 @@ class Watched:
         return replace(status, run=replace(status.run, state="not answering"), warnings=(why,))
 
     def _known(self) -> RunStatus:
-        """For the names of groups and nodes, without a wait for the reconciler."""
+        """Return the cached or stored status, without waiting for the reconciler."""
         seen = self._seen.value
         is_present = seen and seen.status.run.folder == str(self._folder.path)
         return seen.status if seen and is_present and self._is_fresh(STALE_S) else self._stored("")
 
     async def timeline(self, names: Sequence[str]) -> Timeline:
-        """Of these nodes."""
+        """Return the phases that the named nodes have gone through."""
         return await self._for_files.run(
             lambda: self._history.timeline(self._folder.path, names, self._known())
         )
 
     async def events(self, names: Sequence[str], tail: int) -> list[RunEvent]:
-        """The last ones of these nodes or groups, or of all."""
+        """Return the last `tail` events of the named nodes or groups, or of all if none is
+        named.
+        """
         return await self._for_files.run(
             lambda: self._history.events(self._folder.path, names, tail)
         )
 
     async def logs(self, query: Query, cursor: str) -> Lines:
-        """The lines since this cursor."""
+        """Return the matching log lines since this cursor."""
         return await self._for_logs.run(
             lambda: self._logs.read(self._folder.path, query, cursor, self._known())
         )
 
     async def results(self, sort: str, *, descending: bool) -> tuple[bytes, bytes]:
-        """The table as JSON, plain and packed."""
+        """Return the sorted table of results as JSON, both plain and gzipped."""
 
         def encoded() -> tuple[bytes, bytes]:
             table = self._summaries.table(self._known()).sorted_by(sort, descending=descending)
@@ -218,14 +229,18 @@ class Watched:
         return await self._for_results.run(encoded)
 
     async def order(self, call: Callable[[Run], T]) -> T:
-        """Raises ControlError."""
+        """Call `call` with the run in a thread, then expire the cached status.  Raises
+        ControlError.
+        """
         try:
             return await self._for_orders.run(lambda: call(Run(self._folder)))
         finally:
             self._seen.outdate()
 
     async def down(self) -> None:
-        """Begin the end.  What goes wrong later shows among the warnings.  Raises Refusal."""
+        """Start taking the run down.  An early failure raises Refusal, and a later one is a
+        warning.
+        """
         if self._ending is None or self._ending.done():
             self._ending = in_thread(self._down)
             self._ending.add_done_callback(lambda _: self._seen.outdate())
@@ -246,7 +261,7 @@ class Watched:
 
 
 def _with_details(status: RunStatus, detailed: RunStatus | None) -> RunStatus:
-    """Details are some seconds older, so they count only for the same shape and attempt."""
+    """Add the details of a slightly older status, where the shape and attempt still match."""
     if detailed is None or status.run.state != "running":
         return status
     if _shape_of(detailed) != _shape_of(status):
@@ -276,7 +291,7 @@ def _notes_of(report: DownReport) -> tuple[str, ...]:
 
 
 class Runs:
-    """All runs of this user.  Of those with the same id, only the latest, or the one named."""
+    """Tracks all runs of this user.  Among runs with one id, it shows the named or latest one."""
 
     def __init__(self, name: str | None) -> None:
         self._name = name
@@ -284,14 +299,14 @@ class Runs:
         self._watched: dict[str, tuple[int, Watched]] = {}
 
     async def listing(self) -> Listing:
-        """A reconciler that does not answer hardly delays it."""
+        """Return the list of runs, waiting only briefly for unresponsive reconcilers."""
         await asyncio.gather(self._look(), self._chosen.refresh(TIMEOUT_S))
         found = await asyncio.gather(*(one.info() for _, one in self._watched.values()))
         troubles = {run.id: trouble for run, trouble in found}
         return Listing([run for run, _ in found], self._chosen.value, troubles)
 
     async def find(self, key: str) -> Watched:
-        """The id is only compared, and never becomes a path.  Raises Refusal."""
+        """Return the run with this id, or raise Refusal.  The id is never used as a path."""
         await self._look()
         if key not in self._watched:
             raise Refusal(404, "there is no such run any more; choose one from the list")
@@ -312,7 +327,10 @@ class Runs:
 
 
 def _folders(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]:
-    """By id.  The inode stays when a run ends, and tells it from the next one of its id."""
+    """Return each run's inode and folder by run id, and a cache time of zero.
+
+    The inode survives archiving, and distinguishes a run from a later one with the same id.
+    """
     found: dict[str, tuple[int, RunFolder]] = {}
     ended = ended_runs()
     for folder in *(one for one in ended if is_exactly(one, name)), *run_folders(), *ended:

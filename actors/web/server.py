@@ -25,9 +25,11 @@ from cluster_reconciler.actors.web.runs import Runs
 HOST = "127.0.0.1"
 BODY_MAX = 256 * 1024
 LINE_MAX, HEADER_MAX, HEADERS_MAX = 32 * 1024, 16 * 1024, 64
-"""The first line has up to 200 names.  Browsers send the cookies of all ports of this host."""
+"""The limits for the request line, one header, and the number of headers.  A request line can have
+200 node names, and browsers send the cookies of all ports of this host.
+"""
 REQUEST_S = 90.0
-"""A change may wait for the start of the reconciler, and then for its driver."""
+"""The time limit of a request, in seconds.  A change may wait for the reconciler to start."""
 
 _TYPES = {
     ".html": "text/html; charset=utf-8",
@@ -36,24 +38,24 @@ _TYPES = {
     ".svg": "image/svg+xml",
 }
 _SILENT = logging.Logger("dashboard", logging.CRITICAL + 1)  # noqa: LOG001 - no handler may get it
-"""The library quotes the requests that it cannot parse, and these may have the token."""
+"""A logger that discards everything, since aiohttp would log bad requests with their token."""
 
 
 class Dashboard:
-    """It has its port from the start, and answers while `serve` runs."""
+    """The dashboard's HTTP server.  It binds its port at once, and answers while `serve` runs."""
 
     def __init__(self, port: int = 0, run: str | None = None) -> None:
-        """Port 0 is any free one.  The page begins with the run of this name.  Raises OSError."""
+        """Bind the port, or a free one for 0.  The page opens with `run`.  Raises OSError."""
         self._assets = _assets()
         self._socket = socket.create_server((HOST, port))
         self._run = run
         self.port: int = self._socket.getsockname()[1]
         self.token = secrets.token_urlsafe(32)
         self.address = f"http://{HOST}:{self.port}/#token={self.token}"
-        """Browsers send what follows `#` to no server."""
+        """The URL to open.  The token is in the fragment, which browsers never send to a server."""
 
     async def serve(self, stop: asyncio.Event) -> None:
-        """Answer until `stop` is set.  Call it once."""
+        """Answer requests until `stop` is set.  Call this only once."""
         app = web.Application(middlewares=[self._admit], client_max_size=BODY_MAX)
         app.add_routes(Api(Runs(self._run)).routes())
         app.add_routes(web.get(path, self._asset) for path in self._assets)
@@ -122,7 +124,10 @@ def _explained(error: Exception) -> tuple[int, str]:
 
 
 def _assets() -> dict[str, tuple[str, bytes]]:
-    """Type and content by path.  They are read now, so that no request names a file."""
+    """Load the page's files, and return the content type and bytes of each by URL path.
+
+    They are read in advance so that no request can choose a file on disk.
+    """
     found: dict[str, tuple[str, bytes]] = {}
     for file in (files(__package__) / "assets").iterdir():
         if kind := _TYPES.get(PurePath(file.name).suffix):

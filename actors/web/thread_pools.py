@@ -12,13 +12,13 @@ from typing import Generic, TypeVar
 from cluster_reconciler.actors.web.access import Refusal
 
 CALLS_MAX = 32
-"""Of one lane, with those that wait."""
+"""The most calls that may be running or waiting in one `Lane`."""
 
 T = TypeVar("T")
 
 
 def in_thread(call: Callable[[], T]) -> asyncio.Future[T]:
-    """Unlike a pool's thread, this one does not keep the process alive after Ctrl-C."""
+    """Run the call in a daemon thread, which cannot delay an exit, and return its future."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
 
@@ -43,7 +43,10 @@ class Lane:
         self._calls = 0
 
     async def run(self, call: Callable[[], T]) -> T:
-        """Raises what the call raises, or Refusal."""
+        """Run the call in a thread after all earlier ones.
+
+        Raises Refusal if too many are waiting.
+        """
         if self._calls >= CALLS_MAX:
             raise Refusal(503, "too many requests wait for this run; close some tabs, or try again")
         self._calls += 1
@@ -61,24 +64,27 @@ class Lane:
 
 
 class Shared(Generic[T]):
-    """One call for all requests.  After it there is a pause, whose length the call returns."""
+    """Caches a blocking call's result for all requests.  The call also returns the cache time."""
 
     def __init__(self, call: Callable[[], tuple[T, float]]) -> None:
         self.value: T | None = None
-        """The latest answer."""
+        """The latest result, or None before the first."""
         self.due = -inf
-        """The end of the pause."""
+        """The monotonic time at which the cached result expires."""
         self._call = call
         self._asking: asyncio.Future[None] | None = None
         self._asked_at = self._changed_at = -inf
 
     def outdate(self) -> None:
-        """Something has changed, so there is no pause, also not after a call that is under way."""
+        """Expire the cached result, and also the result of any call in progress."""
         self._changed_at = monotonic()
         self.due = min(self.due, self._changed_at)
 
     async def refresh(self, seconds: float) -> None:
-        """Call if it is due, and wait until that has taken so long.  Raises what it raises."""
+        """Repeat the call if the result has expired, and wait until `seconds` after it began.
+
+        An exception of the call is raised here.
+        """
         if self._asking is None and monotonic() >= self.due:
             self._asked_at, self._asking = monotonic(), asyncio.ensure_future(self._ask())
             self._asking.add_done_callback(_hear)
@@ -95,6 +101,6 @@ class Shared(Generic[T]):
 
 
 def _hear(future: asyncio.Future[T]) -> None:
-    """Nobody may wait for it any more, and asyncio would then log its error."""
+    """Retrieve the future's exception, so that asyncio does not log it if nobody is waiting."""
     if not future.cancelled():
         future.exception()
