@@ -75,7 +75,7 @@ def flood_cost(size: int = FLOOD_BYTES) -> dict[str, float]:
             before = time.clock_gettime(clock), time.process_time(), _cpu(keeper)
             go.touch()
             _await_rest(done, keeper)
-            found = {
+            figures = {
                 "flood_seconds": done.stat().st_mtime - go.stat().st_mtime,
                 "flood_cpu_driver": time.clock_gettime(clock) - before[0],
                 "flood_cpu": time.process_time() - before[1],
@@ -87,7 +87,7 @@ def flood_cost(size: int = FLOOD_BYTES) -> dict[str, float]:
                 raise ChildProcessError(f"the node has failed: {last.nodes[0].last_failure.reason}")
         lines = trace.read_bytes().splitlines()[1:]
         times = (datetime.fromisoformat(json.loads(line)["at"]) for line in lines)
-        return {**found, "flood_messages": sum(first < at < last.at for at in times)}
+        return {**figures, "flood_messages": sum(first < at < last.at for at in times)}
 
 
 def _start(folder: Path, nodes: int, command: str, trace: Path | None = None) -> Cluster:
@@ -112,10 +112,10 @@ def _await_rest(done: Path, keeper: int) -> None:
 
 def _keepers(cluster: Cluster) -> Iterator[int]:
     for node in cluster.status().nodes:
-        found = re.search(r"(?:^|pid )(\d+)", node.details.get("agent", ""))
-        if found is None:
+        match = re.search(r"(?:^|pid )(\d+)", node.details.get("agent", ""))
+        if match is None:
             raise ChildProcessError(f"the status names no keeper of {node.node}")
-        yield int(found[1])
+        yield int(match[1])
 
 
 def family(roots: Iterable[int]) -> Iterator[int]:

@@ -44,8 +44,8 @@ def pass_cost(ready: Ready, *, turns: int, planned: int) -> dict[str, float]:
         assert not actions, "there is something to do"
 
     def walk() -> None:
-        found = bare_walk(state, desired.nodes)
-        assert found == len(state.nodes), "something is pending"
+        idle = bare_walk(state, desired.nodes)
+        assert idle == len(state.nodes), "something is pending"
 
     fulls, walks, plans = [], [], []
     with quiet():
@@ -70,11 +70,11 @@ def bare_walk(state: ClusterState, wanted: Iterable[LogicalNodeId]) -> int:
     Every pass that checks all nodes has to do at least this work.
     """
     nodes = state.nodes
-    found = 0
+    idle = 0
     for node_id in wanted:
         if nodes[node_id].pending is None:
-            found += 1
-    return found
+            idle += 1
+    return idle
 
 
 def _after_loss(
@@ -130,12 +130,12 @@ def size_of(value: object, seen: set[int]) -> int:
     """
     total, waiting = 0, [value]
     while waiting:
-        one = waiting.pop()
-        if id(one) in seen or isinstance(one, _NO_VALUES):
+        item = waiting.pop()
+        if id(item) in seen or isinstance(item, _NO_VALUES):
             continue
-        seen.add(id(one))
-        total += sys.getsizeof(one)
-        waiting.extend(_held_by(one))
+        seen.add(id(item))
+        total += sys.getsizeof(item)
+        waiting.extend(_held_by(item))
     return total
 
 

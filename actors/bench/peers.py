@@ -112,7 +112,7 @@ def measure_peer(
     Return `Missing` if the tool is not installed or does not work.
     """
     try:
-        found = metadata.version(peer.name)
+        version = metadata.version(peer.name)
     except metadata.PackageNotFoundError:
         return Missing(peer.name, peer.install, "not installed")
     try:
@@ -120,19 +120,19 @@ def measure_peer(
             trial.converge()
             trial.steady()
     except Exception as error:  # noqa: BLE001 - private code can fail in any way
-        return Missing(peer.name, peer.install, f"{found} is unusable: {error!r}")
-    theirs, own = Times(), Times()
+        return Missing(peer.name, peer.install, f"{version} is unusable: {error!r}")
+    theirs, our_times = Times(), Times()
     for turn in range(TURNS):
-        progress(f"{peer.name} {found}: turn {turn + 1} of {TURNS}, {nodes} nodes")
+        progress(f"{peer.name} {version}: turn {turn + 1} of {TURNS}, {nodes} nodes")
         for is_peer in (True, False) if turn % 2 == 0 else (False, True):
             if is_peer:
                 with quiet(), closing(peer.begin(nodes)) as cluster:
                     theirs.add(cluster)
             else:
                 with quiet(), closing(ours(nodes)) as our_cluster:
-                    own.add(our_cluster)
-                    own.full_pass += [our_cluster.full_pass() for _ in range(STEADY_PASSES)]
-    return compared(peer.name, found, nodes, theirs, own)
+                    our_times.add(our_cluster)
+                    our_times.full_pass += [our_cluster.full_pass() for _ in range(STEADY_PASSES)]
+    return compared(peer.name, version, nodes, theirs, our_times)
 
 
 def compared(peer: str, version: str, nodes: int, theirs: Times, ours: Times) -> Compared:

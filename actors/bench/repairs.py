@@ -187,16 +187,18 @@ def event_profile(ready: Ready, *, events: int, lines: int = LINES) -> list[Prof
             profile.disable()
             repair(production)
     production.close()
-    found = pstats.Stats(profile).stats  # type: ignore[attr-defined]  # missing in the type stubs
+    stats = pstats.Stats(profile).stats  # type: ignore[attr-defined]  # missing in the type stubs
     scale = 1e6 / len(nodes)
-    made = [
-        ProfileLine(name, _place(file, line), calls / len(nodes), own * scale, total * scale)
-        for (file, line, name), (_, calls, own, total, _) in found.items()
+    rows = [
+        ProfileLine(
+            name, _source_location(file, line), calls / len(nodes), self_time * scale, total * scale
+        )
+        for (file, line, name), (_, calls, self_time, total, _) in stats.items()
     ]
-    return sorted(made, key=lambda line: -line.own_microseconds)[:lines]
+    return sorted(rows, key=lambda line: -line.own_microseconds)[:lines]
 
 
-def _place(file: str, line: int) -> str:
+def _source_location(file: str, line: int) -> str:
     if not line:
         return ""
     path = Path(file)

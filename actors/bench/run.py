@@ -48,14 +48,14 @@ def measure(wanted: Wanted, progress: Progress) -> Iterator[Value | ProfileLine]
     plan_with_few: float | None = None
     for nodes in sizes:
         size = _Size(nodes, wanted, progress)
-        for name, found in size.figures():
-            if (value := value_of(name, nodes, found)).measure not in wanted.measures:
+        for name, measured in size.figures():
+            if (value := value_of(name, nodes, measured)).measure not in wanted.measures:
                 continue
             yield value
             if name == "plan" and nodes == GROWTH_FROM:
-                plan_with_few = found
+                plan_with_few = measured
             elif name == "plan" and plan_with_few is not None:
-                yield value_of("plan_growth", nodes, found / plan_with_few)
+                yield value_of("plan_growth", nodes, measured / plan_with_few)
         if wanted.profile and nodes == sizes[-1]:
             ready = size.ready_for("the profile of one event")
             yield from event_profile(ready, events=size.repeats.lost)
@@ -75,7 +75,7 @@ def measure(wanted: Wanted, progress: Progress) -> Iterator[Value | ProfileLine]
 
 
 def _values(nodes: int, figures: dict[str, float]) -> list[Value]:
-    return [value_of(name, nodes, found) for name, found in figures.items()]
+    return [value_of(name, nodes, measured) for name, measured in figures.items()]
 
 
 class _Size:
@@ -107,30 +107,30 @@ class _Size:
         if Measure.MEMORY in wanted:
             yield from memory_cost(self.ready_for("memory of a node")).items()
 
-    def ready_for(self, what: str) -> Ready:
+    def ready_for(self, measurement: str) -> Ready:
         """Return the ready cluster, and announce what is measured with it."""
         ready = self._in_batches[0]
-        self._say(what)
+        self._report(measurement)
         return ready
 
-    def _say(self, what: str) -> None:
-        self._progress(f"{self._nodes} nodes: {what}")
+    def _report(self, measurement: str) -> None:
+        self._progress(f"{self._nodes} nodes: {measurement}")
 
     @cached_property
     def _in_batches(self) -> tuple[Ready, Work]:
         """Return a converged cluster for the other measurements, and the cost of converging it."""
-        self._say("converges in batches, no limit")
+        self._report("converges in batches, no limit")
         return self._least(self._unlimited, one_at_a_time=False)
 
     def _least(self, shape: ClusterShape, *, one_at_a_time: bool) -> tuple[Ready, Work]:
-        found = None
+        fastest = None
         for _ in range(self.repeats.converged):
             with quiet():
                 ready, work = converge(shape, one_at_a_time=one_at_a_time)
-            if found is None or work.driver_seconds < found[1].driver_seconds:
-                found = ready, work
-        assert found is not None, "nothing was repeated"
-        return found
+            if fastest is None or work.driver_seconds < fastest[1].driver_seconds:
+                fastest = ready, work
+        assert fastest is not None, "nothing was repeated"
+        return fastest
 
     def _converging(self) -> Figures:
         work = self._in_batches[1]
@@ -138,20 +138,20 @@ class _Size:
         yield "message_batches", work.driver_seconds / work.messages * 1e6
         yield "messages_batches", work.messages / self._nodes
         limited = shape_of(self._nodes)
-        self._say("converges in batches, 64 in flight")
+        self._report("converges in batches, 64 in flight")
         work = self._least(limited, one_at_a_time=False)[1]
         yield "converge_batches_limited", work.driver_seconds
-        self._say("converges reply by reply, no limit")
+        self._report("converges reply by reply, no limit")
         work = self._least(self._unlimited, one_at_a_time=True)[1]
         yield "converge_single", work.driver_seconds
         yield "message_single", work.driver_seconds / work.messages * 1e6
         yield "messages_single", work.messages / self._nodes
-        self._say("converges reply by reply, 64 in flight")
+        self._report("converges reply by reply, 64 in flight")
         yield "converge_single_limited", self._least(limited, one_at_a_time=True)[1].driver_seconds
 
     def _actors(self) -> Figures:
         alone, with_actors = [self._in_batches[1].wall_seconds], []
-        self._say("converges with real actors")
+        self._report("converges with real actors")
         # Alternate, so that other programs on the machine slow down both equally.
         for turn in range(self.repeats.converged):
             if turn:

@@ -63,8 +63,8 @@ def trace_cost(nodes: int, *, pairs: int, repairs: int) -> dict[str, float]:
 def of_a_message(runs: Sequence[Sequence[Stretch]]) -> float:
     """Return nanoseconds per message, with the minimum of each stretch over all runs."""
     stretches = list(zip(*runs, strict=True))
-    least: int = sum(min(one.spent for one in same) for same in stretches)
-    return least / sum(one.messages for one in runs[0])
+    least: int = sum(min(stretch.spent for stretch in same) for same in stretches)
+    return least / sum(stretch.messages for stretch in runs[0])
 
 
 def _pair(nodes: int, repairs: int, path: Path) -> tuple[list[Stretch], list[Stretch], float]:
@@ -79,7 +79,9 @@ def _pair(nodes: int, repairs: int, path: Path) -> tuple[list[Stretch], list[Str
         for _ in itertools.zip_longest(*runs):
             pass
         writing = process_time_ns() - thread_time_ns() - others_before
-    ratio = (writing + sum(one.spent for one in traced)) / sum(one.spent for one in plain)
+    ratio = (writing + sum(stretch.spent for stretch in traced)) / sum(
+        stretch.spent for stretch in plain
+    )
     return plain[:-1], traced[:-1], ratio  # To close is not the driver's work.
 
 

@@ -20,8 +20,8 @@ def lazy_names(
     def getattribute(name: str) -> object:
         module = sys.modules[package]
         if name not in where:
-            told = f"module {package!r} has no attribute {name!r}"
-            raise AttributeError(told, name=name, obj=module)
+            message = f"module {package!r} has no attribute {name!r}"
+            raise AttributeError(message, name=name, obj=module)
         value: object = getattr(import_module(where[name]), name)
         setattr(module, name, value)
         return value

@@ -15,12 +15,12 @@ class MetricsAddress(Struct, frozen=True):
     @classmethod
     def parse(cls, text: object) -> "MetricsAddress":
         """Parse `HOST:PORT`, `[IPV6]:PORT`, or a bare `PORT` on loopback.  Raises ValueError."""
-        found = re.fullmatch(r"(?:(?:\[([^]]+)\]|([^:]+)):)?([0-9]{1,5})", str(text))
+        match = re.fullmatch(r"(?:(?:\[([^]]+)\]|([^:]+)):)?([0-9]{1,5})", str(text))
         try:
-            if found is None or int(found[3]) > 65535:
+            if match is None or int(match[3]) > 65535:
                 raise ValueError
-            host = found[1] or found[2] or "localhost"
-            return cls("127.0.0.1" if host == "localhost" else str(ip_address(host)), int(found[3]))
+            host = match[1] or match[2] or "localhost"
+            return cls("127.0.0.1" if host == "localhost" else str(ip_address(host)), int(match[3]))
         except ValueError:
             expected = "an IP address and a port, such as 127.0.0.1:9464"
             raise ValueError(f"expected {expected}, found {text!r:.100}") from None

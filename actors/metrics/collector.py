@@ -32,9 +32,9 @@ def refuse_without_library() -> None:
 
 def sync_of(cluster: "Cluster | AsyncCluster") -> Cluster:
     """Return the `Cluster` itself, or the one an `AsyncCluster` wraps.  Raises ValueError."""
-    if not isinstance(found := getattr(cluster, "sync", cluster), Cluster):
+    if not isinstance(unwrapped := getattr(cluster, "sync", cluster), Cluster):
         raise ValueError(f"expected a Cluster or an AsyncCluster, found {type(cluster).__name__}")
-    return found
+    return unwrapped
 
 
 class MetricsCollector:

@@ -191,13 +191,13 @@ def _of_usage(group: GroupCensus, labels: dict[str, str]) -> Iterator[Value]:
     """Yield a group's usage samples.  Unmeasured values are omitted, as zero would look idle."""
     yield Value("nodes_idle", labels, group.idle)
     yield Value("idle_dollars_per_second", labels, group.idle_per_hour / HOUR_S)
-    if cores := [one.cpu for one in group.usage if one.cpu is not None]:
+    if cores := [usage.cpu for usage in group.usage if usage.cpu is not None]:
         yield Value("cpu_usage_cores", labels, sum(cores))
-    if memory := [one.memory for one in group.usage if one.memory is not None]:
+    if memory := [usage.memory for usage in group.usage if usage.memory is not None]:
         yield Value("memory_usage_bytes", labels, sum(memory))
-    if percents := [one.gpu for one in group.usage if one.gpu is not None]:
+    if percents := [usage.gpu for usage in group.usage if usage.gpu is not None]:
         yield Value("gpu_utilization_ratio", labels, fmean(percents) / 100)
-    if memory := [one.gpu_memory for one in group.usage if one.gpu_memory is not None]:
+    if memory := [usage.gpu_memory for usage in group.usage if usage.gpu_memory is not None]:
         yield Value("gpu_memory_usage_bytes", labels, sum(memory))
 
 

@@ -88,15 +88,18 @@ class Connections:
     def sweep(self) -> None:
         """Close the connections that have expired or exceed the limit."""
         self._is_due, now = False, monotonic()
-        live = sorted((one for one in self._open if one.transport), key=self._open.__getitem__)
-        late = (one for one, (_, at) in self._open.items() if at < now)
-        for one in {*live[:-CONNECTIONS_MAX], *late}:
-            del self._open[one]
-            if one.transport:
-                one.transport.abort()
+        live = sorted(
+            (connection for connection in self._open if connection.transport),
+            key=self._open.__getitem__,
+        )
+        late = (connection for connection, (_, at) in self._open.items() if at < now)
+        for connection in {*live[:-CONNECTIONS_MAX], *late}:
+            del self._open[connection]
+            if connection.transport:
+                connection.transport.abort()
 
     def close(self) -> None:
         """Abort all connections."""
-        for one in self._open:
-            if one.transport:
-                one.transport.abort()
+        for connection in self._open:
+            if connection.transport:
+                connection.transport.abort()

@@ -92,8 +92,11 @@ class Api:
         return [
             web.get("/api/runs", self._list),
             web.get("/api/runs/{run}", self._status),
-            *(web.get(f"/api/runs/{{run}}/{one.__name__[1:]}", one) for one in readers),
-            *(web.post(f"/api/runs/{{run}}/{one.__name__[1:]}", one) for one in changers),
+            *(web.get(f"/api/runs/{{run}}/{handler.__name__[1:]}", handler) for handler in readers),
+            *(
+                web.post(f"/api/runs/{{run}}/{handler.__name__[1:]}", handler)
+                for handler in changers
+            ),
         ]
 
     async def _run(self, request: web.Request) -> Watched:

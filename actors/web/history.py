@@ -63,8 +63,8 @@ class History:
         named.
         """
         self._read(folder)
-        found = (x for x in reversed(self._events) if not is_step(x) and is_about(x, names))
-        return [*islice(found, tail)][::-1]
+        matching = (x for x in reversed(self._events) if not is_step(x) and is_about(x, names))
+        return [*islice(matching, tail)][::-1]
 
     def timeline(self, folder: Path, names: Sequence[str], status: RunStatus) -> Timeline:
         """Return the phases of the named nodes.  An unknown node has none."""
@@ -99,9 +99,9 @@ class History:
     def _forget(self, oldest: RunEvent) -> None:
         self._has_dropped = True
         for node in _nodes_of(oldest):
-            if (its := self._of_node.get(node)) and its[0] is oldest:
-                its.popleft()
-                if not its:
+            if (node_events := self._of_node.get(node)) and node_events[0] is oldest:
+                node_events.popleft()
+                if not node_events:
                     del self._of_node[node]
 
 

@@ -57,7 +57,7 @@ class _Reader:
         self._round = self._round or deque(nodes)
         kept, count = list[LogLine](), 0
         while self._round:
-            new = self._of(self._round.popleft())
+            new = self._new_lines(self._round.popleft())
             count += len(new)
             kept += new[-LINES_MAX:]
             if monotonic() > deadline:
@@ -66,7 +66,7 @@ class _Reader:
         unread = sum(node not in self._starts for node in self._round)
         return Lines(kept, secrets.token_hex(8), count - len(kept), unread, reset)
 
-    def _of(self, node: str) -> list[LogLine]:
+    def _new_lines(self, node: str) -> list[LogLine]:
         # The lines come first, because a start may be added between the two looks.
         query, lines = self.query, self._output.read(node)
         if node not in self._starts:

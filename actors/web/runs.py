@@ -301,9 +301,9 @@ class Runs:
     async def listing(self) -> Listing:
         """Return the list of runs, waiting only briefly for unresponsive reconcilers."""
         await asyncio.gather(self._look(), self._chosen.refresh(TIMEOUT_S))
-        found = await asyncio.gather(*(one.info() for _, one in self._watched.values()))
-        troubles = {run.id: trouble for run, trouble in found}
-        return Listing([run for run, _ in found], self._chosen.value, troubles)
+        entries = await asyncio.gather(*(watched.info() for _, watched in self._watched.values()))
+        troubles = {run.id: trouble for run, trouble in entries}
+        return Listing([run for run, _ in entries], self._chosen.value, troubles)
 
     async def find(self, key: str) -> Watched:
         """Return the run with this id, or raise Refusal.  The id is never used as a path."""
@@ -331,9 +331,13 @@ def _folders(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]
 
     The inode survives archiving, and distinguishes a run from a later one with the same id.
     """
-    found: dict[str, tuple[int, RunFolder]] = {}
+    by_id: dict[str, tuple[int, RunFolder]] = {}
     ended = ended_runs()
-    for folder in *(one for one in ended if is_exactly(one, name)), *run_folders(), *ended:
+    for folder in (
+        *(archived for archived in ended if is_exactly(archived, name)),
+        *run_folders(),
+        *ended,
+    ):
         with suppress(OSError):
-            found.setdefault(id_of(folder), (folder.path.stat().st_ino, folder))
-    return found, 0.0
+            by_id.setdefault(id_of(folder), (folder.path.stat().st_ino, folder))
+    return by_id, 0.0

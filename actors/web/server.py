@@ -128,9 +128,9 @@ def _assets() -> dict[str, tuple[str, bytes]]:
 
     They are read in advance so that no request can choose a file on disk.
     """
-    found: dict[str, tuple[str, bytes]] = {}
+    assets: dict[str, tuple[str, bytes]] = {}
     for file in (files(__package__) / "assets").iterdir():
         if kind := _TYPES.get(PurePath(file.name).suffix):
             path = "/" if file.name == "index.html" else f"/assets/{file.name}"
-            found[path] = kind, file.read_bytes()
-    return found
+            assets[path] = kind, file.read_bytes()
+    return assets

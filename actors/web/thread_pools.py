@@ -24,14 +24,14 @@ def in_thread(call: Callable[[], T]) -> asyncio.Future[T]:
 
     def work() -> None:
         try:
-            tell = partial(future.set_result, call())
+            resolve = partial(future.set_result, call())
         except Exception as error:  # noqa: BLE001 - whoever waits gets it
-            tell = partial(future.set_exception, error)
+            resolve = partial(future.set_exception, error)
         with suppress(RuntimeError):  # The server has ended.
-            loop.call_soon_threadsafe(lambda: future.cancelled() or tell())
+            loop.call_soon_threadsafe(lambda: future.cancelled() or resolve())
 
     threading.Thread(target=work, name="dashboard", daemon=True).start()
-    future.add_done_callback(_hear)
+    future.add_done_callback(_consume_error)
     return future
 
 
@@ -87,7 +87,7 @@ class Shared(Generic[T]):
         """
         if self._asking is None and monotonic() >= self.due:
             self._asked_at, self._asking = monotonic(), asyncio.ensure_future(self._ask())
-            self._asking.add_done_callback(_hear)
+            self._asking.add_done_callback(_consume_error)
         if self._asking and (left := self._asked_at + seconds - monotonic()) > 0:
             for done in (await asyncio.wait([self._asking], timeout=left))[0]:
                 done.result()
@@ -100,7 +100,7 @@ class Shared(Generic[T]):
         self.due = monotonic() + (0 if self._changed_at > self._asked_at else pause)
 
 
-def _hear(future: asyncio.Future[T]) -> None:
+def _consume_error(future: asyncio.Future[T]) -> None:
     """Retrieve the future's exception, so that asyncio does not log it if nobody is waiting."""
     if not future.cancelled():
         future.exception()
