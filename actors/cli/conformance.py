@@ -13,7 +13,7 @@ from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.conformance_file import ReportFile
 from cluster_reconciler.actors.cli.log import logging_to
 from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.cli.signals import told_of_signals
+from cluster_reconciler.actors.cli.signals import on_signals
 from cluster_reconciler.actors.cli.up.consent import agree
 from cluster_reconciler.actors.cli.usage import PROGRAM
 from cluster_reconciler.actors.control.errors import RequestRefused
@@ -93,7 +93,7 @@ def _run(
             raise KeyboardInterrupt
 
     is_running = True
-    lasting.enter_context(told_of_signals(came))
+    lasting.enter_context(on_signals(came))
     with suppress(KeyboardInterrupt):
         for verdict in run.verdicts(laws):
             verdicts.append(verdict)

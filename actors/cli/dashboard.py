@@ -20,7 +20,7 @@ from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.running.reporting import reported
-from cluster_reconciler.actors.cli.signals import told_of_signals
+from cluster_reconciler.actors.cli.signals import on_signals
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.executors.provider import ProviderError
@@ -85,7 +85,7 @@ def _listening(listen: _Listen, options: Options) -> _Server:
 
 async def _serve(server: _Server, options: Options, output: Output) -> None:
     loop, stop = asyncio.get_running_loop(), asyncio.Event()
-    with told_of_signals(lambda *_: loop.call_soon_threadsafe(stop.set)), ExitStack() as stack:
+    with on_signals(lambda *_: loop.call_soon_threadsafe(stop.set)), ExitStack() as stack:
         report = DashboardReport(server.address, server.port)
         output.data(as_json(report) if options.json else report.url)
         output.say("whoever has this address can see and change your runs; keep it to yourself")

@@ -50,7 +50,7 @@ def node_lines(
     Nodes with errors come first, each with the cause below it.  There are at most `height` lines;
     the last one counts the nodes that do not fit.
     """
-    shown = sorted(nodes, key=_calmness)[:height]
+    shown = sorted(nodes, key=_display_order)[:height]
     heading, *rows = aligned(COLUMNS, [_cells(node, now) for node in shown]).splitlines()
     lines, shown_count = [(heading, "dim")], 0
     for node, row in zip(shown, rows, strict=True):
@@ -69,7 +69,7 @@ def _state(node: NodeStatus) -> str:
     return "failed" if node.wait_kind is WaitKind.GIVEN_UP else events.state_word(node)
 
 
-def _calmness(node: NodeStatus) -> int:
+def _display_order(node: NodeStatus) -> int:
     """Return a sort key that puts failing nodes first, and finished nodes last."""
     if (node.last_error is not None or node.result == "failed") and node.desired:
         return 0

@@ -28,12 +28,15 @@ _FORMAT = "<dim>{time:HH:mm:ss}</dim> <level>{level: <8}</level> {message}"
 _FILE_FORMAT = "{time:YYYY-MM-DDTHH:mm:ss.SSSZ} {level: <8} {name}: {message}"
 
 
-def configure_log(options: Options, output: Output, say: Callable[[str], None]) -> None:
-    """Replace all log sinks.  `say` prints on stderr.  Raises OSError if the file does not open."""
+def configure_log(options: Options, output: Output, inform: Callable[[str], None]) -> None:
+    """Replace all log sinks.
+
+    `inform` prints on stderr.  Raises OSError if the file does not open.
+    """
     verbose = min(options.verbose, 3)
 
     def write(message: str) -> None:
-        say((message if verbose > 1 else _TRACEBACK.sub(": ", message)).rstrip())
+        inform((message if verbose > 1 else _TRACEBACK.sub(": ", message)).rstrip())
 
     logger.remove()
     logger.add(
@@ -47,7 +50,7 @@ def configure_log(options: Options, output: Output, say: Callable[[str], None]) 
         filter=lambda record: record["name"] != _EVENTS,
     )
     if options.log_file is not None:
-        sink, level = _log_file(options.log_file, say), _LEVELS[max(1, verbose)]
+        sink, level = _log_file(options.log_file, inform), _LEVELS[max(1, verbose)]
         logger.add(sink, level=level, format=_FILE_FORMAT, diagnose=False, backtrace=False)
 
 
@@ -102,7 +105,7 @@ def restore_log() -> None:
     )
 
 
-def _log_file(path: str, say: Callable[[str], None]) -> Writer:
+def _log_file(path: str, inform: Callable[[str], None]) -> Writer:
     """Return a log sink that appends to this path, and reopens it after logrotate.
 
     The sink stops after its first failed write.
@@ -119,7 +122,7 @@ def _log_file(path: str, say: Callable[[str], None]) -> Writer:
 
     def lost(error: OSError) -> None:
         file.close()
-        say(f"--log: {path!r} cannot be written: {error.strerror}")
+        inform(f"--log: {path!r} cannot be written: {error.strerror}")
 
     return Writer(append, lost)
 

@@ -40,13 +40,13 @@ def plan(options: Options, output: Output) -> int:
         lines = [f"{_COLOURS.get(line[0], '')}{line}\x1b[m" for line in lines]
     output.data("\n".join(lines))
     if old is None and new.loaded is not None:
-        _tell_if_up(new.loaded, output)
+        _hint_if_up(new.loaded, output)
         if new.loaded.shape.rows:
-            _tell_if_begun(new.loaded, output)
+            _hint_if_begun(new.loaded, output)
     return report.exit_code
 
 
-def _tell_if_up(loaded: shape_file.LoadedShape, output: Output) -> None:
+def _hint_if_up(loaded: shape_file.LoadedShape, output: Output) -> None:
     """Suggest `apply --dry-run` if the file's run is up, since this plan assumes that none is."""
     from cluster_reconciler.actors.control.client.selection import hint
     from cluster_reconciler.actors.control.run_dir.folder import folders_with_id
@@ -59,7 +59,7 @@ def _tell_if_up(loaded: shape_file.LoadedShape, output: Output) -> None:
             output.tell(f"{cause}; {compare} compares the file with the run")
 
 
-def _tell_if_begun(loaded: shape_file.LoadedShape, output: Output) -> None:
+def _hint_if_begun(loaded: shape_file.LoadedShape, output: Output) -> None:
     """Mention how many jobs `up --failed` would run, if an earlier run has done some of them."""
     from cluster_reconciler.actors.control.api.jobs import rerun_command
     from cluster_reconciler.actors.control.run_dir.projects import full_name

@@ -15,7 +15,7 @@ HANDLED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 @contextmanager
-def told_of_signals(came: Callable[[signal.Signals, int], object]) -> Iterator[None]:
+def on_signals(came: Callable[[signal.Signals, int], object]) -> Iterator[None]:
     """Call `came(number, count)` for each signal during the `with` block, which must be on the main
     thread.  The call interrupts whatever that thread does, so it must not need its locks."""
     count, last = 0, -SAME_S

@@ -94,12 +94,12 @@ class ControlHandler:
         self._recording = threading.Lock()
         self._progress, self._attempts = FetchProgress(), dict[str | None, int | None]()
 
-    def listen(self, say: Callable[[str], None]) -> None:
+    def listen(self, inform: Callable[[str], None]) -> None:
         """Open the run's control socket.  If that fails, report it and continue without one."""
         try:
             self._server = Server(self._run.folder.path, self._handle)
         except OSError as error:
-            say(f"no socket can be made in {self._run.folder.path}: {error}; only `down` works")
+            inform(f"no socket can be made in {self._run.folder.path}: {error}; only `down` works")
 
     def note(self, text: str, kind: EventKind = EventKind.PROGRESS) -> None:
         """Add a message from the reconciler itself to the run's events."""

@@ -82,12 +82,12 @@ def diagnose(
         name: [*_extras(entry), *_secrets("secrets", loaded.file, _of_provider(entry), secrets)]
         for name, entry in loaded.providers.items()
     }
-    with providers_of(loaded, _sound(by_provider), timeout) as (made, errors):
+    with providers_of(loaded, _without_errors(by_provider), timeout) as (made, errors):
         for name, error in errors.items():
             by_provider[name].append(_finding("provider", "error", error, "correct its table"))
         for name, findings in _diagnoses(made, groups, timeout):
             by_provider[name] += findings
-        usable = {name: made[name] for name in _sound(by_provider)}
+        usable = {name: made[name] for name in _without_errors(by_provider)}
         rented = [group.group_id for name in usable for group in groups[name]]
         prices = offers_for(loaded, rented, providers=usable, timeout=timeout) if rented else None
     for name, provider_groups in groups.items():
@@ -103,13 +103,13 @@ def diagnose(
         ProviderCheck(name, entry.kind, _masked(by_provider[name], secrets))
         for name, entry in loaded.providers.items()
     )
-    is_ok = len(_sound(by_provider)) == len(by_provider) and all(
+    is_ok = len(_without_errors(by_provider)) == len(by_provider) and all(
         finding.level != "error" for finding in general
     )
     return DoctorReport(loaded.file, is_ok, checks, _masked(general, secrets))
 
 
-def _sound(by_provider: Mapping[str, Sequence[Finding]]) -> list[str]:
+def _without_errors(by_provider: Mapping[str, Sequence[Finding]]) -> list[str]:
     """Return the names of the providers that have no error among their findings."""
     return [
         name

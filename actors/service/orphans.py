@@ -104,7 +104,7 @@ class _Search(NoNotices):
         self._foreign: dict[tuple[str, str], Orphan] = {}
         self._found: dict[tuple[str, str], Orphan] = {}
         self._errors: list[str] = []
-        self._named_places: list[GivenUp] = []
+        self._reported_nodes: list[GivenUp] = []
         """The abandoned nodes that a provider has already reported as unchecked."""
         self._locks: dict[str, threading.Lock] = {}
         """A lock for each provider location, because providers there take the same run locks."""
@@ -136,7 +136,7 @@ class _Search(NoNotices):
             thread.start()
         for thread in threads:
             thread.join()
-        unnamed = (node for node in abandoned.given_up() if node not in self._named_places)
+        unnamed = (node for node in abandoned.given_up() if node not in self._reported_nodes)
         self._errors += (f"not checked: {text}" for text in abandoned.may_still_run(unnamed))
         machines = tuple(self._found[key] for key in sorted(self._found))
         foreign = tuple(self._foreign[key] for key in sorted(self._foreign))
@@ -161,7 +161,7 @@ class _Search(NoNotices):
                 for run_id in asked | run_ids:
                     unchecked = can.outages.unchecked(run_id)
                     self._errors += (f"not checked: {entry.text}" for entry in unchecked)
-                    self._named_places += filter(can.outages.owns, abandoned.given_up(run_id))
+                    self._reported_nodes += filter(can.outages.owns, abandoned.given_up(run_id))
             if shape is not None and can.name_collisions is not None:
                 self._collect_foreign(can.name_collisions, place, shape)
         except Exception as error:  # noqa: BLE001 - the other providers are still asked

@@ -134,7 +134,7 @@ class RunService:
             self.phase.advance(Phase.SEALED)
             self._keep_results(self.outcome.recover(run.folder))
             run.replace_lost_store()
-            self._say("a new reconciler carries out `down`")
+            self._report("a new reconciler carries out `down`")
             self._down()
         elif settings.once and run.record is not None and run.record.background:
             raise RequestRefused(
@@ -143,7 +143,7 @@ class RunService:
             )
         else:
             file, start = self._to_start(run, loaded)
-        handler.listen(self._say)
+        handler.listen(self._report)
         cluster = start_cluster(start, run.folder)
         self.desired = DesiredShape(cluster, self.phase, file, start)
         providers = cluster.internals.providers
@@ -154,7 +154,7 @@ class RunService:
             if run.record is not None:
                 earlier_run.forget_spent(run.record)
         if cluster.found:
-            self._say(str(cluster.found))
+            self._report(str(cluster.found))
         for leftover in cluster.leftovers:
             is_read = (
                 leftover.lease.provider in self._late_readers and leftover.state is LeaseState.DEAD
@@ -176,7 +176,7 @@ class RunService:
         if (desired := self.desired) and desired.finishes_jobs and not self._is_sealed:
             for provider in desired.cluster.internals.providers:
                 if Capabilities.of(provider).finishing is None:
-                    self._say(
+                    self._report(
                         f'provider {provider.kind} ignores unattended = "finish"; its jobs may stop'
                     )
 
@@ -232,7 +232,7 @@ class RunService:
         if settings.only_failed and not run.folder.store.exists():
             earlier = earlier_run.last_results(loaded, run.folder)
         file, start = run.to_start(
-            loaded, settings.unattended, self._say, background=settings.background
+            loaded, settings.unattended, self._report, background=settings.background
         )
         if run.record is not None and not run.folder.store.exists() and earlier is None:
             self._repeats = earlier_run.why_repeated(run.record, start.shape)
@@ -243,13 +243,13 @@ class RunService:
         if settings.keep or settings.once:
             run.update(keep=settings.keep)
         if earlier is not None:
-            shape = earlier_run.carry_over(*earlier, run.folder, start.shape, self._say)
+            shape = earlier_run.carry_over(*earlier, run.folder, start.shape, self._report)
             start = replace(start, shape=shape)
         return file, start
 
     def start_unfiled(self, run: StoredRun, start: Callable[[], Cluster]) -> DesiredShape:
         """Start and serve a cluster whose shape comes from a Python program, not from a file."""
-        self._hold(run).listen(self._say)
+        self._hold(run).listen(self._report)
         cluster = start()
         no_file = LoadedShape((), file="", shape=cluster.shape, run_id_line=None, is_short=False)
         self.desired = DesiredShape(cluster, self.phase, no_file)
@@ -276,10 +276,10 @@ class RunService:
             if settings.background or settings.in_program or settings.only_failed:
                 raise RequestRefused(f"{cause}; set XDG_STATE_HOME to another folder") from None
             if not settings.once:
-                self._say(f"{cause}; other terminals do not see it")
+                self._report(f"{cause}; other terminals do not see it")
             return None
 
-    def _say(self, text: str) -> None:
+    def _report(self, text: str) -> None:
         self._warn(printable(text))
         if self._handler is not None:
             self._handler.note(text)
@@ -371,7 +371,7 @@ class RunService:
         if self._run is not None and (status.finished or is_cut_short(status)):
             self._run.folder.mark_ending()
             if status.finished and not (self._settings.in_program or self._settings.background):
-                self._run.folder.mark_untold()
+                self._run.folder.mark_unreported()
 
     def settle(self, cluster: Cluster, left: Collection[str]) -> RunStatus | None:
         """Finalize, store and return the results.  `left` names the nodes whose machines remain."""
@@ -404,7 +404,7 @@ class RunService:
                 self._run.folder.write_results(results)
             except OSError as error:
                 where = f"{self._run.folder.path}: {error.strerror}"
-                self._say(f"the results cannot be stored in {where}; a later `up` runs all jobs")
+                self._report(f"the results cannot be stored in {where}; a later `up` runs all jobs")
 
     def keep_trying(self, left: Sequence[object], error: str) -> None:
         """Record and notify that the drain has missed its deadline and is still trying."""
@@ -418,7 +418,7 @@ class RunService:
         """Report that the reconciler exits and leaves the nodes running."""
         if self._handler is not None:
             self._handler.leave()
-        self._say(f"the reconciler ends and leaves the nodes for the next one: {why}")
+        self._report(f"the reconciler ends and leaves the nodes for the next one: {why}")
 
     def remains(self, cluster: Cluster) -> tuple[tuple[Unchecked, ...], tuple[str, ...]]:
         """Return what the drain could not check, and the folders with unfetched outputs."""

@@ -122,7 +122,7 @@ class Supervisor:
         """The latest generation that was reported as running."""
         self._limit = TimeLimit(settings.timeout)
         self._leaves_jobs = False
-        self._has_doubts = False
+        self._has_unconfirmed_nodes = False
         """Whether a host or service that could not be asked at the end may still run nodes."""
         self.release: Callable[[], None] = lambda: None
         """Releases the run's folder.  Call it after showing `results` to the user.
@@ -246,7 +246,7 @@ class Supervisor:
         is_drained = left == () or (self.service.desired is None and self.results is not None)
         return replace(
             self.reporter.report,
-            drained=is_drained and not self._has_doubts,
+            drained=is_drained and not self._has_unconfirmed_nodes,
             left=left or (),
             signal=self.reporter.signal,
         )
@@ -522,10 +522,12 @@ class Supervisor:
             ending = RunEnd.FAILED
         unchecked, kept = service.remains(self._cluster)
         reporter.note(unchecked=tuple(entry.text for entry in unchecked), kept_outputs=kept)
-        self._has_doubts = any(entry.is_doubtful for entry in unchecked)
+        self._has_unconfirmed_nodes = any(entry.is_doubtful for entry in unchecked)
         # Unchecked hosts fail only a foreground run without results.  Results decide their own exit
         # code, and a service manager would restart a failed background run.
-        is_unconfirmed = self._has_doubts and self.results is None and not self._settings.background
+        is_unconfirmed = (
+            self._has_unconfirmed_nodes and self.results is None and not self._settings.background
+        )
         return RunEnd.FAILED if is_unconfirmed and ending is RunEnd.COMPLETED else ending
 
     def _drain(self) -> bool:
@@ -542,7 +544,7 @@ class Supervisor:
                     self.reporter.observe(self._threads.submit(cluster.status).result(4.0))
         drained = threading.Event()
         with suppress(RuntimeError):  # No thread can be started: the drain matters more.
-            self._threads.submit(self._tell_drain_waits, drained, limit)
+            self._threads.submit(self._report_drain_waits, drained, limit)
         try:
             # The last machines may still end during the close.
             with suppress(errors.DrainIncomplete):
@@ -622,7 +624,7 @@ class Supervisor:
                 most += " and budget.total lasts"
         self._listener.say(f"stopping all nodes and fetching their outputs, {most}")
 
-    def _tell_drain_waits(self, drained: threading.Event, limit: timedelta) -> None:
+    def _report_drain_waits(self, drained: threading.Event, limit: timedelta) -> None:
         """Report at growing intervals which nodes a slow drain is waiting for."""
         began, pause = monotonic(), 2.0
         while not drained.wait(pause):

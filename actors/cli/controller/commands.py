@@ -84,13 +84,13 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
         for record in runs if verb in {*_READS_FILE, "wait", "down"} else ():
             _hand_over(link, record)
         if verb == "fetch":
-            return _bring_home(link, runs, options, output, lacks=fetch_error)
+            return _download_outputs(link, runs, options, output, lacks=fetch_error)
         if verb in {"status", "events"} and not options.json:
             home = "; `fetch` brings home the outputs that are named here"
             output.tell(f"on the controller {run.host}{home * bool(run.is_open and run.outputs)}")
         code = forward(link, requests.Verb(words, overrides, paths), output)
         if verb in {"wait", "down"} and code != _INTERRUPTED:
-            code = _bring_home(link, runs, options, output, code, lacks=fetch_error)
+            code = _download_outputs(link, runs, options, output, code, lacks=fetch_error)
         return code
 
 
@@ -149,7 +149,7 @@ def _to_change(file: str, run: Controlled, options: Options) -> "Project | None"
 def _with_sessions(run: Controlled, options: Options, output: Output) -> int:
     """Run `exec`, `cp`, `port-forward` or `dashboard` locally, connected via the controller."""
     from cluster_reconciler.actors.cli.controller.sessions import HostedDashboard, HostedRun
-    from cluster_reconciler.actors.cli.exec.common import WAY_TO_RUN
+    from cluster_reconciler.actors.cli.exec.common import CONNECT_TO_RUN
 
     verb = str(options.verb)
     if verb == "exec" and not options.run and options.names[1:] and options.names[0] in run.names:
@@ -159,7 +159,7 @@ def _with_sessions(run: Controlled, options: Options, output: Output) -> int:
             from cluster_reconciler.actors.cli.dashboard import serve_with
 
             return serve_with(partial(HostedDashboard, link), options, output)
-        WAY_TO_RUN.set(partial(HostedRun, link, run.host))
+        CONNECT_TO_RUN.set(partial(HostedRun, link, run.host))
         module = import_module(f"cluster_reconciler.actors.cli.exec.{_SESSIONS[verb]}")
         return int(getattr(module, verb.replace("-", "_"))(options, output))
 
@@ -222,7 +222,7 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
             _refuse_unless_own(run)
         _mirror(link, project)
         if starts and not options.failed and awaits_fetch(link, run):
-            _bring_home(link, [run], options, output)
+            _download_outputs(link, [run], options, output)
             raise RequestRefused(
                 f"run {run.name} had ended on {run.host}, so nothing was started; `wait` shows its "
                 f"results\nonce its outputs are home, a further `{options.verb}` runs all jobs "
@@ -236,7 +236,7 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
         start_lock.close()
         if not starts or code == _INTERRUPTED or (options.detach and look(link, run).is_up):
             return code
-        return _bring_home(link, [run], options, output, code)
+        return _download_outputs(link, [run], options, output, code)
 
 
 def _refuse_unless_own(run: Controlled) -> None:
@@ -336,7 +336,7 @@ def _mirror(link: Link, project: "Project") -> None:
         )
 
 
-def _bring_home(
+def _download_outputs(
     link: Link,
     runs: list[Controlled],
     options: Options,
@@ -351,22 +351,22 @@ def _bring_home(
     subcommand's own exit code, which takes precedence over a failed download.  `lacks` is an
     earlier error to report with those of the download.
     """
-    from cluster_reconciler.actors.cli.controller.outputs import bring_home, is_over
+    from cluster_reconciler.actors.cli.controller.outputs import download_outputs, is_over
     from cluster_reconciler.actors.cli.log import logging_to
-    from cluster_reconciler.actors.cli.running.command import tell_fetched
+    from cluster_reconciler.actors.cli.running.command import print_fetched
 
     is_asked, folders, errors = options.verb == "fetch", list[str](), lacks.splitlines()
-    say = (lambda _: None) if options.quiet else output.tell
+    inform = (lambda _: None) if options.quiet else output.tell
     for run in runs:
         with logging_to(output):
-            brought = bring_home(link, run, say, again=is_asked)
+            brought = download_outputs(link, run, inform, again=is_asked)
         folders += (folder for folder, error in brought.items() if not error)
         run.close_if(partial(is_over, link))
         if failures := dict.fromkeys(filter(None, brought.values())):
             again = shlex.join(["fetch", "-r", run.name])
             errors += [*failures, f"the outputs are kept on {run.host}; `{again}` goes on"]
     if is_asked:
-        return tell_fetched(runs[0].name, folders, errors, options, output)
+        return print_fetched(runs[0].name, folders, errors, options, output)
     output.tell(*errors)
     return code or (exit_codes.LEFT_OR_DIED if errors else exit_codes.DONE)
 

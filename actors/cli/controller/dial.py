@@ -101,7 +101,7 @@ def _script(run: Controlled) -> bytes:
 
 
 @contextmanager
-def connected(run: Controlled, say: Callable[[str], None]) -> Iterator[Link]:
+def connected(run: Controlled, inform: Callable[[str], None]) -> Iterator[Link]:
     """Connect to the run's controller, install this release there if needed, and yield the link.
 
     Raises ControlError if connecting fails, or if the connection breaks during the block.
@@ -111,11 +111,11 @@ def connected(run: Controlled, say: Callable[[str], None]) -> Iterator[Link]:
     script = cache(partial(_script, run))
     try:
         with ExitStack() as opened:
-            peer, greeting = _greeted(run, script, opened)
+            peer, greeting = _log_in(run, script, opened)
             if greeting == "install":
-                _install(run, peer, say)
+                _install(run, peer, inform)
                 opened.close()
-                peer, greeting = _greeted(run, script, opened)
+                peer, greeting = _log_in(run, script, opened)
             state, _, host_id = greeting.partition(":")
             if state != "ready":
                 raise _failure(run, _no_python(run) if greeting == "no-python" else greeting)
@@ -163,7 +163,7 @@ def _no_python(run: Controlled) -> str:
     )
 
 
-def _greeted(
+def _log_in(
     run: Controlled, script: Callable[[], bytes], opened: ExitStack
 ) -> tuple[socket.socket, str]:
     """Log in and send the start script.  Return the socket and the controller's greeting, or an
@@ -172,7 +172,7 @@ def _greeted(
     with suppress(OSError, ValueError, NotImplementedError, Broken), ExitStack() as trial:
         peer = repeated(run.host, trial)
         peer.sendall(script())
-        greeting = _word_from(peer, QUICK_S, [])
+        greeting = _read_greeting(peer, QUICK_S, [])
         opened.push(trial.pop_all())
         return peer, greeting
     with suppress(OSError):
@@ -180,7 +180,7 @@ def _greeted(
     peer, login_output = _through_transport(run, opened), list[str]()
     with suppress(OSError, Broken):
         peer.sendall(script())
-        return peer, _word_from(peer, ANSWER_S, login_output)
+        return peer, _read_greeting(peer, ANSWER_S, login_output)
     cause = (
         f"its last words are {login_output[-1][:300]!r}" if login_output else "it does not answer"
     )
@@ -188,7 +188,7 @@ def _greeted(
     return peer, f"{cause}; {advice}"
 
 
-def _word_from(peer: socket.socket, seconds: float, login_output: list[str]) -> str:
+def _read_greeting(peer: socket.socket, seconds: float, login_output: list[str]) -> str:
     """Read up to the controller's greeting and return it, adding earlier lines to the list."""
     deadline = time.monotonic() + seconds
     while MARK not in (line := _line_from(peer, deadline)):
@@ -256,7 +256,7 @@ def _through_transport(run: Controlled, opened: ExitStack) -> socket.socket:
     return ours
 
 
-def _install(run: Controlled, peer: socket.socket, say: Callable[[str], None]) -> None:
+def _install(run: Controlled, peer: socket.socket, inform: Callable[[str], None]) -> None:
     from tempfile import TemporaryDirectory
 
     from cluster_reconciler.actors.cli.controller import installer, package, trees
@@ -265,13 +265,13 @@ def _install(run: Controlled, peer: socket.socket, say: Callable[[str], None]) -
     from cluster_reconciler.executors.node.trees.stream import Reader
     from cluster_reconciler.executors.providers.common.keeper_program import program_with_trees
 
-    say(f"installing this release on the controller {run.host}")
+    inform(f"installing this release on the controller {run.host}")
     line = ""
     try:
         peer.sendall(program_with_trees(synced, trees, installer))
         facts = json.loads(line := _line_from(peer, time.monotonic() + ANSWER_S))
         with TemporaryDirectory(prefix="cluster-reconciler-") as scratch:
-            tree = package.release_tree(run.extras, run.plug_ins, facts, scratch, say)
+            tree = package.release_tree(run.extras, run.plug_ins, facts, scratch, inform)
             peer.settimeout(5 * ANSWER_S)
             reader = Reader(iter(partial(peer.recv, 2**16), b""))
             error = trees.send_tree(tree, reader, peer.sendall)

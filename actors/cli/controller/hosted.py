@@ -24,7 +24,7 @@ from cluster_reconciler.actors.cli.controller.link import Stream, in_background
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.program import resume_collecting
-from cluster_reconciler.actors.control.run_dir.controlled import MIRROR_LOCKS, OF_THE_LAPTOP
+from cluster_reconciler.actors.control.run_dir.controlled import LAPTOP_RUN_IDS, MIRROR_LOCKS
 
 
 class Mirror(Struct, frozen=True):
@@ -87,7 +87,7 @@ def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
     """
     os.environ.update(verb.environment)
     time.tzset()
-    OF_THE_LAPTOP.update(verb.local_runs)
+    LAPTOP_RUN_IDS.update(verb.local_runs)
     standard = [_Standard(number, verb, stream, mirror) for number in range(3)]
     sys.stdin, sys.stdout, sys.stderr = standard
     (answers, keyboard), code = os.pipe(), None

@@ -150,7 +150,7 @@ def look(link: Link, run: Controlled) -> Found:
 def is_over(link: Link, run: Controlled) -> bool:
     """Return whether the run has ended and all its results have been downloaded."""
     remote = look(link, run)
-    return not remote.is_up and all(_note_of(result).exists() for result in remote.results)
+    return not remote.is_up and all(_download_marker(result).exists() for result in remote.results)
 
 
 def awaits_fetch(link: Link, run: Controlled) -> bool:
@@ -164,7 +164,7 @@ def awaits_fetch(link: Link, run: Controlled) -> bool:
         if last.is_open and (last.path, last.name) == (run.path, run.name):
             remote = look(link, last)
             has_worked = remote.worked_ago < time.time() - last.saved_at
-            owed = (result for result in remote.results if not _note_of(result).exists())
+            owed = (result for result in remote.results if not _download_marker(result).exists())
             return not remote.is_up and (has_worked or any(map(_is_success, owed)))
     return False
 
@@ -173,7 +173,7 @@ def _is_success(result: Result) -> bool:
     return bool(result.origin and result.origin["exit_code"] == 0)
 
 
-def _note_of(result: Result) -> Path:
+def _download_marker(result: Result) -> Path:
     """Return the path of the marker file which records that this result was downloaded.
 
     The name includes the fetch time, because folders of the same fetch (as in `incomplete` and
@@ -183,8 +183,8 @@ def _note_of(result: Result) -> Path:
     return default_state_dir() / "controllers/home" / sha256(text.encode()).hexdigest()
 
 
-def bring_home(
-    link: Link, run: Controlled, say: Callable[[str], None], *, again: bool
+def download_outputs(
+    link: Link, run: Controlled, inform: Callable[[str], None], *, again: bool
 ) -> dict[str, str]:
     """Download the run's new output folders, and map each to its error (empty on success).
 
@@ -195,14 +195,14 @@ def bring_home(
     wanted = [
         result
         for result in results
-        if not _note_of(result).exists() or (again and _is_gone(result))
+        if not _download_marker(result).exists() or (again and _is_gone(result))
     ]
     for result in wanted:
         is_inside = any(result.folder.startswith(f"{root}/") for root in run.outputs)
         if not is_inside or os.path.normpath(result.folder) != result.folder:
             raise ControlError(f"{run.host} names {result.folder!r}, which is no folder of outputs")
     if wanted:
-        say(f"fetching the outputs from the controller {run.host}")
+        inform(f"fetching the outputs from the controller {run.host}")
     transfers: list[Transfer] = []
     with ThreadPoolExecutor(AT_ONCE) as threads:
         try:
@@ -286,6 +286,6 @@ def _bring(link: Link, result: Result, transfers: list[Transfer]) -> str:
     except (ProviderError, ControlError) as error:
         return str(error)
     with suppress(OSError):  # Without the marker, the next fetch just compares again.
-        _note_of(result).parent.mkdir(0o700, parents=True, exist_ok=True)
-        _note_of(result).touch()
+        _download_marker(result).parent.mkdir(0o700, parents=True, exist_ok=True)
+        _download_marker(result).touch()
     return ""

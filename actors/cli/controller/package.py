@@ -35,7 +35,7 @@ def release_tree(
     plug_ins: Sequence[str],
     host: Facts,
     scratch: str,
-    say: Callable[[str], None],
+    inform: Callable[[str], None],
 ) -> Tree:
     """List the files to install on the controller: this package, plug-ins and dependencies.
 
@@ -54,7 +54,7 @@ def release_tree(
         else:
             lacking.append(f"{name}=={distribution.version}")
     if lacking:
-        say(f"downloading {', '.join(lacking)} for Python {host['python']} on {host['machine']}")
+        inform(f"downloading {', '.join(lacking)} for Python {host['python']} on {host['machine']}")
         _download(lacking, host, scratch)
         files |= {path[2:]: full for path, full in files_in(scratch, ".")}
     lister, folders = Lister(checks_ctime=False), {""}

@@ -39,13 +39,13 @@ def verb_for(words: list[str], options: Options) -> Verb | None:
     try:
         return _work(words, options, controlled_runs())
     except RequestRefused as refused:
-        return partial(_tell, refused)
+        return partial(_report, refused)
 
 
-def _tell(error: ControlError, options: Options, output: Output) -> int:
-    from cluster_reconciler.actors.cli.running.reporting import tell_error
+def _report(error: ControlError, options: Options, output: Output) -> int:
+    from cluster_reconciler.actors.cli.running.reporting import print_error
 
-    return tell_error(error, options, output, NOT_RUN if options.verb == "exec" else None)
+    return print_error(error, options, output, NOT_RUN if options.verb == "exec" else None)
 
 
 def _later(name: str, *arguments: object) -> Verb:
@@ -57,7 +57,7 @@ def _later(name: str, *arguments: object) -> Verb:
         try:
             return int(getattr(commands, name)(*arguments, options, output))
         except ControlError as error:
-            return _tell(error, options, output)
+            return _report(error, options, output)
 
     return run
 

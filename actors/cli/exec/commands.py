@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager, nullcontext
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exec import terminal
-from cluster_reconciler.actors.cli.exec.common import exec_sessions_of, tell_idle, tidy
+from cluster_reconciler.actors.cli.exec.common import exec_sessions_of, print_skipped_nodes, tidy
 from cluster_reconciler.actors.cli.exec.terminal import STDERR, STDIN, STDOUT
 from cluster_reconciler.actors.cli.exit_codes import NOT_RUN, READER_GONE
 from cluster_reconciler.actors.cli.output import Output, as_json, is_in_background, write_bytes
@@ -47,9 +47,9 @@ def exec(options: Options, output: Output) -> int:  # noqa: A001 - the name of t
             if error := results[0].error:
                 output.tell_lines(error)
         else:
-            tell_idle(members.idle, options, output)
+            print_skipped_nodes(members.idle, options, output)
             results = _on_all(sessions, members.nodes, options)
-            _tell_failures(results, output)
+            _print_failures(results, output)
     except ControlError as error:
         is_escape = isinstance(error.__cause__, terminal.HungUp)
         output.tell_lines("\ndisconnected" if is_escape else str(error))
@@ -189,7 +189,7 @@ def _passing_interrupts(sessions: ExecSessions) -> Iterator[None]:
         yield
 
 
-def _tell_failures(results: Sequence[ExecResult], output: Output) -> None:
+def _print_failures(results: Sequence[ExecResult], output: Output) -> None:
     """Print which nodes failed: a line for each nonzero exit code, and for each other error."""
     by_code: dict[int, list[str]] = {}
     for result in results:

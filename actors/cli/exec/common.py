@@ -16,7 +16,7 @@ from cluster_reconciler.actors.control.client.exec import ExecSessions
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.system.text import counted
 
-WAY_TO_RUN: ContextVar[Callable[[str | None], Connection]] = ContextVar("way")
+CONNECT_TO_RUN: ContextVar[Callable[[str | None], Connection]] = ContextVar("way")
 """Overrides the function that connects to a run by name, for runs on a controller."""
 
 
@@ -46,11 +46,11 @@ def tidy(verb: Verb) -> Verb:
 
 def exec_sessions_of(run: str | None, timeout: timedelta | None = None) -> ExecSessions:
     """Prepare exec sessions for the named run, or this directory's.  Raises RequestRefused."""
-    way = WAY_TO_RUN.get(lambda name: Connection(find_run(name, results=True), None))
+    way = CONNECT_TO_RUN.get(lambda name: Connection(find_run(name, results=True), None))
     return ExecSessions(way(run), timeout)
 
 
-def tell_idle(idle: Mapping[str, str], options: Options, output: Output) -> None:
+def print_skipped_nodes(idle: Mapping[str, str], options: Options, output: Output) -> None:
     """Print how many nodes of a group are skipped because they have no machine."""
     if idle and not options.quiet:
         states = ", ".join(f"{count} {state}" for state, count in Counter(idle.values()).items())

@@ -10,7 +10,7 @@ from time import monotonic
 from typing import NamedTuple
 
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.exec.common import exec_sessions_of, tell_idle, tidy
+from cluster_reconciler.actors.cli.exec.common import exec_sessions_of, print_skipped_nodes, tidy
 from cluster_reconciler.actors.cli.exec.terminal import STDERR
 from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output, as_json
@@ -31,16 +31,16 @@ from cluster_reconciler.actors.system.text import counted, listed
 PROGRESS_S = 0.5
 
 
-class _Place(NamedTuple):
+class _CopyPath(NamedTuple):
     name: str
     """The name of a node or group, or empty for a path on this machine."""
     path: str
 
 
-def _place(word: str) -> _Place:
+def _parse_path(word: str) -> _CopyPath:
     """Parse NODE:PATH or a local path.  As in scp, a colon counts only before the first slash."""
     name, colon, path = word.partition(":")
-    return _Place(name, path) if colon and name and "/" not in name else _Place("", word)
+    return _CopyPath(name, path) if colon and name and "/" not in name else _CopyPath("", word)
 
 
 @tidy
@@ -48,7 +48,7 @@ def _place(word: str) -> _Place:
 def cp(options: Options, output: Output) -> int:
     """Copy files to or from nodes.  If one copy fails, carry out the others and return 1."""
     try:
-        sources, target = _places(options.names)
+        sources, target = _parse_paths(options.names)
     except RequestRefused as refused:
         raise RequestRefused(f"{refused}{_run_advice(options.names)}") from None
     sessions = exec_sessions_of(options.run, options.timeout)
@@ -57,7 +57,7 @@ def cp(options: Options, output: Output) -> int:
     except RequestRefused as refused:
         raise RequestRefused(f"{refused}{_colon_advice(options.names)}") from None
     idle = {node: state for group in groups.values() for node, state in group.idle.items()}
-    tell_idle(idle, options, output)
+    print_skipped_nodes(idle, options, output)
     if sources[1:] and (target.name or all(groups[n].nodes == (n,) for n, _ in sources)):
         # It must be a folder, or each source would replace the one before.
         target = target._replace(path=os.path.join(target.path, "."))
@@ -84,13 +84,13 @@ def cp(options: Options, output: Output) -> int:
     return code
 
 
-def _places(words: Sequence[str]) -> tuple[list[_Place], _Place]:
+def _parse_paths(words: Sequence[str]) -> tuple[list[_CopyPath], _CopyPath]:
     """Parse and check the sources and the target of `cp`.  Raises RequestRefused."""
     if len(words) < 2 or not all(words):
         raise RequestRefused("a source or the target is missing; `cp --help` has an example")
     if "-" in words:
         raise RequestRefused("`cp` takes no pipe; use `exec NODE -- cat FILE`, or ./- for a file")
-    *sources, target = map(_place, words)
+    *sources, target = map(_parse_path, words)
     if any(bool(source.name) == bool(target.name) for source in sources):
         raise RequestRefused(
             "either the sources or the target must be NODE:PATH, and the other side on this "
@@ -109,13 +109,17 @@ def _run_advice(words: Sequence[str]) -> str:
 
 
 def _colon_advice(words: Sequence[str]) -> str:
-    colons = [word for word in words if _place(word).name]
+    colons = [word for word in words if _parse_path(word).name]
     local = [word for word in colons if os.path.lexists(word)] or colons[1:]
     return f"; for a local name with a colon, write {shlex.quote(f'./{local[0]}')}" if local else ""
 
 
 def _copy(
-    sessions: ExecSessions, source: _Place, target: _Place, sizes: dict[object, int], node: str
+    sessions: ExecSessions,
+    source: _CopyPath,
+    target: _CopyPath,
+    sizes: dict[object, int],
+    node: str,
 ) -> CopyResult:
     progress = partial(sizes.__setitem__, (node, source))
     if target.name:

@@ -17,10 +17,10 @@ from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output, as_json, harmless
 from cluster_reconciler.actors.cli.running import tables
 from cluster_reconciler.actors.cli.running.reporting import (
+    print_success,
+    print_summary,
     progress,
     reported,
-    tell_end,
-    tell_result,
 )
 from cluster_reconciler.actors.cli.running.uncollected import RunWithEnds
 from cluster_reconciler.actors.cli.up.consent import agree, quote_lines
@@ -255,7 +255,9 @@ def restart(options: Options, output: Output) -> int:
 
 def _change(run: Run, call: Callable[..., RunStatus], options: Options, output: Output) -> int:
     try:
-        return tell_result(call(wait=not options.no_wait, timeout=options.timeout), options, output)
+        return print_summary(
+            call(wait=not options.no_wait, timeout=options.timeout), options, output
+        )
     except KeyboardInterrupt:
         output.say(f"Ctrl-C ends only the wait; {run.hint('status')} shows how far the change is")
         raise
@@ -273,7 +275,7 @@ def wait(options: Options, output: Output) -> int:
 
         take_over_to_wait(folder, options, output)
     final = run.wait(options.timeout)
-    return (tell_end if final.run.jobs else tell_result)(final, options, output)
+    return (print_success if final.run.jobs else print_summary)(final, options, output)
 
 
 @reported
@@ -288,10 +290,10 @@ def fetch(options: Options, output: Output) -> int:
             f"run {run.name} has no controller, so outputs arrive here when their node ends"
         )
     folders = [node.outputs for node in current.nodes if node.outputs]
-    return tell_fetched(run.name, folders, errors, options, output)
+    return print_fetched(run.name, folders, errors, options, output)
 
 
-def tell_fetched(
+def print_fetched(
     name: str, folders: list[str], errors: list[str], options: Options, output: Output
 ) -> int:
     """Print the fetched folders and any errors, and return the exit code of `fetch`."""
@@ -306,7 +308,7 @@ def tell_fetched(
     return code
 
 
-def _tell_rate(run: Run, output: Output) -> None:
+def _print_rate(run: Run, output: Output) -> None:
     """Print the run's costs and any warning about a name collision.
 
     Both are read from the run's files, so an unresponsive reconciler causes no delay.
@@ -330,9 +332,9 @@ def down(options: Options, output: Output) -> int:
         report = _down_without_run(not_up, options, output)
     else:
         if not options.quiet:
-            _tell_rate(run, output)
+            _print_rate(run, output)
         report = run.down(options.timeout, abandon_outputs=options.abandon_outputs)
-        _tell_down(run, report, options, output)
+        _print_down(run, report, options, output)
     if options.json:
         output.data(as_json(report))
     is_lost = report.unfetched and not options.abandon_outputs
@@ -353,7 +355,7 @@ def _down_without_run(not_up: NotUp, options: Options, output: Output) -> DownRe
     return DownReport(name, drained=True)
 
 
-def _tell_down(run: Run, report: DownReport, options: Options, output: Output) -> None:
+def _print_down(run: Run, report: DownReport, options: Options, output: Output) -> None:
     spend = report.spend if report.spend and is_priced(report.spend) else None
     output.tell(*report.unfetched)
     if not report.drained and not report.unchecked:

@@ -12,7 +12,7 @@ from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.host_reports import HostList, HostView
 from cluster_reconciler.actors.control.client import hosts as control
 from cluster_reconciler.actors.control.client.connection import Connection
-from cluster_reconciler.actors.control.client.hosts import without_place
+from cluster_reconciler.actors.control.client.hosts import waiting_for_capacity
 from cluster_reconciler.actors.control.client.selection import current_project, find_run, hint
 from cluster_reconciler.actors.control.errors import NoAnswer, NotUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
@@ -116,7 +116,7 @@ def _alone(
     if folder.pid() is not None:  # It has just started, perhaps before the mark was stored.
         return _of_reconciler(request, run, options)
     if request.mark == "drained" and not options.no_wait and (left := control.not_empty(listing)):
-        raise NoAnswer(f"{left}, which only a reconciler moves; {run.why_alone()}")
+        raise NoAnswer(f"{left}, which only a reconciler moves; {run.no_reconciler_message()}")
     return listing
 
 
@@ -148,8 +148,8 @@ def _what_is_left(folder: RunFolder, request: protocol.MarkHosts) -> Iterator[st
         return
     if (status := control.status_of(run)) is None:
         if not run.has_ended():
-            yield run.why_alone()
-    elif request.mark and status.run.state == "running" and (nodes := without_place(status)):
+            yield run.no_reconciler_message()
+    elif request.mark and status.run.state == "running" and (nodes := waiting_for_capacity(status)):
         yield f"no host has room for {some(nodes)} now; {run.hint('status')} tells more"
 
 

@@ -9,7 +9,7 @@ from cluster_reconciler.actors.cli.arguments import Options, Verb
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.running import tables
 from cluster_reconciler.actors.control import errors
-from cluster_reconciler.actors.control.api.costs import way_on
+from cluster_reconciler.actors.control.api.costs import budget_advice
 from cluster_reconciler.actors.control.api.jobs import rerun_command
 from cluster_reconciler.actors.control.api.reports import ErrorReport, RunEvent, RunStatus
 from cluster_reconciler.actors.control.client.selection import hint, rerun_of
@@ -46,7 +46,7 @@ def reported(verb: Verb, *, only: int | None = None) -> Verb:
         except BrokenPipeError:
             return exit_codes.DONE  # `main` takes the code from `output.failure`.
         except errors.ControlError as error:
-            return tell_error(error, options, output, only)
+            return print_error(error, options, output, only)
 
     return run
 
@@ -56,33 +56,33 @@ def code_of(error: Exception) -> int:
     return _CODES.get(type(error), exit_codes.LEFT_OR_DIED)
 
 
-def tell_error(error: Exception, options: Options, output: Output, only: int | None) -> int:
+def print_error(error: Exception, options: Options, output: Output, only: int | None) -> int:
     """Print the error with advice, and return its exit code, or `only` if that is given."""
     code = only or code_of(error)
     status = error.status if isinstance(error, errors.NotReady) else None
     if isinstance(error, errors.RunFailed) and not options.json:
-        _tell_results(error.status, output)
+        _print_results(error.status, output)
     output.tell_lines(str(error))
     if options.json:
         output.data(as_json(ErrorReport(str(error), code, status)))
     elif isinstance(error, errors.OutOfBudget):
         run = error.status.run
         again = rerun_command(run.file, background=run.background)
-        output.tell(way_on(again if run.jobs and run.file else None))
+        output.tell(budget_advice(again if run.jobs and run.file else None))
     elif isinstance(error, errors.RunFailed):
-        _tell_rerun(error.status, output)
+        _print_rerun(error.status, output)
     elif status is not None:
-        _tell_late(status, output)
+        _print_late(status, output)
     return code
 
 
-def _tell_results(status: RunStatus, output: Output) -> None:
+def _print_results(status: RunStatus, output: Output) -> None:
     table = [results.result_text(status)] if status.run.jobs else []
     output.data("\n".join([*table, *tables.cost_lines(status.run)]))
     output.tell(*results.comparison_hints(status), *tables.warm_lines(status))
 
 
-def _tell_rerun(status: RunStatus, output: Output) -> None:
+def _print_rerun(status: RunStatus, output: Output) -> None:
     run, folder = status.run, RunFolder(Path(status.run.folder))
     if run.state != "ended" and not status.is_warm:
         output.tell(results.rerun_hint(hint(folder, "restart --failed")))
@@ -90,7 +90,7 @@ def _tell_rerun(status: RunStatus, output: Output) -> None:
         output.tell(results.rerun_hint(rerun_of(folder, run.file, background=run.background)))
 
 
-def _tell_late(status: RunStatus, output: Output) -> None:
+def _print_late(status: RunStatus, output: Output) -> None:
     calm, done = {"stopped", "running"}, {"succeeded", "skipped"}
     late = [n for n in status.nodes if n.state not in (calm | done if n.is_service else done)]
     late = sorted(late, key=lambda node: node.error is None)[:NAMED_MAX]
@@ -105,32 +105,32 @@ def _tell_late(status: RunStatus, output: Output) -> None:
 
 def progress(options: Options, output: Output) -> Callable[[RunEvent], None]:
     """Return a callback that prints notable events on stderr while a subcommand waits."""
-    has_told_way_out = False
+    has_shown_abandon_hint = False
 
     def tell(event: RunEvent) -> None:
-        nonlocal has_told_way_out
+        nonlocal has_shown_abandon_hint
         if event.kind in _NEWS and not options.quiet:
             output.say(tables.event_line(event))
-            if event.step == Step.FETCH_FAILED and not has_told_way_out:
-                has_told_way_out = True
+            if event.step == Step.FETCH_FAILED and not has_shown_abandon_hint:
+                has_shown_abandon_hint = True
                 way_out = "`down --abandon-outputs` gives up"
                 output.say(f"it is tried again while its machine lasts; {way_out}")
 
     return tell
 
 
-def tell_result(status: RunStatus, options: Options, output: Output) -> int:
+def print_summary(status: RunStatus, options: Options, output: Output) -> int:
     """Print the run's summary after a successful change or wait, and return 0."""
     output.tell(*tables.warning_lines(status))
     if options.json:
         output.data(as_json(status))
     elif not options.quiet:
         output.data("\n".join([tables.headline(status), *tables.cost_lines(status.run)]))
-        _tell_queued(status, output)
+        _print_queued(status, output)
     return exit_codes.DONE
 
 
-def _tell_queued(status: RunStatus, output: Output) -> None:
+def _print_queued(status: RunStatus, output: Output) -> None:
     if not (queued := in_queues(status)):
         return
     folder = RunFolder(Path(status.run.folder))
@@ -143,11 +143,11 @@ def _tell_queued(status: RunStatus, output: Output) -> None:
     output.tell(f"{hint(folder, 'status')} and {hint(folder, 'wait')} follow {them}")
 
 
-def tell_end(status: RunStatus, options: Options, output: Output) -> int:
+def print_success(status: RunStatus, options: Options, output: Output) -> int:
     """Print the results of a run whose jobs have all succeeded."""
     output.tell(*status.unfetched, *remains_of(status))
     if options.json:
         output.data(as_json(status))
     elif not options.quiet:
-        _tell_results(status, output)
+        _print_results(status, output)
     return results.exit_code_of(status)

@@ -39,7 +39,7 @@ from cluster_reconciler.messages.money import dollars
 from cluster_reconciler.messages.uncoded import devices_in
 
 _PROGRAM = "(Python program)"
-_PLACES = ("gpus", "time_left", "directory", "container")
+_DEFAULT_DETAILS = ("gpus", "time_left", "directory", "container")
 """The provider details that `status NODE` shows without `--verbose`."""
 
 
@@ -262,7 +262,7 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
         "silent": cells["SILENT"],
     }
     details = {"machine": node.machine, **node.details}
-    shown = (key for key in details if verbose or key in _PLACES)
+    shown = (key for key in details if verbose or key in _DEFAULT_DETAILS)
     facts |= {key.replace("_", " "): details[key] for key in shown}
     yield from warning_lines(status)
     yield from _idle_lines([node])

@@ -35,7 +35,7 @@ class RunWithEnds(Run):
         return replace(
             status,
             nodes=tuple(ended.get(node.node, node) for node in status.nodes),
-            warnings=(self._run.why_alone(ended), *status.warnings),
+            warnings=(self._run.no_reconciler_message(ended), *status.warnings),
         )
 
 

@@ -15,10 +15,10 @@ from cluster_reconciler.actors.cli import exit_codes, results
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running.reporting import code_of
-from cluster_reconciler.actors.cli.signals import told_of_signals
+from cluster_reconciler.actors.cli.signals import on_signals
 from cluster_reconciler.actors.cli.up import detached
 from cluster_reconciler.actors.cli.up.consent import agree
-from cluster_reconciler.actors.cli.up.screen import UpScreen, tell_results
+from cluster_reconciler.actors.cli.up.screen import UpScreen, print_results
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.costs import warm_text
 from cluster_reconciler.actors.control.api.reports import Quote, RunStatus
@@ -55,7 +55,7 @@ class AttachedSession:
         reporter.note(run_id=loaded.shape.run_id, generation=loaded.shape.generation)
         try:
             # Before the start, so that no signal leaves a run that the user takes for stopped.
-            with told_of_signals(self._signal_came):
+            with on_signals(self._signal_came):
                 run = detached.launch(
                     loaded, self._options, self._output, self._agree, self._is_over
                 )
@@ -68,7 +68,7 @@ class AttachedSession:
             is_declined = self._signals and isinstance(error, RequestRefused)
             code = exit_codes.after_signal(self._signals[0]) if is_declined else code_of(error)
         else:
-            tell_results(status, reporter, screen, self._rerun)
+            print_results(status, reporter, screen, self._rerun)
             for text in waiting.remains_of(status):
                 screen.warn(printable(text))
             reporter.note(drained=status.run.state == "ended")

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.cli import exit_codes, log, results
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.cli.signals import told_of_signals
+from cluster_reconciler.actors.cli.signals import on_signals
 from cluster_reconciler.actors.cli.up.consent import DECLINED, agree
 from cluster_reconciler.actors.cli.up.metrics import metrics_address, serve_metrics
-from cluster_reconciler.actors.cli.up.screen import UpScreen, tell_results
+from cluster_reconciler.actors.cli.up.screen import UpScreen, print_results
 from cluster_reconciler.actors.control.api.jobs import rerun_command
 from cluster_reconciler.actors.control.api.reports import Quote
 from cluster_reconciler.actors.control.client.launch import STARTED, StartReport, take_secrets
@@ -24,7 +24,7 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.metrics.collector import MetricsCollector
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
-from cluster_reconciler.actors.service.resume.earlier_run import mark_told
+from cluster_reconciler.actors.service.resume.earlier_run import mark_reported
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
@@ -53,7 +53,7 @@ def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
 
         return attached.AttachedSession(options, output, rerun).run(loading, loading.loaded)
     session = UpSession(options, output, rerun)
-    with told_of_signals(session.signal_came):
+    with on_signals(session.signal_came):
         try:
             return session.run()
         finally:
@@ -135,7 +135,7 @@ class UpSession:
         else:
             code = self._code_of(self._supervisor.run(self))
         if (status := self._supervisor.results) is not None:
-            tell_results(status, self._reporter, self._screen, self._rerun)
+            print_results(status, self._reporter, self._screen, self._rerun)
             code = code or results.exit_code_of(status)
         self._start_report.send(self._reporter.report.error or "")
         is_read = self._print_report(code)
@@ -143,7 +143,7 @@ class UpSession:
         if status is not None and status.finished and not self._options.finish:
             # Mark the results as reported last of all.  If this process is killed earlier, the next
             # start shows them instead of rerunning the jobs.
-            self._output.last_step = partial(mark_told, status)
+            self._output.last_step = partial(mark_reported, status)
         # A report that was not read is not a success.
         return code if is_read or code != exit_codes.DONE else exit_codes.READER_GONE
 

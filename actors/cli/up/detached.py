@@ -11,7 +11,7 @@ from cluster_reconciler.actors.cli.exit_codes import DONE
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running import reporting
 from cluster_reconciler.actors.cli.up.consent import agree
-from cluster_reconciler.actors.cli.up.metrics import metrics_address, tell_address
+from cluster_reconciler.actors.cli.up.metrics import metrics_address, print_address
 from cluster_reconciler.actors.control.api.reports import Quote, RunInfo, RunStatus
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.selection import hint
@@ -20,8 +20,8 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.service.detached import DetachedStart, launch_in
 from cluster_reconciler.actors.service.resume import idle_run, run_identity
-from cluster_reconciler.actors.service.resume.earlier_run import complete_ending, mark_told
-from cluster_reconciler.actors.service.resume.night import cost_of_a_night, queue_at_night
+from cluster_reconciler.actors.service.resume.earlier_run import complete_ending, mark_reported
+from cluster_reconciler.actors.service.resume.night import offline_queue_warning, offline_warning
 from cluster_reconciler.actors.shapes.faults import told
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import printable
@@ -47,7 +47,7 @@ def up(options: Options, output: Output) -> int:
     began, timeout = monotonic(), options.timeout
     caller = _Caller(loaded, options, output)
     if ended := caller.settle_last_run(caller.agree):
-        return reporting.tell_end(successful(ended), options, output)
+        return reporting.print_success(successful(ended), options, output)
     start = DetachedStart(
         loaded, caller, takes_over=options.run, only_failed=options.failed, timeout=timeout
     )
@@ -59,13 +59,13 @@ def up(options: Options, output: Output) -> int:
         if not options.detach:  # On a controller, `wait` follows for this run.
             options.run = folder.path.name
             return DONE
-        code = reporting.tell_result(status, options, output)
+        code = reporting.print_summary(status, options, output)
     except KeyboardInterrupt:
         if folder.pid() is not None:  # Ctrl-C at the price prompt has cancelled the start instead.
             output.say(f"Ctrl-C ends only the wait; {_next_steps(folder)}")
         raise
     if status.run.jobs and not options.quiet:
-        if (record := folder.record()) and (text := queue_at_night(loaded, record, status)):
+        if (record := folder.record()) and (text := offline_queue_warning(loaded, record, status)):
             output.say(printable(text))
         # The next `run` in this folder would change what a command without the name means.
         named = partial(hint, Connection(folder, None).readable(), anywhere=options.verb == "run")
@@ -165,10 +165,10 @@ class _Caller:
         """Reuse or end the file's previous run, and return its unreported results, if any."""
         loaded, options, failed = self._loaded, self._options, self._options.failed
         if idle := idle_run.idle_run(loaded, options.run):
-            say = (lambda _: None) if options.quiet else self.say
+            inform = (lambda _: None) if options.quiet else self.say
             given = options.watch, options.keep, options.trace, options.unattended
             why = "the options need a new reconciler" if any(given) else None
-            if why := why or idle_run.repeat(idle, loaded, say, ask, only_failed=failed):
+            if why := why or idle_run.repeat(idle, loaded, inform, ask, only_failed=failed):
                 idle_run.end(idle, why, self.say)
             else:
                 self.has_repeated = True
@@ -177,7 +177,7 @@ class _Caller:
             loaded, options.run, self.say, reruns=failed, timeout=options.timeout
         )
         if ended:
-            self._output.last_step = partial(mark_told, ended)
+            self._output.last_step = partial(mark_reported, ended)
         return ended
 
     def agree(self, quote: Quote) -> None:
@@ -185,9 +185,9 @@ class _Caller:
 
     def launched(self, folder: RunFolder) -> None:
         if address := metrics_address(self._options):
-            tell_address(address, None if self._options.quiet else self.say, self.say)
+            print_address(address, None if self._options.quiet else self.say, self.say)
         record = None if self._options.quiet else folder.record()
-        if record and (text := cost_of_a_night(self._loaded, record)):
+        if record and (text := offline_warning(self._loaded, record)):
             self.say(printable(text))
 
     def found(self, folder: RunFolder, run: RunInfo) -> None:

@@ -25,12 +25,12 @@ def metrics_address(options: Options) -> MetricsAddress | None:
     return address
 
 
-def tell_address(
-    address: MetricsAddress, say: Callable[[str], None] | None, warn: Callable[[str], None]
+def print_address(
+    address: MetricsAddress, inform: Callable[[str], None] | None, warn: Callable[[str], None]
 ) -> None:
-    """Print the metrics URL, unless `say` is None, and any warning about the address."""
-    if say is not None:
-        say(f"metrics are at {address.url}")
+    """Print the metrics URL, unless `inform` is None, and any warning about the address."""
+    if inform is not None:
+        inform(f"metrics are at {address.url}")
     if address.caution:
         warn(f"warning: {address.caution}")
 
@@ -54,5 +54,5 @@ def serve_metrics(
         screen.warn(str(error))
         return None
     cleanup.callback(server.close)
-    tell_address(MetricsAddress(address.host, server.port), screen.say, screen.warn)
+    print_address(MetricsAddress(address.host, server.port), screen.say, screen.warn)
     return collector

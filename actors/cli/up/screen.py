@@ -21,9 +21,9 @@ from cluster_reconciler.actors.cli.formatting import drain_waits, event_line, no
 from cluster_reconciler.actors.cli.output import Output, as_json, fitted, harmless
 from cluster_reconciler.actors.cli.results import comparison_hints, rerun_hint, result_text
 from cluster_reconciler.actors.control.api.costs import (
+    budget_advice,
     cost_line,
     is_priced,
-    way_on,
     why_out_of_budget,
 )
 from cluster_reconciler.actors.control.api.jobs import FetchProgress, jobs_of, why_unsuccessful
@@ -102,12 +102,12 @@ class UpScreen(RunListener):
             kinds = set(EventKind) - (set() if options.verbose else DETAILS)
         if options.verb == "run" and not options.verbose:
             kinds = {*TROUBLE, EventKind.PROGRESS, EventKind.FETCHED} - {EventKind.GIVEN_UP}
-        self._told = TROUBLE if options.quiet else kinds
+        self._shown_kinds = TROUBLE if options.quiet else kinds
         self._logs: NodeOutput | None = None
         self._shows_output = not options.once or (options.verb == "run" and not options.json)
         """Whether the output of the nodes goes to stdout."""
         if options.logs:
-            self._told = {*self._told, EventKind.OUTPUT}
+            self._shown_kinds = {*self._shown_kinds, EventKind.OUTPUT}
             is_coloured = output.colours_data if self._shows_output else output.colours_messages
             self._logs = NodeOutput(is_coloured=is_coloured)
         self._output = output
@@ -116,8 +116,8 @@ class UpScreen(RunListener):
         self._view: LiveView | None = None
         self._status: Callable[..., ClusterStatus] | None = None
         self._hint: Callable[[str], str] = "`{}`".format
-        self._has_told_logs = self._is_command  # `run` shows the output anyway.
-        self._has_told_way_out = False
+        self._has_shown_log_hint = self._is_command  # `run` shows the output anyway.
+        self._has_shown_abandon_hint = False
         self._data = Writer(self._write_data, lost, self._note_dropped_lines)
         self._new_prose = partial(Writer, lambda text, _: output.say(text, end="", fit=False), lost)
         self._prose = self._new_prose()
@@ -149,21 +149,21 @@ class UpScreen(RunListener):
 
     def shows(self, kind: EventKind) -> bool:
         """Return whether events of this kind are printed."""
-        return kind in self._told
+        return kind in self._shown_kinds
 
     def event(self, event: ClusterEvent) -> None:
         """Print an event if its kind is shown, with advice after the first failed node or fetch."""
         self._print_event(event)
-        if event.kind is EventKind.FAILED and self._status and not self._has_told_logs:
-            self._has_told_logs = True
+        if event.kind is EventKind.FAILED and self._status and not self._has_shown_log_hint:
+            self._has_shown_log_hint = True
             with suppress(ClusterError):  # The remaining events must still be printed.
-                self._tell_kept_logs(str(event.node), self._status())
-        if event.step is Step.FETCH_FAILED and not self._has_told_way_out:
-            self._has_told_way_out = True
+                self._print_kept_logs(str(event.node), self._status())
+        if event.step is Step.FETCH_FAILED and not self._has_shown_abandon_hint:
+            self._has_shown_abandon_hint = True
             abandon = self._hint("down --abandon-outputs")
             self.warn(f"it is tried again while its machine lasts; {abandon} gives the outputs up")
 
-    def _tell_kept_logs(self, name: str, status: ClusterStatus) -> None:
+    def _print_kept_logs(self, name: str, status: ClusterStatus) -> None:
         # In a folder's name, other characters are replaced and long names are cut.
         is_plain = len(name) <= SLUG_MAX and re.fullmatch(r"\w[\w.-]*", name, re.ASCII)
         pattern = f"run-{status.run_id}-{f'{name}-' if is_plain else ''}*"
@@ -175,7 +175,7 @@ class UpScreen(RunListener):
         options, logs, is_bulk = self._options, self._logs, is_about_output(event)
         if logs is not None and event.node is not None:
             logs.meet(event.node)  # All nodes are inserted before one prints, so lines align.
-        if (EventKind.OUTPUT if is_bulk else event.kind) not in self._told:
+        if (EventKind.OUTPUT if is_bulk else event.kind) not in self._shown_kinds:
             return
         if not (options.json or options.verbose) and self._echoes.is_echo(event):
             return
@@ -310,7 +310,7 @@ class UpScreen(RunListener):
             raise output.failure
 
 
-def tell_results(status: RunStatus, reporter: Reporter, screen: UpScreen, rerun: str) -> None:
+def print_results(status: RunStatus, reporter: Reporter, screen: UpScreen, rerun: str) -> None:
     """Print how the jobs ended and which outputs were lost, suggesting `rerun` after a failure."""
     jobs = tuple(jobs_of(status))
     reporter.note(finished=status.finished, failure=status.failure, results=jobs)
@@ -323,7 +323,7 @@ def tell_results(status: RunStatus, reporter: Reporter, screen: UpScreen, rerun:
         return  # The refusal was reported before the drain.
     if why := why_out_of_budget(status):
         reporter.failed(printable(why))
-        screen.warn(printable(way_on(rerun if jobs else None)))
+        screen.warn(printable(budget_advice(rerun if jobs else None)))
     elif why := why_unsuccessful(status):
         reporter.failed(printable(why))
         screen.warn(printable(rerun_hint(rerun)))

@@ -160,7 +160,7 @@ def why_out_of_budget(status: RunStatus) -> str | None:
     return text
 
 
-def way_on(rerun: str | None) -> str:
+def budget_advice(rerun: str | None) -> str:
     """Return advice on how to continue a run that the budget has stopped.
 
     `rerun` is the command that runs the unfinished jobs, or None if the run has no jobs.

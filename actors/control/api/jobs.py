@@ -163,7 +163,7 @@ class FetchProgress:
     """Rate-limits the progress events of fetches, for each node.  Not thread-safe."""
 
     def __init__(self) -> None:
-        self._told: dict[str | None, datetime] = {}
+        self._last_shown: dict[str | None, datetime] = {}
 
     def is_too_soon(self, node: str | None, step: Step, at: datetime) -> bool:
         """Return whether to skip this event because it is fetch progress that comes too soon.
@@ -171,9 +171,9 @@ class FetchProgress:
         The first interval is skipped too, so a quick fetch shows only its result.
         """
         if step is not Step.FETCHING:
-            self._told.pop(node, None)
+            self._last_shown.pop(node, None)
             return False
-        if at - self._told.setdefault(node, at) < PROGRESS_EVERY:
+        if at - self._last_shown.setdefault(node, at) < PROGRESS_EVERY:
             return True
-        self._told[node] = at
+        self._last_shown[node] = at
         return False

@@ -91,7 +91,7 @@ class Connection:
                 return results
             raise
 
-    def tell(self, news: Cursor[RunEvent]) -> list[RunEvent]:
+    def report_events(self, news: Cursor[RunEvent]) -> list[RunEvent]:
         """Read the new events, pass each to the progress callback, and return them.
 
         The cursor follows the run's folder when that moves to the archive.
@@ -133,7 +133,7 @@ class Connection:
             if pid is None and (why := self.folder.why_too_new()):
                 raise RequestRefused(why)
             if pid is None:
-                raise NoAnswer(self.why_alone())
+                raise NoAnswer(self.no_reconciler_message())
             if host := self.folder.other_host():
                 raise NoAnswer(
                     f"the reconciler of run {self.name} runs on {host}, and answers only there; "
@@ -210,7 +210,7 @@ class Connection:
     def _start_again(self) -> str:
         return start_hint(self.folder) if self.folder.origin().file else "its program"
 
-    def why_alone(self, ended: Container[str] | None = None) -> str:
+    def no_reconciler_message(self, ended: Container[str] | None = None) -> str:
         """Return a message that explains that the run has no reconciler, and what to do about it.
 
         `ended` has the jobs that have ended since the reconciler left, or is None if the caller has

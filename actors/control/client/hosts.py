@@ -91,14 +91,16 @@ class _Moves:
         while full := not_empty(self._answer):
             if (status := status_of(run)) is None:
                 if full := not_empty(self._look()):
-                    raise NoAnswer(full if run.has_ended() else f"{full}; {run.why_alone()}")
+                    raise NoAnswer(
+                        full if run.has_ended() else f"{full}; {run.no_reconciler_message()}"
+                    )
                 break
-            reported |= {event.text for event in self._tell()}
+            reported |= {event.text for event in self._report()}
             left = {node for host in self._answer.of_marked() for node in host.nodes}
             there = [node for node in status.nodes if node.node in left]
             is_held = any(node.is_service and node.state == "running" for node in there)
             staying = [node for host in self._answer.of_marked() for node in host.staying]
-            why = status.stalled or self._lack_of_room([*without_place(status), *staying])
+            why = status.stalled or self._lack_of_room([*waiting_for_capacity(status), *staying])
             if why and (is_held or staying) and limit is None:
                 raise NotReady(f"{full}\n{why}\n{force} stops the rest anyway", status)
             if self._time_left(limit) <= 0:
@@ -111,18 +113,20 @@ class _Moves:
             reported.update(texts)
             time.sleep(LOOK_S)
             self._look()
-        self._tell()
+        self._report()
         return self._answer
 
     def await_services(self, names: Collection[str], limit: timedelta | None) -> None:
         """Wait until these services, which have left the marked hosts, run again elsewhere."""
         until = time.monotonic() + min(self._time_left(limit), inf if limit else _START_S)
         while names and (status := status_of(self._run)) and status.run.state == "running":
-            self._tell()
+            self._report()
             down = [n for n in status.nodes if n.node in names and n.state not in _AT_REST]
             if not down:
                 return
-            why = self._lack_of_room([node for node in without_place(status) if node in names])
+            why = self._lack_of_room(
+                [node for node in waiting_for_capacity(status) if node in names]
+            )
             why = why or next(filter(None, (self._hopeless.get(n.node) for n in down)), "")
             if (why and limit is None) or time.monotonic() > until:
                 causes = (f"{n.node}: {cause}" for n in down if (cause := n.error or n.waits_for))
@@ -132,8 +136,8 @@ class _Moves:
                 raise NotReady("\n".join(filter(None, lines)), status)
             time.sleep(LOOK_S)
 
-    def _tell(self) -> Sequence[RunEvent]:
-        events = [*self._run.tell(self._news)]
+    def _report(self) -> Sequence[RunEvent]:
+        events = [*self._run.report_events(self._news)]
         for event in events:
             if why := self._failures.why_give_up(event):
                 self._hopeless[event.node] = why
@@ -148,7 +152,7 @@ class _Moves:
             except RunFailed:
                 raise
             except NotReady as late:
-                if limit is None and (why := self._lack_of_room(without_place(late.status))):
+                if limit is None and (why := self._lack_of_room(waiting_for_capacity(late.status))):
                     raise NotReady(why, late.status) from None
                 if self._time_left(waiting.WAIT if limit is None else limit) <= 0:
                     raise
@@ -168,7 +172,7 @@ class _Moves:
         return f"the other hosts have no room for {some(nodes)}" if is_lasting else ""
 
 
-def without_place(status: RunStatus) -> list[str]:
+def waiting_for_capacity(status: RunStatus) -> list[str]:
     """Return the names of the services that wait for a slot or for GPUs."""
     return [n.node for n in status.nodes if n.is_service and n.wait_kind in FOR_CAPACITY]
 

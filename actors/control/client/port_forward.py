@@ -56,7 +56,7 @@ class Forward:
         """The reason why the latest connection failed, or None if it did not fail."""
         self._exec_sessions, self._on_error = ExecSessions(run), on_error
         self._clients: set[socket.socket] = set()
-        self._closed, self._telling = threading.Event(), threading.Lock()
+        self._closed, self._error_lock = threading.Event(), threading.Lock()
         self._thread = in_background(self._accept)
 
     @property
@@ -104,7 +104,9 @@ class Forward:
             if client is not None:
                 self._clients.discard(client)
                 client.close()
-            self._tell(f"no more connections can be taken: {error}; close some, or raise `ulimit`")
+            self._report(
+                f"no more connections can be taken: {error}; close some, or raise `ulimit`"
+            )
             self._closed.wait(_LOOK_S)
 
     def _serve(self, client: socket.socket) -> None:
@@ -113,7 +115,7 @@ class Forward:
                 self._relay(client)
             except (ControlError, OSError, RuntimeError) as error:
                 if isinstance(error, ControlError):
-                    self._tell(why_failed(self.node, error))
+                    self._report(why_failed(self.node, error))
                 with suppress(OSError):  # A reset, so that a part is not taken for the whole.
                     client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                     client.shutdown(socket.SHUT_RD)
@@ -135,9 +137,9 @@ class Forward:
             if not faults:  # Otherwise the client has broken it off.
                 raise
 
-    def _tell(self, text: str) -> None:
+    def _report(self, text: str) -> None:
         """Report an error unless it repeats the last one, since a browser retries every second."""
-        with self._telling:
+        with self._error_lock:
             is_news, self.last_error = text != self.last_error, text
         if is_news and not self._closed.is_set():
             self._on_error(text)

@@ -130,7 +130,9 @@ class Run:
         return replace(status, nodes=nodes, output=tuple(_last(lines, LAST_LINES)))
 
     def _status_alone(self) -> RunStatus:
-        return replace(self._run.folder.last_status(), warnings=(self._run.why_alone(),))
+        return replace(
+            self._run.folder.last_status(), warnings=(self._run.no_reconciler_message(),)
+        )
 
     def results(
         self,
@@ -535,7 +537,7 @@ class Run:
         default is longer than the drain may take, and is extended while outputs arrive.  With
         `abandon_outputs`, unfetched outputs are given up.
         """
-        self._run.folder.mark_told()
+        self._run.folder.mark_reported()
         return teardown.down(self._run, timeout, abandon_outputs=abandon_outputs)
 
 

@@ -112,23 +112,23 @@ class NodeCopy:
         try:
             with opened(request) as session, _beating(session):
                 self._has_begun = True
-                pieces, say = (
+                pieces, send = (
                     self._passed(d for _, d in session.output()),
-                    partial(self._say, session),
+                    partial(self._send, session),
                 )
                 if request.name:
                     self._sender = self._sender or Sender(
                         self._local, is_lenient=request.is_lenient
                     )
-                    return self._copy.send(self._sender, pieces, say)
+                    return self._copy.send(self._sender, pieces, send)
                 name = name_of(os.fsdecode(request.path))
-                return self._copy.receive(self._local, name, pieces, say)
+                return self._copy.receive(self._local, name, pieces, send)
         except OSError as error:
             raise NodeError(f"{self._node}: {why(error)}") from None
         except BadStream as error:
             raise NodeError(f"{self._node}: what it has sent is refused: {error}") from None
 
-    def _say(self, session: Visit, blocks: Iterable[bytes]) -> None:
+    def _send(self, session: Visit, blocks: Iterable[bytes]) -> None:
         if all(map(session.send, self._passed(blocks))):
             session.end_input()
         elif self._request.name:  # A receiver learns the cause when it reads, or needs no more.

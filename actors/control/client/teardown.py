@@ -84,7 +84,7 @@ def _await_end(
             pid, record = folder.pid(), folder.record()
             if not os.path.samestat(os.fstat(lock.fileno()), folder.lock.stat()):
                 break
-            events = run.tell(news)
+            events = run.report_events(news)
             if grows and any(x.step == Step.FETCHING or x.kind == "reaped" for x in events):
                 deadline = max(deadline, time.monotonic() + FETCH_S + ANSWER_S)
             if pid is None and folder.is_handed_over() and not (is_next and asked is None):
@@ -95,7 +95,7 @@ def _await_end(
                 if record and not record.file:
                     return _forget(run)
                 if error or tries == 3:
-                    return _incomplete(run, error or run.why_alone())
+                    return _incomplete(run, error or run.no_reconciler_message())
                 tries += 1
                 error = Launch([f"--finish={folder.path}"]).error(deadline - time.monotonic())
             elif pid != asked:
@@ -211,7 +211,7 @@ def complete_teardown(run: Connection, timeout: timedelta | None = None) -> RunS
 
     The results stay marked as unreported until the caller clears that mark.
     """
-    run.folder.mark_untold()
+    run.folder.mark_unreported()
     report = down(run, timeout, abandon_outputs=False)
     if report.left or not run.has_ended() or (results := run.readable().results()) is None:
         lines = report.error or "the results are lost", *(f"  {machine}" for machine in report.left)

@@ -50,7 +50,7 @@ def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
         left = None if limit is None else limit - timedelta(seconds=time.monotonic() - began)
         if status := _wait_for_jobs(run, news, left):
             if status.run.state == "ended":
-                RunFolder(Path(status.run.folder)).mark_told()
+                RunFolder(Path(status.run.folder)).mark_reported()
             return successful(status)
         if not (status := wait_after(run, news, left)).run.jobs:
             return status
@@ -117,7 +117,7 @@ def _wait_for_jobs(
             lines = *filter(None, causes), *(f"  {machine}" for machine in record.left)
             raise ControlError("\n".join([*lines, way_out(run.folder)]))
         pause = max(POLL_S, 5 * (time.monotonic() - began))
-        run.tell(news)
+        run.report_events(news)
         goes_on = status.run.state == "running" and not status.ends_with_jobs
         if status.run.state == "ended" or (status.finished and goes_on) or warm_machines(status):
             return status
@@ -167,7 +167,7 @@ def wait_after(
         status = run.status()
         pause, why = max(POLL_S, 5 * (time.monotonic() - began)), status.stalled
         jobs = {node.node for node in status.nodes if node.is_job}
-        for event in run.tell(news):
+        for event in run.report_events(news):
             # A job has its own count of tries, and may wait for the machine of another.
             if event.node not in jobs or (event.kind != "failed" and not is_under_way(status)):
                 why = why or failures.why_give_up(event)

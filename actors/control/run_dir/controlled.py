@@ -22,7 +22,7 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 CLOSED_S = 7 * 24 * 3600
-OF_THE_LAPTOP: set[int] = set()
+LAPTOP_RUN_IDS: set[int] = set()
 """The ids of the runs that the connected laptop manages itself.  Used only on a controller."""
 MIRROR_LOCKS = ExitStack()
 """The locks that keep a controller's copy of the project unchanged until the reconciler reads it.
@@ -143,7 +143,7 @@ def controlled_runs() -> list[Controlled]:
 
 def is_kept_elsewhere(run_id: int) -> bool:
     """Return whether this run id may be in use on a controller, or on a controller's laptop."""
-    return run_id in OF_THE_LAPTOP or any(
+    return run_id in LAPTOP_RUN_IDS or any(
         run_id in r.run_ids for r in controlled_runs() if r.is_open
     )
 

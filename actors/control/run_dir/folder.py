@@ -46,7 +46,7 @@ from cluster_reconciler.messages.codes import WaitKind
 VERSION = 3
 """The latest format version of `run.json`.
 
-From version 2 on, the record is wrapped in a placeholder: see `_covered`.  Version 3 adds
+From version 2 on, the record is wrapped in a placeholder: see `_with_placeholder`.  Version 3 adds
 `finishes_jobs`, without which an earlier release would stop the jobs that it takes over.
 """
 ENDED_RUNS = "ended-runs"
@@ -68,7 +68,7 @@ _NOT_RECORDED = Unchecked(
 )
 
 
-class Record(Struct, frozen=True):
+class RunRecord(Struct, frozen=True):
     """The content of `run.json`, which lets `ps`, `down` and `gc` work without a reconciler or a
     shape file.
     """
@@ -136,14 +136,14 @@ class Record(Struct, frozen=True):
         return bool(self.unattended) or self.finishes_jobs
 
 
-def _covered(record: Record) -> dict[str, object]:
+def _with_placeholder(record: RunRecord) -> dict[str, object]:
     """Wrap the record in a version 1 placeholder that keeps release 0.2.0 from touching the run.
 
     That release would set a newer store aside and destroy machines with unfetched outputs, and its
     `up` overwrites a record of a higher version.  The placeholder shows a background run with
     another name and no file, which its `up`, `down` and `gc` all leave alone.
     """
-    cover = Record(
+    cover = RunRecord(
         1,
         f"{record.name or record.run_id} (needs upgrade)",
         record.run_id,
@@ -261,9 +261,9 @@ class RunFolder:
         self.lock = path / "lock"
         self._held: int | None = None
 
-    def record(self) -> Record | None:
+    def record(self) -> RunRecord | None:
         """Read `run.json`.  Return None if it is missing, damaged, or from a newer release."""
-        record = self._read("run.json", Record)
+        record = self._read("run.json", RunRecord)
         return record if record and record.version <= VERSION else None
 
     def origin(self) -> Origin:
@@ -371,15 +371,15 @@ class RunFolder:
             return 0 <= time.time() - (self.path / "handed-over").stat().st_mtime < HANDOVER_S
         return False
 
-    def is_untold(self) -> bool:
+    def is_unreported(self) -> bool:
         """Return whether the run's results have yet to be reported to the user."""
         return os.path.exists(self.path / "untold")
 
-    def mark_untold(self) -> None:
+    def mark_unreported(self) -> None:
         """Mark the run's results as not yet reported.  The marker is archived with them."""
         self._touch("untold")
 
-    def mark_told(self) -> None:
+    def mark_reported(self) -> None:
         """Mark the run's results as reported, so that the next start runs all jobs again."""
         self._unlink("untold")
 
@@ -547,9 +547,9 @@ class RunFolder:
                 os.fsync(file.fileno())
         new.replace(self.path / name)
 
-    def write_record(self, record: Record) -> None:
+    def write_record(self, record: RunRecord) -> None:
         """Replace `run.json` atomically, and sync it to disk.  Raises OSError."""
-        content = msgspec.to_builtins(record) if record.version == 1 else _covered(record)
+        content = msgspec.to_builtins(record) if record.version == 1 else _with_placeholder(record)
         self.write("run.json", json.dumps(content).encode(), durable=True)
 
     def write_results(self, results: RunStatus) -> None:

@@ -67,7 +67,7 @@ _PLAIN = re.compile(r"\w[\w.-]{0,99}", re.ASCII)
 _STREAMS = ("stdout", "stderr")
 
 
-class _Record(Struct, frozen=True, array_like=True):
+class _OutputRecord(Struct, frozen=True, array_like=True):
     """A stored block of consecutive output lines from one stream."""
 
     at: datetime
@@ -96,7 +96,7 @@ class _Limit(Struct, frozen=True):
     line_cost: int = 0
     attempts: int = ATTEMPTS_MAX
 
-    def size_of(self, record: _Record) -> int:
+    def size_of(self, record: _OutputRecord) -> int:
         return len(record.text.encode()) + 1 + self.line_cost * (record.count or 0)
 
 
@@ -184,7 +184,7 @@ class _Position(Struct):
     added: tuple[int, int] = (0, 0)
     """The offsets to add to the provider's line numbers after its numbering has restarted."""
 
-    def records(self, attempt: int, unwritten: _Unwritten) -> Iterator[_Record]:
+    def records(self, attempt: int, unwritten: _Unwritten) -> Iterator[_OutputRecord]:
         """Yield records for the lines that are not stored yet, and advance the position."""
         if unwritten.is_renumbered:
             self.added = self.numbers
@@ -200,7 +200,7 @@ class _Position(Struct):
                     numbers[not is_error], block.other + self.added[not is_error]
                 )
                 self.numbers, text = (numbers[0], numbers[1]), _writable("\n".join(lines))
-                yield _Record(block.at, attempt, is_error, self.numbers, text, count)
+                yield _OutputRecord(block.at, attempt, is_error, self.numbers, text, count)
 
 
 class Journal:
@@ -317,7 +317,7 @@ class Journal:
         line = msgspec.json.encode(_Restart(attempt, event.at, life))
         append(folder / _LIVES, 0, [line], LIVES_PART)
 
-    def _write_output(self, node: str, attempt: int, records: list[_Record]) -> None:
+    def _write_output(self, node: str, attempt: int, records: list[_OutputRecord]) -> None:
         folder, position = output_folder(self._folder, node), self._position(node, attempt)
         lines: list[bytes] = []
         filled, limit = position.filled, self._limit(node)
@@ -376,9 +376,9 @@ class Journal:
                 shutil.rmtree(folder)
 
 
-def _latest_attempts(folder: Path) -> Cursor[_Record]:
+def _latest_attempts(folder: Path) -> Cursor[_OutputRecord]:
     attempts = sorted({attempt for attempt, _ in parts(folder)})
-    return Cursor(folder, _Record, min(attempts[-ATTEMPTS_MAX:], default=0))
+    return Cursor(folder, _OutputRecord, min(attempts[-ATTEMPTS_MAX:], default=0))
 
 
 class OutputReader:
@@ -389,7 +389,7 @@ class OutputReader:
     def __init__(self, folder: Path, find: Callable[[], Path] | None = None) -> None:
         """Read from the run's `folder`.  `find` locates that folder after it has been archived."""
         self.folder, self._find = folder, find
-        self._cursors: dict[str, Cursor[_Record]] = {}
+        self._cursors: dict[str, Cursor[_OutputRecord]] = {}
         self._read_to: dict[tuple[str, int], tuple[int, int]] = {}
         self._restarts: dict[str, tuple[Cursor[_Restart], dict[int, list[_Restart]]]] = {}
 
@@ -418,7 +418,7 @@ class OutputReader:
 
     def begin_at(self, node: str, attempt: int) -> None:
         """Start at this attempt instead of at the latest three.  Call it before the first read."""
-        self._cursors[node] = Cursor(output_folder(self.folder, node), _Record, attempt)
+        self._cursors[node] = Cursor(output_folder(self.folder, node), _OutputRecord, attempt)
 
     def read(self, node: str) -> list[LogLine]:
         """Return the node's lines since the last read."""
@@ -446,7 +446,7 @@ class OutputReader:
                     node, record, attempt_restarts[before - 1].life if before else 0
                 )
 
-    def _lines(self, node: str, record: _Record, life: int) -> Iterator[LogLine]:
+    def _lines(self, node: str, record: _OutputRecord, life: int) -> Iterator[LogLine]:
         if record.count is None and is_stored_gap_note(record.text):
             return  # The next record's number gives the same note.
         at, attempt, is_error = record.at, record.attempt, record.is_error

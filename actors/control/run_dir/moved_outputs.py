@@ -10,7 +10,7 @@ from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.lifecycle import folder_name
 
 
-def home_of(view: NodeView) -> str:
+def original_outputs_folder(view: NodeView) -> str:
     """Return the folder that the node's outputs were originally fetched to, or "" if it has
     none.
     """
@@ -20,9 +20,11 @@ def home_of(view: NodeView) -> str:
     return view.outputs or ""
 
 
-def place_of(view: NodeView, listed: origins.Listing = origins.names_in) -> str | None:
+def current_outputs_folder(
+    view: NodeView, listed: origins.Listing = origins.names_in
+) -> str | None:
     """Return the folder that holds the node's outputs now, or None if there is none."""
-    if (folder := home_of(view)) and view.origin:
+    if (folder := original_outputs_folder(view)) and view.origin:
         return origins.find(folder, view.origin, listed)
     return folder if os.path.isdir(folder) else None
 
@@ -32,7 +34,7 @@ def with_moves(status: RunStatus) -> RunStatus:
     listed = cache(origins.names_in)
 
     def moved(view: NodeView) -> NodeView:
-        folder = view.origin and place_of(view, listed)
+        folder = view.origin and current_outputs_folder(view, listed)
         return replace(view, outputs=folder) if folder else view
 
     return replace(status, nodes=tuple(map(moved, status.nodes)))

@@ -14,7 +14,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunStatus
 from cluster_reconciler.actors.control.api.result_table import Cell, ResultTable, is_same
-from cluster_reconciler.actors.control.run_dir.moved_outputs import place_of
+from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.text import shortened
 
@@ -139,7 +139,7 @@ def _is_current(summary: _Summary) -> bool:
 
 
 def _read(job: NodeView, group: GroupView, listed: origins.Listing) -> _Summary:
-    if (folder := place_of(job, listed)) is None:
+    if (folder := current_outputs_folder(job, listed)) is None:
         is_gone = job.outputs and not job.checkpoint
         return _Summary(fault="its outputs are gone" if is_gone else f"{group.summary} is missing")
     path, version = f"{folder}/{group.summary}", None

@@ -206,19 +206,19 @@ class DesiredShape:
             shape = self.shape_for(new, keeps_scales=keeps_scales)
             started = live_settings.following(self.started, new)
             # New nodes need the new hosts.  But the shape may be refused, and then nothing changes.
-            live_settings.tell_providers(self.cluster, self.started, started)
+            live_settings.update_providers(self.cluster, self.started, started)
             if (is_new := shape != self.cluster.shape) or update:
                 corrected = self._corrected(shape)
                 try:
                     (update or self.cluster.update_desired)(shape)
                 except BaseException:
-                    live_settings.tell_providers(self.cluster, started, self.started)
+                    live_settings.update_providers(self.cluster, started, self.started)
                     raise
                 if corrected:
                     self.cluster.restart(corrected)
             self.started = started
             if self._start is not None:
-                self._start = live_settings.tell_finishing(
+                self._start = live_settings.update_finishing(
                     self.cluster, self._start, self.file, new
                 )
             if new.retry != self.retry:

@@ -35,7 +35,7 @@ RESTS, SHORTER_RESTS = 1, 5
 """How many more checks must find the same content before it is used.  A file that became shorter
 may be half written and still valid, so it needs more of them."""
 
-SECOND_THOUGHTS_S = 5.0
+UNDO_WINDOW_S = 5.0
 """Seconds between the warning that most nodes will be removed and the removal.  An edit during this
 time prevents it."""
 
@@ -139,12 +139,12 @@ class FileWatcher:
         plan = PlanSummary(**asdict(report.counts), groups=lines)
         at_once, later = settings_of(report)
         scaled = scales(new.shape, desired.shape_for(new, keeps_scales=True))
-        self._listener.say(self._said(report.summary, *lines, *at_once, *scaled))
+        self._listener.say(self._message(report.summary, *lines, *at_once, *scaled))
         if cautions := desired.cautions(new.shape, report):
-            self._listener.warn(self._said(*cautions))
+            self._listener.warn(self._message(*cautions))
         quote = self._quote(desired.shape_for(new, keeps_scales=True))
         if later:
-            self._listener.warn(self._said("`up` must be started again for", *later))
+            self._listener.warn(self._message("`up` must be started again for", *later))
         if why := self._withdrawn(plan, report.moved if isinstance(report, PlanWithMoves) else 0):
             self._content = self.used  # The edit is new again if it comes back.
             return self._refuse(why)
@@ -162,13 +162,13 @@ class FileWatcher:
         try:
             quote = self._desired.quote(shape)
         except RequestRefused as refused:
-            self._note(self._said(f"not used: {refused}"))
+            self._note(self._message(f"not used: {refused}"))
             raise
         if quote is not None:
-            self._listener.say(self._said(*quote.lines))
+            self._listener.say(self._message(*quote.lines))
             if quote.warnings:
-                self._listener.warn(self._said(*quote.warnings))
-            self._note(self._said("; ".join((quote.lines[0], *quote.warnings))))
+                self._listener.warn(self._message(*quote.warnings))
+            self._note(self._message("; ".join((quote.lines[0], *quote.warnings))))
         return quote
 
     def _withdrawn(self, plan: PlanSummary, moved: int) -> str:
@@ -180,17 +180,17 @@ class FileWatcher:
         if (ended := plan.removed + moved) * 2 <= total:
             return ""
         fate = "stopped" if moved else "removed"
-        when = f"in {SECOND_THOUGHTS_S:g} s, unless the file changes again"
-        self._listener.warn(self._said(f"{ended} of {total} nodes are {fate} {when}"))
-        if self.ended.wait(SECOND_THOUGHTS_S):
+        when = f"in {UNDO_WINDOW_S:g} s, unless the file changes again"
+        self._listener.warn(self._message(f"{ended} of {total} nodes are {fate} {when}"))
+        if self.ended.wait(UNDO_WINDOW_S):
             return "`up` ends"
         return "" if self._read() == self._content else "the file has changed again"
 
-    def _said(self, *lines: str) -> str:
+    def _message(self, *lines: str) -> str:
         return f"{printable(self._file)}: " + "\n  ".join(lines)
 
     def _refuse(self, why: str, faults: tuple[Fault, ...] = ()) -> None:
-        self._listener.warn(self._said(f"not used, nothing changes: {printable(why)}"))
+        self._listener.warn(self._message(f"not used, nothing changes: {printable(why)}"))
         self._line(accepted=False, reason=None if faults else why, faults=faults)
 
     def _line(self, **fields: Any) -> None:  # noqa: ANN401  # fields of the line

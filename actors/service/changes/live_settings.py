@@ -29,7 +29,7 @@ def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
     return replace(started, providers=changed)
 
 
-def tell_finishing(
+def update_finishing(
     cluster: Cluster, start: LoadedShape, old: LoadedShape, new: LoadedShape
 ) -> LoadedShape:
     """Pass a change to or from `unattended = "finish"` to the providers; return `start` updated.
@@ -80,7 +80,7 @@ def _moving_key(old: ProviderEntry, new: ProviderEntry) -> str | None:
     return next((key for key in kind_of(old.kind).settings if was.get(key) != now.get(key)), None)
 
 
-def tell_providers(cluster: Cluster, old: LoadedShape, new: LoadedShape) -> None:
+def update_providers(cluster: Cluster, old: LoadedShape, new: LoadedShape) -> None:
     """Pass changed settings to the running providers.  Both files must have the same providers."""
     providers = by_kind(cluster.internals.providers, lambda can: can.live_settings)
     for kind, provider in providers.items():

@@ -37,7 +37,7 @@ class ProvisioningErrors:
         self.refusal: str | None = None
         """The reason why the run must end, or None if it can continue."""
         self._errors: dict[str, _ProvisioningError] = {}
-        self._told: set[str] = set()
+        self._reported: set[str] = set()
         self._next_look = 0.0
 
     def hear(self, event: ClusterEvent, cluster: Cluster) -> None:
@@ -65,7 +65,7 @@ class ProvisioningErrors:
         for name in before.keys() - blocked.keys():
             if self._errors[name] is before[name]:
                 del self._errors[name]
-        self._told &= {error.cause for error in blocked.values()}
+        self._reported &= {error.cause for error in blocked.values()}
         if not blocked or monotonic() < min(b.since for b in blocked.values()) + GRACE_S:
             return
         lifecycles = {group.group_id: group.boot.lifecycle for group in cluster.shape.groups}
@@ -74,11 +74,11 @@ class ProvisioningErrors:
         others = (node for node in status.nodes if node.group not in gangs)
         self.goes_on |= any(node.ready or node.phase in {"setup", "finishing"} for node in others)
         if not self.goes_on:
-            if groups & gangs or not _has_hope(status, groups):
+            if groups & gangs or not _may_get_machine(status, groups):
                 self.refusal = _why(blocked)
             return
-        if news := {n: error for n, error in blocked.items() if error.cause not in self._told}:
-            self._told |= {error.cause for error in news.values()}
+        if news := {n: error for n, error in blocked.items() if error.cause not in self._reported}:
+            self._reported |= {error.cause for error in news.values()}
             warn(f"{_why(news)}; the run goes on, and keeps asking")
 
     def _blocked(self, status: ClusterStatus) -> dict[str, _ProvisioningError]:
@@ -115,7 +115,7 @@ def _has_machine(node: NodeStatus) -> bool:
     return is_kept and node.lease_id is not None and node.wait_kind is not WaitKind.NEVER_STARTS
 
 
-def _has_hope(status: ClusterStatus, groups: set[NodeGroupId]) -> bool:
+def _may_get_machine(status: ClusterStatus, groups: set[NodeGroupId]) -> bool:
     """Return whether any node has a machine, or may get one outside the blocked `groups`."""
     billed = (node for node in status.nodes if node.price is not None)
     stuck = sum(node.wait_kind is WaitKind.NEVER_STARTS for node in billed)

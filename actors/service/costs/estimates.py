@@ -88,9 +88,11 @@ def over_budget(shape: ClusterShape, offers: Offers) -> Iterator[Finding]:
         needs = [[need] for need in (*services, *jobs)], [services], [[*services, j] for j in jobs]
         for alike in needs:
             prices = ((wanted, per_hour_of(wanted, offers) or 0) for wanted in alike)
-            too_dear = [(wanted, price) for wanted, price in prices if price > limit + ROUNDING]
-            if too_dear:
-                for wanted, price in too_dear:
+            too_expensive = [
+                (wanted, price) for wanted, price in prices if price > limit + ROUNDING
+            ]
+            if too_expensive:
+                for wanted, price in too_expensive:
                     text = f"{_named(wanted)} would cost {dollars(price)} {above}"
                     errors[text] = Finding("budget", "error", text, advice)
                 break

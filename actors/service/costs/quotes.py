@@ -112,7 +112,7 @@ def quote_start(
         return None
     if not is_takeover:
         bill.refuse_unavailable()
-        bill.refuse_too_dear(bill.needs.keys())
+        bill.refuse_over_budget(bill.needs.keys())
     if not is_takeover and (why := bill.margin_too_long(spent)):
         raise RequestRefused(why)
     quote = bill.quote(spent)
@@ -157,7 +157,7 @@ def quote_change(cluster: Cluster, loaded: LoadedShape, shape: ClusterShape) -> 
     bill = _Bill(replace(loaded, shape=shape), providers, needs, OFFERS_TIMEOUT, spent)
     if not bill.needs:
         return None
-    bill.refuse_too_dear(added)
+    bill.refuse_over_budget(added)
     return bill.quote(spent)
 
 
@@ -348,15 +348,15 @@ class _Bill:
                     "the budget cannot be kept; remove it, or choose machines with a known price"
                 )
 
-    def refuse_too_dear(self, groups: Collection[str]) -> None:
+    def refuse_over_budget(self, groups: Collection[str]) -> None:
         """Raise RequestRefused if `budget.per_hour` is too low for one of these groups ever to
         start.
         """
-        for name, why in self._too_dear():
+        for name, why in self._over_budget():
             if name in groups:
                 raise RequestRefused(one_line(why))
 
-    def _too_dear(self) -> Iterator[tuple[str, str]]:
+    def _over_budget(self) -> Iterator[tuple[str, str]]:
         if (limit := self._budget.per_hour) is None:
             return
         for stage in self._stages:
@@ -450,10 +450,10 @@ class _Bill:
                 yield f"{name} may get no machine: {row.error}"
             elif there < need.machines:
                 yield f"only {there} of the {need.machines} machines of {name} are on offer now"
-        too_dear = [why for _, why in self._too_dear()]
-        yield from too_dear
+        too_expensive = [why for _, why in self._over_budget()]
+        yield from too_expensive
         limit, total = self._budget.per_hour, self._budget.total
-        if limit and self._wanted and self._wanted > limit + ROUNDING and not too_dear:
+        if limit and self._wanted and self._wanted > limit + ROUNDING and not too_expensive:
             above = f"{_per_hour(self._wanted)}, but budget.per_hour is {dollars(limit)}"
             waiting = [need.group for need in self.needs.values() if need.machines]
             if not waiting:

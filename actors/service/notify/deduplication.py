@@ -74,7 +74,7 @@ class Deduplicator(Struct):
         """Return, by event, the number of suppressed occurrences that are not yet reported."""
         return {event: gate.held for event, gate in self.gates.items() if gate.held}
 
-    def has_told(self, event: Event) -> bool:
+    def was_sent(self, event: Event) -> bool:
         """Return whether an alert for this event was sent and is not known to be resolved."""
         return event in self.gates and bool(self.gates[event].seen)
 

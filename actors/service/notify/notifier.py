@@ -65,7 +65,7 @@ class Notifier:
         self._deduplicator = self._stored.deduplicator
         waiting = self._stored.waiting
         self.outbox = Outbox(desired.file, waiting, self._lock, self._save, self._warn)
-        self._told: set[str] = set()
+        self._reported: set[str] = set()
         self._alerts, self._errors = alerts.Alerts(), ProvisioningErrors()
         # This instance only observes.  The one in `desired` decides whether the run ends.
         self._errors.goes_on = True
@@ -113,7 +113,7 @@ class Notifier:
                 last += self._alerts.of_end(results, None if left else error)
             elif error:
                 last.append(alerts.stopped("the reconciler has ended without a drain", error))
-            were_left = self._deduplicator.has_told("machines_left")
+            were_left = self._deduplicator.was_sent("machines_left")
             self._send_last(last, results)
             if left is not None and not left and (were_left or self._deduplicator.held):
                 gone = alerts.stopped("the run has ended, and its machines are gone")
@@ -184,8 +184,8 @@ class Notifier:
     def _warn(self, key: str, text: str | None) -> None:
         if not self._ended.is_set():
             self._desired.cluster.internals.notices.warn(f"notify {key}", text)
-        elif text is not None and text not in self._told:
-            self._told.add(text)
+        elif text is not None and text not in self._reported:
+            self._reported.add(text)
             self._warn_late(text)
 
 

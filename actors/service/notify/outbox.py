@@ -86,7 +86,7 @@ class Outbox:
                 thread.join(1.0)
         for target in self._file.notify if seconds is None else ():
             if late := self._waiting.get(target.key):
-                self._tell(target, late[0], Failure("the run has ended, and its time is up"))
+                self._report(target, late[0], Failure("the run has ended, and its time is up"))
 
     def _work(self, key: str) -> None:
         while delivery := self._next(key):
@@ -98,7 +98,7 @@ class Outbox:
                 if notification in (waiting := self._waiting.get(key, [])):
                     waiting.remove(notification)
                     self._save()
-                    self._tell(target, notification, failure)
+                    self._report(target, notification, failure)
 
     def _next(self, key: str) -> tuple[NotifyTarget, Notification] | None:
         with self._lock:
@@ -120,7 +120,7 @@ class Outbox:
                 break
             if self._is_given_up.is_set() or self._is_in_the_way(notification):
                 break
-            self._tell(target, notification, Failure(f"{failure.cause}; it is tried again"))
+            self._report(target, notification, Failure(f"{failure.cause}; it is tried again"))
             if self._ends.wait(pause) and self._is_given_up.wait(PAUSES_S[0]):
                 break
         return failure
@@ -131,7 +131,7 @@ class Outbox:
             others = (other for waiting in self._waiting.values() for other in waiting)
             return self._ends.is_set() and _recurs(notification) and not all(map(_recurs, others))
 
-    def _tell(
+    def _report(
         self, target: NotifyTarget, notification: Notification, failure: Failure | None
     ) -> None:
         name = name_of(target, self._file)

@@ -30,9 +30,17 @@ from cluster_reconciler.actors.control.errors import (
     RequestRefused,
 )
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
-from cluster_reconciler.actors.control.run_dir.folder import Record, RunFolder, is_command, runs_dir
+from cluster_reconciler.actors.control.run_dir.folder import (
+    RunFolder,
+    RunRecord,
+    is_command,
+    runs_dir,
+)
 from cluster_reconciler.actors.control.run_dir.journal import output_folder
-from cluster_reconciler.actors.control.run_dir.moved_outputs import home_of, place_of
+from cluster_reconciler.actors.control.run_dir.moved_outputs import (
+    current_outputs_folder,
+    original_outputs_folder,
+)
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.service.resume import run_identity
 from cluster_reconciler.actors.service.resume.spared import with_spared
@@ -54,7 +62,7 @@ RETRY_TIMEOUT_S = 10.0
 def complete_ending(
     loaded: LoadedShape,
     named: str | None,
-    say: Callable[[str], None],
+    inform: Callable[[str], None],
     *,
     reruns: bool,
     timeout: timedelta | None = None,
@@ -62,7 +70,7 @@ def complete_ending(
     """Finish the teardown of the file's previous run, and return its unreported results, if any.
 
     This applies if the reconciler was killed after the jobs had ended or the budget was spent.  The
-    caller shows the results and then calls `mark_told`.  Otherwise, warn if this start would repeat
+    caller shows them and then calls `mark_reported`.  Otherwise, warn if this start would repeat
     work of the last run.
 
     With `reruns` (`up --failed`), any teardown is finished and None is returned.  `named` is the
@@ -80,21 +88,21 @@ def complete_ending(
         again = hint(folder, "restart --failed")
         raise RequestRefused(f"the run is still up; {again} runs its failed jobs again")
     if record is None and not reruns and (last := next(_ended_runs(loaded, folder), None)):
-        results = last.results() if last.is_untold() else None
+        results = last.results() if last.is_unreported() else None
         if results is None or not results.finished or folder.store.exists():
             if not folder.store.exists():
-                _warn_of_repeated_work(last, say)
-                _warn_of_repeated_rows(last, loaded.shape, say)
+                _warn_of_repeated_work(last, inform)
+                _warn_of_repeated_rows(last, loaded.shape, inform)
             return None
     elif is_own and (was_spent or (results is not None and (reruns or results.finished))):
         run_identity.refuse_other_run(loaded, folder, named)
-        say("the last run has not come to its end yet; that is completed first")
+        inform("the last run has not come to its end yet; that is completed first")
         with folder.hurried():
             results = complete_teardown(Connection(folder, None), timeout)
     else:
         return None
     if not reruns and not is_spent(results):
-        say("its jobs had ended, so nothing runs now; the next start runs them anew")
+        inform("its jobs had ended, so nothing runs now; the next start runs them anew")
     return None if reruns else results
 
 
@@ -122,14 +130,14 @@ def last_results(loaded: LoadedShape, folder: RunFolder) -> tuple[list[RunFolder
     return runs, results
 
 
-def _warn_of_repeated_work(last: RunFolder, say: Callable[[str], None]) -> None:
+def _warn_of_repeated_work(last: RunFolder, inform: Callable[[str], None]) -> None:
     results = last.results()
     if results and (way := way_to_continue(last, background=results.run.background)):
-        say(printable(f"warning: this start runs all jobs anew; {way}"))
+        inform(printable(f"warning: this start runs all jobs anew; {way}"))
 
 
 def _warn_of_repeated_rows(
-    last: RunFolder, shape: ClusterShape, say: Callable[[str], None]
+    last: RunFolder, shape: ClusterShape, inform: Callable[[str], None]
 ) -> None:
     """Warn if a plain `up` of an extended matrix would repeat finished tasks."""
     if not shape.rows or (results := last.results()) is None:
@@ -140,7 +148,7 @@ def _warn_of_repeated_rows(
     if done and wanted - had.keys():
         is_in_place = any(group.shape.options.get("workdir") for group in shape.groups)
         later = "" if is_in_place else ", also if you end this start"
-        say(
+        inform(
             f"warning: this start repeats {counted(done, 'task')} of the last run; "
             f"`up --failed` runs only what is new or has not succeeded{later}"
         )
@@ -170,7 +178,7 @@ def carry_over(
     last: RunStatus,
     folder: RunFolder,
     shape: ClusterShape,
-    say: Callable[[str], None],
+    inform: Callable[[str], None],
 ) -> ClusterShape:
     """Copy the results, spend and logs of earlier runs into a new run's folder, for `--failed`.
 
@@ -187,7 +195,7 @@ def carry_over(
             # A job that has succeeded, and runs again all the same, starts afresh.
             ""
             if node.is_torn or (node.state == "succeeded" and node.node not in done)
-            else home_of(node),
+            else original_outputs_folder(node),
             node.origin or "",
             Version(node.code or "", node.command_digest or ""),
             _copy_of(node),
@@ -206,7 +214,7 @@ def carry_over(
             if dependency.group in group.after and dependency.node in usable
         )
         for dependency in needed if shape.tasks_of(group).keys() - done else ():
-            if dependency.outputs and not place_of(dependency):
+            if dependency.outputs and not current_outputs_folder(dependency):
                 raise RequestRefused(
                     f"--failed: {group.group_id} needs the outputs of {dependency.node}, but "
                     f"what it fetched to {dependency.outputs} is gone; "
@@ -225,7 +233,7 @@ def carry_over(
             shutil.copytree(logs, output_folder(folder.path, job.node), dirs_exist_ok=True)
     if kept := [node for node in spared if node in done]:
         jobs_kept = f"the success of {counted(len(kept), 'job')}"
-        say(printable(f"--failed keeps {jobs_kept} from before the last run: {some(kept, 3)}"))
+        inform(printable(f"--failed keeps {jobs_kept} from before the last run: {some(kept, 3)}"))
     return shape
 
 
@@ -266,11 +274,11 @@ def _done(results: RunStatus, shape: ClusterShape) -> set[str]:
     return done
 
 
-def mark_told(results: RunStatus) -> None:
+def mark_reported(results: RunStatus) -> None:
     """Mark the archived run with these results as reported to the user."""
     for past in ended_runs():
         if id_of(past) == results.run.id:
-            past.mark_told()
+            past.mark_reported()
 
 
 def _ended_runs(loaded: LoadedShape, folder: RunFolder) -> Iterator[RunFolder]:
@@ -284,7 +292,7 @@ def _ended_runs(loaded: LoadedShape, folder: RunFolder) -> Iterator[RunFolder]:
 
 
 def finish_down(
-    folder: RunFolder, say: Callable[[str], None], timeout: timedelta | None = None
+    folder: RunFolder, inform: Callable[[str], None], timeout: timedelta | None = None
 ) -> None:
     """Complete an unfinished `down` before a new start, without waiting for unreachable hosts.
 
@@ -294,8 +302,8 @@ def finish_down(
     is_spent = _end_if_spent(folder)
     if not folder.is_ending():
         return
-    say("`down` was begun for this run; it is finished first, then the run starts anew")
-    folder.mark_told()
+    inform("`down` was begun for this run; it is finished first, then the run starts anew")
+    folder.mark_reported()
     retry_timeout = timedelta(seconds=RETRY_TIMEOUT_S) if _retrying(folder) else None
     limit = min((span for span in (retry_timeout, timeout) if span is not None), default=None)
     run, began = Connection(folder, None), time.monotonic()
@@ -303,9 +311,9 @@ def finish_down(
         # This start replaces a retrying reconciler itself, because its file may have the fix.
         report = down(run, limit, abandon_outputs=False, replaces=retry_timeout is None)
     for text in report.unchecked:
-        say(printable(f"not checked: {text}"))
+        inform(printable(f"not checked: {text}"))
     if run.has_ended():
-        _warn_of_repeated_work(run.readable(), say)
+        _warn_of_repeated_work(run.readable(), inform)
         return
     if is_spent:
         raise ControlError(f"{report.error}\n{way_out(folder)}")
@@ -316,7 +324,7 @@ def finish_down(
         raise NotReady(late, folder.last_status())
     if folder.pid() is None:
         # The file may have the correction that is needed to reach the machines.
-        say(printable(f"{report.error}; this start takes over what is left"))
+        inform(printable(f"{report.error}; this start takes over what is left"))
         (folder.path / "down").unlink(missing_ok=True)
 
 
@@ -338,25 +346,25 @@ def _stop_retrying(folder: RunFolder, pid: int) -> None:
         time.sleep(0.05)
 
 
-def _spent_mark(record: Record) -> Path:
+def _spent_mark(record: RunRecord) -> Path:
     key = sha256(ascii(record.name or record.owner or record.program).encode()).hexdigest()[:8]
     return runs_dir().with_name("spent") / f"{record.run_id}-{key}.json"
 
 
-def remember_spent(record: Record, spend: SpendView) -> None:
+def remember_spent(record: RunRecord, spend: SpendView) -> None:
     """Write the marker that says that this run has used up its budget.  Raises OSError."""
     mark = _spent_mark(record)
     mark.parent.mkdir(0o700, exist_ok=True)
     RunFolder(mark.parent).write(mark.name, msgspec.json.encode(spend), durable=True)
 
 
-def forget_spent(record: Record) -> None:
+def forget_spent(record: RunRecord) -> None:
     """Remove the marker for a used-up budget, once the user has started the run again."""
     with suppress(OSError):
         _spent_mark(record).unlink()
 
 
-def why_repeated(record: Record, shape: ClusterShape) -> str | None:
+def why_repeated(record: RunRecord, shape: ClusterShape) -> str | None:
     """Return a message if the last run used up the same budget that this start would spend."""
     try:
         spend = msgspec.json.decode(_spent_mark(record).read_bytes(), type=SpendView)

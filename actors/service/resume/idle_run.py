@@ -11,7 +11,7 @@ from cluster_reconciler.actors.control.client.teardown import complete_teardown
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.service.changes.warm import variables_of
 from cluster_reconciler.actors.service.resume import run_identity
-from cluster_reconciler.actors.service.resume.earlier_run import mark_told
+from cluster_reconciler.actors.service.resume.earlier_run import mark_reported
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import ProviderError
@@ -37,7 +37,7 @@ def idle_run(loaded: LoadedShape, named: str | None) -> Connection | None:
 def repeat(
     run: Connection,
     loaded: LoadedShape,
-    say: Callable[[str], None],
+    inform: Callable[[str], None],
     agree: Callable[[Quote], None],
     *,
     only_failed: bool,
@@ -64,11 +64,11 @@ def repeat(
     except RequestRefused as refused:
         return str(refused)
     for line in f"run {run.name} is still up, and its jobs run again", *lines:
-        say(printable(line))
+        inform(printable(line))
     return None
 
 
-def end(run: Connection, why: str, say: Callable[[str], None]) -> None:
+def end(run: Connection, why: str, inform: Callable[[str], None]) -> None:
     """End the idle run so that a new one can start.
 
     Raises ControlError, also if another command has restarted its jobs meanwhile.
@@ -79,5 +79,5 @@ def end(run: Connection, why: str, say: Callable[[str], None]) -> None:
         except RequestRefused:
             if not run.has_ended():
                 raise
-    say(printable(f"the last run ends first, with its idle machines: {why}"))
-    mark_told(complete_teardown(run) if not run.has_ended() else run.readable().last_status())
+    inform(printable(f"the last run ends first, with its idle machines: {why}"))
+    mark_reported(complete_teardown(run) if not run.has_ended() else run.readable().last_status())

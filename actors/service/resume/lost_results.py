@@ -29,7 +29,7 @@ class _Success(Struct):
     """Whether the job's machine was destroyed, which happens only after its result is stored."""
 
 
-def restore_results(folder: RunFolder, shape: ClusterShape, say: Callable[[str], None]) -> None:
+def restore_results(folder: RunFolder, shape: ClusterShape, inform: Callable[[str], None]) -> None:
     """Write the successes that the events prove, but the store has lost, back into the store.
 
     Call it with the folder locked, before the cluster reads the store.  `shape` is the run's last
@@ -59,10 +59,10 @@ def restore_results(folder: RunFolder, shape: ClusterShape, say: Callable[[str],
                 with suppress(FileNotFoundError):
                     store.move_to(store.place_aside())
             store.write(_with(base, lost, folder))
-            say(warning_of(loss))
-            say(f"the events prove the success of {counted(len(lost), 'more job')}")
+            inform(warning_of(loss))
+            inform(f"the events prove the success of {counted(len(lost), 'more job')}")
     elif loss and stored is None and not is_refused and any(event.attempt for event in events):
-        say(warning_of(loss))  # The cluster cannot tell this from a first start.
+        inform(warning_of(loss))  # The cluster cannot tell this from a first start.
 
 
 def _successes(events: Iterable[RunEvent]) -> dict[str, _Success]:

@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 from cluster_reconciler.actors.control.api.reports import RunStatus
-from cluster_reconciler.actors.control.run_dir.folder import Record
+from cluster_reconciler.actors.control.run_dir.folder import RunRecord
 from cluster_reconciler.actors.service.resume.run_identity import outputs_in_pods
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.durations import format_duration
@@ -14,7 +14,7 @@ from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.codes import FOR_CAPACITY, WaitKind
 
 
-def cost_of_a_night(loaded: LoadedShape, record: Record) -> str:
+def offline_warning(loaded: LoadedShape, record: RunRecord) -> str:
     """Return a line about the work that is lost if the reconciler goes offline, or "" if none is.
 
     Rented machines are left out, because the price quote covers them.
@@ -47,7 +47,7 @@ def cost_of_a_night(loaded: LoadedShape, record: Record) -> str:
     return f"{text}; {remedy} at the top of the file"
 
 
-def queue_at_night(loaded: LoadedShape, record: Record, status: RunStatus) -> str:
+def offline_queue_warning(loaded: LoadedShape, record: RunRecord, status: RunStatus) -> str:
     """Return a warning if queued jobs need this computer to stay on despite "finish", or
     else "".
     """
@@ -66,7 +66,7 @@ def queue_at_night(loaded: LoadedShape, record: Record, status: RunStatus) -> st
     return f"{cause}; for that, {how}"
 
 
-def _is_elsewhere(entry: ProviderEntry, record: Record) -> bool:
+def _is_elsewhere(entry: ProviderEntry, record: RunRecord) -> bool:
     if entry.kind == "docker":
         host = entry.settings.get("host") or record.environment.get("DOCKER_HOST", "")
         return bool(host) and not host.startswith("unix:")

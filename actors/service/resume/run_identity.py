@@ -15,8 +15,8 @@ from cluster_reconciler.actors.control.client import selection
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import (
-    Record,
     RunFolder,
+    RunRecord,
     folders_with_id,
     run_folders,
     runs_dir,
@@ -74,7 +74,7 @@ def run_to_apply(file: str) -> RunFolder:
     raise RequestRefused(faults or cause)
 
 
-def is_foreign(loaded: LoadedShape, record: Record) -> bool:
+def is_foreign(loaded: LoadedShape, record: RunRecord) -> bool:
     """Return whether the stored run shares neither its name nor its path with this shape file."""
     has_its_name = bool(loaded.name) and loaded.name == record.name
     return not has_its_name and full_name(loaded.file) not in record.files
@@ -149,7 +149,7 @@ def settled(loaded: LoadedShape) -> LoadedShape:
     return replace(loaded, file=full_name(loaded.file), groups=(), run_id_line=None, warnings=())
 
 
-def stored_file(record: Record, file: str | None = None) -> LoadedShape | None:
+def stored_file(record: RunRecord, file: str | None = None) -> LoadedShape | None:
     """Return the record's copy of a shape file, by default the current one, or None if
     unreadable.
     """
@@ -160,7 +160,7 @@ def stored_file(record: Record, file: str | None = None) -> LoadedShape | None:
         return None
 
 
-def as_started(record: Record) -> LoadedShape | None:
+def as_started(record: RunRecord) -> LoadedShape | None:
     """Return the run's stored shape file, with the provider settings that its machines have."""
     try:
         providers = msgspec.convert(

@@ -16,7 +16,10 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.moved_outputs import home_of, place_of
+from cluster_reconciler.actors.control.run_dir.moved_outputs import (
+    current_outputs_folder,
+    original_outputs_folder,
+)
 from cluster_reconciler.actors.reports.versions import command_digest
 from cluster_reconciler.actors.runtime.snapshots import has_snapshots, left_out_of
 from cluster_reconciler.executors import code
@@ -87,7 +90,8 @@ def _same_work(earlier: RunStatus, shape: ClusterShape, taken: set[_Task]) -> li
             job
             for job in jobs
             if job.state == "succeeded" and (job.code, job.command_digest) == version
-            if taken.isdisjoint(_claims([job])) and (place_of(job) or "") == home_of(job)
+            if taken.isdisjoint(_claims([job]))
+            and (current_outputs_folder(job) or "") == original_outputs_folder(job)
         ]
         if is_alike and same == jobs:
             whole.add(name)

@@ -22,7 +22,12 @@ from cluster_reconciler.actors.control.client.selection import current_directory
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir import projects
 from cluster_reconciler.actors.control.run_dir.archive import archive
-from cluster_reconciler.actors.control.run_dir.folder import Origin, Record, RunFolder, is_command
+from cluster_reconciler.actors.control.run_dir.folder import (
+    Origin,
+    RunFolder,
+    RunRecord,
+    is_command,
+)
 from cluster_reconciler.actors.service.changes.desired_shape import (
     scales,
     successor,
@@ -109,7 +114,7 @@ class StoredRun:
         self,
         given: LoadedShape,
         unattended: Unattended | None,
-        say: Callable[[str], None],
+        inform: Callable[[str], None],
         *,
         background: bool,
     ) -> tuple[LoadedShape, LoadedShape]:
@@ -122,34 +127,36 @@ class StoredRun:
         start = file = given = run_identity.settled(given)
         record, stored = self._earlier, stored_in(self.folder)
         if record is None and not self._is_new:
-            say(f"{self.folder.path}/run.json cannot be read; it is written anew from the file")
+            inform(f"{self.folder.path}/run.json cannot be read; it is written anew from the file")
         if record and record.owner and projects.changes_hands(Path(record.owner), Path(given.file)):
             # The run returns to this file, so what was applied elsewhere does not hold.
             others = {name: content for name, content in record.files.items() if name != given.file}
             record = replace(record, files=others)
         has_nodes = record is not None and (record.leaves_nodes or record.background)
         if record is not None and not has_nodes and run_identity.is_foreign(given, record):
-            say(f"run {record.run_id} was last started from {record.file}; its rest is cleaned up")
+            inform(
+                f"run {record.run_id} was last started from {record.file}; its rest is cleaned up"
+            )
         elif not self._is_new and not (stored and stored.draining):
-            file, start = _resumed(given, record, stored or self.folder.last_status(), say)
+            file, start = _resumed(given, record, stored or self.folder.last_status(), inform)
             if stored is not None and (record is None or record.leaves_nodes):
                 _refuse_without_secrets(start, stored)
             last = run_identity.stored_file(record) if record else None
-            restore_results(self.folder, (last or file).shape, say)
+            restore_results(self.folder, (last or file).shape, inform)
         if record is not None:
             start = _with_earlier_providers(start, record, stored)
         start = replace(
             start, providers={k: entry.pinning() for k, entry in start.providers.items()}
         )
         for name in sorted(start.providers.keys() - file.providers.keys()):
-            say(f"provider {name} is not in the file, and is still needed to end its machines")
+            inform(f"provider {name} is not in the file, and is still needed to end its machines")
         default = _background_unattended(start) if background else timedelta(0)
         times = unattended, file.unattended, default
         limit = next(span for span in times if isinstance(span, timedelta))
         finishes = file.finishes_jobs if unattended is None else unattended == FINISH
         if record is not None and not finishes:
-            _tell_of_shorter_time(record, limit, say)
-        self.record = Record(
+            _report_shorter_time(record, limit, inform)
+        self.record = RunRecord(
             3 if finishes else _version_for(Stored(start.shape), stored),
             file.name,
             file.shape.run_id,
@@ -201,7 +208,7 @@ class StoredRun:
         finishes_jobs: bool = False,
     ) -> None:
         """Store a run whose shape and providers only a Python program can make."""
-        self.record = Record(
+        self.record = RunRecord(
             3 if finishes_jobs else 1,
             name,
             run_id,
@@ -338,7 +345,10 @@ def _background_unattended(loaded: LoadedShape) -> timedelta:
 
 
 def _resumed(
-    given: LoadedShape, record: Record | None, was: Stored | RunStatus, say: Callable[[str], None]
+    given: LoadedShape,
+    record: RunRecord | None,
+    was: Stored | RunStatus,
+    inform: Callable[[str], None],
 ) -> tuple[LoadedShape, LoadedShape]:
     """Return the shape file in effect after a takeover, and the version of it to start with.
 
@@ -350,13 +360,15 @@ def _resumed(
     if last.file != given.file and before is not None:
         if run_identity.is_same(before, given):
             file = last
-            say(f"{last.file} was applied to this run and still holds; `apply FILE` changes that")
+            inform(
+                f"{last.file} was applied to this run and still holds; `apply FILE` changes that"
+            )
         else:
-            say(f"{given.file} was edited, so it replaces {last.file}, which was applied")
+            inform(f"{given.file} was edited, so it replaces {last.file}, which was applied")
     running = was.shape if isinstance(was, Stored) else _as_shown(last.shape, was)
     shape = successor(running, with_scales(file.shape, last.shape, running))
     for text in scales(file.shape, shape):
-        say(f"{text}; `apply` returns to the file")
+        inform(f"{text}; `apply` returns to the file")
     return file, replace(file, shape=shape, file=given.file)
 
 
@@ -388,7 +400,7 @@ def _refuse_without_secrets(start: LoadedShape, stored: Stored) -> None:
 
 
 def _with_earlier_providers(
-    start: LoadedShape, record: Record, stored: Stored | None
+    start: LoadedShape, record: RunRecord, stored: Stored | None
 ) -> LoadedShape:
     """Add the earlier providers that may still have machines, even if the file has dropped them.
 
@@ -430,8 +442,10 @@ def _hidden(cause: str) -> RequestRefused:
     return RequestRefused(f"{cause}, so the machines of this run might not be found; {advice}")
 
 
-def _tell_of_shorter_time(record: Record, limit: timedelta, say: Callable[[str], None]) -> None:
+def _report_shorter_time(
+    record: RunRecord, limit: timedelta, inform: Callable[[str], None]
+) -> None:
     if record.finishes_jobs or record.unattended > limit.total_seconds():
         before = format_duration(timedelta(seconds=record.unattended))
         now = format_duration(limit) if limit else "0: the nodes end with this process"
-        say(f"unattended was {FINISH if record.finishes_jobs else before}, and is now {now}")
+        inform(f"unattended was {FINISH if record.finishes_jobs else before}, and is now {now}")

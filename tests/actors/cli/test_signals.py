@@ -10,7 +10,7 @@ from signal import SIGINT, SIGTERM
 import pytest
 
 from cluster_reconciler.actors.cli import signals as signals_module
-from cluster_reconciler.actors.cli.signals import told_of_signals
+from cluster_reconciler.actors.cli.signals import on_signals
 from tests.kits.waiting import DEADLINE_S
 
 
@@ -21,7 +21,7 @@ def test_signals_count_as_one_unless_they_are_apart(monkeypatch, apart_s, expect
     # given what `timeout` does: it signals the process and then its group
     monkeypatch.setattr(signals_module, "SAME_S", apart_s)
     heard, before = SimpleQueue(), signal.getsignal(SIGTERM)
-    with told_of_signals(lambda *call: heard.put(call)):
+    with on_signals(lambda *call: heard.put(call)):
         for number in (SIGINT, SIGTERM):
             os.kill(os.getpid(), number)
     assert [heard.get(timeout=DEADLINE_S) for _ in expected] == expected
@@ -32,9 +32,9 @@ def test_signals_count_as_one_unless_they_are_apart(monkeypatch, apart_s, expect
 def test_a_signal_while_python_ends_does_not_replace_the_exit_code():
     words = """
 import atexit, os, signal, sys
-from cluster_reconciler.actors.cli.signals import told_of_signals
+from cluster_reconciler.actors.cli.signals import on_signals
 atexit.register(os.kill, os.getpid(), signal.SIGTERM)  # The last registered is called first.
-with told_of_signals(print):
+with on_signals(print):
     sys.exit(130)
 """
     assert subprocess.run([sys.executable, "-c", words], check=False).returncode == 130

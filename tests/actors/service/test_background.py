@@ -17,7 +17,7 @@ from cluster_reconciler.actors.control.client import connection
 from cluster_reconciler.actors.control.client.launch import PROGRAM
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
-from cluster_reconciler.actors.service.resume.night import cost_of_a_night, queue_at_night
+from cluster_reconciler.actors.service.resume.night import offline_queue_warning, offline_warning
 from cluster_reconciler.actors.service.resume.run_identity import folder_of
 from cluster_reconciler.actors.service.resume.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
@@ -177,12 +177,12 @@ def test_the_start_says_what_a_night_would_cost(user, top, kind, keys, cost):
     stored = StoredRun(folder_of(loaded := load("cluster.toml").loaded))
     stored.to_start(loaded, None, print, background=True)
 
-    line = cost_of_a_night(loaded, stored.record)
+    line = offline_warning(loaded, stored.record)
 
     assert (cost in line, bool(line)) == (True, bool(cost)), line
     for wait in WaitKind.SLOT, WaitKind.QUEUE:
         node = NodeView("job-1", "job", kind, "waiting", is_job=True, wait_kind=wait)
         status = RunStatus(stored.folder.info(), datetime.now(UTC), nodes=(node,))
-        line = queue_at_night(loaded, stored.record, status)
+        line = offline_queue_warning(loaded, stored.record, status)
         assert ("(job-1) do not start" in line) == (bool(top) and wait is WaitKind.SLOT), line
     stored.abandon()

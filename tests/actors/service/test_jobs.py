@@ -130,7 +130,7 @@ def test_results_that_were_never_reported_are_told_once_before_the_jobs_run_anew
         '[groups.task]\nworkdir = "."\nrestart = "never"\ncommand = "echo ran >> witness"'
     )
     with monkeypatch.context() as patch:
-        patch.setattr(RunFolder, "mark_told", lambda _: None)
+        patch.setattr(RunFolder, "mark_reported", lambda _: None)
         user("up")
 
     assert "nothing runs now" in user("up") and starts() == ["ran"]

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import NotReady
 from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.cli.running.reporting import tell_result
+from cluster_reconciler.actors.cli.running.reporting import print_summary
 from cluster_reconciler.actors.control.api.jobs import awaited_at_start
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.control.client import waiting
@@ -103,7 +103,7 @@ def test_a_timeout_is_used_up(seconds_waited):
 def test_the_queued_nodes_are_named_with_their_reasons(capsys):
     options = SimpleNamespace(json=False, quiet=False)
 
-    code = tell_result(status_of(IN_QUEUE), options, Output(colour=False))
+    code = print_summary(status_of(IN_QUEUE), options, Output(colour=False))
 
     said = capsys.readouterr().err.splitlines()
     assert (code, said[:2]) == (0, ["1 node is queued:", "  a-0: job 7 is queued (Priority)"])

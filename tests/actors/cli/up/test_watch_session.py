@@ -172,7 +172,7 @@ def test_that_most_nodes_go_is_told_before_it_happens_and_another_edit_prevents_
         if "3 of 5 nodes are removed" in text:
             watched.save(with_count(4))
 
-    monkeypatch.setattr(file_watcher, "SECOND_THOUGHTS_S", 0.1)
+    monkeypatch.setattr(file_watcher, "UNDO_WINDOW_S", 0.1)
     monkeypatch.setattr(UpScreen, "warn", edit_at_the_warning)
     watched, cluster = converged("--json")
     watched.save(with_count(5))

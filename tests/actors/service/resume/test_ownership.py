@@ -22,7 +22,7 @@ from cluster_reconciler import (
 )
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir.archive import archive
-from cluster_reconciler.actors.control.run_dir.folder import Record, RunFolder, runs_dir
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord, runs_dir
 from cluster_reconciler.actors.control.run_dir.projects import changes_hands, full_name, inode_of
 from cluster_reconciler.actors.service.resume.run_identity import is_of_another_project
 from cluster_reconciler.messages import RunMismatch, ShapeError
@@ -49,7 +49,7 @@ def stored(file, name="job", started_in=".", *, released=False):
     folder.path.mkdir(parents=True)
     new = os.path.abspath(started_in), path, os.path.abspath(file), inode_of(Path(path).parent)
     old = 1, name, 7, path, path, True, 60.0, datetime.now(UTC), (), {}, {}, {}, 1.0, (), None
-    folder.write_record(Record(*old, *(() if released else new)))
+    folder.write_record(RunRecord(*old, *(() if released else new)))
     return folder
 
 
