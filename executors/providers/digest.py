@@ -1,4 +1,4 @@
-"""A short text that is the same for equal descriptions, in every process and in later releases."""
+"""Computes digests of specs that stay the same across processes and releases."""
 
 from functools import cache
 from hashlib import sha256
@@ -14,13 +14,15 @@ from cluster_reconciler.messages.lifecycle import SETUP_TIME
 from cluster_reconciler.messages.spec_changes import of_the_machine
 
 VERSION = "1-"
-"""It changes when digests are computed in another way."""
+"""The prefix of a digest.  It changes whenever digests are computed differently."""
 OF_THE_MACHINE = "2-"
-"""The version for a spec whose machine outlasts other commands: tags cannot be changed."""
+"""The prefix of a digest that covers only a spec's machine.  Such a machine is kept when the
+command changes, and its tags cannot be updated.
+"""
 
 
 def digest_of(description: Struct) -> str:
-    """Fields that have their default do not count, so a new field changes no digest."""
+    """Return a short hash of a spec.  Defaults are left out, so a new field changes no digest."""
     version = VERSION
     if isinstance(description, LogicalNodeSpec) and description.boot.lifecycle is not None:
         version, description = OF_THE_MACHINE, of_the_machine(description)
@@ -29,8 +31,10 @@ def digest_of(description: Struct) -> str:
 
 
 def life_digest(session: BootstrapSessionSpec) -> str:
-    """Stands for the command of a life.  It leaves out what only the state file knows, so that a
-    life is recognised without that file."""
+    """Return a hash that identifies the command of a life.
+
+    It leaves out what only the state file knows, so that a life is recognised without that file.
+    """
     boot = session.boot_without_addresses
     env = {name: value for name, value in boot.env.items() if not named_node(value)}
     lifecycle = boot.lifecycle and boot.lifecycle.of_the_command()
@@ -40,7 +44,7 @@ def life_digest(session: BootstrapSessionSpec) -> str:
 
 
 _fields = cache(msgspec.structs.fields)
-"""It evaluates the annotations each time."""
+"""A cached `msgspec.structs.fields`, which would evaluate the annotations on every call."""
 
 
 def _said(value: object) -> object:

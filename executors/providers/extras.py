@@ -11,8 +11,10 @@ _PACKAGES = {"ssh": "asyncssh", "docker": "docker", "vast": "httpx", "ec2": "bot
 
 
 def require(extra: str, package: str = "") -> str:
-    """The name of what is installed.  Raises ProviderError if the extra's library is missing.  It
-    is not imported."""
+    """Check that an extra's library is installed, without importing it, and return its name.
+
+    For the extra "ssh", the `ssh` program is enough.  Raises ProviderError with how to install it.
+    """
     if extra == "ssh" and shutil.which("ssh"):  # The library only stands in for the program.
         return "ssh"
     package = package or _PACKAGES[extra]
@@ -28,7 +30,7 @@ def require(extra: str, package: str = "") -> str:
 
 
 def install_command(package: str) -> str:
-    """For the environment of this program, which need not be the active one."""
+    """Return the command that installs a package into this program's Python environment."""
     python = shlex.quote(sys.executable)
     if find_spec("pip") is None:  # As in the environments that uv makes.
         return f"uv pip install --python {python} {package}"

@@ -69,7 +69,7 @@ JoinListener = Callable[[AttemptIdentity, BootstrapSessionId, SwactorId], None]
 
 
 class MemoryProvider:
-    """See the module's text.  The attributes may be changed at any time."""
+    """A provider for tests, with in-memory machines.  Its attributes may be changed at any time."""
 
     machine_prices = "free"
     boot_options = ("ready.http", "stop_signal", "before_stop", "inputs")
@@ -103,43 +103,45 @@ class MemoryProvider:
         self.endpoint_delay = timedelta(0)
         """How long after its creation a machine gets its endpoint."""
         self.capacity: int | None = None
-        """How many machines may exist at once.  None: any number."""
+        """How many machines may exist at once, or None for no limit."""
         self.idempotent = False
         """Whether a second creation under the same name returns the first machine.  Otherwise it
         makes a second machine, which `world.doubles` shows."""
         self.creates_per_second: int | None = None
-        """More creations in a second are refused.  None: any number."""
+        """How many creations are allowed in one second, or None for no limit."""
         self.throttle_retry_after: timedelta | None = None
-        """The `retry_after` of such a refusal."""
+        """The `retry_after` of the error for a creation that exceeds `creates_per_second`."""
         self._recent_creates: deque[datetime] = deque()
         self._lent: dict[AttemptIdentity, Place] = {}
         self.turns: dict[str, Turn] = {}
-        """By the id of the machine's lease."""
+        """The current task's turn on each lent machine, by the machine's lease id."""
         self.closed = False
 
     @property
     def kind(self) -> ProviderKind:
-        """See `Provider`."""
+        """Return the provider's name in shapes."""
         return self._kind
 
     @property
     def settle_time(self) -> timedelta:
-        """See `Provider`."""
+        """Return how long a new machine may be missing from the provider's answers."""
         return self._settle_time
 
     # -- the provider protocol --------------------------------------------------------------------
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """See `Provider`."""
+        """Create an in-memory machine for the attempt, unless the script or a limit prevents it."""
         return self._play(CallKind.CREATE_LEASE, identity, spec, lambda: self._make(identity, spec))
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
-        """See `LendsMachines`.  The look-up of its endpoint makes the place."""
+        """Give a task its turn on a machine.  The task's lease appears at its first endpoint
+        look-up.
+        """
         self._lent[identity] = place
         self.turns[place.lease_id] = Turn(identity, digest_of(spec), place)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """See `Provider`."""
+        """Return the attempt's lease, or None if it has none or `read_lag` still hides it."""
 
         def find() -> LeaseCreated | None:
             seen = [lease for lease in self.world.leases_of(identity) if self._shows(lease)]
@@ -150,7 +152,7 @@ class MemoryProvider:
     def lookup_endpoint(
         self, identity: AttemptIdentity, lease: LeaseFacts
     ) -> EndpointLookup | LeaseAbsent:
-        """See `Provider`."""
+        """Return the machine's endpoint once `endpoint_delay` has passed, or that it is absent."""
 
         def look() -> EndpointLookup | LeaseAbsent:
             if (place := self._lent.get(identity)) is not None:
@@ -163,7 +165,7 @@ class MemoryProvider:
         return self._play(CallKind.LOOKUP_ENDPOINT, identity, lease, look)
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """See `Provider`."""
+        """Start a session on the machine.  It joins at once unless the test says otherwise."""
         identity = context.identity
 
         def start() -> None:
@@ -178,7 +180,8 @@ class MemoryProvider:
         return self._play_recorded(call, start)
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """See `Provider`."""
+        """Return the id of the attempt's latest session, and report its end again if it has
+        ended."""
 
         def find() -> BootstrapSessionId | None:
             session = self.world.session(identity)
@@ -193,7 +196,7 @@ class MemoryProvider:
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """See `Provider`."""
+        """Close the session of a node that has joined, and report it as closed."""
 
         def accept() -> None:
             session = self.world.session(identity, session_id)
@@ -203,7 +206,7 @@ class MemoryProvider:
         return self._play(CallKind.ACCEPT_CONVERGENCE, identity, (session_id, swactor_id), accept)
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
-        """See `Provider`."""
+        """End the session as cancelled, without a report."""
 
         def cancel() -> None:
             if session := self.world.session(identity, session_id):
@@ -212,7 +215,7 @@ class MemoryProvider:
         return self._play(CallKind.CANCEL_BOOTSTRAP, identity, session_id, cancel)
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
-        """See `Provider`."""
+        """Remove the machine, or end a task's turn on it, and return whether the lease is gone."""
 
         def destroy() -> bool:
             self.world.destroy(handle.lease_id)
@@ -223,7 +226,7 @@ class MemoryProvider:
         return self._play(CallKind.DESTROY_LEASE, identity, handle, destroy)
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """See `Provider`."""
+        """Return the run's leases, except those that `read_lag` still hides."""
 
         def listed() -> Sequence[ListedLease]:
             return tuple(
@@ -243,7 +246,7 @@ class MemoryProvider:
     def stop_command(
         self, identity: AttemptIdentity, lease: LeaseFacts, life: int
     ) -> LifeEnd | None:
-        """See `RunsLives`."""
+        """Stop the attempt's command, and return how its latest life ended."""
 
         def stop() -> LifeEnd | None:
             if self.world.lease(lease.lease_id) is None:
@@ -257,7 +260,7 @@ class MemoryProvider:
     def fetch_outputs(
         self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
-        """See `FetchesOutputs`.  Each path counts as one file, and nothing is written."""
+        """Pretend to fetch the outputs.  Each path counts as one file, and nothing is written."""
 
         def fetch() -> FetchAnswer:
             if self.world.lease(lease.lease_id) is None:
@@ -268,7 +271,7 @@ class MemoryProvider:
         return self._play(CallKind.FETCH_OUTPUTS, identity, folder, fetch)
 
     def close(self) -> None:
-        """See `Provider`.  Calls that hang are released."""
+        """Mark the provider as closed, clear its script, and release calls that hang."""
         self.closed = True
         self._lent.clear()
         self.script.clear()
@@ -276,7 +279,7 @@ class MemoryProvider:
     # -- what a test does to the machines ---------------------------------------------------------
 
     def join(self, identity: AttemptIdentity) -> bool:
-        """Let the attempt's session join the swarm.  False if no session is alive."""
+        """Make the attempt's session join the swarm.  Return False if no session is alive."""
         session = self.world.session(identity)
         if session is None or not session.alive:
             return False
@@ -288,7 +291,8 @@ class MemoryProvider:
         return True
 
     def end_session(self, identity: AttemptIdentity, failure: str | None = None) -> bool:
-        """Let the attempt's session close, or fail with this reason.  False if none is alive."""
+        """Close the attempt's session, or fail it with `failure`.  Return False if none is
+        alive."""
         session = self.world.session(identity)
         if session is None or not self.world.end(session, failure or "closed"):
             return False
@@ -296,19 +300,24 @@ class MemoryProvider:
         return True
 
     def lose(self, identity: AttemptIdentity, reason: str) -> bool:
-        """Report the attempt's node as lost; the machine stays.  False if it has no session."""
+        """Report the attempt's node as lost, keeping its machine.  Return False without a
+        session."""
         if (session := self.world.session(identity)) is None:
             return False
         session.context.lost(reason)
         return True
 
     def exit(self, identity: AttemptIdentity, code: int = 0) -> bool:
-        """Let the attempt's running life exit with this code.  False if none runs."""
+        """Make the attempt's command exit with this code.  Return False if no command is
+        running."""
         return self.lives.end(identity, EndCause.EXIT, f"exited with code {code}", code)
 
     def remove(self, identity: AttemptIdentity) -> bool:
-        """Delete the attempt's machines without a report, as a person might by hand.  For a
-        task with `reuse` that is its pool's.  False if there are none."""
+        """Delete the attempt's machines without a report, as a person might by hand.
+
+        For a task with `reuse`, this deletes the pool's machine.  Return False if there is no
+        machine.
+        """
         leases = self.world.leases_of(identity)
         for lease in leases:
             self.world.destroy(lease.machine or lease.facts.lease_id)

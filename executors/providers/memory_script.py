@@ -25,14 +25,16 @@ from cluster_reconciler.messages import AttemptIdentity, Disposition, EndpointLo
 
 Effect = Callable[[], object]
 Fault = Callable[[Call, Effect], object]
-"""Replaces a call.  It may run the effect, and returns or raises what the caller gets."""
+"""A function that replaces a provider call.  It may run the call's real effect, and returns or
+raises what the caller gets.
+"""
 
 HANG_LIMIT = timedelta(seconds=60)
 """A call that is never released fails after this time, so that no test hangs."""
 
 
 class Fate(Enum):
-    """What a started session does."""
+    """The scripted behaviour of a session after it has started."""
 
     JOINS = auto()
     NEVER_JOINS = auto()
@@ -41,7 +43,7 @@ class Fate(Enum):
 
 
 class Hang:
-    """Calls that do not return until they are released.  Safe for threads."""
+    """Blocks scripted calls until the test releases them.  Thread-safe."""
 
     def __init__(self, limit: timedelta) -> None:
         self._limit = limit
@@ -49,15 +51,15 @@ class Hang:
         self._released = threading.Event()
 
     def release(self) -> None:
-        """Let these calls go on, and later ones too."""
+        """Unblock the hanging calls, and let later calls pass at once."""
         self._released.set()
 
     def wait_until_reached(self, timeout: timedelta = HANG_LIMIT) -> bool:
-        """Wait until a call hangs.  False if none has within `timeout`."""
+        """Wait until a call hangs, and return whether one did within `timeout`."""
         return self._reached.wait(timeout.total_seconds())
 
     def block(self) -> None:
-        """Hang.  The call itself uses this."""
+        """Block the calling thread until `release`.  Raises TimeoutError after the time limit."""
         self._reached.set()
         if not self._released.wait(self._limit.total_seconds()):
             raise TimeoutError(f"nobody released this call within {self._limit}")
@@ -72,13 +74,13 @@ class Line(Struct, eq=False):
     when: Callable[[Call], bool] | None = None
     skip: int = 0
     fault: Fault | None = None
-    """None: the call succeeds, and `fate` says what its session does."""
+    """The function that replaces the call, or None if the call succeeds and `fate` applies."""
     fate: tuple[Fate, str] = (Fate.JOINS, "")
     left: int | None = None
-    """How many more calls it applies to; None: all."""
+    """The number of further calls that this line applies to, or None for all."""
 
     def concerns(self, kind: CallKind, identity: AttemptIdentity | None) -> bool:
-        """Whether it may apply to a call of this kind for this attempt."""
+        """Return whether this line may apply to a call of this kind for this attempt."""
         if kind is not self.kind or self.left == 0:
             return False
         if self.node is not None and (identity is None or identity.node != self.node):
@@ -94,7 +96,7 @@ class CallScript:
         self._line = line
 
     def play(self, fault: Fault, times: int | None = 1) -> None:
-        """Use your own function as the fault."""
+        """Replace the next `times` matching calls with your own function."""
         self._script.write(replace(self._line, fault=fault, left=times))
 
     def refuse(
@@ -105,7 +107,7 @@ class CallScript:
         disposition: Disposition = Disposition.DEFINITE,
         retry_after: timedelta | None = None,
     ) -> None:
-        """Raise a `ProviderError` instead of the effect."""
+        """Make matching calls raise `ProviderError` without taking effect."""
 
         def fault(_call: Call, _effect: Effect) -> NoReturn:
             raise ProviderError(reason, disposition, retry_after)
@@ -115,11 +117,12 @@ class CallScript:
     def end_attempt(
         self, reason: str = "the token belongs to a terminated instance", *, times: int | None = 1
     ) -> None:
-        """Refuse the attempt's name for good."""
+        """Make matching calls fail with an error that ends the attempt, so that it is not
+        retried."""
         self.refuse(reason, times=times, disposition=Disposition.ATTEMPT_ENDING)
 
     def fail(self, error: BaseException, *, times: int | None = 1) -> None:
-        """Raise this instead of the effect."""
+        """Make matching calls raise `error` without taking effect."""
 
         def fault(_call: Call, _effect: Effect) -> NoReturn:
             raise error
@@ -127,7 +130,8 @@ class CallScript:
         self.play(fault, times)
 
     def fail_after_effect(self, error: BaseException, *, times: int | None = 1) -> None:
-        """Raise this after the effect.  SystemExit, for example, ends the executor's thread."""
+        """Make matching calls take effect and then raise.  SystemExit ends the executor's
+        thread."""
 
         def fault(_call: Call, effect: Effect) -> NoReturn:
             effect()
@@ -136,11 +140,12 @@ class CallScript:
         self.play(fault, times)
 
     def lose_reply(self, *, times: int | None = 1) -> None:
-        """Fail after the effect, as when a connection breaks before the answer."""
+        """Make matching calls take effect and then time out, as when the reply is lost."""
         self.fail_after_effect(TimeoutError("the reply was lost"), times=times)
 
     def hang(self, *, times: int | None = 1, limit: timedelta = HANG_LIMIT) -> Hang:
-        """Block until released, before the effect.  Not for stepped tests with one thread."""
+        """Make matching calls block until released, and then take effect.  Needs a second
+        thread."""
         hang = self._script.hang(limit)
 
         def fault(_call: Call, effect: Effect) -> object:
@@ -151,7 +156,7 @@ class CallScript:
         return hang
 
     def hang_after_effect(self, *, times: int | None = 1, limit: timedelta = HANG_LIMIT) -> Hang:
-        """Block until released, after the effect."""
+        """Make matching calls take effect, and then block until released."""
         hang = self._script.hang(limit)
 
         def fault(_call: Call, effect: Effect) -> object:
@@ -163,7 +168,7 @@ class CallScript:
         return hang
 
     def answer(self, value: object, *, times: int | None = 1, effect: bool = False) -> None:
-        """Answer this value, of any type.  `effect`: whether the effect happens too."""
+        """Make matching calls return `value`.  They also take effect only if `effect` is set."""
 
         def fault(_call: Call, act: Effect) -> object:
             if effect:
@@ -177,11 +182,11 @@ class LookupScript(CallScript):
     """Scripts look-ups of the endpoint."""
 
     def not_yet(self, *, looks: int | None = 1) -> None:
-        """Answer no endpoint, so many times.  The creation then answers none either."""
+        """Make the create and the next `looks` look-ups return no endpoint."""
         self.answer(EndpointLookup(), times=looks)
 
     def gone(self, *, times: int | None = 1) -> None:
-        """Answer that the lease is absent."""
+        """Make matching look-ups report that the lease is absent."""
         self.answer(LeaseAbsent(), times=times)
 
 
@@ -189,15 +194,15 @@ class StartScript(CallScript):
     """Scripts starts, and what the started sessions do."""
 
     def never_join(self, *, times: int | None = 1) -> None:
-        """The session runs and does not join."""
+        """Make matching sessions run without ever joining the swarm."""
         self._fated(Fate.NEVER_JOINS, "", times)
 
     def close_early(self, *, times: int | None = 1) -> None:
-        """The session ends before it joins."""
+        """Make matching sessions close before they join the swarm."""
         self._fated(Fate.CLOSES, "", times)
 
     def fail_later(self, reason: str = "a check failed", *, times: int | None = 1) -> None:
-        """The session reports that it failed."""
+        """Make matching sessions start, and then report a failure with this reason."""
         self._fated(Fate.FAILS, reason, times)
 
     def _fated(self, fate: Fate, reason: str, times: int | None) -> None:
@@ -205,22 +210,22 @@ class StartScript(CallScript):
 
 
 class DestroyScript(CallScript):
-    """Scripts destroys."""
+    """Scripts calls of `destroy_lease`."""
 
     def unfinished(self, *, times: int | None = 1) -> None:
-        """Answer that the lease still exists, which is true."""
+        """Make matching destroys keep the lease, and report that it still exists."""
         self.answer(False, times=times)
 
     def lie(self, *, times: int | None = 1) -> None:
-        """Answer that the lease is gone, which is false."""
+        """Make matching destroys keep the lease, but report that it is gone."""
         self.answer(True, times=times)
 
 
 class ListScript(CallScript):
-    """Scripts listings."""
+    """Scripts calls of `list_leases`."""
 
     def empty(self, *, times: int | None = 1) -> None:
-        """Answer an empty list."""
+        """Make matching listings return no leases."""
         self.answer((), times=times)
 
 
@@ -228,7 +233,7 @@ S = TypeVar("S", bound=CallScript)
 
 
 class Calls(Generic[S]):
-    """The calls of one kind.  Call it to choose those that a line applies to."""
+    """Selects which provider calls of one kind to script, as in `script.create("g-0")`."""
 
     def __init__(self, script: "Script", kind: CallKind, lines: type[S]) -> None:
         self._script = script
@@ -278,29 +283,29 @@ class Script:
     # -- for the provider -------------------------------------------------------------------------
 
     def write(self, line: Line) -> None:
-        """Add a line."""
+        """Append a line to the script."""
         with self._lock:
             self._lines.append(line)
 
     def hang(self, limit: timedelta) -> Hang:
-        """Make a hang that `clear` releases."""
+        """Create a `Hang` that is also released when the script is cleared."""
         hang = Hang(limit)
         with self._lock:
             self._hangs.append(hang)
         return hang
 
     def awaits(self, kind: CallKind, identity: AttemptIdentity) -> bool:
-        """Whether a line may apply to a later call of this kind for this attempt."""
+        """Return whether any line may apply to a later call of this kind for this attempt."""
         with self._lock:
             return any(line.concerns(kind, identity) for line in self._lines)
 
     def fault_of(self, call: Call) -> Fault | None:
-        """The fault for this call, which counts as used."""
+        """Return the scripted fault for this call, if any, and count it as used."""
         line = self._take(call, lambda line: line.fault is not None)
         return line.fault if line is not None else None
 
     def fate_of(self, call: Call) -> tuple[Fate, str]:
-        """What the session does that this call starts."""
+        """Return the scripted behaviour and failure reason of the session that this call starts."""
         line = self._take(call, lambda line: line.fault is None)
         return line.fate if line is not None else (Fate.JOINS, "")
 

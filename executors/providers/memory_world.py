@@ -49,20 +49,20 @@ class CallKind(StrEnum):
 
 
 class Call(Struct, frozen=True):
-    """One call."""
+    """One recorded call to the provider."""
 
     kind: CallKind
     identity: AttemptIdentity | None
-    """None for a listing."""
+    """The attempt that the call was for, or None for a listing."""
     at: datetime
     number: int
-    """Counts the calls of this kind for this attempt, from 1."""
+    """The call's position among the calls of this kind for this attempt, starting at 1."""
     argument: object = None
     """The argument beside the identity: the spec, lease, session, handle or run."""
 
 
 class MemoryLease(Struct, frozen=True):
-    """A machine that exists, or the place of a task on one."""
+    """An existing machine, or a task's lease on a pool's machine."""
 
     identity: AttemptIdentity
     facts: LeaseFacts
@@ -70,7 +70,7 @@ class MemoryLease(Struct, frozen=True):
     spec: LogicalNodeSpec
     created_at: datetime
     machine: ProviderLeaseId | None = None
-    """Of a place.  Its other facts are those of that machine."""
+    """The pool's machine, if this is a task's lease.  The endpoint and spec are that machine's."""
 
 
 class MemorySession(Struct, eq=False):
@@ -82,7 +82,7 @@ class MemorySession(Struct, eq=False):
     started_at: datetime
     alive: bool = True
     end: str | None = None
-    """How it ended: "accepted", "cancelled", "closed", or the reason for its failure."""
+    """How the session ended: "accepted", "cancelled", "closed", or the reason for its failure."""
 
 
 class MemoryWorld:
@@ -93,55 +93,57 @@ class MemoryWorld:
         self._now = now
         self._history_max = history_max
         self.lock = threading.RLock()
-        """The provider holds it too, where it checks and then changes something."""
+        """The lock for all state here.  The provider also holds it between a check and a change."""
         self._leases: dict[ProviderLeaseId, MemoryLease] = {}
         self._leases_of: dict[AttemptIdentity, dict[ProviderLeaseId, MemoryLease]] = {}
-        """The same machines by attempt.  No entry is empty."""
+        """The leases of each attempt that has any."""
         self._places: dict[ProviderLeaseId, ProviderLeaseId] = {}
-        """By machine."""
+        """The lease id of the task on each lent machine, by the machine's lease id."""
         self._sessions: dict[AttemptIdentity, list[MemorySession]] = {}
         self._creations: Counter[AttemptIdentity] = Counter()
         self._calls: deque[Call] = deque(maxlen=history_max)
         self._numbers: Counter[tuple[CallKind, AttemptIdentity | None]] = Counter()
         self._doubles: set[AttemptIdentity] = set()
         self.changes = 0
-        """Goes up when a machine is made or ended, and when a second session starts."""
+        """A counter that rises when a machine is created or ended, or a duplicate session starts.
+        """
 
     # -- the oracle -------------------------------------------------------------------------------
 
     @property
     def leases(self) -> tuple[MemoryLease, ...]:
-        """The machines that exist now, sorted by identity."""
+        """Return the machines that exist now, sorted by identity."""
         with self.lock:
             return tuple(sorted(self._leases.values(), key=lambda lease: lease.identity))
 
     @property
     def sessions(self) -> tuple[MemorySession, ...]:
-        """The bootstrap sessions that are alive now, sorted by identity."""
+        """Return the bootstrap sessions that are alive now, sorted by identity."""
         with self.lock:
             every = [s for sessions in self._sessions.values() for s in sessions if s.alive]
             return tuple(sorted(every, key=lambda session: session.identity))
 
     @property
     def size(self) -> int:
-        """How many machines exist now."""
+        """Return how many machines exist now."""
         return len(self._leases) - len(self._places)
 
     @property
     def live(self) -> frozenset[AttemptIdentity]:
-        """The attempts that have a machine now."""
+        """Return the attempts that have a machine now."""
         with self.lock:
             return frozenset(self._leases_of)
 
     @property
     def doubles(self) -> frozenset[AttemptIdentity]:
-        """The attempts that had two machines, or two live sessions, at the same time, and the tasks
-        that were sent to a machine with another.  This must never happen."""
+        """Return the attempts that had two machines or two live sessions at once, and the tasks
+        that were sent to an occupied machine.  A correct reconciler leaves this empty.
+        """
         with self.lock:
             return frozenset(self._doubles)
 
     def creations(self, node: str | None = None, attempt: int | None = None) -> int:
-        """How many machines were made so far, for this node and attempt (None: for all)."""
+        """Return how many machines have been created, optionally only for one node or attempt."""
         with self.lock:
             return sum(
                 count
@@ -151,7 +153,7 @@ class MemoryWorld:
             )
 
     def calls(self, kind: CallKind | None = None, node: str | None = None) -> tuple[Call, ...]:
-        """The calls, oldest first.  Only the latest `history_max` are kept."""
+        """Return the recorded calls, oldest first.  Only the latest `history_max` are kept."""
         with self.lock:
             return tuple(
                 call
@@ -161,7 +163,7 @@ class MemoryWorld:
             )
 
     def story(self, node: str | None = None) -> list[str]:
-        """The kinds of the calls, in order, to compare with a list."""
+        """Return the names of the recorded calls in order, for comparison with an expected list."""
         return [call.kind.value for call in self.calls(node=node)]
 
     def forget(self) -> None:
@@ -172,7 +174,7 @@ class MemoryWorld:
     # -- for the provider -------------------------------------------------------------------------
 
     def record(self, kind: CallKind, identity: AttemptIdentity | None, argument: object) -> Call:
-        """Remember a call."""
+        """Add a call to the history, and return its record."""
         with self.lock:
             self._numbers[kind, identity] += 1
             call = Call(kind, identity, self._now(), self._numbers[kind, identity], argument)
@@ -180,12 +182,12 @@ class MemoryWorld:
             return call
 
     def leases_of(self, identity: AttemptIdentity) -> tuple[MemoryLease, ...]:
-        """The machines of one attempt."""
+        """Return the machines of one attempt."""
         with self.lock:
             return tuple(self._leases_of.get(identity, {}).values())
 
     def lease(self, lease_id: ProviderLeaseId) -> MemoryLease | None:
-        """One machine."""
+        """Return the machine with this lease id, or None if it does not exist."""
         with self.lock:
             return self._leases.get(lease_id)
 
@@ -207,7 +209,8 @@ class MemoryWorld:
             return lease
 
     def enter(self, task: AttemptIdentity, place: Place) -> None:
-        """Make the task's place, unless that exists or its machine is gone."""
+        """Create the task's lease on its pool's machine, unless it exists or the machine is
+        gone."""
         facts = place.lease_of(self._kind, task.attempt)
         with self.lock:
             machine = self._leases.get(on := ProviderLeaseId(place.lease_id))
@@ -221,7 +224,8 @@ class MemoryWorld:
             self._leases[facts.lease_id], self._leases_of[task] = lease, {facts.lease_id: lease}
 
     def destroy(self, lease_id: ProviderLeaseId) -> MemoryLease | None:
-        """End a machine with its sessions and the place on it, or only a place."""
+        """Remove a lease with its sessions, and return it.  A machine's task loses its
+        lease too."""
         with self.lock:
             if lease_id in self._places:
                 self.destroy(self._places[lease_id])
@@ -254,13 +258,13 @@ class MemoryWorld:
     def session(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId | None = None
     ) -> MemorySession | None:
-        """The attempt's session with this id, or its latest one."""
+        """Return the attempt's session with this id, or without an id its latest session."""
         with self.lock:
             latest = reversed(self._sessions.get(identity, []))
             return next((one for one in latest if session_id in {None, one.session_id}), None)
 
     def end(self, session: MemorySession, how: str) -> bool:
-        """End a session.  False if it had ended before."""
+        """End a session.  Return False if it had ended already."""
         with self.lock:
             if not session.alive:
                 return False
@@ -268,7 +272,7 @@ class MemoryWorld:
             return True
 
     def _forget_old(self, identity: AttemptIdentity) -> None:
-        """Bound what is kept of attempts without a machine."""
+        """Drop counters of attempts without a machine, so that memory use stays bounded."""
         for kind in CallKind:
             self._numbers.pop((kind, identity), None)
         if len(self._creations) > self._history_max:
@@ -284,14 +288,14 @@ class MemoryLife(Struct, eq=False):
     number: int
     session: BootstrapSessionSpec
     context: BootstrapContext
-    """Of the latest session that is attached to it."""
+    """The context of the latest session that is attached to this life."""
     began_at: datetime
     end: LifeEnd | None = None
     ended_at: datetime | None = None
 
 
 class MemoryLives:
-    """What really runs and has run, by the rules of `RunsLives`.  Safe for threads."""
+    """Simulates the commands on the machines, by the rules of `RunsLives`.  Thread-safe."""
 
     def __init__(self, now: Callable[[], datetime], world: MemoryWorld) -> None:
         self._now, self._world = now, world
@@ -303,14 +307,15 @@ class MemoryLives:
 
     @property
     def running(self) -> tuple[MemoryLife, ...]:
-        """Those that run now, sorted by identity."""
+        """Return the lives that are running now, sorted by identity."""
         with self._world.lock:
             machines = self._world.live
             self._latest = {at: life for at, life in self._latest.items() if at in machines}
             return tuple(life for _, life in sorted(self._latest.items()) if life.end is None)
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> bool:
-        """Start the session's life, or attach to it.  False: its end was reported instead."""
+        """Start the session's life or attach to it.  If it has ended, report that and
+        return False."""
         assert session.life is not None, f"{context.identity}: the session has no life"
         identity, number = context.identity, session.life.number
         with self._world.lock:
@@ -331,7 +336,7 @@ class MemoryLives:
     def end(
         self, identity: AttemptIdentity, cause: EndCause, reason: str, code: int | None = None
     ) -> bool:
-        """End the attempt's running life, and report that.  False if none runs."""
+        """End the attempt's running life and report that.  Return False if none is running."""
         has_ended = self._finish(identity, cause, reason, code)
         if has_ended:
             self.repeat_end(identity)
@@ -343,7 +348,9 @@ class MemoryLives:
             life.context.report(CommandEnded(life.context.session_id, end))
 
     def stop(self, identity: AttemptIdentity, number: int) -> LifeEnd | None:
-        """See `RunsLives.stop_command`."""
+        """Stop the running life, block starts up to life `number`, and return the latest life's
+        end.
+        """
         with self._world.lock:
             self._fences[identity] = max(number, self._fences.get(identity, 0))
             self._finish(identity, EndCause.STOPPED, "it was stopped", None)

@@ -20,22 +20,23 @@ from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.messages import RunId
 
 LINGER_S = 2.0
-"""A child that another thread is starting shares our descriptors until its `exec`.  So a lock that
-this process has closed is waited for, for at most so long."""
+"""The seconds to keep retrying a lock that this process has just released.  A child that another
+thread is starting shares our descriptors, and so holds the lock, until its `exec`.
+"""
 
 
 class RunHeld(Exception):
-    """Another process holds the run's lock."""
+    """Raised when the run's lock is already held."""
 
     pid: int | None = None
-    """None: not known."""
+    """The id of the process that holds the lock, or None if it is unknown."""
 
 
 class RunLock:
     """A held lock.  Closing it does not remove the file."""
 
     def __init__(self, path: Path) -> None:
-        """Use `lock_run` instead."""
+        """Take the lock at `path`.  Callers should use `lock_run` instead."""
         self._path, self._descriptor = path, _locked_file(path)
         self._name: socket.socket | None = None
         _held.add(self)
@@ -63,7 +64,7 @@ _closed_at: dict[Path, float] = {}
 
 
 def _let_go_in_a_fork() -> None:
-    """A forked child must not hold the lock when its parent has died."""
+    """Close inherited locks in a forked child, so that they do not outlive the parent."""
     for lock in tuple(_held):
         lock.close()
     _closed_at.clear()

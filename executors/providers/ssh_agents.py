@@ -15,18 +15,20 @@ VARIABLE = "SSH_AUTH_SOCK"
 _LINK = "ssh-agent"
 
 _runs: dict[Path, Callable[[], str]] = {}
-"""Of the whole process, like the variable."""
+"""The run folders in which clients offer agents, each with its hint.  Shared by the whole process.
+"""
 
 
 class Agent(NamedTuple):
-    """An agent that is started again at the same path is another one."""
+    """An ssh-agent's socket path and creation time, so that a restarted agent counts as a
+    new one."""
 
     path: str
     made_at: int
 
 
 def offer(run_folder: Path) -> None:
-    """For a client.  Without a live agent it leaves the offer of an earlier one."""
+    """Offer this client's ssh-agent to the run's reconciler, if that agent is running."""
     path, link = os.path.abspath(os.environ.get(VARIABLE) or os.devnull), run_folder / _LINK
     with suppress(OSError):
         if _target(link) != path and answers(path):
@@ -35,14 +37,17 @@ def offer(run_folder: Path) -> None:
 
 
 def accept_offers(run_folder: Path, hint: Callable[[], str]) -> None:
-    """For a reconciler.  `hint` gives a command that makes an offer."""
+    """Let this reconciler use the ssh-agents that clients offer in the run's folder.
+
+    `hint` returns a command with which the user can offer an agent.
+    """
     for ended in [folder for folder in _runs.copy() if not folder.exists()]:
         _runs.pop(ended, None)
     _runs[run_folder] = hint
 
 
 def known() -> list[Agent]:
-    """The inherited one, then the offered ones.  They may have ended and left their sockets."""
+    """Return the inherited ssh-agent and then the offered ones.  Some may no longer be running."""
     found = []
     offered = (_target(folder / _LINK) for folder in _runs.copy())
     for path in dict.fromkeys([os.environ.get(VARIABLE, ""), *offered]):
@@ -52,12 +57,12 @@ def known() -> list[Agent]:
 
 
 def live() -> list[str]:
-    """The paths of those that listen."""
+    """Return the socket paths of the known ssh-agents that are running."""
     return [agent.path for agent in known() if answers(agent.path)]
 
 
 def answers(path: str) -> bool:
-    """Whether something listens there.  It does not wait."""
+    """Return whether a process listens on this Unix socket.  Never blocks."""
     with suppress(OSError), socket.socket(socket.AF_UNIX) as peer:
         peer.setblocking(False)
         peer.connect(path)
@@ -66,7 +71,7 @@ def answers(path: str) -> bool:
 
 
 def how_to_offer() -> str:
-    """Advice for a message."""
+    """Return advice on how the user can give this process a working ssh-agent."""
     hints = [hint() for folder, hint in _runs.copy().items() if folder.exists()]
     action = f"run {hints[-1]}" if hints else "start this program again"
     return f"{action} in a shell whose agent has the key"

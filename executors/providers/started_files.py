@@ -1,5 +1,7 @@
-"""The shape files that this user's runs were started from.  They are no code for any run, because
-several runs may share a folder.  The state directory has a note with each path."""
+"""Remembers, in the state directory, the shape files from which this user's runs were started.
+
+These files do not count as the code of any run, because several runs may share a folder.
+"""
 
 import hashlib
 import os
@@ -14,7 +16,7 @@ FOLDER = "shape-files"
 
 
 def note(file: str) -> None:
-    """If that cannot be stored, only this process knows it."""
+    """Record that a run was started from this shape file, on disk if possible."""
     shape_files.add(real := os.path.realpath(file))
     with suppress(OSError, ProviderError):
         (state := default_state_dir()).mkdir(0o700, parents=True, exist_ok=True)
@@ -29,14 +31,14 @@ def note(file: str) -> None:
 
 
 def recall() -> frozenset[str]:
-    """Their real paths, with those of other processes.  Fingerprints follow them from now on."""
+    """Load and return the real paths of all recorded shape files, which fingerprints then skip."""
     with suppress(OSError, ProviderError):
         shape_files.update(_noted().values())
     return frozenset(shape_files)
 
 
 def _noted() -> dict[Path, str]:
-    """A note without its last byte is still being written."""
+    """Return the path in each note file, skipping files that are still being written."""
     found = {}
     for note_file in (default_state_dir() / FOLDER).iterdir():
         with suppress(OSError):

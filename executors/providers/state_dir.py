@@ -1,15 +1,15 @@
-"""The user's state directory, and the random text in it that tells this user from all others."""
+"""Locates the user's state directory, and the random id in it that identifies this user."""
 
 import os
 from contextlib import suppress
 from pathlib import Path
 
 UNFETCHED = "unfetched"
-"""The folder for files of nodes that no `outputs` has brought to a safe place."""
+"""The folder in the state directory for files of nodes that were not fetched as `outputs`."""
 
 
 def default_state_dir() -> Path:
-    """In the user's state directory.  Raises ProviderError if that is not known."""
+    """Return our folder in the user's XDG state directory.  Raises ProviderError without a home."""
     base = Path(os.environ.get("XDG_STATE_HOME", ""))
     if not base.is_absolute():
         # The XDG specification says to ignore a relative path.
@@ -18,7 +18,7 @@ def default_state_dir() -> Path:
 
 
 def expanded(path: Path | str) -> Path:
-    """With the home directory for `~`.  Raises ProviderError if there is none."""
+    """Return the path with `~` expanded.  Raises ProviderError if there is no home directory."""
     try:
         return Path(path).expanduser()
     except RuntimeError:
@@ -29,7 +29,7 @@ def expanded(path: Path | str) -> Path:
 
 
 def user_text(*, create: bool) -> str:
-    """Raises ProviderError if it cannot be read or created."""
+    """Return this user's random id, creating it first if `create`.  Raises ProviderError."""
     link = default_state_dir() / "user"
     try:
         if create:
@@ -42,7 +42,8 @@ def user_text(*, create: bool) -> str:
 
 
 def _error(text: str) -> Exception:
-    """Every command looks at the state directory, and that import takes as long as its start."""
+    """Build a ProviderError.  It is imported late, since that would double each command's
+    startup."""
     from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
 
     return ProviderError(text)

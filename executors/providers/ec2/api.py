@@ -18,7 +18,8 @@ Json = dict[str, Any]
 
 CONNECT_S, READ_S, THROTTLED_S, NEEDS_USER_S = 5, 30, 2, 30
 _PRICING_REGION = "us-east-1"
-"""Only three regions have the price list.  Each has the prices of all."""
+"""The region to ask for prices.  Only three regions serve the price list, which covers all regions.
+"""
 
 _THROTTLED = {
     "RequestLimitExceeded",
@@ -66,25 +67,26 @@ _NEEDED = {
     "GetProducts": "PriceList",
     "GetServiceQuota": "Quota.Value,QuotaName",
 }
-"""The fields without which an answer is none: botocore accepts any XML or JSON, and leaves out what
-that lacks.  `*` is each entry of a list, and `+` each of a list that is not empty."""
+"""The fields that each operation's response must have.  botocore accepts any XML or JSON, and omits
+missing fields.  `*` means each entry of a list, and `+` each entry of a non-empty list.
+"""
 
 
 class Refused(ProviderError):
-    """AWS has answered with an error."""
+    """Raised when AWS answers a request with an error."""
 
     code = ""
     said = ""
-    """Its own words."""
+    """The error message from AWS, with secrets masked."""
 
 
 def needs_user(cause: str, advice: str) -> ProviderError:
-    """An error that only a person can mend."""
+    """Build a ProviderError for a problem that only the user can fix."""
     return ProviderError(cause, retry_after=NEEDS_USER_S, needs_user=True, advice=advice)
 
 
 def filters(**values: str | list[str]) -> list[Json]:
-    """The `Filters` of a request.  An underscore in a name stands for a dash."""
+    """Build the `Filters` of a request.  An underscore in a name stands for a dash."""
     return [
         {"Name": name.replace("_", "-"), "Values": [value] if isinstance(value, str) else value}
         for name, value in values.items()
@@ -92,7 +94,7 @@ def filters(**values: str | list[str]) -> list[Json]:
 
 
 class Api:
-    """One region of one account.  Safe for threads.  Its calls raise only ProviderError."""
+    """Calls AWS for one account and region.  Thread-safe.  Methods raise only ProviderError."""
 
     def __init__(self, region: str, profile: str | None) -> None:
         self.region, self._profile = region, profile
@@ -104,8 +106,10 @@ class Api:
             self._client("ec2")
 
     def call(self, action: str, **request: object) -> Json:
-        """`action` is written as in a policy, such as "ec2:RunInstances".  It is tried once,
-        because a second try can hide that the first has had an effect."""
+        """Call an AWS action, such as "ec2:RunInstances", and return its response.
+
+        The call is never retried, because a second try can hide that the first has had an effect.
+        """
         service, _, operation = action.partition(":")
         method = re.sub("(?<=.)(?=[A-Z])", "_", operation).lower()
         try:
@@ -137,7 +141,7 @@ class Api:
         return answer
 
     def pages(self, action: str, key: str, **request: object) -> list[Any]:
-        """The entries of `key` on all pages of the answer."""
+        """Call a paginated action, and return the entries of `key` from all pages."""
         found: list[Any] = []
         while True:
             page = self.call(action, **request)
@@ -147,7 +151,7 @@ class Api:
             request["NextToken"] = page["NextToken"]
 
     def secrets(self) -> list[str]:
-        """The secret key and the session token that are in use."""
+        """Return the secret key and the session token that are in use."""
         try:
             self._client("ec2")
             with self._lock:
@@ -221,7 +225,8 @@ class Api:
 
 
 def _lack(value: Any, path: list[str]) -> str:  # noqa: ANN401 - any part of an answer
-    """The first thing on this path of `_NEEDED` that is missing."""
+    """Return the first field on this path of `_NEEDED` that the response lacks, or an empty
+    string."""
     if not path:
         return ""
     if path[0] == "+" and not value:

@@ -32,19 +32,23 @@ from cluster_reconciler.messages import DesiredNodeShape
 from cluster_reconciler.messages.money import as_price, dollars
 
 PUBLIC_IP = 0.005
-"""The price of an address, which is the same in all regions."""
+"""The hourly price of a public IP address in US dollars, which is the same in all regions."""
 HOURS_A_MONTH = 730
 SPOT_FRESH_S, UNKNOWN_S = 60.0, 30.0
 TRIES = 3
-"""Then the price list counts as out of reach, and a run without a budget can go on."""
+"""The failed requests after which prices count as unknown, so that a run without a budget goes on.
+"""
 FRESH_S = 600.0
 DISK_GB, FREE_GB = 30, 20
-"""The default disk has at least the first size, and the second more than its image."""
+"""The default disk has at least DISK_GB in total, and at least FREE_GB more than its image."""
 SPOT_HEADROOM = 1.2
-"""AWS ends a spot instance whose price passes our limit, so even a tight budget has to leave
-this room for drift."""
+"""The factor by which our price limit exceeds the current spot price, even on a tight budget.  AWS
+ends a spot instance as soon as its price passes the limit.
+"""
 CHOSEN_MAX, DEARER_MAX = 8, 2.0
-"""Without `instance_type`: how many types are tried, at up to how many times the lowest price."""
+"""Without `instance_type`, up to CHOSEN_MAX types are tried, each costing at most DEARER_MAX times
+the cheapest.
+"""
 
 _LINUX = {
     "operatingSystem": "Linux",
@@ -57,22 +61,25 @@ _WITH_DRIVERS = (
     "/aws/service/deeplearning/ami/{}/base-oss-nvidia-driver-gpu-ubuntu-24.04/latest/ami-id"
 )
 _TOO_OLD = {"K520", "K80", "M60", "V100"}
-"""For NVIDIA's open driver, which that image has."""
+"""The GPU models that NVIDIA's open driver, which the default GPU image has, does not support."""
 _UNUSABLE = {"invalid", "deregistered", "failed", "error", "disabled"}
-"""States of an image that no wait mends."""
+"""The states from which an image will never become available."""
 _USERS = {"ubuntu": "ubuntu", "debian": "admin", "rocky": "rocky", "fedora": "fedora"}
 
 
 class Unknown(Exception):
-    """AWS does not tell a price.  The text says why."""
+    """Raised when a price cannot be found out.  The message says why."""
 
 
 class Denied(Unknown):
-    """The credentials may not ask for it."""
+    """Raised when the credentials are not allowed to read a price."""
 
 
 class Prices:
-    """In US dollars per hour.  Methods raise Unknown, or ProviderError if another try may help."""
+    """Looks up and caches EC2 prices, in US dollars per hour.
+
+    Methods raise Unknown, or ProviderError if another try may help.
+    """
 
     def __init__(self, api: Api) -> None:
         self._api = api
@@ -82,11 +89,11 @@ class Prices:
         self._failures, self._unknown_until, self._unknown = 0, 0.0, Unknown()
 
     def on_demand(self, instance_type: str) -> float:
-        """For Linux on shared hardware."""
+        """Return the type's hourly on-demand price, for Linux on shared hardware."""
         return self._from_list(instance_type, instanceType=instance_type, **_LINUX)
 
     def of_all_types(self) -> dict[str, float]:
-        """`on_demand` for the whole region, which takes some ten calls in place of a thousand."""
+        """Return the on-demand prices of all types in the region, using about ten bulk calls."""
         if not self._of_types:
             found: dict[str, float] = {}
             for name, price in self._prices_of(_LINUX):
@@ -96,12 +103,12 @@ class Prices:
         return self._of_types
 
     def disk(self, size_gb: int) -> float:
-        """For gp3 with its included speed."""
+        """Return the hourly price of a gp3 disk of this size with baseline performance."""
         a_month = self._from_list("gp3 disks", productFamily="Storage", volumeApiName="gp3")
         return size_gb * a_month / HOURS_A_MONTH
 
     def spot(self, instance_type: str, zone: str) -> float:
-        """At present."""
+        """Return the type's current hourly spot price in this zone."""
         until, prices = self._spot.get(instance_type, (0.0, {}))
         if monotonic() >= until:
             try:
@@ -133,7 +140,7 @@ class Prices:
         return self._listed[what]
 
     def _prices_of(self, fields: dict[str, str]) -> list[tuple[str, float]]:
-        """Each with its instance type, if it has one."""
+        """Return the instance type, if any, and the price of each product that matches `fields`."""
         wanted = [
             {"Type": "TERM_MATCH", "Field": field, "Value": value}
             for field, value in {**fields, "regionCode": self._api.region}.items()
@@ -170,12 +177,12 @@ class Prices:
 
 
 class Gpus(Struct, frozen=True):
-    """Those of one instance type."""
+    """The GPUs of one instance type."""
 
     maker: str = ""
     model: str = ""
     count: int = 0
-    """0 with a model: it has a part of one."""
+    """The number of GPUs.  0 together with a model means a fraction of one GPU."""
     memory_mb: int = 0
 
     def __str__(self) -> str:
@@ -187,22 +194,22 @@ class Choice(Struct, frozen=True):
 
     instance_type: str
     about: Json
-    """The type, as EC2 describes it."""
+    """EC2's description of the instance type."""
     image: Json
     disks: dict[str, int]
     """The size of each device in GB."""
     user: str
     subnets: dict[str, Json]
-    """By zone."""
+    """The subnet to use in each zone that offers the type."""
 
     @property
     def cpus(self) -> int:
-        """As quotas count them."""
+        """Return the type's number of vCPUs, which is what quotas count."""
         return int(self.about["VCpuInfo"]["DefaultVCpus"])
 
 
 class Ec2Options(Options, frozen=True):
-    """What EC2 reads of `shape.options`."""
+    """The keys of `shape.options` that the EC2 provider uses."""
 
     opt_in = OF_CLOUDS
 
@@ -218,28 +225,36 @@ class Ec2Options(Options, frozen=True):
     max_price: str = ""
     spot: bool = False
     public_ip: bool = True
-    """False: the login goes to the private address."""
+    """Whether the instance gets a public IP address.  If not, logins use its private address."""
 
 
 def options_of(shape: DesiredNodeShape) -> Ec2Options:
-    """An entry that a list repeats counts once."""
-    if not (found := Ec2Options.of(shape.options)).instance_type:  # No release could rent that.
+    """Return the shape's EC2 options, with duplicates removed from lists."""
+    # Earlier releases required `instance_type`, so enabling the newer keys changes no old spec.
+    if not (found := Ec2Options.of(shape.options)).instance_type:
         found = Ec2Options.of({**shape.options, ENABLE: " ".join(OF_CLOUDS)})
     lists = {name: one for name, one in asdict(found).items() if isinstance(one, tuple)}
     return replace(found, **{name: tuple(dict.fromkeys(one)) for name, one in lists.items()})
 
 
 class Catalog:
-    """Its methods change nothing in the account, and raise ProviderError."""
+    """Finds the instance types, images, subnets and offers that fit a shape.
+
+    Methods change nothing in the account, and raise ProviderError.
+    """
 
     def __init__(self, api: Api) -> None:
         self.prices, self._api = Prices(api), api
         self.unpriced: dict[str, Unknown] = {}
-        """By the id of an offer, why it last had no price."""
+        """The latest reason why an offer had no price, by offer id."""
         self._answers: dict[str, tuple[float, Any]] = {}
 
     def choices(self, shape: DesiredNodeShape) -> list[Choice]:
-        """The listed types that fit, in their order, or else the cheapest.  At least one."""
+        """Return the fitting types among `instance_type`, or without that key the cheapest that
+        fit.
+
+        Listed types keep their order.  Raises ProviderError if no type fits.
+        """
         subnets, found, unfit = self.subnets(shape), [], []
         self._check_location(options_of(shape).rent_location, subnets)
         for name in options_of(shape).instance_type or self._cheapest(shape):
@@ -288,7 +303,7 @@ class Catalog:
             for one in every
             if processor in one["ProcessorInfo"]["SupportedArchitectures"]
             and _gpus(one).maker == ("NVIDIA" if has_gpu else "")
-            # These are slow under steady load, and those show their host key late.
+            # Burstable types are slow under steady load, and Xen types show their host key late.
             and not (one.get("BurstablePerformanceSupported") or one.get("Hypervisor") == "xen")
             and not _against(one, shape)
         }
@@ -312,7 +327,9 @@ class Catalog:
         return chosen
 
     def offers(self, shape: DesiredNodeShape) -> list[Offer]:
-        """Each fitting type in each of its zones.  There is at least one."""
+        """Return an offer for each fitting type in each zone.  Raises ProviderError if there is
+        none.
+        """
         limit = float(options_of(shape).max_price or math.inf)
         every = [
             self._offer(choice, zone, shape, limit)
@@ -330,12 +347,12 @@ class Catalog:
         raise needs_user(cause, "raise max_price, or ask for a cheaper type")
 
     def extras(self, choice: Choice, shape: DesiredNodeShape) -> float:
-        """The price of its disks and its address.  Raises Unknown too."""
+        """Return the hourly price of the disks and the public address.  May raise Unknown."""
         address = PUBLIC_IP if options_of(shape).public_ip else 0
         return self.prices.disk(sum(choice.disks.values())) + address
 
     def subnets(self, shape: DesiredNodeShape) -> dict[str, Json]:
-        """By zone.  Of several in one zone, the one that had most free addresses."""
+        """Return one subnet for each zone, preferring the subnet with the most free addresses."""
         own = [*options_of(shape).subnet]
         wanted = filters(subnet_id=own) if own else filters(default_for_az="true")
 
@@ -398,7 +415,7 @@ class Catalog:
         return {offering["Location"] for offering in found}
 
     def about(self, name: str) -> Json:
-        """An instance type, as EC2 describes it."""
+        """Return EC2's description of an instance type."""
         ask = partial(self._api.pages, "ec2:DescribeInstanceTypes", "InstanceTypes")
         for found in self._kept(f"type {name}", lambda: ask(InstanceTypes=[name])):
             return found
@@ -447,21 +464,23 @@ def _gpus(about: Json) -> Gpus:
 
 
 def _least(options: Ec2Options) -> tuple[float, float]:
-    """Cores and bytes."""
+    """Return the CPU cores and the bytes of memory that the options require."""
     cores = resources.least(resources.cpus, options.cpus)
     return cores, resources.least(resources.memory, options.memory)
 
 
 def _is_larger(about: Json, shape: DesiredNodeShape) -> bool:
-    """Whether it has more GPU memory than a single size such as "24GB".  Releases skipped such a
-    listed type, so it comes last."""
+    """Return whether the type has more GPU memory than a requested size such as "24GB".
+
+    Earlier releases skipped such a type in `instance_type`, so it is tried last.
+    """
     wanted = parse_gpus(options_of(shape).gpu or shape.gpu_name or "")
     size = model_in(wanted[0][0] or "").memory_gb if len(wanted) == 1 else 0
     return 0 < size * 1024 * 1.05 < _gpus(about).memory_mb
 
 
 def _against(about: Json, shape: DesiredNodeShape) -> str | None:
-    """The requirement that excludes this type."""
+    """Return a message that names the requirement this type fails, or None if it fits."""
     name, gpus, options = about["InstanceType"], _gpus(about), options_of(shape)
     if requirement := options.gpu or shape.gpu_name:
         fits = (
@@ -486,7 +505,8 @@ def _against(about: Json, shape: DesiredNodeShape) -> str | None:
 
 
 def _user_of(image: Json, shape: DesiredNodeShape) -> str:
-    """A wrong guess does no harm: cloud-init then makes that user."""
+    """Guess the image's login user.  A wrong guess is harmless: cloud-init then creates
+    that user."""
     text = f"{image.get('Name')} {image.get('Description')}".lower() if shape.image else "ubuntu"
     return next((user for word, user in _USERS.items() if word in text), "ec2-user")
 

@@ -25,7 +25,7 @@ _QUOTAS = {
     r"p\d": ("L-417A185B", "L-7212CCBC"),
     r"([acdhimrtz]|im|is)\d": ("L-1216C47A", "L-34B43A08"),
 }
-"""By the beginning of a type's name: the codes of its quotas for on-demand and for spot."""
+"""The codes of the on-demand and the spot quota, keyed by a regex for the instance family."""
 _LATER = "try again later"
 _NO_INSTANCE = "i-1234567890abcdef0"
 
@@ -36,7 +36,7 @@ def _quota_code(instance_type: str, *, is_spot: bool) -> str | None:
 
 
 def raise_quota(instance_type: str, region: str, *, is_spot: bool) -> str:
-    """What to do about a quota that is too low."""
+    """Return advice on how to request a higher vCPU quota for this instance type."""
     if (code := _quota_code(instance_type, is_spot=is_spot)) is None:
         return "ask for more vCPUs in the Service Quotas console"
     command = "aws service-quotas request-service-quota-increase --service-code ec2"
@@ -44,7 +44,7 @@ def raise_quota(instance_type: str, region: str, *, is_spot: bool) -> str:
 
 
 def diagnose(api: Api, catalog: Catalog, groups: Sequence[RunNodeGroupSpec]) -> list[Finding]:
-    """What several groups have in common is said once."""
+    """Check credentials, permissions, network, offers and quotas, reporting each finding once."""
     try:
         caller = api.call("sts:GetCallerIdentity")
     except ProviderError as error:
@@ -162,7 +162,7 @@ def _rights_to_rent(
 
 
 def _quota(api: Api, group: RunNodeGroupSpec, choices: list[Choice]) -> Finding:
-    """Instances that run already count against a quota too; they are not looked at."""
+    """Check that the vCPU quota is enough for the group, ignoring instances that already run."""
     spot, capacity, told = options_of(group.shape).spot, Counter[str](), {}
     for choice in choices:
         name = choice.instance_type

@@ -1,4 +1,4 @@
-"""What a later process needs for a login, kept in the user's state directory."""
+"""Stores the login key and the instances' host keys in the user's state directory."""
 
 import os
 import re
@@ -22,22 +22,23 @@ _HOST_KEYS = (
 
 
 class Note(Struct, frozen=True):
-    """About an instance that we have rented and not yet destroyed."""
+    """The stored facts about an instance that we have rented and not yet destroyed."""
 
     account: str = ""
     host_key: str = ""
-    """The console keeps only its last 64 kB, so the key cannot always be read again."""
+    """The instance's SSH host key.  It is stored because the console keeps only its last 64 kB."""
 
 
 def host_key_in(console: str) -> str:
-    """The key that cloud-init has printed at the first boot.  Empty: there is none yet."""
+    """Return the host key that cloud-init printed to the console, or an empty string."""
     block = _BLOCK.search(console)
     found = (re.search(form, block[1]) for form in _HOST_KEYS) if block else ()
     return next((key[0] for key in found if key), "")
 
 
 class Keys:
-    """One login key serves all machines of this user."""
+    """Stores the login key that all of this user's instances share, and a note about each
+    instance."""
 
     def __init__(self) -> None:
         self._folder = default_state_dir() / "ec2"
@@ -45,7 +46,7 @@ class Keys:
         self._notes: dict[str, Note] = {}
 
     def public_login_key(self) -> str:
-        """The key is made at its first use.  Raises ProviderError."""
+        """Return the public login key, creating the pair on first use.  Raises ProviderError."""
         try:
             key_pairs.create(self.login_file)
             key = key_pairs.public_key(self.login_file)
@@ -57,14 +58,14 @@ class Keys:
         return key
 
     def note(self, instance: str) -> Note | None:
-        """None: this user has none."""
+        """Return the stored note about an instance, or None if there is none."""
         if instance not in self._notes:
             with suppress(OSError, msgspec.DecodeError):
                 return msgspec.json.decode(self._file(instance).read_bytes(), type=Note)
         return self._notes.get(instance)
 
     def keep(self, instance: str, note: Note) -> None:
-        """A full disk must not make us lose a machine, so the note is in memory too."""
+        """Save a note on disk, and also in memory so that a full disk does not lose the machine."""
         self._notes[instance] = note
         with suppress(OSError):
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -73,7 +74,7 @@ class Keys:
             new.replace(self._file(instance))
 
     def forget(self, instance: str) -> None:
-        """The instance is gone."""
+        """Delete the note about a destroyed instance."""
         self._notes.pop(instance, None)
         with suppress(OSError):
             self._file(instance).unlink()

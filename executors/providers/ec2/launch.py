@@ -10,9 +10,9 @@ from cluster_reconciler.executors.providers.ec2.catalog import Choice, options_o
 from cluster_reconciler.messages import Disposition
 
 USER, PRICE, EXTRAS = (f"cluster-reconciler-{word}" for word in ("user", "price", "extras"))
-"""Tags for a later process: who logs in, the offer's price, and the part for disk and address."""
+"""The tags that store the login user, the offer's price, and the price of the disks and address."""
 DISKS = "cluster-reconciler-disks"
-"""The price while it is stopped, when it has no address."""
+"""The tag that stores the hourly price of the disks, which is all that a stopped instance costs."""
 
 NO_QUOTA = {"VcpuLimitExceeded", "InstanceLimitExceeded", "MaxSpotInstanceCountExceeded"}
 _NO_CAPACITY = {
@@ -58,7 +58,7 @@ while True:
 def request_for(
     order: Order, choice: Choice, *, groups: list[str], login_key: str, extras: float
 ) -> Json:
-    """The arguments of RunInstances, apart from its token."""
+    """Build the arguments of RunInstances, except for the client token."""
     shape, price = order.shape, order.offer.price
     tags = {"Name": order.name, **shape.provider_labels, **order.tags, USER: choice.user}
     tags |= {} if price is None else {PRICE: repr(price), EXTRAS: repr(extras)}
@@ -102,7 +102,7 @@ def request_for(
 
 
 def _user_data(order: Order, user: str, login_key: str) -> str:
-    """Every process of the machine can read it, so it has no secret."""
+    """Build the cloud-init configuration.  It has no secrets, since any process can read it."""
     config: Json = {
         "user": {"name": user},
         "disable_root": user != "root",
@@ -121,7 +121,7 @@ def _user_data(order: Order, user: str, login_key: str) -> str:
 
 
 def meaning_of(error: Refused, offer: str) -> ProviderError:
-    """For an error of RunInstances."""
+    """Translate an error from RunInstances into the ProviderError that the reconciler acts on."""
     if error.code in _NO_CAPACITY:
         return OfferGone(f"EC2 cannot start {offer} now ({error.code}: {error.said})")
     if error.code in _BURNT_TOKEN:

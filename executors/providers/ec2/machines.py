@@ -1,4 +1,4 @@
-"""EC2 as a `Machines` that sells."""
+"""Implements `Machines` for EC2, with offers and prices."""
 
 import math
 import secrets
@@ -36,20 +36,25 @@ from cluster_reconciler.messages import DesiredNodeShape, Disposition, RunNodeGr
 from cluster_reconciler.messages.money import as_price
 
 LATE_CONSOLE = timedelta(minutes=20)
-"""A type that is not built on Nitro may take this long to show its console."""
+"""The longest time until an instance type without Nitro shows its console output."""
 UNCONFIRMED_S = 300.0
-"""For so long a request without an answer is repeated as it was.  Then a listing would show it."""
+"""The seconds for which an unanswered launch request is resent unchanged.  After that, a listing
+would show its instance.
+"""
 NO_QUOTA_S, QUOTA_KNOWN_S = 20.0, 150.0
-"""After a refusal: for how long the type is not tried, and for how long it gives no hope."""
+"""After a quota refusal, a type is not tried for NO_QUOTA_S, and does not count as an alternative
+to other types for QUOTA_KNOWN_S.
+"""
 RELEASE_S = 600.0
-"""For so long an instance that is ending may still count against the quota."""
+"""The seconds for which a terminated instance may still count against the quota."""
 
 _FILTER_MAX = 200
 """The most values in the filters of one request."""
 _ENDED = {"shutting-down", "terminated"}
-"""Neither is billed or can be undone, and the first lasts for minutes on types with GPUs."""
+"""The instance states that are final and not billed.  With GPUs, "shutting-down" lasts for minutes.
+"""
 _OFF = {"stopping", "stopped"}
-"""In any state but these four an instance counts as running, also in one that AWS may add."""
+"""The states of a stopped instance.  Any state outside these and `_ENDED` counts as running."""
 _CAUSES = {
     "Server.SpotInstanceTermination": "it was preempted by EC2",
     "Server.SpotInstanceShutdown": "it was preempted by EC2",
@@ -73,7 +78,7 @@ class _Request(Struct, frozen=True):
 
 
 class Ec2Machines:
-    """The instances of one region.  See docs/reference/machines/ec2.md for its options."""
+    """Rents, lists and destroys instances in one region.  See docs/reference/machines/ec2.md."""
 
     kind = "ec2"
     settle_time = timedelta(seconds=60)
@@ -85,12 +90,12 @@ class Ec2Machines:
     )
 
     def __init__(self, region: str, *, profile: str | None = None) -> None:
-        """Credentials are found as boto3 finds them.  Raises ProviderError."""
+        """Set up access to a region, with boto3's usual credentials.  Raises ProviderError."""
         self._api, self._keys = Api(region, profile), Keys()
         self._catalog = Catalog(self._api)
         self._groups = security_group.SecurityGroups(self._api)
         self._seen: dict[str, Json] = {}
-        """The latest word on each instance that we have seen alive, and not destroyed."""
+        """The latest description of each instance that we have seen and not yet destroyed."""
         self._rented: dict[str, float] = {}
         self._destroyed: dict[str, float] = {}
         self._unconfirmed: dict[str, _Request] = {}
@@ -99,8 +104,11 @@ class Ec2Machines:
     # -- renting ----------------------------------------------------------------------------------
 
     def offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
-        """By the order of the listed types, or else by price.  Then the zone that has most of our
-        machines comes first, because traffic between zones is slower and costs money."""
+        """Return the offers for a shape, in the order of `instance_type`, or else by price.
+
+        For each type, the zone with most of our machines comes first, because traffic between zones
+        is slower and costs money.
+        """
         offers = self._catalog.offers(shape)
         if not options_of(shape).instance_type:
             offers.sort(key=lambda one: one.price or math.inf)
@@ -116,8 +124,11 @@ class Ec2Machines:
         return self.rent(Order(name, tags, shape, self.offers(shape)[0]))
 
     def rent(self, order: Order) -> str:
-        """A token holds only for equal arguments in one zone, so each request has its own, and a
-        request that may have made a machine is sent again as it was."""
+        """Launch an instance for the order, and return its id.
+
+        A client token is valid only for equal arguments in one zone, so each request gets its own.
+        A request that may have created an instance is sent again unchanged.
+        """
         earlier = self._unconfirmed.get(order.name)
         is_recent = earlier is not None and monotonic() < earlier.made_at + UNCONFIRMED_S
         if earlier and is_recent and (earlier.offer.price or 0) <= (order.offer.price or 0):
@@ -206,8 +217,11 @@ class Ec2Machines:
     # -- looking ----------------------------------------------------------------------------------
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
-        """EC2 lists ended instances for an hour.  Here they show, with their cause, only until we
-        have destroyed them, and only if they were ours."""
+        """Return the instances with these tags.
+
+        EC2 lists ended instances for an hour.  They are included, with their cause, only if they
+        were ours and only until `destroy` has been called.
+        """
         wanted = [{"Name": f"tag:{key}", "Values": [value]} for key, value in tags.items()]
         listed, found = [], {one["InstanceId"]: one for one in self._described(wanted)}
         for name, instance in (found | self._overlooked(tags, found)).items():
@@ -218,8 +232,10 @@ class Ec2Machines:
         return listed
 
     def _overlooked(self, tags: Mapping[str, str], found: Mapping[str, Json]) -> dict[str, Json]:
-        """Known instances that a search by tags has missed: that search may lag, and anybody in the
-        account can edit a tag.  Each gets the tags that it had."""
+        """Look up by id the known instances that a search by tags has missed, with their old tags.
+
+        That search may lag, and anyone in the account can edit a tag.
+        """
         shown = {name for name, one in found.items() if tags.items() <= _tags(one).items()}
         missed = {
             name: one["Tags"]
@@ -234,7 +250,10 @@ class Ec2Machines:
         return again
 
     def _check_account(self, unlisted: Iterable[str]) -> None:
-        """Credentials that were renewed may be those of an account that sees none of them."""
+        """Raise ProviderError if one of these missing instances belongs to another AWS account.
+
+        Renewed credentials may be for a different account, in which all instances would seem gone.
+        """
         owners = {n.account: one for one in unlisted if (n := self._keys.note(one)) and n.account}
         account = self._api.call("sts:GetCallerIdentity")["Account"] if owners else ""
         for owner in owners.keys() - {account}:
@@ -288,7 +307,10 @@ class Ec2Machines:
         )
 
     def _prices(self, instance: Json) -> tuple[float | None, float | None]:
-        """While it runs, and at present if it does not.  A spot price follows the market."""
+        """Return the instance's hourly price while running, and its current price if not running.
+
+        The price of a spot instance follows the market.
+        """
         try:
             price, extras = (float(_tags(instance)[key]) for key in (launch.PRICE, launch.EXTRAS))
         except (KeyError, ValueError):
@@ -305,7 +327,7 @@ class Ec2Machines:
         return price, None
 
     def address(self, machine: str) -> SshAddress | None:
-        """None until the host key is known: no login goes to a host that we cannot recognise."""
+        """Return the instance's SSH address, or None until it runs and its host key is known."""
         instance = self._seen.get(machine)
         if instance is None or _state(instance) == "pending":
             instance = next(iter(self._described(filters(instance_id=machine))), None)
@@ -336,7 +358,10 @@ class Ec2Machines:
         return key
 
     def _has_live_console(self, instance: Json) -> bool:
-        """An instance's own `Hypervisor` is always "xen", so its type is asked."""
+        """Return whether the instance shows its console output without delay, as Nitro types do.
+
+        This looks at the instance type, because an instance's own `Hypervisor` is always "xen".
+        """
         with suppress(ProviderError):
             return self._catalog.about(instance["InstanceType"]).get("Hypervisor") != "xen"
         return False
@@ -344,7 +369,7 @@ class Ec2Machines:
     # -- the rest ---------------------------------------------------------------------------------
 
     def destroy(self, machine: str) -> bool:
-        """See `Machines`."""
+        """Terminate the instance, and return whether it is gone or is shutting down."""
         try:
             answer = self._api.call("ec2:TerminateInstances", InstanceIds=[machine])
             if answer["TerminatingInstances"][0]["CurrentState"]["Name"] not in _ENDED:
@@ -368,7 +393,10 @@ class Ec2Machines:
         return True
 
     def _is_gone(self, machine: str) -> bool:
-        """ "Not found" is also the answer for a new instance, and for one of another account."""
+        """Return whether an instance that EC2 does not find is really gone.
+
+        EC2 gives the same answer for a very new instance, and for an instance of another account.
+        """
         for instance in self._described(filters(instance_id=machine)):
             return _state(instance) in _ENDED
         self._check_account([machine])
@@ -376,11 +404,11 @@ class Ec2Machines:
         return rented is None or monotonic() > rented + self.settle_time.total_seconds()
 
     def resume(self, machine: str) -> None:
-        """See `Resumes`."""
+        """Start a stopped instance."""
         self._change_state("ec2:StartInstances", machine)
 
     def stop(self, machine: str) -> None:
-        """See `Stops`."""
+        """Stop the instance and keep its disks."""
         self._change_state("ec2:StopInstances", machine)
 
     def _change_state(self, action: str, machine: str) -> None:
@@ -391,15 +419,15 @@ class Ec2Machines:
                 raise
 
     def account_keys(self) -> Sequence[str]:
-        """See `HasAccountKeys`."""
+        """Return the AWS secret key and session token, which must not reach a machine."""
         return self._api.secrets()
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """See `Diagnoses`."""
+        """Run the `doctor` checks of the AWS account for these groups."""
         return diagnose(self._api, self._catalog, groups)
 
     def close(self) -> None:
-        """The machines stay."""
+        """Close the connections to AWS.  The instances keep running."""
         self._api.close()
 
 
@@ -412,7 +440,10 @@ def _tags(instance: Json) -> dict[str, str]:
 
 
 def _first_launch(instance: Json) -> datetime:
-    """`LaunchTime` is that of its latest start, but its disks stay attached."""
+    """Return when the instance was first launched, judging by when its disks were attached.
+
+    `LaunchTime` alone is the time of its latest start.
+    """
     disks = (one.get("Ebs", {}) for one in instance.get("BlockDeviceMappings", ()))
     times: list[datetime] = [disk["AttachTime"] for disk in disks if "AttachTime" in disk]
     return min([*times, instance["LaunchTime"]])

@@ -39,8 +39,10 @@ _NAMED_BY_COUNTRY = {"ca", "cn", "il", "mx", "us"}
 
 
 def outside(region: str, location: Sequence[str]) -> tuple[str, str] | None:
-    """The cause and the advice, unless the region is known to lie in one of these places, or there
-    are none.  Raises ValueError as `countries` does."""
+    """Return a cause and advice if the region may lie outside `location`, or else None.
+
+    An empty `location` allows all regions.  Raises ValueError for an invalid location.
+    """
     prefix, wanted = region.partition("-")[0], f"location ({' '.join(location)})"
     country = prefix.upper() if prefix in _NAMED_BY_COUNTRY else _COUNTRIES.get(region)
     if not location or country in countries(location):

@@ -11,26 +11,26 @@ SSH = {"IpProtocol": "tcp", "FromPort": 22, "ToPort": 22, "IpRanges": [{"CidrIp"
 
 
 def find(api: Api, vpc: str, name: str = NAME) -> Json | None:
-    """The group as EC2 describes it."""
+    """Return EC2's description of the named security group in this VPC, or None."""
     wanted = filters(vpc_id=vpc, group_name=name)
     found = api.pages("ec2:DescribeSecurityGroups", "SecurityGroups", Filters=wanted)
     return found[0] if found else None
 
 
 def not_shown_yet() -> Throttled:
-    """Other calls may deny for some seconds that a new group exists.  That is no failure."""
+    """Build the error that retries a call because EC2 does not show a new security group yet."""
     return Throttled(f"EC2 does not show the security group {NAME} yet", retry_after=2)
 
 
 class SecurityGroups:
-    """Safe for threads, and for other processes that do the same."""
+    """Finds or creates our security group in each VPC.  Safe across threads and processes."""
 
     def __init__(self, api: Api) -> None:
         self._api, self._lock = api, threading.Lock()
         self._complete: dict[str, str] = {}
 
     def of(self, vpc: str) -> str:
-        """Its id.  It is made, or completed after a process that was killed while it made it."""
+        """Return the id of our security group in this VPC, creating the group or missing rules."""
         with self._lock:
             if vpc not in self._complete:
                 try:
@@ -44,7 +44,7 @@ class SecurityGroups:
             return self._complete[vpc]
 
     def forget(self) -> None:
-        """Somebody may have deleted a group."""
+        """Clear the cached group ids, because someone may have deleted a group."""
         self._complete.clear()
 
     def _completed(self, group: Json) -> str:

@@ -20,12 +20,13 @@ from cluster_reconciler.executors.providers.kubernetes.template import Json
 from cluster_reconciler.messages import WaitKind
 
 RESTARTS_MAX = 1_000_000
-"""Kubernetes counts each restart of a container or sidecar against `backoffLimit`, and then deletes
-the pod with its outputs."""
+"""A `backoffLimit` that is never reached.  Kubernetes counts each restart of a container or sidecar
+against that limit, and then deletes the pod with its outputs.
+"""
 
 
 def wrapped(pod: Json) -> Json:
-    """The Job gets the pod's labels too, because queues and policies look for them there."""
+    """Wrap a pod manifest in a Job with the same labels, which queues and policies look for."""
     metadata, spec = pod["metadata"], pod["spec"]
     template = {"metadata": {k: v for k, v in metadata.items() if k != "name"}, "spec": spec}
     own = {
@@ -37,20 +38,25 @@ def wrapped(pod: Json) -> Json:
 
 
 class Jobs:
-    """What a Job's machine is while its first pod is not there.  For one listing at a time."""
+    """Tracks each Job's first pod, and describes Jobs without a pod.  Calls must not overlap."""
 
     def __init__(
         self, kubectl: Kubectl, file_of: Callable[[Mapping[str, str], str], Path | None]
     ) -> None:
-        """`file_of`: given tags and a name, the place for a note to the run's next process."""
+        """Set up tracking.  `file_of` maps tags and a name to a file that later reconcilers
+        read."""
         self._kubectl, self._file_of = kubectl, file_of
         self._refusals: dict[str, str] | None = {}
-        """By the uid of a Job: why its pod was last refused.  None: that cannot be asked."""
+        """Why each Job's pod was last refused, by the Job's uid.  None if we may not list events.
+        """
         self._asked_at = -math.inf
 
     def first_pod(self, tags: Mapping[str, str], job: str, present: str) -> str:
-        """The uid of the first pod that any process has seen of the Job with this uid.  The server
-        keeps no trace of one that a suspension has removed."""
+        """Return the uid of the first pod ever seen for this Job, storing `present` if there is
+        none.
+
+        The uid is kept in a file, because the server forgets a pod that a suspension has removed.
+        """
         if file := self._file_of(tags, f"pod-{job}"):
             with suppress(OSError):
                 if file.exists():
@@ -60,13 +66,13 @@ class Jobs:
         return present
 
     def forget(self, tags: Mapping[str, str], job: str) -> None:
-        """The Job is gone."""
+        """Delete the file that records the first pod of a deleted Job."""
         if file := self._file_of(tags, f"pod-{job}"):
             with suppress(OSError):
                 file.unlink()
 
     def without_pod(self, job: Json) -> Machine:
-        """For a Job of which no pod has been seen."""
+        """Describe a Job for which no pod has been seen as a waiting or an ended machine."""
         metadata, status = job["metadata"], job.get("status", {})
         machine = Machine(metadata["name"], metadata["name"], tags_of(job))
         ends = (one for one in status.get("conditions", ()) if one["status"] == "True")
@@ -86,7 +92,7 @@ class Jobs:
         return replace(machine, waiting="the pod of its Job")
 
     def _ask(self) -> None:
-        """Only events tell what a create of the pod itself would have answered."""
+        """Refresh the reasons why Jobs cannot create their pods, which only events report."""
         if monotonic() < self._asked_at + ASK_S:
             return
         path = f"{self._kubectl.events}?fieldSelector=reason%3DFailedCreate"

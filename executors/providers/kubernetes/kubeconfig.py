@@ -18,22 +18,23 @@ from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.text import some
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-"""Where a pod has the credentials of its service account."""
+"""The directory in which a pod has the credentials of its service account."""
 _PREFERENCES = {"defaults", "overrides", "aliases"}
 
 
 class Target(NamedTuple):
-    """Where the pods of a provider are."""
+    """The cluster and namespace in which a provider creates its pods."""
 
     kubeconfig: str
-    """One path, or several as in KUBECONFIG.  Empty: the cluster in which this process runs."""
+    """The kubeconfig paths, as in KUBECONFIG.  Empty for the cluster in which this process runs."""
     context: str
     namespace: str
     server: str = ""
-    """The address that the context must lead to."""
+    """The URL of the API server that the context must point to."""
 
     def kubectl(self) -> tuple[str, ...]:
-        """The first words of a call.  Nothing that the user switches later redirects it."""
+        """Return the start of a kubectl command line that is pinned to this cluster and
+        namespace."""
         if self.kubeconfig:
             find(*self)
         file = self.kubeconfig or _file_for_this_cluster()
@@ -52,7 +53,7 @@ def find(
     namespace: str | None = None,
     server: str | None = None,
 ) -> Target:
-    """Fill in what is not given."""
+    """Resolve the cluster and namespace, filling in missing arguments as kubectl would."""
     named = kubeconfig or os.environ.get("KUBECONFIG") or os.path.expanduser("~/.kube/config")
     files = [os.path.abspath(path) for path in _paths(named) if os.path.exists(path)]
     if not files:
@@ -82,7 +83,7 @@ def find(
 
 
 def _address(server: object) -> str:
-    """Without a user and a password."""
+    """Return the server's URL without a user and a password."""
     return re.sub(r"//[^/]*@", "//", str(server or "")).rstrip("/")
 
 
@@ -91,7 +92,7 @@ def _paths(text: str) -> list[str]:
 
 
 def _merged(files: list[str]) -> tuple[str, dict[str, Any], dict[str, Any]]:
-    """The current context, and the contexts and clusters by name.  The first file wins."""
+    """Return the current context, the contexts and the clusters.  Earlier files take precedence."""
     current = ""
     tables: dict[str, dict[str, Any]] = {"context": {}, "cluster": {}}
     for file in files:
@@ -109,7 +110,7 @@ def _merged(files: list[str]) -> tuple[str, dict[str, Any], dict[str, Any]]:
 
 
 class _TextLoader(yaml.SafeLoader):
-    """A namespace may be called `2024` or `no`."""
+    """A YAML loader that keeps scalars as text, since a namespace may be called `2024` or `no`."""
 
     yaml_implicit_resolvers = {  # noqa: RUF012
         first: [one for one in resolvers if one[0].endswith((":null", ":merge"))]
@@ -119,15 +120,15 @@ class _TextLoader(yaml.SafeLoader):
 
 @lru_cache(16)
 def _parsed(content: bytes) -> Any:  # noqa: ANN401
-    """The files are read before each call, and seldom change."""
+    """Parse a kubeconfig.  The result is cached, because the files are read before each call."""
     return yaml.load(content, _TextLoader) or {}  # noqa: S506
 
 
 def _without_preferences() -> tuple[list[str], list[str]]:
-    """The variables and options that switch off the default options of a kuberc, if it has any.
+    """Return the variables and options that make kubectl ignore the default options of a kuberc.
 
-    They would make a delete ask, a create a dry run, or give an exec a terminal.  The rest stays in
-    force, such as the list of allowed credential plug-ins.
+    Such defaults could make a delete interactive, turn a create into a dry run, or give an exec a
+    terminal.  The rest of the kuberc stays in force, such as the allowed credential plug-ins.
     """
     if os.environ.get("KUBERC") == "off" or os.environ.get("KUBECTL_KUBERC") == "false":
         return [], []
@@ -156,7 +157,10 @@ def _of_account(name: str) -> str:
 
 
 def _file_for_this_cluster() -> str:
-    """kubectl finds the service account itself only if it gets none of several options."""
+    """Write a kubeconfig for the service account of the pod we run in, and return its path.
+
+    kubectl finds that account by itself only if it is called without certain options.
+    """
     host = os.environ["KUBERNETES_SERVICE_HOST"]
     host, port = f"[{host}]" if ":" in host else host, os.environ.get("KUBERNETES_SERVICE_PORT")
     parts = {
@@ -172,7 +176,7 @@ def _file_for_this_cluster() -> str:
 
 
 def _stored(name: str, text: str) -> str:
-    """The path of a file with this text."""
+    """Write the text to a file in the state directory, unless it exists, and return the path."""
     file = default_state_dir() / f"{name}-{sha256(text.encode()).hexdigest()[:12]}.yaml"
     try:
         if not file.exists():

@@ -19,9 +19,10 @@ from cluster_reconciler.executors.text import printable, shortened
 from cluster_reconciler.messages import Disposition
 
 REQUEST_S, CALL_S = 20, 60.0
-"""A call also runs the user's credential plug-in."""
+"""The timeouts of an API request, and of a whole kubectl call including its credential plug-in."""
 STARTING_S = 30.0
-"""A server that has just come back refuses everybody until it has read the roles."""
+"""The seconds after an outage in which "Forbidden" may only mean that the server is still starting.
+"""
 ROLE = "ask for the role of docs/reference/machines/kubernetes.md"
 LEAST_VERSION = "1.31"
 
@@ -66,25 +67,28 @@ STRICT = "fieldValidation=Strict"
 
 
 class Refused(ProviderError):
-    """The API server has answered with this `reason`, such as "NotFound"."""
+    """Raised when the API server refuses a request, with a `reason` such as "NotFound"."""
 
     reason = ""
 
 
 class Kubectl:
-    """For any thread.  Methods raise ProviderError."""
+    """Calls the Kubernetes API through kubectl.  Thread-safe.  Methods raise ProviderError."""
 
     def __init__(self, target: Target) -> None:
         self.target, self._programs = target, Programs()
         self.words = target.kubectl()
-        """How the latest call began."""
+        """The start of the command line of the latest call, which selects the cluster and
+        namespace.
+        """
         self.pods = f"/api/v1/namespaces/{target.namespace}/pods"
         self.events = f"/api/v1/namespaces/{target.namespace}/events"
         self.jobs = f"/apis/batch/v1/namespaces/{target.namespace}/jobs"
         self._away_at = -math.inf
 
     def ask(self, verb: str, path: str, body: Json | None = None) -> Json:
-        """One request.  With `--raw`, kubectl does not first ask what the server offers."""
+        """Send one API request and return its JSON answer.  `--raw` skips kubectl's API
+        discovery."""
         words = [verb, *self._raw(path), *(["--filename=-"] if body else [])]
         answer = self.text(*words, stdin=json.dumps(body) if body else "")
         try:
@@ -94,31 +98,36 @@ class Kubectl:
             raise ProviderError(cause, Disposition.AMBIGUOUS, advice="check it") from None
 
     def create_one(self, manifest: Json, *options: str) -> Json:
-        """A pod or a Job, as the server has completed it.  An unknown field is an error."""
+        """Create a pod or a Job, and return the server's object.  An unknown field is an error."""
         path = self.jobs if manifest["kind"] == "Job" else self.pods
         return self.ask("create", f"{path}?{'&'.join([*options, STRICT])}", manifest)
 
     def refusal(self, text: str) -> ProviderError:
-        """What it means that the server has answered a controller with this text."""
+        """Translate a refusal that the server gave to the Job controller into a ProviderError."""
         return self._meaning(f"Error from server (Forbidden): {text}")
 
     def _raw(self, path: str) -> list[str]:
-        """Before 1.34, `--raw` drops the path of a server such as https://host/k8s/clusters/c-1,
-        and later ones add it.  A server without a path means the same to all."""
+        """Return the kubectl arguments for a raw request to this API path.
+
+        Before 1.34, `--raw` drops the path of a server such as https://host/k8s/clusters/c-1, and
+        later versions keep it.  Moving that path into `--raw` works with all versions.
+        """
         server = urlsplit(self.target.server)
         if not (server.netloc and server.path):
             return [f"--raw={path}"]
         return [f"--server={server.scheme}://{server.netloc}", f"--raw={server.path}{path}"]
 
     def text(self, *words: str, stdin: str = "") -> str:
-        """What a call prints."""
+        """Run kubectl with these arguments, and return its standard output."""
         if (done := self._run(words, stdin)).code:
             raise self._meaning(_errors(done)[-1])
         return done.stdout
 
     def create(self, pods: Sequence[Json]) -> Sequence[str | ProviderError | None]:
-        """All in one call.  For each pod its uid or its error; None if the errors do not say which
-        pod they are about.  Unknown fields are dropped."""
+        """Create several pods in one call, and return each pod's uid or error.
+
+        An entry is None if no error can be matched to that pod.  Unknown fields are dropped.
+        """
         output = '--output=jsonpath={.metadata.name} {.metadata.uid}{"\\n"}'
         words = "create", "--filename=-", "--validate=false", output
         done = self._run(words, "\n".join(map(json.dumps, pods)))
@@ -135,7 +144,10 @@ class Kubectl:
         return [uids.get(name := pod["metadata"]["name"]) or result(name) for pod in pods]
 
     def may(self, right: str) -> bool:
-        """The question of `kubectl auth can-i`, whose "no" could not be told from a failure."""
+        """Return whether the user has a permission such as "create pods".
+
+        `kubectl auth can-i` is avoided, because its "no" looks the same as a failure.
+        """
         verb, _, path = right.partition(" ")
         resource, _, part = path.partition("/")
         wanted = {"verb": verb, "resource": resource, "subresource": part}
@@ -185,18 +197,18 @@ class Kubectl:
 
 
 def _amounts(text: str) -> dict[str, Decimal]:
-    """Of a text such as `cpu=500m,memory=2Gi`."""
+    """Parse a text such as `cpu=500m,memory=2Gi` into numbers by resource."""
     return {name: Decimal(number) * _UNITS[unit] for name, number, unit in _AMOUNT.findall(text)}
 
 
 def _errors(done: Finished) -> list[str]:
-    """At least one.  An error may have several lines."""
+    """Split kubectl's stderr into error messages.  The result has at least one."""
     errors = [one.strip() for one in _START.split(_NOISE.sub("", done.stderr)) if one.strip()]
     return errors or [f"kubectl has ended with code {done.code}"]
 
 
 class Creator:
-    """Creates pods or Jobs for any thread.  Those that are ordered together share one call."""
+    """Creates pods or Jobs, batching concurrent requests into one kubectl call.  Thread-safe."""
 
     def __init__(self, kubectl: Kubectl) -> None:
         self._kubectl, self._lock = kubectl, threading.Lock()
@@ -205,10 +217,10 @@ class Creator:
         """The templates in which the server has found no unknown field."""
 
     def create(self, pod: Json, template: str) -> str:
-        """Returns its uid.  Raises ProviderError.
+        """Create a pod or a Job, and return its uid.  Raises ProviderError.
 
-        To find a misspelt field in a call for several pods, kubectl would load all schemas of the
-        server.  So the pods of a template go alone until one is accepted.
+        To find a misspelt field in a batch, kubectl would load all schemas of the server.  The pods
+        of a template are therefore sent one by one until the server has accepted one.
         """
         if template not in self._accepted:
             with self._lock:

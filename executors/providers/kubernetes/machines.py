@@ -57,16 +57,20 @@ from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import BootSpec, DesiredNodeShape, Disposition, RunNodeGroupSpec
 
 GRACE_S, KILL_S, FETCH_S = 30, 10, 120
-"""The least time between TERM and KILL for a pod, and what is added to its group's `stop_time`,
-without outputs and with some.  A pod ends as soon as its work is done."""
+"""A pod's termination grace period is its `stop_time` plus KILL_S, or plus FETCH_S if it has
+outputs, and at least GRACE_S.  The pod ends sooner if its work is done.
+"""
 NOTICE_S = 30.0
-"""A keeper notices within this time that nobody is there."""
+"""The most seconds that a keeper needs to notice that its reconciler is gone."""
 OVERDUE_S = 20.0
-"""A kubelet that works has removed a pod so long after its grace period."""
+"""The seconds after a pod's grace period by which a working kubelet has removed the pod."""
 EVICTION_S = 3.0
-"""A kubelet tells of its own eviction only after its KILL, which comes 2 s after TERM."""
+"""The seconds to wait for a kubelet to report an eviction, which follows its KILL 2 s after TERM.
+"""
 ALONE = "cluster-reconciler/seconds-alone"
-"""An annotation, for a later process with a shorter `unattended`."""
+"""The annotation with the seconds that a pod runs without a reconciler.  A later reconciler needs
+it, because its own `unattended` may be shorter.
+"""
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9.-]*")
 _RIGHTS = ("create pods", "get pods", "list pods", "delete pods", "create pods/exec")
@@ -80,17 +84,18 @@ class _Known(Struct):
     machine: Machine
     since: float
     deleted_at: float | None = None
-    """When the server first accepted our request to delete it."""
+    """When the server first accepted our request to delete the pod or Job."""
     has_labels: bool = True
     is_job: bool = False
     pod: tuple[str, str] | None = None
-    """The name and the uid of its pod, as last listed."""
+    """The name and the uid of the machine's pod, as last listed."""
     first_pod: str = ""
-    """See `Jobs.first_pod`."""
+    """The uid of the machine's first pod.  Replacement pods of a Job are never used."""
 
 
 class KubernetesMachines:
-    """The pods of one namespace.  See docs/reference/machines/kubernetes.md for its options."""
+    """Creates, lists and deletes pods in one namespace.  See
+    docs/reference/machines/kubernetes.md."""
 
     kind = "kubernetes"
     settle_time = timedelta(seconds=REQUEST_S)
@@ -108,8 +113,10 @@ class KubernetesMachines:
         wraps: bool = False,
         file_of: Callable[[Mapping[str, str], str], Path | None] = lambda _tags, _name: None,
     ) -> None:
-        """`alone`: the seconds for which nodes go on without a reconciler.  The functions get the
-        tags of a pod; it is unused if no command can have started there.  Raises ProviderError.
+        """Set up access to the namespace.  Raises ProviderError.
+
+        `alone` is the seconds for which nodes run without a reconciler.  The callbacks get a pod's
+        tags.  `is_unused` returns whether no command can have started in that pod.
         """
         self.traits = Traits(
             Pace(list=poll_interval),
@@ -131,13 +138,14 @@ class KubernetesMachines:
         self._products = Products(self._kubectl.text)
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
-        """See `Machines`."""
+        """Create a pod or a Job, and return its name."""
         return self.create_avoiding(name, tags, shape, ())
 
     def create_avoiding(
         self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
     ) -> str:
-        """See `Avoids`.  The name makes a repeated order harmless."""
+        """Create a pod or a Job that stays off these hosts, and return its name.  Safe to
+        repeat."""
         manifest = self._manifest(name, tags, shape, hosts)
         try:
             uid = self._creator.create(manifest, PodOptions.of(shape.options).pod_template)
@@ -181,8 +189,11 @@ class KubernetesMachines:
         return wrapped(pod) if self._wraps else pod
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
-        """Kubernetes forgets a deleted pod at once.  Here it stays, with the last cause that was
-        seen, until it is destroyed."""
+        """Return the machines with these tags.
+
+        Kubernetes forgets a deleted pod at once.  Here it stays listed, with its last known cause,
+        until `destroy` is called.
+        """
         began, pods = monotonic(), self._pods(tags)
         jobs = {job["metadata"]["uid"]: job for job in self._jobs_with(tags)}
         owners: dict[tuple[str, str], Sequence[Json]] = {
@@ -198,7 +209,7 @@ class KubernetesMachines:
                     is_news = known is None or (known.since < began and name not in listed)
                     its_tags = states.tags_of(its_pods[0] if its_pods else jobs[uid])
                     known = _Known(uid, Machine(name, name, its_tags), monotonic())
-                    if not is_news:  # The name has passed to another.
+                    if not is_news:  # Another object has this name now.
                         continue
                     self._known[name] = known
             listed[name] = self._take(known, jobs.get(uid), its_pods)
@@ -217,7 +228,7 @@ class KubernetesMachines:
         return [one for one in listed.values() if tags.items() <= one.tags.items()]
 
     def _take(self, known: _Known, job: Json | None, pods: Sequence[Json]) -> Machine:
-        """What a listing says of one machine.  The oldest of its pods comes first."""
+        """Update and return a machine's state from its listed Job and its pods, oldest first."""
         last, by_uid = known.machine, {pod["metadata"]["uid"]: pod for pod in pods}
         known.is_job, oldest = known.uid not in by_uid, next(iter(by_uid), "")
         if not known.first_pod:
@@ -249,7 +260,8 @@ class KubernetesMachines:
             self._jobs.forget(known.machine.tags, known.uid)
 
     def _jobs_with(self, tags: Mapping[str, str]) -> Sequence[Json]:
-        """An earlier process may have had another `wrap_in_job`."""
+        """Return the Jobs with these tags, if this or an earlier reconciler has used
+        `wrap_in_job`."""
         if not (self._wraps or any(one.is_job for one in self._known.copy().values())):
             return ()
         jobs: Sequence[Json] = self._kubectl.ask("get", _selected(self._kubectl.jobs, tags))[
@@ -258,8 +270,11 @@ class KubernetesMachines:
         return jobs
 
     def _pods(self, tags: Mapping[str, str]) -> Sequence[Json]:
-        """Somebody may have removed a pod's labels.  So the whole namespace is listed the first
-        time, before a live pod counts as gone, and while one lacks its labels."""
+        """Return the pods with these tags, even if someone has removed their labels.
+
+        For that, the whole namespace is listed on the first call, before a live pod counts as gone,
+        and while a pod lacks its labels.
+        """
         with self._lock:
             known = [k for k in self._known.values() if tags.items() <= k.machine.tags.items()]
         if self._has_seen_all and all(one.has_labels or one.machine.is_over for one in known):
@@ -283,23 +298,30 @@ class KubernetesMachines:
         return known.machine.tags if known and known.uid == uid else states.tags_of(pod)
 
     def _is_original(self, pod: Json) -> bool:
-        """A copy, as by `kubectl debug`, has our annotation too, and the key of another name."""
+        """Return whether we created this pod, as opposed to a copy such as `kubectl debug` makes.
+
+        A copy has our annotation too, but the key in its command belongs to the original's name.
+        """
         key = first_command(self._python, states.owner_of(pod)[0], 0)[-2]
         return any(key in one.get("command", ()) for one in pod["spec"]["containers"])
 
     def address(self, machine: str) -> Address | None:
-        """`MachinesProvider` takes it from the listing instead."""
+        """Return the machine's address.  `MachinesProvider` reads it from the listing instead."""
         return known.machine.address if (known := self._look_up(machine)) else None
 
     def _look_up(self, name: str) -> _Known | None:
-        """None: nothing of ours has this name."""
+        """Ask the server for our pod or Job of this name.  Return None if there is none."""
         found = self._get(self._kubectl.jobs, name) if self._wraps else None
         if tags := states.tags_of(found or self._get(self._kubectl.pods, name) or {}):
             self.list(tags)
         return self._known.get(name) if tags else None
 
     def destroy(self, machine: str) -> bool:
-        """Only what was seen under this name is deleted, however late the request is."""
+        """Delete the pod or Job, and return whether it is gone.
+
+        The request includes the uid, so a late request cannot delete a newer object of the same
+        name.
+        """
         if (known := self._known.get(machine) or self._look_up(machine)) is None:
             return True
         # Process 1 does not get a TERM that comes while it is still loading.
@@ -318,8 +340,10 @@ class KubernetesMachines:
         return False
 
     def _remove(self, known: _Known, **options: int) -> tuple[bool, Json | None]:
-        """Whether it had a Job, and its pod as that is then.  The Job goes first, or it would
-        replace the pod.  The server deletes any other pod of it."""
+        """Delete the machine's Job and pod.  Return whether the Job existed, and the pod's state.
+
+        The Job goes first, or it would replace the pod.  The server deletes the Job's other pods.
+        """
         path, job = f"{self._kubectl.jobs}/{known.machine.id}", None
         if known.is_job:
             job = self._delete(path, known.uid, propagationPolicy="Background")
@@ -332,13 +356,17 @@ class KubernetesMachines:
             self._remove(known, gracePeriodSeconds=1)
 
     def _alone_of(self, tags: Mapping[str, str]) -> float:
-        """For how long the command of this pod goes on without a reconciler."""
+        """Return the seconds for which this pod's command keeps running without a reconciler."""
         job = time_to_finish(self._boot_of(tags)) if self.finishes_jobs() else 0.0
         return min(max(self._alone, job), FOREVER)
 
     def _force_if_due(self, pod: Json) -> None:
-        """A pod on a silent host never ends for the server, and may still run after a forced
-        delete.  So its node gets no successor before its keeper has stopped it."""
+        """Force-delete a pod that is stuck terminating, once its keeper must have stopped the
+        command.
+
+        A pod on an unreachable host never ends for the server, and may still run after a forced
+        delete.  Forcing it sooner could therefore make the node run twice.
+        """
         metadata = pod["metadata"]
         if not (due := metadata.get("deletionTimestamp")):
             return
@@ -360,7 +388,7 @@ class KubernetesMachines:
         self._delete(f"{self._kubectl.pods}/{name}", metadata["uid"], gracePeriodSeconds=0)
 
     def _delete(self, path: str, uid: str, **options: int | str) -> Json | None:
-        """The server's answer.  None: it was gone."""
+        """Delete the object with this uid.  Return the server's answer, or None if it was gone."""
         body = {"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": {"uid": uid}}
         try:
             return self._kubectl.ask("delete", path, body | options)
@@ -383,7 +411,8 @@ class KubernetesMachines:
         return replace(machine, tags=self._tags(pod))
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """See `Diagnoses`.  Later checks are left out if they could only repeat an error."""
+        """Check the cluster, the permissions and each group's pod, skipping checks bound to
+        fail."""
         _, context, namespace, _ = self._kubectl.target
         rights = _JOB_RIGHTS if self._wraps else _RIGHTS
         try:
@@ -443,7 +472,10 @@ def _disk_limit(pod: Json) -> str:
 
 
 def _warn_of_quota(metadata: Json) -> None:
-    """For a pod of an earlier release, or whose template wants it so."""
+    """Warn that Kueue may keep the quota of a deleted pod's group.
+
+    This affects pods of earlier releases, and pods whose template marks them as retriable.
+    """
     if is_in_group(metadata) and metadata.get("annotations", {}).get(RETRIABLE) != "false":
         group = {**metadata.get("labels", {}), **metadata.get("annotations", {})}[POD_GROUP]
         logger.warning(
@@ -482,10 +514,11 @@ class KubernetesProvider(MachinesProvider):
         unattended: timedelta | float = 0,
         **others: Any,  # noqa: ANN401
     ) -> None:
-        """Make a provider; this connects nowhere.  Durations are timedeltas or seconds.
+        """Create the provider without connecting.  Durations are timedeltas or seconds.
 
-        Of the first four, what is left out is looked up now, as kubectl would.  `others` are the
-        arguments of `MachinesProvider`.  Raises ValueError or ProviderError.
+        A missing `kubeconfig`, `context`, `namespace` or `server` is looked up now, as kubectl
+        would.  `others` are the arguments of `MachinesProvider`.  Raises ValueError or
+        ProviderError.
         """
         alone = max(duration("lost_after", lost_after), duration("unattended", unattended))
         start = duration("start_timeout", start_timeout, above=timedelta(0))

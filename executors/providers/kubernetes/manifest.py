@@ -21,7 +21,7 @@ from cluster_reconciler.messages import DesiredNodeShape
 
 PRODUCT = "nvidia.com/gpu.product"
 VALUE = re.compile(r"[A-Za-z0-9]([\w.-]{0,61}[A-Za-z0-9])?", re.ASCII)
-"""What the value of any label must be."""
+"""Matches a valid value of a Kubernetes label."""
 
 _KNOWN = {
     "Tesla-T4": 16,
@@ -61,25 +61,26 @@ _KNOWN = {
     "NVIDIA-GeForce-RTX-4090": 24,
     "NVIDIA-GeForce-RTX-5090": 32,
 }
-"""Common values, with the GB of their memory."""
+"""Common values of the GPU product label, each with the GPU's memory in GB."""
 _FACTS = ("product", "memory")
 _PARTS = re.compile(r"(?i)\b(mig|shared)\b")
-"""Marks a node that hands out parts of its devices.  It fits only if that is asked for."""
+"""Matches the product label of a node that shares or splits its GPUs.  It is used only on request.
+"""
 GPU, DISK = "nvidia.com/gpu", "ephemeral-storage"
 POD_GROUP, RETRIABLE = "kueue.x-k8s.io/pod-group-name", "kueue.x-k8s.io/retriable-in-group"
 MANAGED, GATE = "kueue.x-k8s.io/managed", "kueue.x-k8s.io/admission"
-"""Kueue gives each new pod the first as a label and a finalizer, and the second as a gate."""
+"""Kueue adds MANAGED to each new pod as a label and a finalizer, and GATE as a scheduling gate."""
 TAGS = "cluster-reconciler/tags"
-"""An annotation.  Labels cannot hold every tag."""
+"""The annotation that holds a machine's tags as JSON, since labels cannot hold every value."""
 VOLUME = "/cluster-reconciler"
-"""Any user can write there, also if the root file system is read-only."""
+"""The mount path of our volume, which any user can write even with a read-only root file system."""
 
 
 class Products:
-    """The values of `PRODUCT` that a group's `gpu` stands for.  For any thread.
+    """Maps a GPU model to the values of the node label `PRODUCT` that match it.  Thread-safe.
 
-    An affinity compares whole values, and most users may not list the nodes to learn them.  It asks
-    for them once.
+    An affinity compares whole values.  The cluster's values are requested once, but most users may
+    not list nodes.
     """
 
     def __init__(self, kubectl: Callable[..., str]) -> None:
@@ -88,11 +89,13 @@ class Products:
         self._present: dict[str, float] | None = None
 
     def of(self, model: str) -> list[str]:
-        """Also values that no node has now, since the cluster may add nodes for a pod."""
+        """Return the label values for this model, including those of nodes that may be
+        added later."""
         return values_for(model, (self.present() or {}).items())
 
     def present(self) -> dict[str, float] | None:
-        """Each value with its MiB or 0.  None: the user may not list nodes."""
+        """Return the cluster's GPU products with their MiB or 0, or None if nodes cannot be
+        listed."""
         product, memory = (rf"{{.metadata.labels.nvidia\.com/gpu\.{one}}}" for one in _FACTS)
         output = f'--output=jsonpath={{range .items[*]}}{product} {memory}{{"\\n"}}{{end}}'
         with self._lock:
@@ -109,7 +112,10 @@ class Products:
 
 
 def values_for(model: str, of_nodes: Iterable[tuple[str, float]] = ()) -> list[str]:
-    """`of_nodes`: the values that the cluster is known to have, each with its MiB or 0."""
+    """Return the GPU product labels that match a model.
+
+    `of_nodes` adds the labels that the cluster is known to have, each with its memory in MiB or 0.
+    """
     known = [*((name, gb * 1024.0) for name, gb in _KNOWN.items()), *of_nodes]
     found = {
         name
@@ -123,14 +129,14 @@ def values_for(model: str, of_nodes: Iterable[tuple[str, float]] = ()) -> list[s
 
 
 class PodOptions(ResourceOptions, frozen=True):
-    """What Kubernetes reads of `shape.options`."""
+    """The keys of `shape.options` that the Kubernetes provider uses."""
 
     pod_template: str = ""
     pod_disk_gb: str = ""
 
 
 def labels_of(tags: Mapping[str, str]) -> dict[str, str]:
-    """A value that no label may have is replaced by its hash."""
+    """Convert tags to labels, replacing each value that is invalid in a label by its hash."""
     return {
         key: text if VALUE.fullmatch(text) else sha256(text.encode()).hexdigest()[:32]
         for key, text in tags.items()
@@ -146,10 +152,11 @@ def manifest_of(
     *,
     has_outputs: bool = False,
 ) -> Json:
-    """`products`: the values of `PRODUCT` that will do; none: any.  Raises ValueError.
+    """Build the manifest of a node's pod.  Raises ValueError.
 
-    Under cgroup v2 a lack of memory kills the whole container.  With outputs it is started again,
-    because only a running container can read them from the pod's volume.
+    `products` are the acceptable GPU product labels; if it is empty, any node will do.  Under
+    cgroup v2, running out of memory kills the whole container.  With `has_outputs` the container is
+    then restarted, because only a running container can read the outputs from the pod's volume.
     """
     options = PodOptions.of(shape.options)
     pod = template.read(options.pod_template or "{}")
@@ -187,12 +194,14 @@ def manifest_of(
 
 
 def is_in_group(metadata: Json) -> bool:
-    """Whether the pod belongs to a pod group of Kueue."""
+    """Return whether the pod belongs to a Kueue pod group."""
     return POD_GROUP in {*metadata.get("labels", ()), *metadata.get("annotations", ())}
 
 
 def protect(pod: Json, *, has_owner: bool) -> None:
-    """Ask autoscalers not to evict it.  The Cluster Autoscaler spares a bare pod by itself."""
+    """Annotate the pod so that autoscalers do not evict it.  The Cluster Autoscaler needs that only
+    for a pod with an owner.
+    """
     annotations = pod["metadata"]["annotations"]
     annotations.setdefault("karpenter.sh/do-not-disrupt", "true")
     if has_owner:
@@ -215,7 +224,10 @@ def _add_resources(spec: Json, container: Json, wanted: Resources, disk_gb: str)
 
 
 def _add_volumes(spec: Json, container: Json) -> None:
-    """The usual /dev/shm of 64 MB is too small for the workers of PyTorch's data loader."""
+    """Mount our volume, a large /dev/shm, and /tmp if the root file system is read-only.
+
+    The usual /dev/shm of 64 MB is too small for the workers of PyTorch's data loader.
+    """
     folders: dict[str, Json] = {VOLUME: {}, "/dev/shm": {"medium": "Memory"}}
     if container.get("securityContext", {}).get("readOnlyRootFilesystem"):
         folders["/tmp"] = {}
@@ -229,15 +241,18 @@ def _add_volumes(spec: Json, container: Json) -> None:
 
 
 def keep_off(pod: Json, hosts: Iterable[str]) -> None:
-    """A mere preference would give way to a host that is free because everything fails there.  An
-    expression about a field takes only one value."""
+    """Forbid the pod to be scheduled on these hosts.
+
+    A mere preference would lose against a host that is free because everything fails there.  Each
+    host gets its own expression, because a field expression takes only one value.
+    """
     for host in hosts:
         expression = {"key": "metadata.name", "operator": "NotIn", "values": [host]}
         _require(pod["spec"], "matchFields", expression)
 
 
 def _require(spec: Json, kind: str, expression: Json) -> None:
-    """A node must fit any one term, so each gets the expression."""
+    """Add a required node affinity expression to every term, since the terms are alternatives."""
     affinity = spec.setdefault("affinity", {}).setdefault("nodeAffinity", {})
     required = affinity.setdefault("requiredDuringSchedulingIgnoredDuringExecution", {})
     required["nodeSelectorTerms"] = [

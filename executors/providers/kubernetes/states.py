@@ -43,7 +43,7 @@ _SHORTAGES = {
     "low on resource: memory": "raise `memory`, which reserves it",
     "Usage of EmptyDir volume": "raise its sizeLimit in `pod_template`",
 }
-"""A kubelet gives all its evictions the same reason, so only their messages differ."""
+"""The advice for each eviction message.  The kubelet gives all evictions the same `reason`."""
 _PULLS = {"ErrImagePull", "ImagePullBackOff"}
 _NO_IMAGE = re.compile(r"(?i): not found|manifest unknown|access denied|40[13] (unauth|forbid)")
 _WRONG = {
@@ -53,18 +53,18 @@ _WRONG = {
 }
 _NO_VOLUME = re.compile(r'(secret|configmap) "[^"]*" not found|references non-existent \w+ key')
 _PROGRESS = {"Pulling", "Pulled", "Created", "Started"}
-"""Events that come only when all volumes are mounted."""
+"""The events that show that all of a pod's volumes are mounted."""
 _NO_PYTHON = re.compile(r"not found|[Pp]ermission denied|needs Python|No such file|SyntaxError")
 START_S, WRONG_S = 3600.0, 600.0
-"""The default of `start_timeout`, and the most for a pod that is known to lack something."""
+"""The default `start_timeout`, and the shorter limit for a pod known to lack, say, its image."""
 ASK_S, ASK_MAX_S = 4.0, 60.0
-"""The bounds of the time between two listings of events.  Most pods run before the first."""
+"""The least and the most seconds between listings of events.  Most pods start before the first."""
 INIT_TRIES = 3
 AGAIN = "then `restart` the node, or `apply` a new template"
 
 
 def machine_of(pod: Json, kubectl: tuple[str, ...], python: str) -> Machine:
-    """`kubectl`: the words that reach its namespace."""
+    """Convert a pod's status into a `Machine`.  `kubectl` is the command line for its namespace."""
     name, status, (key, _) = pod["metadata"]["name"], pod.get("status", {}), owner_of(pod)
     machine, own = Machine(key, key, tags_of(pod)), _own_status(pod)
     if (ended := _ended(machine, pod, _last_end(own))) is not None:
@@ -86,7 +86,7 @@ def machine_of(pod: Json, kubectl: tuple[str, ...], python: str) -> Machine:
 
 
 def owner_of(pod: Json) -> tuple[str, str]:
-    """The name and the uid of its machine: those of its Job, or else its own."""
+    """Return the name and uid of the pod's Job, or of the pod itself if it has no Job."""
     metadata = pod["metadata"]
     jobs = (one for one in metadata.get("ownerReferences", ()) if one["kind"] == "Job")
     owner = next((one for one in jobs if one.get("controller")), metadata)
@@ -94,14 +94,21 @@ def owner_of(pod: Json) -> tuple[str, str]:
 
 
 def is_only_held(pod: Json) -> bool:
-    """Whether only a finalizer keeps it listed.  The server sets the period to 0 once the kubelet
-    has confirmed the end, for a pod without a host, and for a forced delete."""
+    """Return whether the pod has been deleted, and only a finalizer keeps it listed.
+
+    The server sets the grace period to 0 once the kubelet has confirmed the end, for a pod without
+    a host, and for a forced delete.
+    """
     metadata = pod["metadata"]
     return bool(metadata.get("finalizers")) and metadata.get("deletionGracePeriodSeconds") == 0
 
 
 def vanished(last: Machine) -> Machine:
-    """A pod that the server does not have any more.  One that never starts is not replaced."""
+    """Return the ended machine for a pod that the server no longer has.
+
+    A machine that was given up as unable to start is returned unchanged, so that it is not
+    replaced.
+    """
     if last.never_starts and not last.alive:
         return last
     cause = last.cause or "its pod was deleted or evicted"
@@ -109,7 +116,7 @@ def vanished(last: Machine) -> Machine:
 
 
 def tags_of(pod: Json) -> dict[str, str]:
-    """Empty if it is not one of ours."""
+    """Return the tags in the pod's annotation, or an empty dict if the pod is not ours."""
     try:
         return dict(json.loads(pod["metadata"]["annotations"][TAGS]))
     except (KeyError, TypeError, ValueError):
@@ -117,7 +124,7 @@ def tags_of(pod: Json) -> dict[str, str]:
 
 
 def seconds_since(time: str) -> float:
-    """Of a time in a pod."""
+    """Return the seconds that have passed since a Kubernetes timestamp."""
     return (datetime.now(UTC) - datetime.fromisoformat(time)).total_seconds()
 
 
@@ -127,13 +134,13 @@ def _own_status(pod: Json) -> Json:
 
 
 def _last_end(container: Json) -> Json:
-    """Of this status, also if the container has been started again.  Empty: it has had none."""
+    """Return a container's latest termination state, even after a restart, or an empty dict."""
     states = container.get("state", {}), container.get("lastState", {})
     return next((one["terminated"] for one in states if "terminated" in one), {})
 
 
 def _comes_back(pod: Json) -> bool:
-    """Whether the node's container has failed, and runs again or soon will."""
+    """Return whether the node's container has failed, and runs again or soon will."""
     status = pod.get("status", {})
     return bool(
         pod["spec"].get("restartPolicy") == "OnFailure"
@@ -145,8 +152,11 @@ def _comes_back(pod: Json) -> bool:
 
 
 def _is_dropped(pod: Json) -> bool:
-    """Kueue's workload of a group lasts as long as any of its pods.  A pod that joins a finished
-    one loses its finalizer and keeps its gate, so the workload ends only if that pod is deleted."""
+    """Return whether Kueue will never admit the pod, because it joined a finished pod group.
+
+    Such a pod loses its finalizer and keeps its gate.  The group's workload lasts as long as any of
+    its pods, so it ends only if this pod is deleted.
+    """
     metadata = pod["metadata"]
     return (
         {"name": GATE} in pod["spec"].get("schedulingGates", ())
@@ -168,13 +178,16 @@ def _said(part: Json) -> str:
 
 
 def _last_line(end: Json) -> str:
-    """The message of a container that has failed is the end of its log."""
+    """Return the last line of a failed container's termination message, which is its log's tail."""
     lines = str(end.get("message") or "").strip().splitlines()
     return _said(end | {"message": lines[-1] if lines else ""})
 
 
 def _ended(machine: Machine, pod: Json, end: Json) -> Machine | None:
-    """An injected sidecar can keep a pod in the phase Running after our container's end."""
+    """Return the machine marked as ended, with the cause, or None if the pod has not ended.
+
+    The phase is not enough: an injected sidecar can keep a pod Running after our container's end.
+    """
     is_over = pod.get("status", {}).get("phase") in {"Failed", "Succeeded"}
     if not (end or is_over or "deletionTimestamp" in pod["metadata"] or _failed_init(pod)):
         return None
@@ -187,7 +200,7 @@ def _ended(machine: Machine, pod: Json, end: Json) -> Machine | None:
 
 
 def _outside_cause(pod: Json) -> str:
-    """For a pod that has ended.  Empty if neither the cluster nor a person has ended it."""
+    """Return why the cluster or a person ended the pod, or an empty string if neither did."""
     status, host = pod.get("status", {}), pod["spec"].get("nodeName", "its host")
     disruption = _condition(pod, "DisruptionTarget")
     if disruption.get("status") == "True" and disruption.get("reason") in _DISRUPTIONS:
@@ -208,12 +221,12 @@ def _outside_cause(pod: Json) -> str:
 
 
 def _has_ended_by_init(pod: Json) -> bool:
-    """Whether a failed init container is the cause of its end."""
+    """Return whether the pod ended because an init container failed."""
     return bool(_failed_init(pod)) and not (_outside_cause(pod) or _last_end(_own_status(pod)))
 
 
 def _why_exited(pod: Json, end: Json) -> tuple[str, bool]:
-    """The cause, and whether another pod would end alike."""
+    """Return why the node's container exited, and whether a new pod would fail the same way."""
     own = next(one for one in pod["spec"]["containers"] if one["name"] == CONTAINER)
     code = end.get("exitCode", 0)
     said = _said(end | {"message": for_people(end.get("message", ""))})
@@ -233,7 +246,7 @@ def _why_exited(pod: Json, end: Json) -> tuple[str, bool]:
 
 
 def _init_statuses(pod: Json) -> dict[str, Json]:
-    """Without the sidecars, which run all the time and are killed at the pod's end."""
+    """Return the statuses of the init containers by name, leaving out sidecars."""
     declared = pod["spec"].get("initContainers", ())
     sidecars = {one["name"] for one in declared if one.get("restartPolicy") == "Always"}
     statuses = pod.get("status", {}).get("initContainerStatuses", ())
@@ -241,7 +254,7 @@ def _init_statuses(pod: Json) -> dict[str, Json]:
 
 
 def _failed_init(pod: Json) -> str:
-    """Empty if no init container has failed."""
+    """Return a message about the init container that has failed, or an empty string."""
     for name, status in _init_statuses(pod).items():
         if code := (end := _last_end(status)).get("exitCode"):
             return f"its init container {name} has ended with code {code}: {_last_line(end)}"
@@ -249,13 +262,13 @@ def _failed_init(pod: Json) -> str:
 
 
 def _running_init(pod: Json) -> str:
-    """The name of the init container that is at work, if one is."""
+    """Return the name of the running init container, or an empty string."""
     statuses = _init_statuses(pod).items()
     return next((name for name, one in statuses if "running" in one.get("state", {})), "")
 
 
 def _waiting(machine: Machine, pod: Json) -> Machine:
-    """`Starts` limits the wait of a pod that has a host."""
+    """Return the machine with the reason why its pod is not running yet."""
     status, has_host = pod.get("status", {}), pod["spec"].get("nodeName")
     kind = WaitKind.SCHEDULER if has_host else WaitKind.QUEUE
     machine = replace(machine, is_queued=True, wait_kind=kind)
@@ -287,7 +300,7 @@ def _waiting(machine: Machine, pod: Json) -> Machine:
 
 
 def _explained(machine: Machine, events: Sequence[Json]) -> Machine:
-    """Only the events of a pod that `is_placed` tell of its volumes and its network."""
+    """Add the cause of a slow start from a scheduled pod's events, such as a missing volume."""
     faults: list[Json] = []
     for one in sorted(
         events, key=lambda one: (one.get("lastTimestamp") or "", one.get("type") != "Warning")
@@ -316,22 +329,26 @@ def _why_unscheduled(pod: Json) -> str:
 
 
 class Starts:
-    """Limits the start of a pod that has a host, because it holds its GPUs.  For any thread."""
+    """Deletes scheduled pods that take too long to start, since they hold GPUs.  Thread-safe."""
 
     def __init__(self, kubectl: Kubectl, timeout: float, delete: Callable[[str], object]) -> None:
-        """`delete` gets the name of a machine."""
+        """Allow `timeout` seconds for a start.  `delete` is called with an overdue
+        machine's name."""
         self._kubectl, self._timeout, self._delete = kubectl, timeout, delete
         self._lock = threading.Lock()
         self._since: dict[str, tuple[bool, float]] = {}
-        """By uid: whether the pod lacks something, and since when this process has seen it so."""
+        """For each starting pod's uid: whether it is known to be unable to start, and since when.
+        """
         self._given_up: dict[str, Machine] = {}
         self._failed: dict[tuple[str, str], set[str]] = {}
-        """The uids of a node's pods whose init containers have failed, since one has run."""
+        """The uids of each node's pods whose init containers have failed since its last good start.
+        """
         self._events: Sequence[Json] = ()
         self._asked_at, self._is_forbidden = -math.inf, False
 
     def judged(self, pod: Json, machine: Machine) -> Machine:
-        """`machine` is what the pod's status says.  A pod that has waited too long is deleted."""
+        """Apply the start timeout to a pod, deleting it if overdue, and return its updated
+        machine."""
         uid, node = pod["metadata"]["uid"], (machine.tags.get(RUN, ""), machine.tags.get(NODE, ""))
         with self._lock:
             if uid in self._given_up:
@@ -353,7 +370,7 @@ class Starts:
             return machine
 
     def forget(self, uid: str) -> None:
-        """The pod was destroyed."""
+        """Drop the state of a destroyed pod."""
         with self._lock:
             self._since.pop(uid, None)
             self._given_up.pop(uid, None)
@@ -383,7 +400,7 @@ class Starts:
         return machine
 
     def _events_of(self, uid: str) -> list[Json]:
-        """One listing serves all pods.  The longer they have waited, the rarer it is."""
+        """Return a pod's events from a shared listing, refreshed less often as the wait grows."""
         waited = monotonic() - max(since for _, since in self._since.values())
         gap = ASK_MAX_S if self._is_forbidden else min(max(ASK_S, waited / 4), ASK_MAX_S)
         if monotonic() >= self._asked_at + gap:

@@ -71,7 +71,7 @@ class _Metadata(Struct, frozen=True):
 
 
 class _Pod(Struct, rename="camel", forbid_unknown_fields=True):
-    """The types of the parts that are merged.  The API server checks the others."""
+    """The schema of the parts of a pod template that we modify.  The API server checks the rest."""
 
     api_version: str = "v1"
     kind: str = "Pod"
@@ -80,13 +80,15 @@ class _Pod(Struct, rename="camel", forbid_unknown_fields=True):
 
 
 def is_content(value: str) -> bool:
-    """Whether this value of `pod_template` is the template itself, as JSON, and not a path."""
+    """Return whether a `pod_template` value is inline JSON instead of a path."""
     return value.lstrip().startswith("{")
 
 
 def read(value: str) -> Json:
-    """The template in this file or JSON text.  Raises ValueError with the cause, and after a
-    semicolon what to do."""
+    """Load and validate a pod template from a file or from inline JSON.
+
+    Raises ValueError with the cause, and after a semicolon what to do.
+    """
     try:
         if not is_content(value) and not os.path.isfile(value):
             raise ValueError(f"{value} is no file; give the path of a Pod manifest")
@@ -111,7 +113,7 @@ def read(value: str) -> Json:
 
 
 def _without_nulls(value: Any) -> Any:  # noqa: ANN401
-    """Kubernetes reads a null as a missing field."""
+    """Remove null fields at all depths, since Kubernetes treats a null as a missing field."""
     if isinstance(value, dict):
         return {key: _without_nulls(one) for key, one in value.items() if one is not None}
     return [*map(_without_nulls, value)] if isinstance(value, list) else value

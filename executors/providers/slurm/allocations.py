@@ -25,9 +25,10 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.shape import node_name
 
 GANG = "cluster-reconciler-gang"
-"""For each member in order, its attempt minus that in the tag `ATTEMPT`."""
+"""The tag of a gang's job that lists each member's attempt, as an offset from the tag `ATTEMPT`."""
 COMMENT_MAX = 700
-"""Slurm allows 1024 characters, and the batch script adds to them."""
+"""The longest job comment to submit.  Slurm allows 1024 characters, and the batch script appends.
+"""
 
 _SCRIPT = r"""#!/bin/sh
 cd 2>/dev/null
@@ -54,9 +55,12 @@ done | {{
   [ -n "$ended" ] && exit $worst
 }}
 """
-"""Each first process is the task of a step, so it gets Slurm's TERM.  The job goes on until all
-have ended, so the comment says which have, and with what last words one has failed.  `srun`
-refuses to start with a token in its environment."""
+"""The batch script of a gang's job, which starts one first process on each host.
+
+Each runs as the task of a step, so that it gets Slurm's TERM.  The job lasts until all have ended,
+so its comment records which have ended, and the last output of a failed one.  SLURM_JWT is renamed,
+because `srun` refuses to start with a token in its environment.
+"""
 _ALONE = """root={root} folders="{names}" addresses=
 getent hosts $hosts >/dev/null
 [ $? != 2 ] || for host in $hosts; do
@@ -65,7 +69,9 @@ getent hosts $hosts >/dev/null
 done
 export {folders}="$folders" {hosts}="${{addresses:-$hosts}}"
 """
-"""For a gang that starts by itself; see `node/keeper/gang.py`.  The addresses are as in `Peers`."""
+"""The script lines that export the members' folders and addresses, for a gang that starts without a
+reconciler.  See `node/keeper/gang.py`.  Addresses are resolved as in `Peers`.
+"""
 _STEP = (
     "--nodes=1",
     "--ntasks=1",
@@ -93,24 +99,29 @@ shift
 unset CLUSTER_RECONCILER_JWT
 exec "$@"
 """
-"""A member sees a job on one host.  Else its `srun` would start tasks on the hosts of the others,
-and libraries would prefer Slurm's ranks to those of the gang.  The file has no name, so nothing is
-left of it."""
+"""A wrapper script that makes a gang member's environment look like that of a single-host job.
+
+Otherwise the member's `srun` would start tasks on the other members' hosts, and libraries would
+prefer Slurm's ranks to the gang's.  The host file is unlinked at once, so it leaves no trace.
+"""
 _HOSTS = 'scontrol show hostnames "$(squeue --noheader --jobs="$1" --format=%N)" | sed "s/^/host|/"'
 _BY_SIZE = re.compile(
     r"Partition(NodeLimit|MaxNodes|Config)|(QOS|Assoc)(Max(?!Wall)\w+PerJob|\w+Node(Limit|Per))\w*"
 )
-"""With these reasons, jobs that share hosts or ask for less may start."""
+"""Matches Slurm's reasons for a job that is too large, where one job per member might start."""
 _LACKS_HOSTS = re.compile("ReqNodeNotAvail|NodeDown|Nodes required|Resources")
 
 
 class TooLarge(Exception):
-    """One job cannot hold the gang, and none was made.  Its text says why."""
+    """Raised when a gang does not fit into one job.  No job was created, and the message
+    says why."""
 
 
 def script(first: Sequence[str], comment: str, starters: Sequence[Starter], begins: str) -> str:
-    """It runs the words `first` on each host.  With `starters`, the lines `begins` run before them,
-    and find the member's folder in `$folder`."""
+    """Return the batch script that runs the command `first` on each host of a gang's job.
+
+    With `starters`, the shell lines `begins` run before it, with the member's folder in `$folder`.
+    """
     task, alone = f'{shlex.join(("/bin/sh", "-c", _AS_A_JOB, "sh"))} "$SLURM_JOB_NAME"', ""
     if starters:
         root = shlex.quote(posixpath.dirname(starters[0].folder))
@@ -132,23 +143,23 @@ def script(first: Sequence[str], comment: str, starters: Sequence[Starter], begi
 
 
 def size_of(tags: Mapping[str, str]) -> int:
-    """How many members the job has.  0: it is that of one node."""
+    """Return the number of gang members in the job with these tags, or 0 for an ordinary job."""
     text = str(tags.get(GANG))
     return text.count(",") + 1 if re.fullmatch(r"-?\d+(,-?\d+)*", text) else 0
 
 
 def machine_id(job: str, index: int) -> str:
-    """Of a member."""
+    """Return the machine id of a gang member, such as "48-1" for member 1 of job 48."""
     return f"{job}-{index}"
 
 
 def shared_job(machine: str | None) -> str:
-    """The job of a member's machine.  Empty for any other machine."""
+    """Return the job id in a gang member's machine id, or an empty string for other machines."""
     return (machine or "").rpartition("-")[0]
 
 
 class Allocations:
-    """Submits and lists such jobs.  For any thread.  Methods raise ProviderError."""
+    """Submits and lists jobs that hold a whole gang.  Thread-safe.  Methods raise ProviderError."""
 
     def __init__(
         self,
@@ -156,10 +167,11 @@ class Allocations:
         plain: Callable[[Job], Machine],
         all_hosts: Callable[[], Sequence[Hosts]],
     ) -> None:
-        """`plain` makes the machine of a job that has one node."""
+        """Store the callbacks.  `plain` converts an ordinary single-node job into a `Machine`."""
         self._output, self._plain, self._all_hosts = output, plain, all_hosts
         self._hosts: dict[tuple[str, str], Sequence[str]] = {}
-        """By the id and the time of the submission, because ids recur."""
+        """The hosts of each gang's job, keyed by job id and submission time because ids are reused.
+        """
         self._options: dict[str, tuple[str, ...]] = {}
         self._too_large: dict[tuple[str, ...], str] = {}
         """The options of jobs that were accepted and could never start, and Slurm's reason."""
@@ -172,7 +184,10 @@ class Allocations:
         members: Sequence[AttemptIdentity],
         starters: Sequence[Starter],
     ) -> str:
-        """With the tags and options of one member.  Returns the job's id, or raises TooLarge."""
+        """Submit one job for all members, using one member's tags and options, and return its id.
+
+        Raises TooLarge if the gang does not fit into one job.
+        """
         offsets = ",".join(str(one.attempt - int(tags[ATTEMPT])) for one in members)
         tags, options = {**tags, GANG: offsets}, (*words, f"--nodes={len(members)}")
         if starters:
@@ -194,8 +209,10 @@ class Allocations:
         return job
 
     def _most_hosts(self, words: Sequence[str]) -> int:
-        """Of the partitions that the options name.  0: none.  With several, Slurm may queue a job
-        that fits none, and its reason does not tell that."""
+        """Return the host count of the largest partition in the options, or 0 if they name none.
+
+        With several partitions, Slurm may queue a job that fits none of them without saying so.
+        """
         given = (word.partition("=")[2] for word in words if word.startswith("--partition="))
         counts = Counter[str]()
         for one in of_partitions(self._all_hosts(), names) if (names := next(given, "")) else ():
@@ -203,7 +220,8 @@ class Allocations:
         return max(counts.values(), default=0)
 
     def machines(self, job: Job) -> Iterator[Machine]:
-        """Those of its members, or else that of the job itself."""
+        """Yield a machine for each member of a gang's job, or the one machine of an
+        ordinary job."""
         if not size_of(job.tags):
             yield self._plain(job)
             return
@@ -231,14 +249,15 @@ class Allocations:
             )
 
     def _note_size(self, job: Job) -> str:
-        """For a job that never starts: a cause of its end, if a job for each member may."""
+        """If a gang's job is too large ever to start, record that and return the cause to
+        report."""
         if (size := size_of(job.tags)) == 1 or not _BY_SIZE.fullmatch(job.reason_code):
             return ""
         self._too_large[self._options.get(job.id, ())] = job.reason_code
         return f"it cannot start on {size} hosts ({job.reason_code}), so each member gets a job"
 
     def _hosts_of(self, job: Job) -> Sequence[str]:
-        """In the order of the batch script.  Empty until it runs, and if it has lost one."""
+        """Return the job's hosts in member order, or nothing unless it runs with all of them."""
         if (size := size_of(job.tags)) == 1:
             return [job.host]
         if (key := (job.id, job.submitted)) not in self._hosts and job.state == "RUNNING":
@@ -249,6 +268,9 @@ class Allocations:
 
 
 def _tags_of(tags: Mapping[str, str], index: int, offset: int) -> Mapping[str, str]:
-    """The digest is that of one member.  If that one is outdated, the job ends for all."""
+    """Derive one member's tags from the tags of its gang's job.
+
+    Only the submitting member keeps the digest.  If that member is outdated, the job ends for all.
+    """
     own = {NODE: node_name(group_of(tags[NODE]), index), ATTEMPT: str(int(tags[ATTEMPT]) + offset)}
     return {key: text for key, text in tags.items() if key != DIGEST or not offset} | own

@@ -20,23 +20,25 @@ from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.messages import Disposition
 
 Variable = tuple[str, str]
-"""A name, and a value of one line that may be a secret."""
+"""An environment variable's name and its one-line value, which may be a secret."""
 
 FULL_S, AWAY_S = 30.0, 10.0
-"""Until the next `sbatch`, when Slurm takes no further job, and when it does not answer."""
+"""The seconds before `sbatch` is retried if Slurm takes no more jobs, and if it does not answer."""
 
 _ENV = "env", "SLURM_TIME_FORMAT=%s"
 _CLUSTER = "SLURM_(CONF|CONF_SERVER|CLUSTERS)"
 _KEPT = f"{_CLUSTER}|SLURM_JWT|SBATCH_(ACCOUNT|PARTITION|QOS|RESERVATION)"
-"""These choose the cluster, or are defaults that sites have their users set."""
+"""The Slurm variables that are passed on: they select the cluster, or hold a site's defaults."""
 _UNSET = (
     rf"(?!(?:{_KEPT})$)(SLURMD?|SBATCH|SRUN|SQUEUE|SCANCEL|SINFO|SCONTROL)_.*"
     "|(CUDA|ROCR|HIP)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK"
 )
-"""They would change what the commands do or print, or describe the job that we run in."""
+"""The variables to remove, because they would alter Slurm's commands or describe the job we run in.
+"""
 _BESIDE = "SLURM_EXTERNAL_LAUNCHER=1"
-"""Since Slurm 23.11, a step without this keeps the job's own `srun` waiting, despite `--overlap`.
-Older releases refuse the option, and ignore the variable."""
+"""The variable that keeps our step from blocking the job's own `srun`, as it would since Slurm
+23.11 despite `--overlap`.  Older releases ignore the variable, but would refuse the option.
+"""
 _STEP = (
     "--overlap",
     "--nodes=1",
@@ -54,7 +56,8 @@ _IF_SILENT = (
     "a firewall closes its SrunPortRange, or use another login node"
 )
 _SLEEPS = "sleeping and retrying", "temporarily disabled, retrying"
-"""With these words, `sbatch` pauses for a second after a refusal.  It tries for two minutes."""
+"""The messages with which `sbatch` announces a retry after a refusal.  It retries for two minutes.
+"""
 _SUBMIT = f"""
 unset SLURM_TIME_FORMAT
 export {FUNCTIONS_VARIABLE}="$(grep -az ^BASH_FUNC_ /proc/$$/environ | head -c 90000 | base64)"
@@ -64,8 +67,10 @@ exit $({{ {{ "$@" 2>&1 >&3 3>&- 4>&-; echo $? >&4; }} | while IFS= read -r line 
   case $line in *"{_SLEEPS[0]}"* | *"{_SLEEPS[1]}"*) kill -s KILL -- -$$ ;; esac
 done; }} 4>&1)
 """
-"""Runs `sbatch`, and ends it in that pause.  The job inherits its variables, of which each may have
-128 kB.  It leads a process group."""
+"""A wrapper script that runs `sbatch`, and kills it as soon as it announces a retry.
+
+The script must lead its process group.  The job inherits its variables, each limited to 128 kB.
+"""
 
 _AWAY = re.compile(r"Unable to contact slurm controller \(connect|in standby mode")
 _LOST = re.compile(
@@ -93,13 +98,15 @@ _KEYS = {
     "node configuration": "whether a host of `partition` has so much `gpu`, `cpus` and `memory`",
     "partition|access/permission denied": "`partition`",
 }
-"""What to check after a refusal with these words.  The first that fits counts."""
+"""The shape keys to check for each pattern in a refusal by `sbatch`.  The first match wins."""
 _ALL_KEYS = "`partition`, `account`, `qos`, `time`, `cpus`, `memory`, `gpu` and `sbatch`"
 _PREFIX = re.compile(r"^(s[a-z]+: )?((error|fatal): )?(Batch job submission failed: )?")
 
 
 class Clients:
-    """For any thread.  Methods raise ProviderError."""
+    """Runs Slurm's commands, locally or on a login host.  Thread-safe.  Methods raise
+    ProviderError.
+    """
 
     def __init__(self, login: SshAddress | None, python: str, ssh_config: str | None) -> None:
         self.login, self.place = login, login.host if login else THIS_MACHINE
@@ -112,14 +119,17 @@ class Clients:
         self.peers, self.close = Peers(self.output), self._programs.close
 
     def cluster(self) -> str:
-        """A word that tells it from the user's other clusters."""
+        """Return a short id that distinguishes this cluster from the user's other clusters."""
         chosen = sorted(one for one in os.environ.items() if re.fullmatch(_CLUSTER, one[0]))
         place = (self.login.host, self.login.port, self.login.user) if self.login else chosen
         return sha256(repr(place).encode()).hexdigest()[:12]
 
     def run(self, *words: str, script: str = "", within: str = "") -> Finished:
-        """Any exit code of the command is returned.  Times are printed as seconds since 1970.
-        `within`: a shell script that gets the words, and runs them."""
+        """Run a command with `script` as its input, and return its result even if it fails.
+
+        Slurm prints times as seconds since 1970.  `within` is an optional wrapper script that gets
+        the command as its arguments.
+        """
         env, line = self._env, ("/bin/sh", "-c", within, "sh", *words) if within else words
         done = self._programs.run((*env, *line), input=script, name=words[0])
         if done.code == 127 and self.login and self._read_profile() != env:
@@ -134,27 +144,33 @@ class Clients:
         return done
 
     def _read_profile(self) -> tuple[str, ...]:
-        """Many sites add Slurm to the PATH in the login scripts, which ssh skips for a command."""
+        """Load PATH and Slurm's variables from a login shell, and return the new `env` prefix.
+
+        Many sites add Slurm to the PATH in login scripts, which ssh skips when it runs a command.
+        """
         done = self._programs.run(("env", "bash", "-lc", "echo; env"), name="bash -l")
         lines = done.stdout.splitlines()
         self._env = *_ENV, *(line for line in lines if re.match(rf"(PATH|{_CLUSTER})=", line))
         return self._env
 
     def output(self, *words: str) -> str:
-        """Of a command that may be repeated."""
+        """Run a command that is safe to repeat, and return its output.  Raises if the command
+        fails.
+        """
         if (done := self.run(*words)).code:
             raise ProviderError(f"{words[0]} has failed: {said(done)}")
         return done.stdout
 
     def before_submit(self, *words: str) -> str:
-        """As `output`, but a node waits if the cluster does not answer."""
+        """Return a command's output.  A temporary failure raises Throttled, so that the
+        node waits."""
         try:
             return self.output(*words)
         except ProviderError as error:
             raise _as_wait(error) from None
 
     def submit(self, options: Sequence[str], script: str, variable: Variable | None = None) -> str:
-        """Returns the job's id."""
+        """Submit a batch script with `sbatch`, and return the job's id."""
         within = _SUBMIT
         if variable is not None:  # Through its input, because others can read a command line.
             name, script = variable[0], f"{variable[1]}\n{script}"
@@ -169,7 +185,7 @@ class Clients:
         raise failure_of_sbatch(done, self.partitions)
 
     def partitions(self) -> Sequence[str]:
-        """Their names, or none if Slurm does not tell."""
+        """Return the names of the cluster's partitions, or an empty list if `sinfo` fails."""
         try:
             output = self.output("sinfo", "--noheader", "--format=partition|%R")
         except ProviderError:
@@ -177,7 +193,9 @@ class Clients:
         return sorted({*re.findall(r"(?m)^partition\|(\S+)", output)})
 
     def step(self, job: str, host: str, words: Sequence[str]) -> CommandAddress:
-        """How these words, and those that are appended, run in a job."""
+        """Return the `srun` address that runs `words`, and any appended words, on a host of the
+        job.
+        """
         at_home = "/bin/sh", "-c", 'cd 2>/dev/null; exec "$@"', "sh"
         place = f"--jobid={job}", f"--nodelist={host}"
         return CommandAddress(
@@ -196,7 +214,7 @@ def _as_wait(error: ProviderError) -> ProviderError:
 
 
 def said(done: Finished) -> str:
-    """The errors of a command in one line."""
+    """Return a command's error output, condensed into one line."""
     lines = (_PREFIX.sub("", line).strip(" .") for line in done.stderr.splitlines())
     useful = [line for line in lines if re.search(r"\w", line) and not line.startswith('Try "')]
     text = ": ".join([*dict.fromkeys(useful)][-4:]).replace("; ", ", ")
@@ -206,7 +224,10 @@ def said(done: Finished) -> str:
 def failure_of_sbatch(
     done: Finished, partitions: Callable[[], Sequence[str]] = list
 ) -> ProviderError:
-    """It is definite only if sbatch itself says that the job was refused, or never sent."""
+    """Translate a failed `sbatch` into a ProviderError.
+
+    The error is definite only if `sbatch` itself says that the job was refused or never sent.
+    """
     text = said(done)
     if _AWAY.search(text):
         return Throttled(f"Slurm's controller does not answer ({text})", retry_after=AWAY_S)

@@ -17,7 +17,7 @@ from cluster_reconciler.executors.renting import Finding, failed_check
 from cluster_reconciler.messages import RunNodeGroupSpec
 
 OLDEST = (20, 11)
-"""The first release with `srun --overlap`."""
+"""The oldest supported Slurm release, which is the first with `srun --overlap`."""
 
 _TRY = """
 import os, sys, tempfile
@@ -31,10 +31,11 @@ except OSError as error:
     sys.stderr.write("%s cannot be written: %s\\n" % (wanted, error.strerror))
     sys.exit(73)
 """
-"""Finds out whether `state_dir` can be made and written, and leaves nothing.  Exits with 73
-(EX_CANTCREAT) if not."""
+"""A Python script that exits with 73 (EX_CANTCREAT) unless `state_dir` can be created and written.
+It leaves nothing behind.
+"""
 _KEYS = {"account": ("Accounts", "account"), "qos": ("Qos", "QoS")}
-"""For each key of a group, the end of the partition's settings and the word for people."""
+"""For each shape key, the suffix of a partition's Allow and Deny settings, and its display name."""
 
 
 def findings(
@@ -46,7 +47,8 @@ def findings(
     python: str,
     state_dir: str,
 ) -> Iterator[Finding]:
-    """They end at a fault that all later checks would repeat."""
+    """Yield the `doctor` findings for Slurm, stopping at an error that later checks would
+    repeat."""
     topic = "login" if clients.login else "commands"
     try:
         if clients.login:
@@ -89,7 +91,9 @@ def _commands(clients: Clients) -> Finding:
 
 
 def _check_time(options: SlurmOptions, hosts: Sequence[partitions.Hosts]) -> None:
-    """Slurm accepts a time above the partition's limit, and never starts the job."""
+    """Raise ProviderError if `time` exceeds the partition's limit.  Slurm would accept such a job,
+    and never start it.
+    """
     given, chosen = options.time, options.partition
     if not given or options.qos is not None:  # A QoS may lift it.
         return
@@ -98,7 +102,9 @@ def _check_time(options: SlurmOptions, hosts: Sequence[partitions.Hosts]) -> Non
 
 
 def _state_dir(clients: Clients, python: str, state_dir: str) -> Finding:
-    """Only a warning, because the compute nodes may have what the login node lacks."""
+    """Check Python and `state_dir` on the login node.  A failure is only a warning, because the
+    compute nodes may differ.
+    """
     script = f'{python} -I -S -c "$@" || exit $(($? == 73 ? 73 : 1))'
     done = clients.run("/bin/sh", "-c", script, "sh", _TRY, state_dir)
     if not done.code:
@@ -137,7 +143,8 @@ def _trial(clients: Clients, topic: str, options: SlurmOptions, words: Sequence[
 def _of_gang(
     trial: Callable[[Sequence[str]], Finding], words: Sequence[str], count: int
 ) -> Finding:
-    """A gang whose job Slurm refuses gets a job for each member."""
+    """Check that Slurm accepts one job for the whole gang, and warn if it takes only single
+    jobs."""
     try:
         return trial([*words, f"--nodes={count}"])
     except ProviderError as error:
@@ -159,9 +166,9 @@ def _failed(topic: str, error: ProviderError) -> Finding:
 def _obstacle(
     clients: Clients, topic: str, names: Sequence[str], options: SlurmOptions
 ) -> Finding | None:
-    """None if one of these partitions admits the job, or Slurm does not tell.
+    """Return why none of these partitions admits the job, or None if one does or that is unknown.
 
-    By default Slurm accepts a job that they forbid, also with `--test-only`, and never starts it.
+    By default Slurm accepts a forbidden job, even with `--test-only`, and never starts it.
     """
     found = []
     with suppress(ProviderError):
@@ -202,12 +209,14 @@ def _obstacles(
 
 
 def _default(clients: Clients, key: str) -> str:
-    """What `sbatch` takes from its environment."""
+    """Return the default for an option from its `SBATCH_` environment variable."""
     return clients.output("/bin/sh", "-c", f'echo "$SBATCH_{key.upper()}"').strip()
 
 
 def _is_among(clients: Clients, key: str, given: str, listed: str) -> bool:
-    """In newer releases, an account in the list also stands for those below it."""
+    """Return whether an account or QoS is in a partition's list.  Sub-accounts count too, as in
+    newer Slurm releases.
+    """
     names = listed.lower().split(",")
     if key == "account" and given.lower() not in names:
         with suppress(ProviderError):  # The cluster keeps no accounts.

@@ -45,13 +45,15 @@ from cluster_reconciler.messages.lifecycle import ALL_MADE
 from cluster_reconciler.messages.shape import node_name
 
 ASK_S, ASK_EACH_S = 0.1, 0.01
-"""Between two questions of a member, and so much longer for each member of its gang."""
+"""A member that waits for its gang asks again after ASK_S, plus ASK_EACH_S for each member."""
 ASKED_S = 30.0
-"""A member that has not asked for so long may have been deleted."""
+"""The seconds after which a member's request for a machine expires, as the node may be deleted."""
 
 Submit = Callable[[Sequence[AttemptIdentity], Sequence[Starter]], str]
-"""Submits a job for these members, with a starter for each or for none, and returns its id.  Raises
-TooLarge or ProviderError."""
+"""A function that submits one job for these members and returns its id.
+
+It gets a starter for every member, or none at all.  It raises TooLarge or ProviderError.
+"""
 
 
 class _Question(NamedTuple):
@@ -61,7 +63,10 @@ class _Question(NamedTuple):
 
 
 class Gangs:
-    """For any thread.  Nothing here blocks, except for a `Submit` and `leave`."""
+    """Collects a gang's members into one Slurm job, and ends that job for all of them together.
+
+    Thread-safe.  Only `create` and `leave` may block.
+    """
 
     def __init__(self, leases: Leases[Any]) -> None:
         self.demands: dict[RunId, Demand] = {}
@@ -71,18 +76,21 @@ class Gangs:
         self._lock = threading.Lock()
         self._asked: dict[tuple[RunId, LogicalNodeId], _Question] = {}
         self._turns: dict[AttemptIdentity, Sequence[_Question]] = {}
-        """Who submits next, and for whom.  It is not among those that have asked, so nobody else
-        submits for them until it knows that it has made nothing."""
+        """The members that are about to submit a job, each with the requests of its whole gang.
+
+        A submitter's own request is withdrawn meanwhile, so that no other member submits a second
+        job.
+        """
         self._unclaimed: dict[AttemptIdentity, tuple[str, str]] = {}
-        """The machines of members that have not asked since their job was submitted, each with the
-        tag of its starter."""
+        """The machine id and starter tag of each member that has not yet claimed its part of a job.
+        """
         self._staying: set[str] = set()
-        """The jobs in which the first process of a member that has left goes on."""
+        """The jobs in which a member has left, but that member's first process is still running."""
 
     # -- the start --------------------------------------------------------------------------------
 
     def prepare(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> CreateDeferred | None:
-        """Before each create.  None: it may follow."""
+        """Defer a gang member's create until the whole gang has asked.  Return None to go ahead."""
         if not (spec.boot.lifecycle and spec.boot.lifecycle.together):
             return None
         if not (what := self._awaited(identity, spec)):
@@ -91,6 +99,7 @@ class Gangs:
         return CreateDeferred(timedelta(seconds=ASK_S + ASK_EACH_S * self._count(identity)))
 
     def _awaited(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> str | None:
+        """Register a member's request, and return what it has to wait for, or None."""
         with self._lock:
             self._turns.pop(identity, None)
             self._asked.pop((identity.run_id, identity.node), None)
@@ -111,7 +120,10 @@ class Gangs:
             return self._gather(_Question(identity, spec, monotonic()), count)
 
     def _has_machine(self, identity: AttemptIdentity) -> bool:
-        """After a lost answer of `sbatch`, only a listing has it."""
+        """Return whether a submitted job has a machine for this member.
+
+        The listing is checked too, because the answer of `sbatch` may have been lost.
+        """
         listed = self._listing.newest(identity.run_id)
         if listed and (found := listed.find(identity)) and found.alive and shared_job(found.id):
             self._unclaimed.setdefault(identity, (found.id, found.tags.get(STARTER, "")))
@@ -137,7 +149,11 @@ class Gangs:
         return None
 
     def create(self, tags: Mapping[str, str], submit: Submit) -> str | None:
-        """The machine of the node with these tags.  None: it gets a job of its own."""
+        """Return the node's machine in its gang's job, submitting that job if it is this node's
+        turn.
+
+        Return None if the node needs a job of its own.
+        """
         if (identity := self._runner.ownership.identity(tags)) is None:
             return None
         record = self._records.of(identity)
@@ -162,21 +178,27 @@ class Gangs:
         return machine
 
     def _starters(self, members: Sequence[_Question]) -> Sequence[Starter]:
-        """Empty: the gang needs a reconciler.  The job carries the variables only once."""
+        """Return a starter for each member, or nothing if the gang needs a reconciler to start.
+
+        All members must have the same variables, because the job carries them only once.
+        """
         found = [self._starter and self._starter(one.identity, one.spec) for one in members]
         starters = [one for one in found if one]
         is_fit = len(starters) == len(members) and len({one.tag for one in starters}) == 1
         return starters if is_fit else ()
 
     def _count(self, identity: AttemptIdentity) -> int:
-        """Of its group in the present shape.  0: that is not known."""
+        """Return the `count` of the attempt's group in the current shape, or 0 if it is unknown."""
         groups = demand.groups() if (demand := self.demands.get(identity.run_id)) else ()
         return next((one.count for one in groups if one.group_id == group_of(identity.node)), 0)
 
     # -- another `count` --------------------------------------------------------------------------
 
     def refusal(self, identity: AttemptIdentity, life: LifeSpec) -> LifeEnd | None:
-        """A smaller gang would leave hosts of its job idle.  This end costs no try."""
+        """Return an end that refuses this life if the gang's `count` no longer matches its job.
+
+        A smaller gang would leave hosts of the job idle.  This end uses up no try.
+        """
         size = self._size_of_job(identity)
         if not size or life.variables.get("CLUSTER_RECONCILER_COUNT") in {None, str(size)}:
             return None
@@ -184,8 +206,9 @@ class Gangs:
         return LifeEnd(life.number, EndCause.STOPPED, reason, is_last=True)
 
     def paths(self, identity: AttemptIdentity, paths: Sequence[str]) -> Sequence[str]:
-        """Those of a fetch.  A member that moves only for that reason takes its other files along,
-        as after `gather_timeout`."""
+        """Return the paths to fetch.  A member that moves only because `count` has changed takes
+        all its files along, as after `gather_timeout`.
+        """
         if ALL_MADE in paths or self._size_of_job(identity) in {0, self._count(identity)}:
             return paths
         lifecycle = self._records.of(identity).lifecycle
@@ -204,12 +227,16 @@ class Gangs:
     # -- the end ----------------------------------------------------------------------------------
 
     def holders(self, job: str) -> list[QueueRecord]:
-        """The members that may still need it, if only for the fetch of their outputs."""
+        """Return the members that may still need this job, if only to fetch their outputs."""
         return [one for one in self._records.held() if shared_job(one.machine) == job]
 
     def leave(self, identity: AttemptIdentity, machine: str) -> QueueRecord:
-        """Before each try of a destroy.  Slurm's record is to have the gang's result and no
-        cancellation, so after a member's failure a stopped one exits too."""
+        """Prepare a member's destroy: set its exit code, make the others leave, and return its
+        record.
+
+        Call this before each try.  Slurm should record the gang's result instead of a cancellation,
+        so after one member's failure the stopped members exit too.
+        """
         own: QueueRecord = self._records.of(identity)
         codes = {one.exit_code for one in self._others(identity)} - {None}
         if own.exit_code is None and codes and not own.is_ending:
@@ -221,8 +248,12 @@ class Gangs:
         return own
 
     def needs_cancel(self, left: QueueRecord, job: str) -> bool:
-        """After the first try.  The last to leave may just exit, which does not end a job in which
-        another stays.  With a slow listing, nobody would try again."""
+        """Return whether the job must be cancelled now that this member has left it.
+
+        Call this after the first try to destroy.  The last member may simply exit, which does not
+        end a job in which another member's process remains.  With a slow listing, nobody would try
+        again.
+        """
         is_alive = left.listed is None or left.listed.alive
         with self._lock:
             if left.is_ending and is_alive and not left.exits:
@@ -233,15 +264,19 @@ class Gangs:
             return is_due
 
     def _end_for_all(self, job: str, why: str) -> None:
-        """Make its members leave, and call this until they have.  The reconciler stops the commands
-        of a gang that is not whole, and the loss of an idle machine costs no try."""
+        """Report the job's idle members as lost, so that they leave it.  Repeat until all have
+        left.
+
+        The reconciler stops the commands of an incomplete gang, and losing an idle machine uses no
+        try.
+        """
         notices = self._runner.links.notices
         for one in self.holders(job):
             identity = one.identity
             is_idle = self._goes_on(identity) and self.demands[identity.run_id].is_idle(
                 identity.node
             )
-            # The end of a stored start is told in place of the loss, and may come after its stop.
+            # A stored start reports its end instead of the loss, possibly after its stop.
             is_told = one.has_died and not one.has_stored_start
             if is_idle and not is_told and isinstance(notices, HearsLosses):
                 notices.lost(

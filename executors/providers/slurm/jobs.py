@@ -35,7 +35,7 @@ _FIELDS = (
     "Comment",
 )
 FORMAT = ",".join(f"{field}:|" for field in _FIELDS)
-"""Without a width, no field is cut off."""
+"""The `--Format` argument of `squeue`.  It gives no widths, so that no field is cut off."""
 
 _NEVER = {
     "PartitionTimeLimit": "its time is above the partition's limit; lower `time`",
@@ -107,7 +107,7 @@ _PAUSES = {
     "STOPPED": "is stopped until it gets SIGCONT",
 }
 NOTE = " ended: "
-"""In the comment, between the tags and the last words of the batch script."""
+"""The separator in a job's comment between the tags and the batch script's last error output."""
 
 
 class Job(NamedTuple):
@@ -129,7 +129,7 @@ class Job(NamedTuple):
     qos: str
     account: str
     asked: str
-    """Its resources, as in "cpu=2,mem=1G,node=1,gres/gpu=2"."""
+    """The job's resources, as in "cpu=2,mem=1G,node=1,gres/gpu=2"."""
     reason_code: str
     name: str
     tags: dict[str, str]
@@ -137,7 +137,7 @@ class Job(NamedTuple):
 
     @classmethod
     def read(cls, line: str) -> Self | None:
-        """None for any other line."""
+        """Parse a line of `squeue` output.  Return None if it does not describe a job."""
         *fields, comment = f"{line}|".split("|", len(_FIELDS) - 1)  # A name may end the line.
         if len(fields) != len(_FIELDS) - 1 or not fields[0].isdecimal():
             return None
@@ -150,12 +150,15 @@ class Job(NamedTuple):
 
     @property
     def is_over(self) -> bool:
-        """Whether it holds nothing any more."""
+        """Return whether the job has ended and has released its resources."""
         return self.state in _ENDS
 
     @property
     def code_and_signal(self) -> tuple[int, int]:
-        """How its batch script has ended.  Slurm 23.02 and later print "1:0", others 256."""
+        """Return the batch script's exit code and signal.
+
+        For exit code 1, Slurm 23.02 and later print "1:0", and older releases the wait status 256.
+        """
         if found := re.fullmatch(r"(\d+):(\d+)", self.exit_code):
             return int(found[1]), int(found[2])
         status = int(self.exit_code) if self.exit_code.isdecimal() else 0
@@ -163,18 +166,21 @@ class Job(NamedTuple):
 
     @property
     def has_failed_silently(self) -> bool:
-        """Whether Python has ended with an error that nobody has seen."""
+        """Return whether the job exited with code 1 and left no error message in its comment."""
         return self.code_and_signal == (1, 0) and not self.note
 
     @property
     def own_code(self) -> int | None:
-        """Of its batch script, unless Slurm has ended that."""
+        """Return the batch script's exit code, or None if the script did not exit by itself."""
         is_own = self.state in {"COMPLETED", "FAILED"} or self.reason_code == "NonZeroExitCode"
         code, signal = self.code_and_signal
         return code if is_own and not signal else None
 
     def machine(self, address: Address, misfit: str = "") -> Machine:
-        """`address` is used if the job runs.  `misfit`: the exact cause, if that is known."""
+        """Convert the job into a `Machine`, which has `address` if the job is running.
+
+        `misfit` is the exact reason why the job can never start, if one is known.
+        """
         machine = partial(Machine, self.id, self.name, self.tags)
         if cause := self._cause():
             host = self.host if self.start.isdecimal() and self.host != "n/a" else ""
@@ -210,7 +216,7 @@ class Job(NamedTuple):
         return text
 
     def _cause(self) -> str:
-        """Empty while it may still run."""
+        """Return why the job has ended, or an empty string if it runs or may still start."""
         state = self.state
         if state in {"COMPLETING", "STAGE_OUT"}:  # These hide the state in which it has ended.
             reason = self.reason_code.partition(":")[0]  # As in "RaisedSignal:9(Killed)".

@@ -14,19 +14,20 @@ from cluster_reconciler.executors.providers.slurm.jobs import Job
 from cluster_reconciler.executors.providers.slurm.request import seconds_on_clock
 
 ANSWER_S = 60.0
-"""For so long one answer serves all jobs."""
+"""The seconds for which Slurm's answers about limits are cached."""
 
 _OF_A_QOS = {
     r"QOSMax\w+PerUser(Limit)?": ("MaxTRESPerUser", "a user"),
     r"Max\w+PerAccount": ("MaxTRESPerAccount", "an account"),
     r"QOSGrp\w+": ("GrpTRES", "all its jobs together"),
 }
-"""By Slurm's reason: the name of the limit, and whom it limits."""
+"""Maps Slurm's pending reasons to the name of a QoS limit, and to whom that limit applies."""
 _UNITS = {"K": 2.0**-10, "M": 1, "G": 2**10, "T": 2**20, "P": 2**30}
 
 
 class Limits:
-    """For any thread.  What Slurm does not tell counts as no limit."""
+    """Compares queued jobs with Slurm's limits, ignoring limits that cannot be read.
+    Thread-safe."""
 
     def __init__(
         self, output: Callable[..., str], all_hosts: Callable[[], Sequence[partitions.Hosts]]
@@ -35,7 +36,7 @@ class Limits:
         self._answers: dict[tuple[str, ...], tuple[float, str]] = {}
 
     def misfit(self, job: Job) -> str:
-        """The cause and what to do, or nothing."""
+        """Return the limit that a pending job can never meet, with advice, or an empty string."""
         with suppress(ProviderError):
             return next(filter(None, self._misfits(job)), "") if job.state == "PENDING" else ""
         return ""
@@ -53,7 +54,10 @@ class Limits:
                 yield self._by_qos(job, limit, whom)
 
     def _by_size(self, job: Job) -> str:
-        """PartitionNodeLimit also means that too many hosts are down."""
+        """Return a message if the job's host count is outside its partition's limits.
+
+        The reason PartitionNodeLimit is no proof: it also appears when too many hosts are down.
+        """
         settings, asked = self._partition(job), _amounts(job.asked).get("node", "")
         for name, sign in ("MinNodes", -1), ("MaxNodes", 1), ("TotalNodes", 1):
             limit = settings.get(name, "")
@@ -74,7 +78,7 @@ class Limits:
         return ""
 
     def _qos_of(self, job: Job, field: str) -> list[list[str]]:
-        """The name, the flags and this field of each that applies, in Slurm's order."""
+        """Return the name, flags and `field` of each QoS that applies to the job, by precedence."""
         rows = {row[0]: row for row in self._rows("qos", f"format=Name,Flags,{field}")}
         order = [self._partition(job).get("QoS", ""), job.qos]
         if job.qos in rows and "OverPartQOS" in rows[job.qos][1]:
@@ -82,7 +86,11 @@ class Limits:
         return [rows[name] for name in order if name in rows]
 
     def _by_account(self, job: Job) -> str:
-        """The database may serve several clusters, and Slurm does not say which this one is."""
+        """Return a message if the job alone exceeds its account's resource limit.
+
+        The limit must be exceeded on every cluster in the database, as Slurm does not say which is
+        ours.
+        """
         factors = (row[2] for row in self._qos_of(job, "LimitFactor"))
         if any(re.fullmatch(r"\d+(\.\d+)?", one) and float(one) > 1 for one in factors):
             return ""
@@ -99,7 +107,7 @@ class Limits:
         return f"{cause}; ask for less, or change `account`"
 
     def _partition(self, job: Job) -> Mapping[str, str]:
-        """Empty for a job with several."""
+        """Return the settings of the job's partition, or nothing if the job names several."""
         return partitions.settings(self._ask(*partitions.SHOW)).get(job.partitions, {})
 
     def _rows(self, *query: str) -> list[list[str]]:
@@ -108,7 +116,8 @@ class Limits:
         return [row for row in rows if len(row) == query[-1].count(",") + 1]
 
     def _ask(self, *words: str) -> str:
-        """A failure is remembered too, because it may have held up a listing."""
+        """Return a command's cached output.  Failures are cached as empty, since they may
+        be slow."""
         at, answer = self._answers.get(words, (None, ""))
         if at is None or monotonic() > at + ANSWER_S:
             answer = ""
@@ -119,7 +128,7 @@ class Limits:
 
 
 def _amounts(text: str) -> dict[str, str]:
-    """Of a list such as "cpu=2,mem=1.50G,gres/gpu=1"."""
+    """Parse a list such as "cpu=2,mem=1.50G,gres/gpu=1" into amounts by resource."""
     return dict(re.findall(r"([^,=]+)=(\d+(?:\.\d+)?[KMGTP]?)(?=,|$)", text))
 
 
@@ -128,7 +137,7 @@ def _number(amount: str) -> float:
 
 
 def _excess(asked: Mapping[str, str], allowed: str) -> tuple[str, str] | None:
-    """The first resource of which it asks too much, as asked and as allowed."""
+    """Return the requested and the allowed amount of the first resource over its limit, or None."""
     for name, most in _amounts(allowed).items():
         if name in asked and _number(asked[name]) > _number(most):
             return f"{name}={asked[name]}", f"{name}={most}"

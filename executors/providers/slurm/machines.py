@@ -63,9 +63,9 @@ from cluster_reconciler.messages import (
 )
 
 HOSTS_S = 60.0
-"""For so long one answer of `sinfo` serves all nodes."""
+"""The seconds for which the host list from `sinfo` is cached."""
 _FIRST = "job"
-"""The name of each first process.  Its socket also has the job's id, which nobody can change."""
+"""The name of every job's first process.  Its socket name also contains the job's fixed id."""
 
 _SCRIPT = """#!/bin/sh
 cd 2>/dev/null
@@ -78,27 +78,38 @@ said=$(printf '%s\\n' "$said" | tail -n 1 | cut -c -300)
 scontrol update JobId="$SLURM_JOB_ID" Comment={comment}"$said"
 exit $code
 """
-"""Slurm sends TERM only to this process, so the first process replaces it.  The job has no output
-file, which would be litter and needs a folder.  Instead a first process with timeout 0 is tried,
-and if that fails, its last words go into the comment, where each listing finds them."""
+"""The batch script of a single node's job.
+
+It execs the first process, because Slurm sends TERM only to the script.  The job has no output
+file, which would need a folder and be left behind.  Instead the script first tries a first process
+with timeout 0.  If that fails, its error goes into the comment, where listings see it.
+"""
 _PRIVATE = "CLUSTER_RECONCILER_PRIVATE"
-"""Slurm keeps a job's variables from other users, and most sites keep them out of the accounts."""
+"""The environment variable that carries a queued job's variables and secrets.  Slurm hides a job's
+environment from other users, and most sites keep it out of their accounting.
+"""
 _STARTER = """
 private=${private}; unset {private}
 ends=${{SLURM_JOB_END_TIME:-$(SLURM_TIME_FORMAT=%s squeue -h -j "$SLURM_JOB_ID" -O EndTime)}}
 [ "$private" ] && printf '%s\\n' "$private" "$ends" |
   /bin/sh -c {script} sh "$folder" {handover} &
 """
-"""Before 23.02 Slurm does not set the end.  `printf` is built in, so `ps` shows no secret."""
+"""The script lines that run a job's stored start, passing it the secrets and the job's end time.
+
+Before 23.02, Slurm does not set SLURM_JOB_END_TIME.  `printf` is built in, so `ps` shows no secret.
+"""
 _SHORTCUT = """case $({version} 2>&1) in
 *"Python 3."[89].* | *"Python 3."[1-9][0-9].*) first ;;
 esac"""
-"""`python -V` takes a tenth of the trial's time, and fails if Python is missing or lacks a shared
-library.  It is left out once a job has failed without last words."""
+"""The script lines that skip the trial start if `python -V` shows a supported version.
+
+That takes a tenth of the trial's time, and fails if Python is missing or lacks a shared library.
+The lines are left out once a job has failed without an error message.
+"""
 
 
 class SlurmMachines:
-    """See `Machines`.  A machine is a job or a host of one, and its tags are the comment."""
+    """Implements `Machines` with Slurm jobs, or hosts of a gang's job.  Tags go in the comment."""
 
     kind = "slurm"
     settle_time: timedelta
@@ -113,7 +124,9 @@ class SlurmMachines:
         run_name: str = "",
         state_dir: str = "",
     ) -> None:
-        """A job ends if no reconciler comes within `timeout` seconds of its start."""
+        """Set up access to Slurm.  A job ends unless it is used within `timeout` seconds of its
+        start.
+        """
         self._clients, self._python, self._timeout = clients, python, timeout
         self._prefix = re.sub(r"[^\w.-]", "-", run_name)[:24] + "." if run_name else ""
         self._state_dir = state_dir
@@ -136,16 +149,19 @@ class SlurmMachines:
         self._listed_at: float | None = None
         self._needs_trial = False
         self._submitted: set[str] = set()
-        """Those that no listing has had so far."""
+        """The ids of the submitted jobs that have not appeared in a listing yet."""
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
-        """See `Machines`."""
+        """Submit a job for the node, and return its machine id."""
         return self._submit(name, tags, self._sbatch_words(SlurmOptions.of(shape.options)))
 
     def create_avoiding(
         self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
     ) -> str:
-        """See `Avoids`.  Slurm refuses to exclude all hosts that fit, or an unknown one."""
+        """Submit a job that excludes these hosts, or without the exclusion if Slurm refuses it.
+
+        Slurm refuses to exclude an unknown host, or all hosts that fit.
+        """
         return self.create_with_starter(name, tags, shape, hosts, None)
 
     def create_with_starter(
@@ -156,7 +172,7 @@ class SlurmMachines:
         hosts: Collection[str],
         starter: Starter | None,
     ) -> str:
-        """See `StartsAlone`."""
+        """Submit a job that avoids `hosts` and, with a `starter`, starts without a reconciler."""
         words = self._sbatch_words(SlurmOptions.of(shape.options))
         try:
             if hosts:
@@ -245,7 +261,8 @@ class SlurmMachines:
             return self._hosts[1]
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
-        """See `Machines`.  Slurm lists a job for some minutes after its end."""
+        """Return the machines with these tags, including jobs that ended in the last few
+        minutes."""
         ours = (job for job in self._jobs().values() if tags.items() <= job.tags.items())
         return [one for job in ours for one in self._allocations.machines(job)]
 
@@ -271,11 +288,14 @@ class SlurmMachines:
         return self._clients.step(job.id, job.host, handover_words(self._python, _FIRST))
 
     def address(self, machine: str) -> Address | None:
-        """See `Machines`."""
+        """Return the `srun` address of a running machine, or None."""
         return next((one.address for one in self.list({}) if one.id == machine), None)
 
     def destroy(self, machine: str) -> bool:
-        """See `Machines`.  Slurm uses ids again, so only a job that is recognised is cancelled."""
+        """Cancel the machine's job, and return whether the job has already ended.
+
+        Slurm reuses ids, so only a job that is recognised as ours is cancelled.
+        """
         machine = (shared := allocations.shared_job(machine)) or machine
         with self._asking:
             # An id that this object has not made comes from a listing, or is older than all.
@@ -292,7 +312,7 @@ class SlurmMachines:
         return False
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """See `Diagnoses`."""
+        """Run the `doctor` checks of the Slurm cluster for these groups."""
         found = diagnosis.findings(
             self._clients,
             groups,
@@ -318,11 +338,11 @@ class SlurmProvider(MachinesProvider):
         unattended: timedelta | float = 0,
         **others: Any,  # noqa: ANN401
     ) -> None:
-        """Make a provider; this connects nowhere.  Durations are timedeltas or seconds.
+        """Create the provider without connecting.  Durations are timedeltas or seconds.
 
-        `login` is the host on which Slurm's commands run; None: this machine.  `settle_time` is how
-        long a job is looked for after its `sbatch` has timed out.  `others` are the arguments of
-        `MachinesProvider`.  Raises ValueError or ProviderError.
+        `login` is the host on which Slurm's commands run, or None for this machine.  `settle_time`
+        is how long a job is looked for after its `sbatch` has timed out.  `others` are the
+        arguments of `MachinesProvider`.  Raises ValueError or ProviderError.
         """
         try:
             host = parse_host(login) if login else None
@@ -345,19 +365,20 @@ class SlurmProvider(MachinesProvider):
         self._gangs = machines.gangs = Gangs(self._leases)
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:
-        """See `KeepsSlots`.  Without it, each member of a gang gets a job of its own."""
+        """Use `demand` to learn the sizes of gangs.  Without it, each member gets its own job."""
         self._gangs.demands[run_id] = demand
 
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """See `Rents`."""
+        """Return None if the lease may be created now.  A gang member first waits for the
+        others."""
         return self._gangs.prepare(identity, spec) or super().prepare_lease(
             identity, spec, price_max
         )
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """See `Provider`."""
+        """Start the node, unless its gang needs a new job because `count` has changed."""
         if session.life and (end := self._gangs.refusal(context.identity, session.life)):
             context.report(CommandEnded(context.session_id, end))
         else:
@@ -366,11 +387,12 @@ class SlurmProvider(MachinesProvider):
     def fetch_outputs(
         self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
-        """See `FetchesOutputs`."""
+        """Fetch the outputs, and all other files of a member whose gang moves to a resized job."""
         return super().fetch_outputs(identity, lease, self._gangs.paths(identity, paths), folder)
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
-        """See `Provider`."""
+        """Destroy the machine, and return whether it is gone.  A gang's job ends for all
+        members."""
         if not (job := allocations.shared_job(handle.lease_id)):
             return super().destroy_lease(identity, handle)
         record = self._gangs.leave(identity, handle.lease_id)

@@ -14,23 +14,23 @@ SHOW = "scontrol", "--all", "--oneliner", "show", "partition"
 
 _GPUS = re.compile(r"(?:^|,)gpu:(?:([^:,(]+):)?(?:no_consume:)?(\d+)(?=[(,]|$)")
 _SLICE = re.compile(r"\d+g[._]\d+gb", re.IGNORECASE)
-"""A part of a device, as in "a100_3g.20gb"."""
+"""Matches the name of a MIG slice of a GPU, as in "a100_3g.20gb"."""
 
 
 class Hosts(NamedTuple):
-    """Hosts of one partition that are alike."""
+    """A set of identical hosts in one partition."""
 
     partition: str
     is_default: bool
     time_limit: str
     number: int
     gpus: dict[str, int]
-    """Of each host, by their type, which may be empty."""
+    """The number of GPUs on each host, by GPU type.  The type may be an empty string."""
     features: list[str]
 
 
 def read(output: str) -> list[Hosts]:
-    """Other lines are passed over: login scripts print too."""
+    """Parse the output of `sinfo`, skipping other lines such as those from login scripts."""
     found = []
     for line in output.splitlines():
         match line.split("|"):
@@ -43,20 +43,23 @@ def read(output: str) -> list[Hosts]:
 
 
 def settings(output: str) -> dict[str, dict[str, str]]:
-    """Of each partition, from the output of `SHOW`."""
+    """Parse the output of `scontrol show partition` into the settings of each partition."""
     every = (dict(re.findall(r"(\w+)=(\S*)", line)) for line in output.splitlines())
     return {one["PartitionName"]: one for one in every if "PartitionName" in one}
 
 
 def of_partitions(hosts: Sequence[Hosts], names: str) -> list[Hosts]:
-    """Those of the partitions in the key `partition`, or else of the default one."""
+    """Return the hosts of the comma-separated partitions, or else of the default partition."""
     return [
         one for one in hosts if (one.partition in names.split(",") if names else one.is_default)
     ]
 
 
 def time_above_limit(hosts: Sequence[Hosts], names: str, time: str, seconds: int | None) -> str:
-    """A message if none of these partitions allows so many seconds.  None or 0: no limit."""
+    """Return a message if none of these partitions allows a job this long, or an empty string.
+
+    `seconds` is None or 0 for a job that asks for unlimited time.
+    """
     limits = {
         seconds_on_clock(one.time_limit) or 0: one.time_limit for one in of_partitions(hosts, names)
     }
@@ -69,9 +72,10 @@ def time_above_limit(hosts: Sequence[Hosts], names: str, time: str, seconds: int
 def name_of_model(
     hosts: Sequence[Hosts], partition: str, model: str, count: int
 ) -> tuple[str, str]:
-    """The type of gres, or else the feature.  The other is empty.  Raises ProviderError.
+    """Return the cluster's name for a GPU model, as (gres type, "") or else ("", feature).
 
-    A job can name only one, so of several that fit it is the one that most hosts have.
+    A job can give only one name, so the one that most hosts have is chosen.  Raises ProviderError
+    if no host has enough such GPUs.
     """
     # A site may choose the partition by the GPU, and sbatch knows best about a wrong partition.
     chosen = of_partitions(hosts, partition)

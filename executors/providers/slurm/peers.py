@@ -5,9 +5,10 @@ from collections.abc import Callable, Iterable
 from time import monotonic
 
 ADDRESSES_S = 60.0
-"""For so long one answer of `sinfo` holds.  A host in a cloud gets a new address at each boot."""
+"""The seconds for which host addresses are cached.  A cloud host gets a new address at each boot.
+"""
 AT_ONCE = 32
-"""A DNS server may take many seconds over a name that it does not know."""
+"""The number of host names to resolve in parallel, since an unknown name may take many seconds."""
 
 _UNKNOWN = """for name; do
   { getent hosts "$name" >/dev/null; [ $? != 2 ] || echo "unknown|$name"; } &
@@ -15,9 +16,9 @@ done; wait"""
 
 
 class Peers:
-    """Slurm's name of a host need not be in the DNS.  Slurm itself then uses its `NodeAddr`.
+    """Finds the address of a Slurm host, using its `NodeAddr` if its name is not in the DNS.
 
-    For any thread.  Methods raise ProviderError.
+    Thread-safe.  Methods raise ProviderError.
     """
 
     def __init__(self, output: Callable[..., str]) -> None:
@@ -26,14 +27,14 @@ class Peers:
         self._addresses: tuple[float, dict[str, str]] | None = None
 
     def look_up(self, hosts: Iterable[str]) -> None:
-        """Saves `address_of` a call for each."""
+        """Check in batches which host names resolve, and cache the results for `address_of`."""
         wanted = {*hosts}
         while new := [name for name in wanted if name not in self._resolves][:AT_ONCE]:
             said = self._output("/bin/sh", "-c", _UNKNOWN, "sh", *new).split()
             self._resolves.update({name: f"unknown|{name}" not in said for name in new})
 
     def address_of(self, host: str) -> str:
-        """Its name, if the login node resolves that."""
+        """Return the host's name if the login node can resolve it, or else its `NodeAddr`."""
         self.look_up([host])
         if self._resolves[host]:
             return host

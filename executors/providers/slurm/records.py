@@ -1,7 +1,7 @@
-"""Remembers the jobs that were submitted from here, because a job cannot.
+"""Records the jobs submitted from this machine, so that they can be recognised later.
 
-Its user and a site's submit filter may change its comment and its name, and Slurm uses its id
-again.  Only the id and the time of the submission together stay its own.
+The user or a site's submit filter may change a job's comment and name, and Slurm reuses job ids.
+Only the id together with the submission time identifies a job reliably.
 """
 
 import os
@@ -17,50 +17,56 @@ from cluster_reconciler.executors.providers.common.ownership import OWNER
 from cluster_reconciler.executors.providers.slurm.jobs import Job
 
 SKEW_S = 2.0
-"""Between our clock and the controller's.  A larger difference is learnt from the first listing."""
+"""The assumed difference between our clock and Slurm's.  The first listing corrects a larger one.
+"""
 UNLISTED_S = 86_400.0
-"""The record of a job that no listing has is removed at this age."""
+"""The age in seconds at which the record of a job that is no longer listed is deleted."""
 
 
 class Record(msgspec.Struct):
-    """One call of `sbatch`."""
+    """The stored record of one call of `sbatch`."""
 
     name: str
     tags: dict[str, str]
     earliest: float
     latest: float = 0.0
-    """Slurm's time of the submission is between these two."""
+    """The upper bound of the job's submission time by Slurm's clock.  `earliest` is the lower
+    bound.
+    """
     job: str = ""
-    """Empty until `sbatch` has answered."""
+    """The job's id.  Empty until `sbatch` has answered."""
 
     def has_time_of(self, job: Job) -> bool:
-        """Whether it was submitted then."""
+        """Return whether the job's submission time lies within this record's time range."""
         return job.submitted.isdecimal() and self.earliest <= int(job.submitted) <= self.latest
 
 
 class Records:
-    """Of one cluster, a file for each.  Several processes share them.  Not for several threads."""
+    """Stores one file for each job submitted to a cluster.  Shared by processes; not
+    thread-safe."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._known: dict[str, Record] = {}
-        """By the names of their files.  They stay for as long as Slurm remembers the job."""
+        """The records by file name, kept for as long as Slurm lists their jobs."""
         self._own: set[str] = set()
-        """No other process knows more about these."""
+        """The files that this process has created, and so never needs to read again."""
 
     def begin(self, name: str, tags: Mapping[str, str]) -> Record:
-        """Before `sbatch`, whose answer may get lost."""
+        """Record a submission before `sbatch` runs, since its answer may get lost."""
         self._keep(record := Record(name, dict(tags), time.time() - SKEW_S))
         self._own.add(_file(record))
         return record
 
     def confirm(self, record: Record, job: str) -> None:
-        """After `sbatch`."""
+        """Add the job id that `sbatch` has returned to the record."""
         record.job, record.latest = job, time.time() + SKEW_S
         self._keep(record)
 
     def recognise(self, listed: Sequence[Job]) -> dict[str, Job]:
-        """Of all the user's jobs those that have tags, or should have, by their ids."""
+        """Return our jobs among those listed, by id, restoring any tags that their comments have
+        lost.
+        """
         files = self._load()
         by_name = {one.name: one for one in self._known.values()}
         by_id = {one.job: one for one in sorted(by_name.values(), key=lambda one: one.latest)}
@@ -83,7 +89,11 @@ class Records:
         return found
 
     def _follow(self, record: Record, job: Job, files: set[str]) -> None:
-        """The job has the record's tags, but may be an earlier one of the same attempt."""
+        """Update the record from a listed job with its tags, or delete its file if the job has
+        ended.
+
+        The ids are compared, because the job may be an earlier one of the same attempt.
+        """
         if job.is_over:
             if job.id == record.job and _file(record) in files:
                 self._remove(_file(record))
@@ -104,7 +114,8 @@ class Records:
         return files
 
     def _keep(self, record: Record) -> None:
-        """On a full disk a job still starts: its comment identifies it, unless that is changed."""
+        """Save a record.  Write errors are ignored, since the comment normally identifies
+        the job."""
         self._known[file := _file(record)] = record
         with suppress(OSError):
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -30,11 +30,11 @@ _REFUSED = {
     "cpus-per-task": "write the key cpus",
 }
 _OF_A_WHOLE_JOB = ("nodes", "nodelist", "nodefile", "gpus", "licenses", "ntasks", "no-kill")
-"""With these options, and more tasks for each host, a job for all would give a member less."""
+"""The `sbatch` options that apply to a job as a whole, so that gang members cannot share a job."""
 
 
 class SlurmOptions(ResourceOptions, frozen=True):
-    """What Slurm reads of `shape.options`."""
+    """The keys of `shape.options` that the Slurm provider uses."""
 
     partition: str = ""
     account: str = ""
@@ -44,7 +44,7 @@ class SlurmOptions(ResourceOptions, frozen=True):
 
 
 def seconds_on_clock(text: str) -> int | None:
-    """Of a time in one of Slurm's forms, as it reads them.  None: it is none of these."""
+    """Parse a Slurm time such as "2-04:00:00" into seconds.  Return None for any other text."""
     if (found := _CLOCK.fullmatch(text)) is None:
         return None
     days, *given = found.groups()
@@ -54,7 +54,7 @@ def seconds_on_clock(text: str) -> int | None:
 
 
 def minutes(text: str) -> int:
-    """The key `time`, rounded up as Slurm does.  0: no limit."""
+    """Convert the key `time` to minutes, rounded up as Slurm does.  Return 0 for no limit."""
     if text.lower() in {"unlimited", "infinite"}:
         return 0
     seconds: float | None = seconds_on_clock(text)
@@ -69,7 +69,8 @@ def minutes(text: str) -> int:
 
 
 def further_options(text: str) -> list[tuple[str, str | None]]:
-    """The names and values in the key `sbatch`, which has words as for a shell."""
+    """Parse the key `sbatch` into option names and values.  Raises ValueError for a
+    reserved one."""
     try:
         words = shlex.split(text)
     except ValueError:
@@ -87,7 +88,7 @@ def further_options(text: str) -> list[tuple[str, str | None]]:
 
 
 def clash(options: SlurmOptions) -> str | None:
-    """What `shape.options` ask for twice, in a key and in `sbatch`."""
+    """Return a message if GPUs or memory are requested both by their key and in `sbatch`."""
     for name, value in further_options(options.sbatch):
         is_gpu = name.startswith("gpus") or (name == "gres" and re.search(r"\bgpu\b", value or ""))
         if is_gpu and options.gpu:
@@ -98,12 +99,12 @@ def clash(options: SlurmOptions) -> str | None:
 
 
 def runs_srun(line: str) -> bool:
-    """Whether the command line has that word."""
+    """Return whether the command line contains the word `srun`."""
     return re.search(r"(?<![\w.-])srun\s", line) is not None
 
 
 def shares_job(shape: DesiredNodeShape, boot: BootSpec) -> bool:
-    """Whether it is the member of a gang whose keys mean the same in one job for all."""
+    """Return whether the node is in a gang that can share one job without changing its meaning."""
     if boot.lifecycle is None or not boot.lifecycle.together:
         return False
     lines = " ".join(
@@ -121,8 +122,11 @@ def shares_job(shape: DesiredNodeShape, boot: BootSpec) -> bool:
 
 
 def _scripts(lines: str, folder: str) -> Iterator[str]:
-    """The beginnings of the files on this machine that these command lines name.  Comment lines
-    and a module's docstring are left out, because they often show how to start it by hand."""
+    """Yield the beginning of each local file that these command lines name.
+
+    Comment lines and a module's docstring are left out, because they often show how to start the
+    script by hand.
+    """
     for word in re.findall(r"[\w~./-]+", lines):
         path = os.path.join(folder, os.path.expanduser(word))
         if os.path.isabs(path) and os.path.isfile(path):
@@ -132,20 +136,22 @@ def _scripts(lines: str, folder: str) -> Iterator[str]:
 
 
 def excluding(words: Sequence[str], hosts: Collection[str]) -> list[str]:
-    """These options of `sbatch`, and one that also excludes the hosts.  Only the last counts."""
+    """Add an `--exclude` for these hosts, merged with the user's, as `sbatch` keeps only
+    the last."""
     own = [value for word in words for value in re.findall(r"^--exclude?=(.+)", word)]
     return [*words, f"--exclude={','.join([*own[-1:], *hosts])}"]
 
 
 def exporting(words: Sequence[str], variable: str) -> list[str]:
-    """These options of `sbatch`, such that the job gets this variable also with `--export`."""
+    """Return the `sbatch` options, with `variable` added to the user's `--export` if there
+    is one."""
     own = [value for word in words for value in re.findall(r"^--export=(.+)", word)]
     names = [one for one in own[-1:] if one.upper() not in {"NONE", "NIL"}]
     return [*words, f"--export={','.join([*names, variable])}"] if own else [*words]
 
 
 def sbatch_options(options: SlurmOptions, gpu_type: str = "", feature: str = "") -> list[str]:
-    """Only what the user has given is sent, because sites forbid options.
+    """Convert a group's keys into `sbatch` options.  No defaults are added, as sites forbid some.
 
     `gpu_type` or `feature` is the cluster's name for the model in `gpu`.
     """

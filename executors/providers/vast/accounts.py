@@ -1,4 +1,4 @@
-"""Remembers who has rented a machine: to another account, it looks as if it were gone."""
+"""Remembers which account rented each machine, because to other accounts it looks destroyed."""
 
 import hashlib
 import os
@@ -20,27 +20,27 @@ TIMEOUT_S, AGAIN_S = 5.0, 600.0
 
 
 class Note(Struct, frozen=True):
-    """About a machine that we have rented and not yet destroyed."""
+    """The stored facts about a machine that we have rented and not yet destroyed."""
 
     key: str
     """A digest of the API key that has last seen the machine."""
     account: str = ""
-    """Empty: that key may not read it."""
+    """The id of the account that owns the machine.  Empty if the API key may not read it."""
 
 
 class Accounts:
-    """One file for each machine, in the user's state directory.  For any thread."""
+    """Stores the account of each rented machine in the user's state directory.  Thread-safe."""
 
     def __init__(self, api: Api) -> None:
         self._api, self._folder = api, default_state_dir() / "vast"
         self._key = hashlib.sha256(api.key.encode()).hexdigest()[:16]
         self._own_keys = {self._key}
-        """Also earlier keys whose machines this one has listed."""
+        """The digests of the current API key, and of earlier keys whose machines it can see."""
         self._account, self._ask_at = "", 0.0
         self._lock, self._gone = threading.Lock(), set[str]()
 
     def keep(self, machine: str) -> None:
-        """This key has rented or listed it.  No request is sent, and a full disk is no fault."""
+        """Record that the current API key can see this machine.  Write errors are ignored."""
         with self._lock, suppress(OSError):
             old = self.note(machine) or Note(self._key)
             self._own_keys.add(old.key)
@@ -52,7 +52,9 @@ class Accounts:
                 new.replace(file)
 
     def listed(self, machines: Iterable[str]) -> None:
-        """The account is asked for now, because this key may be revoked when it is needed."""
+        """Record these listed machines with the account's id.  The id is requested now, because the
+        key may be revoked by the time it is needed.
+        """
         for machine in machines:
             if monotonic() >= self._ask_at:
                 self._ask_at = monotonic() + AGAIN_S
@@ -61,7 +63,7 @@ class Accounts:
             self.keep(machine)
 
     def check(self, missing: Iterable[str]) -> None:
-        """Raises ProviderError unless these machines may count as gone."""
+        """Raise ProviderError if any of these missing machines may belong to another account."""
         notes = {one: note for one in sorted(missing) if (note := self.note(one))}
         owners = {one: n.account for one, n in notes.items() if n.key not in self._own_keys}
         own = self._own_account() if owners else ""
@@ -80,19 +82,23 @@ class Accounts:
         raise ProviderError(cause, retry_after=USER_S, needs_user=True, advice=advice)
 
     def forget(self, machine: str) -> None:
-        """It is gone, although a late listing may still have it."""
+        """Delete a destroyed machine's note, and keep a late listing from creating it again."""
         with self._lock, suppress(OSError):
             self._gone.add(machine)
             (self._folder / machine).unlink()
 
     def note(self, machine: str) -> Note | None:
-        """Read each time, because deleting it is the way out."""
+        """Read the machine's note, if any.  It is not cached, since the user may delete the
+        file."""
         with suppress(OSError, msgspec.DecodeError):
             return msgspec.json.decode((self._folder / machine).read_bytes(), type=Note)
         return None
 
     def _own_account(self) -> str:
-        """Empty: the key may not read it.  Raises ProviderError for a fault that passes."""
+        """Return the id of the API key's account, or an empty string if the key may not read it.
+
+        Raises ProviderError for a temporary failure.
+        """
         try:
             if not self._account:
                 self._account = text(self._api.ask("GET", USER, penalty=0, timeout=TIMEOUT_S), "id")

@@ -27,7 +27,7 @@ LASTING_KEY = (
 )
 TIMEOUT_S = 30.0
 USER_S = 30.0
-"""Between two tries of a call that fails until the user acts."""
+"""The seconds between tries of a call that will fail until the user acts."""
 _SPEND_LIMIT = "spend_rate_limit"
 _NO_CREDIT = "insufficient_credit|missing_billing"
 _NO_SESSION = "(?i)session expired|two.factor"
@@ -40,25 +40,25 @@ _NOT_SENT = httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.P
 
 
 class Refused(ProviderError):
-    """Vast.ai itself has said no, and has done nothing."""
+    """Raised when Vast.ai explicitly refuses a request, which then has had no effect."""
 
     status = 0
     words = ""
-    """Its code and its message."""
+    """The error code and message from Vast.ai."""
 
 
 class UnknownAnswer(ProviderError):
-    """Neither a success nor a refusal in its usual form, and no fault of a server."""
+    """Raised for a response that is not a success, a known form of refusal, or a server error."""
 
     words = ""
 
 
 class NoLogin(ProviderError):
-    """The key was not accepted, so nothing was done."""
+    """Raised when Vast.ai does not accept the API key, so that the request has had no effect."""
 
 
 def _saved(name: str) -> str:
-    """A key that the program `vastai` has saved.  Empty: there is none."""
+    """Return a key that the `vastai` program has saved in this file, or an empty string."""
     folder = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
     with suppress(OSError, ValueError):
         return Path(folder, "vastai", name).read_text("ascii").strip()
@@ -66,7 +66,7 @@ def _saved(name: str) -> str:
 
 
 def account_key(given: str | None) -> str:
-    """If none is given, the one that the `vastai` program uses.  Raises ProviderError."""
+    """Return the given API key, or else the one that `vastai` would use.  Raises ProviderError."""
     key = os.environ.get(KEY_VARIABLE, "") if given is None else given
     if given is None and not key:
         key = _saved(_KEY_FILE) or _saved(_SESSION_FILE)
@@ -78,10 +78,10 @@ def account_key(given: str | None) -> str:
 
 
 class Api:
-    """Safe for threads."""
+    """Sends requests to the Vast.ai API, and turns failures into ProviderErrors.  Thread-safe."""
 
     def __init__(self, url: str, key: str, image_login: str = "") -> None:
-        """Raises ValueError."""
+        """Create a client.  Raises ValueError if `image_login` is given without a password."""
         self.url, self.key, self.image_login = url.rstrip("/"), key, " ".join(image_login.split())
         self._passwords = [one.strip("'\"") for one in _PASSWORD.findall(self.image_login)]
         if self.image_login and not self._passwords:
@@ -94,18 +94,21 @@ class Api:
         self.close, self._limits = self._client.close, Limits()
 
     def session(self) -> str:
-        """The key of the latest `vastai tfa login`.  Empty if it may be of another account, where
-        all our machines would seem gone."""
+        """Return the session key of the latest `vastai tfa login`, or an empty string.
+
+        A key that may belong to another account is ignored, because all our machines would seem
+        gone.
+        """
         key = _saved(_SESSION_FILE) if _saved(_KEY_FILE) == self._saved_key else ""
         return key if re.fullmatch("[!-~]+", key) else ""
 
     @property
     def uses_session(self) -> bool:
-        """Whether the key that was last accepted will expire."""
+        """Return whether the last accepted key is a two-factor session key, which will expire."""
         return self._accepted == self.session()
 
     def secrets(self) -> list[str]:
-        """What no message and no copied file may hold."""
+        """Return the API keys and registry passwords to keep out of messages and copied files."""
         keys = {self.key, self._accepted, _saved(_KEY_FILE), _saved(_SESSION_FILE)}
         return [*filter(None, {*keys, *self._passwords})]
 
@@ -119,7 +122,10 @@ class Api:
         penalty: float,
         timeout: float = TIMEOUT_S,
     ) -> Row:
-        """The answer.  `penalty` is the time to wait after a 429.  Raises ProviderError."""
+        """Send a request and return its JSON answer.  Raises ProviderError.
+
+        `penalty` is the seconds to wait after an HTTP 429 that gives no time.
+        """
         self._limits.check(method, path)
         refusals = []
         # Unlike `vastai`, this prefers the key that lasts.  A new session needs no restart.
@@ -140,13 +146,14 @@ class Api:
     def do(
         self, method: str, path: str, body: Row, penalty: float, timeout: float = TIMEOUT_S
     ) -> None:
-        """As `ask`, for a request that counts only if its success is confirmed."""
+        """Send a request, and raise ProviderError unless the answer confirms its success."""
         answer = self.ask(method, path, body=body, penalty=penalty, timeout=timeout)
         if answer.get("success") is not True:
             raise unclear(f"Vast.ai does not confirm the request ({words_of(answer)})")
 
     def log(self, machine: int) -> str:
-        """The end of a container's output, which its host uploads.  Raises ProviderError."""
+        """Have the host upload the end of a container's log, and return it.  Raises
+        ProviderError."""
         path = f"/api/v0/instances/request_logs/{machine}/"
         answer = self.ask("PUT", path, body={"tail": "50"}, penalty=0)
         if not (url := text(answer, "result_url")).startswith(("https://", f"{self.url}/")):
@@ -192,7 +199,8 @@ class Api:
         raise self._refusal(status, words, is_no=bool(is_no))
 
     def _refusal(self, status: int, words: str, *, is_no: bool) -> ProviderError:
-        """`is_no`: the answer has the form in which Vast.ai refuses."""
+        """Build the error for a failed request.  `is_no` marks a refusal in Vast.ai's usual
+        form."""
         if status == httpx.codes.PAYMENT_REQUIRED or re.search(_NO_CREDIT, words):
             text, advice = "the account at Vast.ai has no credit", f"add some at {BILLING_PAGE}"
         elif _SPEND_LIMIT in words:
@@ -223,7 +231,7 @@ class Api:
 
 
 def _masked(value: Any, secrets: list[str]) -> Any:  # noqa: ANN401
-    """A part of an answer, without secrets in the texts that people get to see."""
+    """Return a JSON value with secrets masked in the fields that are shown to the user."""
     if isinstance(value, list):
         return [_masked(one, secrets) for one in value]
     if isinstance(value, dict):
@@ -235,7 +243,7 @@ def _masked(value: Any, secrets: list[str]) -> Any:  # noqa: ANN401
 
 
 def words_of(answer: Row) -> str:
-    """Of other fields only the names are shown, because they may hold keys."""
+    """Return an answer's messages, or else only its field names, since values may hold keys."""
     words = ": ".join(filter(None, (text(answer, name) for name in _WORDS)))
     return _shown(words or (f"only the fields {', '.join(answer)}" if answer else "it is empty"))
 
@@ -245,13 +253,16 @@ def _shown(text: str) -> str:
 
 
 def unclear(text: str) -> ProviderError:
-    """The request may have been carried out."""
+    """Build a ProviderError for a request that may or may not have been carried out."""
     return ProviderError(text, Disposition.AMBIGUOUS)
 
 
 def rows_of(answer: Row, name: str, *, whole: bool = False) -> list[Row]:
-    """Raises ProviderError: an answer without its list must not look like an empty list.  `whole`:
-    nor may a row that cannot be read look like a missing one."""
+    """Return the valid rows in the answer's list `name`.
+
+    Raises ProviderError if the list is missing, which must not look like an empty list.  With
+    `whole`, a single invalid row is an error too.
+    """
     if isinstance(rows := answer.get(name), list):
         usable = [row for row in rows if isinstance(row, dict) and text(row, "id").isdecimal()]
         if len(usable) == len(rows) or (usable and not whole):
@@ -260,18 +271,18 @@ def rows_of(answer: Row, name: str, *, whole: bool = False) -> list[Row]:
 
 
 def number(row: Row, name: str) -> float | None:
-    """Any field may be missing or null."""
+    """Return a field as a finite number, or None if it is missing or is anything else."""
     value = row.get(name)
     return value if isinstance(value, int | float) and -math.inf < value < math.inf else None
 
 
 def amount(row: Row, name: str) -> float | None:
-    """A price.  One below 0 is as unknown as a missing one."""
+    """Return a price field, or None if it is missing or negative."""
     value = number(row, name)
     return value if value is not None and value >= 0 else None
 
 
 def text(row: Row, name: str) -> str:
-    """On one line.  Empty if the field is missing or null."""
+    """Return a field as one line of text, or an empty string if it is missing or null."""
     value = row.get(name)
     return "" if value is None else " ".join(str(value).split())

@@ -1,4 +1,4 @@
-"""Says what the rows of a listing mean."""
+"""Converts the rows of a Vast.ai listing into machines."""
 
 import math
 import re
@@ -15,14 +15,16 @@ from cluster_reconciler.executors.providers.vast.label import parse_label
 from cluster_reconciler.executors.providers.vast.requirements import is_port
 
 LOAD_TIMEOUTS_MAX = 6
-"""A message that changes for ever is no progress either."""
+"""An image gets at most this many `load_timeout` periods, even if its status keeps changing."""
 _DAY_S = 86400
 _LOADING = {"", "loading", "created", "scheduling"}
 _NO_IMAGE = re.compile(
     "pull access denied|manifest unknown|manifest for .* not found|invalid reference format"
 )
 _NO_LOGIN = re.compile("unauthorized: |(?<![Pp]ermission )denied: ")
-"""Without `image_login`, the login that the registry refuses may be the host's own."""
+"""Matches a registry's refusal of a login.  Without `image_login`, that may be the host's own
+login.
+"""
 _NO_START = re.compile(
     "OCI runtime|failed to start container|unresolvable CDI devices|nvidia-container-cli: "
     r"|GPU error|unable to start instance|docker_build(\(\))?:? (error|fail)|^error:"
@@ -30,7 +32,9 @@ _NO_START = re.compile(
     "|no space left on device|failed to register layer|failed to solve|exec format error",
     re.IGNORECASE,
 )
-"""Words such as "error" alone also stand in the names of the packages that a host installs."""
+"""Matches the status of a container that cannot start.  The word "error" alone is not enough,
+because it also occurs in the names of packages that a host installs.
+"""
 _RETRY = re.compile("(?i)retrying")
 _WAITS = {
     "frozen": "Vast.ai has paused it",
@@ -40,7 +44,7 @@ _WAITS = {
 
 
 class _Load(Struct):
-    """An instance that has not started yet.  Times are `monotonic`."""
+    """The progress of an instance that is still loading its image, by the monotonic clock."""
 
     began: float
     progressed: float
@@ -48,7 +52,7 @@ class _Load(Struct):
 
 
 class Instances:
-    """Remembers how far each image has been loaded.  Not for several threads at once."""
+    """Converts listed instances into machines, tracking each image's loading.  Not thread-safe."""
 
     def __init__(
         self, key_file: str, load_timeout: float, settle_time: float, *, has_login: bool = False
@@ -57,12 +61,15 @@ class Instances:
         self._loads: dict[str, _Load] = {}
         self._has_login, self._images_that_ran = has_login, set[str]()
         self.wrong_images: set[str] = set()
-        """The machines whose image no other host would pull either.  For any thread."""
+        """The machines whose image no other host could pull either.  Any thread may read this."""
         self.labels: dict[str, tuple[str, Mapping[str, str]]] = {}
-        """By id, the name and tags of a machine, in case a person relabels it.  For any thread."""
+        """Each machine's name and tags by id, in case someone edits its label.  Any thread may use
+        it.
+        """
 
     def machines(self, rows: Sequence[Row]) -> list[Machine]:
-        """Give it the whole listing."""
+        """Convert a complete listing into machines, and update the progress of their image
+        loading."""
         started = {text(row, "id") for row in rows if text(row, "actual_status") not in _LOADING}
         self._loads = {id_: load for id_, load in self._loads.items() if id_ not in started}
         running = (row for row in rows if text(row, "actual_status") == "running")
@@ -71,7 +78,7 @@ class Instances:
         return [self._machine(row) for row in rows]
 
     def _label(self, row: Row) -> tuple[str, Mapping[str, str]]:
-        """The console invites people to write labels.  The machine must not seem gone then."""
+        """Return the instance's name and tags, from memory if someone has overwritten its label."""
         name, tags = parse_label(text(row, "label"))
         if tags.keys() >= {OWNER, RUN, NODE, ATTEMPT}:
             self.labels[text(row, "id")] = name, tags
@@ -165,7 +172,7 @@ class Instances:
 
 
 def _cannot_start(row: Row) -> bool:
-    """Only a fault after the last retry counts."""
+    """Return whether the status message shows a failed container start after its last retry."""
     return bool(_NO_START.search(_RETRY.split(text(row, "status_msg"))[-1]))
 
 
@@ -174,7 +181,7 @@ def _has_expired(row: Row) -> bool:
 
 
 def _can_resume(row: Row) -> bool:
-    """The GPUs of an outbid instance are somebody else's."""
+    """Return whether a stopped instance can be restarted.  An outbid one has lost its GPUs."""
     return not (row.get("is_bid") or _has_expired(row) or _cannot_start(row))
 
 

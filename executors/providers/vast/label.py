@@ -12,17 +12,17 @@ from urllib.parse import quote, unquote
 LENGTH_MAX = 256
 _PREFIX = "cluster-reconciler-"
 _OURS = 182
-"""The most that the name and our six tags take, apart from the name of the node."""
+"""The most characters that the machine's name and our six tags need, excluding the node's name."""
 
 
 def label_of(name: str, tags: Mapping[str, str]) -> str:
-    """The result may be longer than `LENGTH_MAX`."""
+    """Encode a machine's name and tags as a label.  The result may exceed `LENGTH_MAX`."""
     pairs = (f"{_short(key)}={quote(value, safe='')}" for key, value in tags.items())
     return " ".join((quote(name, safe=""), *pairs))
 
 
 def parse_label(label: str) -> tuple[str, dict[str, str]]:
-    """The name and the tags.  A label that a person wrote is a name without tags."""
+    """Decode a label into a name and tags.  A hand-written label becomes a name without tags."""
     name, *pairs = label.split(" ")
     if not all("=" in pair for pair in pairs):
         return label, {}
@@ -31,7 +31,7 @@ def parse_label(label: str) -> tuple[str, dict[str, str]]:
 
 
 def excess(node: str, labels: Mapping[str, str]) -> int:
-    """By how many characters the label of this node may be too long."""
+    """Return by how many characters this node's label may exceed the length limit."""
     return max(0, _OURS + len(label_of(node, labels)) - LENGTH_MAX)
 
 

@@ -13,26 +13,28 @@ from cluster_reconciler.executors.machines import Throttled
 QUOTA = "search_quota_exceeded"
 _DAY_S = 86400
 HOLD_MAX_S = 3600.0
-"""Machines bill while their destroy waits, so a longer `Retry-After` is checked again."""
+"""The longest `Retry-After` that is obeyed, since machines are billed while their destroy waits."""
 LOOK_S = 60.0
-"""Callers wait by a clock that stands still while this computer sleeps.  So they ask again."""
+"""The longest `retry_after` given to callers, whose clock stands still while this computer sleeps.
+"""
 
 
 class Limits:
-    """For any thread.  Each endpoint has its own limit."""
+    """Tracks for how long each API endpoint is rate-limited.  Thread-safe."""
 
     def __init__(self) -> None:
         self._holds: dict[str, tuple[float, str]] = {}
-        """Until when, in seconds since 1970, and why."""
+        """For each limited endpoint, the Unix time at which the limit ends, and the reason."""
 
     def check(self, method: str, path: str) -> None:
-        """Raises Throttled if this request must not be sent yet."""
+        """Raise Throttled if this request must not be sent yet."""
         until, why = self._holds.get(_endpoint(method, path), (0.0, ""))
         if (left := until - time()) > 0:
             raise Throttled(why, retry_after=min(left, LOOK_S))
 
     def refusal(self, reply: httpx.Response, words: str, penalty: float) -> Throttled:
-        """For an answer with 429.  `penalty` counts if it names no time."""
+        """Record an HTTP 429 and return its error.  `penalty` is the wait if the reply
+        gives none."""
         now, seconds = time(), min(_header(reply, "Retry-After"), HOLD_MAX_S)
         why = f"Vast.ai limits the rate of requests ({words})"
         if QUOTA in reply.text:
@@ -56,7 +58,7 @@ def _endpoint(method: str, path: str) -> str:
 
 
 def _header(reply: httpx.Response, name: str) -> float:
-    """0 if it is missing, or no number above 0."""
+    """Return a header's value as a positive number, or 0 if it is missing or invalid."""
     with suppress(ValueError):
         if 0 < (value := float(reply.headers.get(name, ""))) < math.inf:
             return value

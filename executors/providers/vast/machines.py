@@ -1,4 +1,4 @@
-"""Vast.ai as a `Machines` that sells."""
+"""Implements `Machines` for Vast.ai, with offers and prices."""
 
 import json
 import re
@@ -41,21 +41,22 @@ from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec
 from cluster_reconciler.messages.money import dollars
 
 CREATE_S, LIST_S, DESTROY_S, SEARCH_S = 4.55, 1.1, 3.05, 1.0
-"""A little more than Vast.ai demands, because requests do not all take equally long to arrive."""
+"""The seconds between calls of each kind: a little above Vast.ai's limits, as network delays vary.
+"""
 PENALTY_S = 12.0
 PAGE_ROWS, PAGES_MAX, PAGE_TRIES = 25, 400, 4
 ATTACH_TIMEOUT_S = 3.0
 REFUSALS_MAX = 3
-"""If so many offers are refused alike, the fault is probably in the request."""
+"""Once this many offers are refused with the same message, our request is probably at fault."""
 _MISSING = re.compile(r"(?i)no_such_instance|\binstance( \d+)? not found")
 _NOT_DONE = {*range(400, 500)} - {408}
-"""These blame the request.  An unknown error with another status may have come after the rental."""
+"""The HTTP statuses that prove that an order has rented nothing.  Other errors leave that open."""
 HOURS_MIN = 2
-"""Credit that lasts for less gets a warning."""
+"""`doctor` warns if the account's credit lasts for fewer hours than this."""
 
 
 class VastMachines:
-    """See `Machines`, and the protocols that its methods name."""
+    """Rents, lists and destroys instances at Vast.ai.  Implements `Machines`."""
 
     def __init__(
         self,
@@ -69,9 +70,11 @@ class VastMachines:
         cannot_rent: str = "",
         finishes_jobs: bool = False,
     ) -> None:
-        """`key` is the file of the private key, and the public key.  `key_fault`: why it cannot be
-        used, so that nothing may be rented.  `cannot_rent`: another such cause.  Times are
-        seconds."""
+        """Set up access to Vast.ai.  Times are in seconds.
+
+        `key` is the path of the private SSH key, and the public key.  Nothing is rented if
+        `key_fault` says why that key is unusable, or if `cannot_rent` gives another reason.
+        """
         self._key_fault, self._cannot_rent = key_fault, cannot_rent
         self._requirements = partial(requirements_of, finishes_jobs=finishes_jobs)
         self._api, self._public_key, self.settle_time = api, key[1], settle_time
@@ -93,22 +96,23 @@ class VastMachines:
         self.instances = Instances(key[0], load_timeout, settle_time, has_login=has_login)
         self._accounts = Accounts(api)
         self.warn: Callable[[str, str | None], None] = lambda _topic, _text: None
-        """See `Notices.warn`."""
+        """A hook that sets the user's warning for a topic, or clears it with None."""
         self._listing, self._next_page_at = threading.Lock(), 0.0
         self._attach_at: dict[str, float | None] = {}
-        """For each machine that is to get our key, when to try.  None: it is done."""
+        """When next to try attaching our SSH key to each machine, or None once it is attached."""
         self._refused_keys: set[str] = set()
-        """The machines with a warning that they lack it."""
+        """The machines for which the user has a warning that our SSH key is not attached."""
         self._found: dict[Requirements, int] = {}
         self._refused: dict[Requirements, dict[str, str]] = {}
-        """By offer, the words of the refusals since the last rental."""
+        """The message of each refused offer since the last successful rental, by requirements."""
 
     def offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
-        """See `Sells`."""
+        """Return the offers that fit this shape, cheapest first."""
         return self.first_offers(shape, OFFERS_MAX)
 
     def first_offers(self, shape: DesiredNodeShape, count: int) -> Sequence[Offer]:
-        """See `SearchesSparingly`."""
+        """Return about `count` of the cheapest offers, which uses less of the daily search
+        quota."""
         if fault := self._key_fault or self._cannot_rent:
             raise ProviderError(str(fault), retry_after=USER_S, needs_user=True)
         offers = self._market.offers(requirements := self._requirements(shape), count)
@@ -116,11 +120,11 @@ class VastMachines:
         return offers
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
-        """See `Machines`.  Such a machine has no timer."""
+        """Rent the cheapest offer without a self-destruct timer, and return the instance's id."""
         return self.rent(Order(name, tags, shape, self.first_offers(shape, FEW_OFFERS)[0]))
 
     def rent(self, order: Order) -> str:
-        """See `Sells`."""
+        """Rent the order's offer and return the instance's id.  Raises OfferGone if it is taken."""
         offer, path = order.offer, f"/api/v0/asks/{order.offer.id}/"
         try:
             answer = self._api.ask("PUT", path, body=self._request(order), penalty=self._penalty)
@@ -139,7 +143,10 @@ class VastMachines:
         return made
 
     def _bad_offer(self, order: Order, refused: Refused) -> OfferGone:
-        """The answer does not tell whether the offer or the request is at fault."""
+        """Build the error for a refused order, blaming the request once several offers have failed.
+
+        The answer itself does not say whether the offer or the request is at fault.
+        """
         requirements, words = self._requirements(order.shape), re.sub("[0-9]+", "", refused.words)
         earlier = self._refused.setdefault(requirements, {})
         earlier[order.offer.id] = words
@@ -175,7 +182,9 @@ class VastMachines:
         }
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
-        """See `Machines`.  Vast.ai cannot search in labels, so this reads the whole account."""
+        """Return the machines with these tags.  Labels cannot be searched, so all instances are
+        read.
+        """
         with self._listing:
             machines = self.instances.machines(self._all_rows())
             self._check_account(tags, {one.id for one in machines})
@@ -207,7 +216,9 @@ class VastMachines:
         raise unclear("the listing of Vast.ai does not end")
 
     def _page(self, query: Row, tries: int) -> Row:
-        """Each page counts against the rate, and the caller paces only whole listings."""
+        """Fetch one page of the listing, pausing first because each page counts against the rate
+        limit.
+        """
         pause = self.traits.pace.list
         sleep(max(0.0, self._next_page_at - monotonic()))
         self._next_page_at = monotonic() + pause
@@ -227,7 +238,8 @@ class VastMachines:
         self._attach_at.setdefault(machine, 0.0)
 
     def _attach_key(self, machines: Sequence[Machine]) -> None:
-        """For one machine at a time, because the rate of this request is not documented."""
+        """Attach our SSH key to at most one machine, since this call's rate limit is
+        undocumented."""
         now = monotonic()
         tries = ((self._attach_at.get(one.id), one.id) for one in machines if one.alive)
         due = [(at, machine) for at, machine in tries if at is not None and at <= now]
@@ -249,15 +261,15 @@ class VastMachines:
         self._attach_at[machine] = None
 
     def boot_log(self, machine: str) -> str:
-        """See `HasBootLog`."""
+        """Return the last lines of the container's log."""
         return self._api.log(int(machine))
 
     def address(self, machine: str) -> Address | None:
-        """See `Machines`."""
+        """Return the instance's SSH address from a new listing, or None if it has none."""
         return next((one.address for one in self.list({}) if one.id == machine), None)
 
     def destroy(self, machine: str) -> bool:
-        """See `Machines`."""
+        """Destroy the instance and return True, also if it was already gone."""
         if not machine.isdecimal():  # With an empty id, the path is that of all instances.
             return True
         path, penalty = f"/api/v0/instances/{machine}/", 2 * self.traits.pace.destroy
@@ -271,17 +283,18 @@ class VastMachines:
         return True
 
     def _is_missing(self, path: str) -> bool:
-        """A second opinion, so that new words for a missing instance do not block `down`."""
+        """Ask directly whether the instance is gone, so that a reworded error cannot block
+        `down`."""
         with suppress(ProviderError):
             return self._api.ask("GET", path, penalty=0).get("instances", "") is None
         return False
 
     def resume(self, machine: str) -> None:
-        """See `Resumes`."""
+        """Start a stopped instance."""
         self._set_state(machine, "running")
 
     def stop(self, machine: str) -> None:
-        """See `Stops`."""
+        """Stop the instance and keep its disk."""
         self._set_state(machine, "stopped")
 
     def _set_state(self, machine: str, state: str) -> None:
@@ -289,15 +302,15 @@ class VastMachines:
         self._api.do("PUT", path, body, self._penalty)
 
     def credit(self) -> float:
-        """See `Prepaid`."""
+        """Return the account's remaining credit in US dollars."""
         return _credit_of(self._api)
 
     def account_keys(self) -> Sequence[str]:
-        """See `HasAccountKeys`."""
+        """Return the API keys and registry passwords, which must not reach a machine."""
         return self._api.secrets()
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """See `Diagnoses`."""
+        """Run the `doctor` checks of the SSH key, the API key, the offers and the credit."""
         fault = self._key_fault
         own = [Finding("ssh_key", "error", *fault.cause_and_advice())] if fault else []
         count = max((group.at_once for group in groups), default=0) + FEW_OFFERS
@@ -309,7 +322,7 @@ class VastMachines:
 def _diagnose(
     api: Api, search: Callable[[DesiredNodeShape], list[Offer]], groups: Sequence[RunNodeGroupSpec]
 ) -> Iterator[Finding]:
-    """Checks the key, the offers of each group, and the credit.  It changes nothing."""
+    """Check the API key, each group's offers, and the credit, without changing anything."""
     try:
         with suppress(Throttled):  # A reconciler of this account is listing.
             answer = api.ask("GET", "/api/v1/instances/", query={"limit": 1}, penalty=0)
@@ -342,7 +355,7 @@ def _diagnose(
 
 
 def _credit_of(api: Api) -> float:
-    """In US dollars.  Raises ProviderError."""
+    """Return the account's remaining credit in US dollars.  Raises ProviderError."""
     user = api.ask("GET", USER, penalty=0)
     # What was paid in advance is `credit`.  Debts are a `balance` below 0.
     credit, balance = number(user, "credit"), number(user, "balance")
@@ -364,7 +377,7 @@ def _credit_finding(api: Api, per_hour: float) -> Finding:
         return Finding("credit", "error", "the account has no credit", advice)
     text = dollars(left)
     if per_hour:
-        # The rate of the run, which minds `after`, is in the doctor's own line.
+        # `doctor` prints the run's real rate, which considers `after`, on another line.
         text += f", which would pay for all these groups at once for {left / per_hour:.1f} h"
     if left < HOURS_MIN * per_hour:
         return Finding("credit", "warning", text, advice)

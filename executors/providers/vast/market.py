@@ -28,19 +28,24 @@ from cluster_reconciler.messages.money import dollars
 BID = "bid"
 """The key of `Offer.details` that has the bid for the GPUs, in US dollars per hour."""
 OVERBID, BID_MIN = 1.2, 0.001
-"""At the least bid, anybody who bids at all takes the machine away."""
+"""The factor by which we exceed an offer's minimum bid, and the lowest minimum that we assume.  At
+the minimum itself, any other bidder would take the machine away.
+"""
 OFFERS_MAX, SAMPLE_MAX = 200, 100
-"""An account has a daily quota of searches, which is said to count 20 000 rows."""
+"""The rows to request for a full search, and for a sample.  An account's daily search quota is
+reported to be 20 000 rows.
+"""
 SEARCHES_A_MINUTE, _MINUTE_S = 10, 61.0
 EXPLANATION_S = 4 * 3600.0
-"""An explanation costs a sample of rows, whereas a search that finds nothing costs none."""
+"""The seconds for which the reason why no offer fits is cached.  Finding it uses search quota."""
 COMPUTE_CAP_MIN = 300
-"""Every card with CUDA 9 or later has it."""
+"""The compute capability, times 100, that every GPU with CUDA 9 or later has."""
 _HOURS_A_MONTH = 720
 
 
 class Market:
-    """Safe for threads."""
+    """Searches Vast.ai for offers within its rate limit, and explains empty results.
+    Thread-safe."""
 
     def __init__(self, api: Api, rate_factor: float) -> None:
         self._api, self._minute = api, _MINUTE_S / rate_factor
@@ -48,9 +53,13 @@ class Market:
         self._explained: dict[Requirements, tuple[str, float]] = {}
 
     def offers(self, requirements: Requirements, count: int) -> list[Offer]:
-        """So many for each search, cheapest first.  Raises ProviderError, also if there is none."""
+        """Return fitting offers, cheapest first, requesting `count` for each alternative in `gpu`.
+
+        Raises ProviderError if the search fails or no offer fits.
+        """
         searches = requirements, *requirements.others
-        self._need_searches(len(searches))  # Else each try would use them up on the first ones.
+        # Check for all searches at once, or each try would spend the limit on the first ones.
+        self._need_searches(len(searches))
         offers = {offer.id: offer for one in searches for offer in self._fitting(one, count)}
         if offers:
             return sorted(offers.values(), key=lambda offer: offer.price or 0)
@@ -104,7 +113,10 @@ class Market:
         return [row for row in rows if row["dph_total"] is not None]
 
     def _count_search(self) -> None:
-        """An even `Pace` would delay each group's first machine by a tenth of a minute."""
+        """Count a search against the limit per minute, or raise Throttled.
+
+        This allows bursts.  An even `Pace` would delay each group's first machine by six seconds.
+        """
         with self._lock:
             self._need_searches(1)
             self._searched_at.append(monotonic())
@@ -138,7 +150,10 @@ class Market:
         return f"{cause}; {advice}"
 
     def _telling_sample(self, cheapest: list[Row], requirements: Requirements) -> list[Row]:
-        """The cheapest rows may not show that lower floors are enough, or a higher price."""
+        """Return sample rows that show whether lower default minimums or a higher price would help.
+
+        The cheapest rows alone may not show that.
+        """
         whole = requirements.conditions
         floors = {one for one in whole if one.lowered_by}
         prices = {one for one in whole if one.field == "dph_total"}
@@ -156,7 +171,7 @@ def _disk_price(row: Row, requirements: Requirements) -> float:
 
 
 def _completed(row: Row, requirements: Requirements) -> Row:
-    """With the values under the names that the search has for them."""
+    """Return an offer's row with its fields named and computed as the search filters expect."""
     least_bid, price = amount(row, "min_bid"), amount(row, "dph_total")
     if requirements.is_spot:
         disk = _disk_price(row, requirements)
@@ -172,7 +187,7 @@ def _completed(row: Row, requirements: Requirements) -> Row:
 
 
 def _unmet(row: Row, requirements: Requirements) -> list[Requirement]:
-    """The search is checked here too: a filter that it ignores must not cost money."""
+    """Return the requirements that an offer fails.  Vast.ai may ignore a filter of the search."""
     return [one for one in requirements.conditions if not one.allows(row.get(one.field))]
 
 
@@ -208,7 +223,7 @@ def _offer(row: Row, requirements: Requirements) -> Offer:
 
 
 def _below_floors(rows: Sequence[Row], requirements: Requirements) -> str:
-    """If an offer has all that the user has written: the fewest floors that are in the way."""
+    """If only default minimums exclude some offer, return a message naming the fewest to lower."""
     unmet = ((row, _unmet(row, requirements)) for row in rows)
     worse = [
         ({one.key: one.lowered_by for one in failed}, row["dph_total"])
@@ -223,7 +238,10 @@ def _below_floors(rows: Sequence[Row], requirements: Requirements) -> str:
 
 
 def _worst_requirement(rows: Sequence[Row], requirements: Requirements) -> str:
-    """A requirement whose change is enough comes before one that excludes more."""
+    """Return a message that names the requirement most worth relaxing.
+
+    A requirement whose change alone is enough comes before one that excludes more offers.
+    """
     unmet = [(row, _unmet(row, requirements)) for row in rows]
     excluded = Counter(condition for _, failed in unmet for condition in failed)
     alone = {failed[0] for _, failed in unmet if len(failed) == 1}

@@ -52,11 +52,12 @@ class VastProvider(MachinesProvider):
         cannot_rent: str = "",
         **others: Any,  # noqa: ANN401
     ) -> None:
-        """Make a provider; this connects nowhere.  Durations are timedeltas or seconds.
+        """Create the provider without connecting.  Durations are timedeltas or seconds.
 
-        `api_key` is the key itself; None: the one that the `vastai` program uses.  `image_login` is
-        the login itself.  `cannot_rent`: why it may only look after the machines that it has.
-        `others` are the arguments of `MachinesProvider`.  Raises ValueError or ProviderError.
+        `api_key` and `image_login` are the secret values themselves.  Without `api_key`, the key of
+        the `vastai` program is used.  `cannot_rent` is a reason to manage existing machines but
+        rent no more.  `others` are the arguments of `MachinesProvider`.  Raises ValueError or
+        ProviderError.
         """
         require("vast", "httpx")
         require("ssh")
@@ -92,14 +93,19 @@ class VastProvider(MachinesProvider):
         self._links.notices.warn(topic, text)  # The notices are replaced after this is made.
 
     def refuses(self, group: RunNodeGroupSpec) -> str | None:
-        """Why this group cannot run here."""
+        """Return why this group cannot run at Vast.ai, or None if it can."""
         is_gang = group.boot.lifecycle is not None and group.boot.lifecycle.together
         return "; ".join(NO_GANG) if is_gang and group.count > 1 else None
 
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """A machine that is only to be ended gets no look-up, but its outputs need a login."""
+        """Start tracking an earlier reconciler's attempt, and have our SSH key attached to its
+        machine.
+
+        A machine that is only to be destroyed gets no look-up, but fetching its outputs needs a
+        login.
+        """
         if lease_id is not None:
             self._vast.let_in(lease_id)
             label = self._ownership.name(identity), self._runner.tags(identity, spec)
@@ -109,8 +115,11 @@ class VastProvider(MachinesProvider):
     def lookup_endpoint(
         self, identity: AttemptIdentity, lease: LeaseFacts
     ) -> EndpointLookup | LeaseAbsent:
-        """A machine with a wrong image is not kept as one that `never_starts`: it would bill, and
-        have no timer."""
+        """Look up the machine's endpoint.  If its image cannot be pulled, delay the next attempt.
+
+        Such a machine is not kept as one that `never_starts`: it would be billed, and have no
+        timer.
+        """
         self._vast.let_in(lease.lease_id)
         try:
             return super().lookup_endpoint(identity, lease)
@@ -122,7 +131,10 @@ class VastProvider(MachinesProvider):
             raise
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """A gang has one node here, whose public address does not lead back to it."""
+        """Start the node, replacing its own public address in the gang's variables by loopback.
+
+        A gang at Vast.ai has only one node, which cannot reach itself at its public address.
+        """
         if (life := session.life) and (public := life.variables.get("MASTER_ADDR")):
             own = {name: LOOPBACK for name, value in life.variables.items() if value == public}
             session = replace(session, life=replace(life, variables={**life.variables, **own}))
@@ -130,10 +142,10 @@ class VastProvider(MachinesProvider):
 
 
 def login_key(given: Path | str | None) -> tuple[str, str]:
-    """The file of the private key for SSH, and the public key.  Raises ProviderError.
+    """Return the path of the private SSH key, and the public key.  Raises ProviderError.
 
-    The default is made once for each user, so that a later reconciler can log in too.  The account
-    never gets it.
+    The default key is created once for each user, so that a later reconciler can log in too.  It is
+    never added to the Vast.ai account.
     """
     path = expanded(given).absolute() if given else default_state_dir() / "vast-key"
     try:
@@ -152,7 +164,7 @@ def login_key(given: Path | str | None) -> tuple[str, str]:
 
 
 def _beside(path: Path) -> str:
-    """For a key with a passphrase, which ssh-agent must hold."""
+    """Read the public key from the `.pub` file, as is needed for a key with a passphrase."""
     if found := re.match(r"[\w@.-]+ AAAA[\w+/=]+", Path(f"{path}.pub").read_text().strip()):
         return found[0]
     raise ValueError("its .pub is no public key")

@@ -19,20 +19,25 @@ URL = "https://console.vast.ai"
 DISK_GB, DISK_GB_MIN = 20, 8
 IMAGE_MAX = 1024
 DURATION_S, FINISH_DURATION_S = 24 * 3600.0, 7 * 24 * 3600.0
-"""The default of `min_duration`.  With "finish", a result may wait on its machine for days."""
+"""The default `min_duration`, and the longer one for "finish", where a result may wait for days."""
 PORTS_MAX = 63
-"""An instance has at most 64, and SSH takes one."""
+"""The most ports that a group may open.  An instance has at most 64, and SSH takes one."""
 NO_GANG = (
     "the ranks of a gang connect to each other on random ports, which the NAT of Vast.ai blocks",
     'use one machine with several GPUs (count = 1, gpu = "RTX 4090:4"), or another provider',
 )
 MEMORY, MAX_TRAFFIC_PRICE = "8g", 0.02
 RAM_SHARE = 0.95
-"""A host reports what its firmware and kernel leave of the nominal size."""
+"""The fraction of the requested memory that a host must report, as firmware and kernel take some.
+"""
 GPU_RAM_SHARE = 0.92
-"""Error correction leaves a card 93 %.  One with 11 GB in place of 12, or 22 of 24, has less."""
+"""The fraction of the requested GPU memory that a card must report.  Error correction leaves 93 %,
+while a smaller card, such as 11 GB for 12 or 22 for 24, falls below this.
+"""
 SEARCHES_MAX = 4
-"""For one list in `gpu`.  An account has ten a minute, and each may need a second."""
+"""The most searches that one `gpu` list may need.  An account gets ten a minute, and each search
+may have to be repeated once.
+"""
 FEW_SEARCHES = f"a list with at most {SEARCHES_MAX} different numbers or memories of GPUs"
 _AMD = re.compile(r"(?i)\b(amd|radeon|rx|mi ?\d)")
 _ENDS = {"super": "S", "d": "D", "ada": "Ada", "ti": " Ti", "laptop": " laptop"}
@@ -51,11 +56,11 @@ _FORMS = (
     "RTX PRO {} S",
     "RTX PRO {} WS",
 )
-"""How Vast.ai writes the variants of a model, and its whole name."""
+"""The patterns in which Vast.ai spells the full name of a GPU model."""
 
 
 class VastOptions(Options, frozen=True):
-    """What Vast.ai reads of `shape.options`."""
+    """The keys of `shape.options` that the Vast.ai provider uses."""
 
     opt_in = OF_CLOUDS
 
@@ -76,15 +81,15 @@ class Requirement(Struct, frozen=True):
     """A condition on one field of an offer."""
 
     key: str
-    """How the user has written it."""
+    """The requirement as it appears in messages, such as `cpus = 4`."""
     field: str
     operator: Literal["eq", "gte", "lte", "in", "notin"]
     value: float | str | tuple[int | str, ...]
     lowered_by: str = ""
-    """For a floor, which the user has not written: the key that replaces it."""
+    """Advice on how to relax a default limit.  Empty for a requirement that the user has set."""
 
     def allows(self, found: object) -> bool:
-        """Whether an offer with this value in the field fits."""
+        """Return whether an offer with this value in the field meets the requirement."""
         if isinstance(self.value, tuple):
             return found is not None and (found in self.value) == (self.operator == "in")
         if isinstance(self.value, str):
@@ -99,14 +104,14 @@ _USUAL = (
     Requirement("gpu without a model (NVIDIA only)", "gpu_arch", "eq", "nvidia"),
     Requirement("gpu without a model (x86-64 only)", "cpu_arch", "eq", "amd64"),
 )
-"""What most images need.  Who names a model has chosen its architectures."""
+"""The architectures that most images need, which are required unless the user names a GPU model."""
 
 
 class Requirements(Struct, frozen=True):
     """A `DesiredNodeShape` in the terms of Vast.ai."""
 
     model: str
-    """Of the GPU, or several with commas between them.  Empty: any."""
+    """The acceptable GPU models, separated by commas.  Empty for any model."""
     disk: int
     ports: tuple[int, ...]
     is_spot: bool
@@ -117,7 +122,7 @@ class Requirements(Struct, frozen=True):
 
 
 def requirements_of(shape: DesiredNodeShape, *, finishes_jobs: bool = False) -> Requirements:
-    """Raises ProviderError."""
+    """Convert a node shape into search requirements.  Raises ProviderError for an invalid key."""
     default = {"min_duration": str(FINISH_DURATION_S)} if finishes_jobs else {}
     options = VastOptions.of({**default, **shape.options})
     gpus = parse_gpus(options.gpu) if options.gpu else [(None, 0)]
@@ -148,7 +153,8 @@ def requirements_of(shape: DesiredNodeShape, *, finishes_jobs: bool = False) -> 
 
 
 def searches_for(gpus: Iterable[tuple[str | None, int]]) -> list[tuple[list[str], int]]:
-    """The models that differ only by name, which one search can ask for, and their number."""
+    """Group GPU alternatives into as few searches as possible, each with its models and GPU
+    count."""
     alike: dict[tuple[int, object], list[str]] = {}
     for name, count in gpus:
         filters = model_in(name).memory_mib if name else None, bool(_AMD.search(name or ""))
@@ -157,18 +163,19 @@ def searches_for(gpus: Iterable[tuple[str | None, int]]) -> list[tuple[list[str]
 
 
 def expected_url(text: str) -> str | None:
-    """What the address of the API should be, if this text is not allowed."""
+    """Return None for a valid API URL, or else a description of the expected form."""
     is_allowed = re.fullmatch(r"https?://[\w.-]{1,100}(:[0-9]{1,5})?/?", text, re.ASCII)
     return None if is_allowed else f'an address without a path, such as "{URL}"'
 
 
 def is_port(text: str) -> bool:
-    """Whether this is the number of a TCP port."""
+    """Return whether the text is a valid TCP port number."""
     return bool(re.fullmatch("[1-9][0-9]{0,4}", text)) and int(text) < 2**16
 
 
 def spellings(model: str) -> list[str]:
-    """The names that Vast.ai may have for a model.  Its search compares whole names."""
+    """Return the names that Vast.ai may use for a GPU model, since its search matches whole
+    names."""
     if "," in model:
         return [*dict.fromkeys(name for one in model.split(",") for name in spellings(one))]
     given, requirement = " ".join(model.replace("_", " ").split()), model_in(model)
@@ -180,7 +187,8 @@ def spellings(model: str) -> list[str]:
 
 
 def _memory_in(model: str) -> tuple[Requirement, ...]:
-    """The names of Vast.ai leave the memory out."""
+    """Return conditions for the memory in a model such as "A100 80GB", which Vast.ai's
+    names omit."""
     least, most = model_in(model).memory_mib
     key = f'the memory in gpu = "{model}"'
     if not most:
@@ -206,14 +214,17 @@ def _places(options: VastOptions) -> Iterator[Requirement]:
 
 
 def expected_host(text: str) -> str | None:
-    """What an entry of `exclude_hosts` should be, if this text is not allowed."""
+    """Return None for a valid entry of `exclude_hosts`, or else the expected form."""
     return None if re.fullmatch("[0-9]{1,18}", text) else "the number of a host, as `offers` shows"
 
 
 def _floors(shape: DesiredNodeShape, options: VastOptions, model: str) -> Iterator[Requirement]:
-    """The cheapest offers are those that nobody wants.  No floor is part of a spec, so a new one
-    replaces no machine.  Verification is none: a spec cannot tell `require_verified = false` from
-    a missing key."""
+    """Yield the default quality limits that filter out the cheapest, barely usable offers.
+
+    These defaults are not part of a spec, so changing them replaces no machine.  Verification is
+    not required by default, because a spec cannot tell `require_verified = false` from a missing
+    key.
+    """
     for key, field, least, is_lifted in (
         ("min_reliability", "reliability", 0.95, shape.min_reliability is not None),
         ("min_down_mbps", "inet_down", 100, shape.min_down_mbps is not None),
@@ -261,7 +272,7 @@ def _conditions(
 
 
 def positive(text: str) -> float | None:
-    """The number in this text, if it is finite and above 0."""
+    """Parse a finite number above 0, or return None."""
     try:
         return number if 0 < (number := float(text)) < math.inf else None
     except ValueError:

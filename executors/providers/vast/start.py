@@ -39,33 +39,37 @@ _REQUEST = (
 
 
 def onstart(script: str, public_key: str) -> str:
-    """The timer comes first, because it starts even if the disk is full."""
+    """Build the container's start script.  The timer `script` runs first, even on a full disk."""
     return _ONSTART.format(folder=_FOLDER, script=script, key=shlex.quote(public_key))
 
 
 def with_image_environment(python: str) -> str:
-    """The words that start this Python at a login.
+    """Wrap a Python command so that it runs with the image's environment after an SSH login.
 
     A login does not get the image's variables, and in many images only their PATH leads to Python.
-    Those of Vast.ai activate /venv/main in their entrypoint, which does not run with SSH.
-    sshd listens before `onstart` runs, so this waits: no node starts without its timer.
+    Vast.ai's images activate /venv/main in their entrypoint, which does not run with SSH.  sshd
+    listens before `onstart` runs, so the wrapper waits for that: no node starts without its timer.
     """
     return f"sh -c {shlex.quote(_LOGIN)} sh {python}"
 
 
 def self_destruct(url: str) -> str:
-    """For `Traits`."""
+    """Return the shell command with which a container destroys its own instance."""
     return _request(url, "DELETE", "{}")
 
 
 def self_stop(url: str) -> str:
-    """For `Traits`."""
+    """Return the shell command with which a container stops its own instance."""
     return _request(url, "PUT", '{"state":"stopped"}')
 
 
 def _request(url: str, method: str, body: str) -> str:
-    """The container's own key can act only on that container.  An image may lack any one client.
-    A refusal may come with HTTP 200, so the answer decides."""
+    """Return a shell command that sends an API request about the container's own instance.
+
+    It uses the container's key, which is valid only for that instance.  It tries curl, wget and
+    Python, since an image may lack any of them.  It checks the body, as a refusal may have HTTP
+    200.
+    """
     return (
         f'u={shlex.quote(url)}"/api/v0/instances/$CONTAINER_ID/" m={method} d={shlex.quote(body)} '
         'h="Authorization: Bearer $CONTAINER_API_KEY" j="Content-Type: application/json";'
