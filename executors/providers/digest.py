@@ -26,7 +26,7 @@ def digest_of(description: Struct) -> str:
     version = VERSION
     if isinstance(description, LogicalNodeSpec) and description.boot.lifecycle is not None:
         version, description = OF_THE_MACHINE, of_the_machine(description)
-    text = msgspec.json.encode(_said(description), order="sorted")
+    text = msgspec.json.encode(_without_defaults(description), order="sorted")
     return version + sha256(text).hexdigest()[:24]
 
 
@@ -47,13 +47,17 @@ _fields = cache(msgspec.structs.fields)
 """A cached `msgspec.structs.fields`, which would evaluate the annotations on every call."""
 
 
-def _said(value: object) -> object:
+def _without_defaults(value: object) -> object:
     if not isinstance(value, Struct):
         return value
-    said = {}
+    explicit = {}
     for field in _fields(type(value)):
         given, make = getattr(value, field.name), field.default_factory
         if given != (field.default if make is msgspec.NODEFAULT else make()):
             is_set = field.name in IN_ANY_ORDER
-            said[field.name] = sorted(map(_said, given), key=repr) if is_set else _said(given)
-    return said
+            explicit[field.name] = (
+                sorted(map(_without_defaults, given), key=repr)
+                if is_set
+                else _without_defaults(given)
+            )
+    return explicit

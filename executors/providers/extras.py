@@ -18,9 +18,9 @@ def require(extra: str, package: str = "") -> str:
     if extra == "ssh" and shutil.which("ssh"):  # The library only stands in for the program.
         return "ssh"
     package = package or _PACKAGES[extra]
-    found = find_spec(package)
+    spec = find_spec(package)
     # A folder named `docker` in the user's project is found too, but has no origin.
-    if found is None or found.origin is None:
+    if spec is None or spec.origin is None:
         cause = f"{package} is not installed (the extra [{extra}])"
         advice = f"run: {install_command(package)}"
         if extra == "ssh":

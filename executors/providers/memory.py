@@ -155,12 +155,12 @@ class MemoryProvider:
         """Return the machine's endpoint once `endpoint_delay` has passed, or that it is absent."""
 
         def look() -> EndpointLookup | LeaseAbsent:
-            if (place := self._lent.get(identity)) is not None:
-                self.world.enter(identity, place)
-            found = self.world.lease(lease.lease_id)
-            if found is None or not self._shows(found):
+            if (assignment := self._lent.get(identity)) is not None:
+                self.world.enter(identity, assignment)
+            machine = self.world.lease(lease.lease_id)
+            if machine is None or not self._shows(machine):
                 return LeaseAbsent()
-            return EndpointLookup(found.endpoint if self._is_reachable(found) else None)
+            return EndpointLookup(machine.endpoint if self._is_reachable(machine) else None)
 
         return self._play(CallKind.LOOKUP_ENDPOINT, identity, lease, look)
 
@@ -219,8 +219,8 @@ class MemoryProvider:
 
         def destroy() -> bool:
             self.world.destroy(handle.lease_id)
-            place = self._lent.pop(identity, None)
-            self.turns.pop(place.lease_id if place else handle.lease_id, None)
+            assignment = self._lent.pop(identity, None)
+            self.turns.pop(assignment.lease_id if assignment else handle.lease_id, None)
             return True
 
         return self._play(CallKind.DESTROY_LEASE, identity, handle, destroy)

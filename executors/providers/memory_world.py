@@ -97,7 +97,7 @@ class MemoryWorld:
         self._leases: dict[ProviderLeaseId, MemoryLease] = {}
         self._leases_of: dict[AttemptIdentity, dict[ProviderLeaseId, MemoryLease]] = {}
         """The leases of each attempt that has any."""
-        self._places: dict[ProviderLeaseId, ProviderLeaseId] = {}
+        self._task_leases: dict[ProviderLeaseId, ProviderLeaseId] = {}
         """The lease id of the task on each lent machine, by the machine's lease id."""
         self._sessions: dict[AttemptIdentity, list[MemorySession]] = {}
         self._creations: Counter[AttemptIdentity] = Counter()
@@ -126,7 +126,7 @@ class MemoryWorld:
     @property
     def size(self) -> int:
         """Return how many machines exist now."""
-        return len(self._leases) - len(self._places)
+        return len(self._leases) - len(self._task_leases)
 
     @property
     def live(self) -> frozenset[AttemptIdentity]:
@@ -213,27 +213,27 @@ class MemoryWorld:
         gone."""
         facts = place.lease_of(self._kind, task.attempt)
         with self.lock:
-            machine = self._leases.get(on := ProviderLeaseId(place.lease_id))
+            machine = self._leases.get(machine_id := ProviderLeaseId(place.lease_id))
             if machine is None or facts.lease_id in self._leases:
                 return
             self.changes += 1
-            if self._places.setdefault(on, facts.lease_id) != facts.lease_id:
+            if self._task_leases.setdefault(machine_id, facts.lease_id) != facts.lease_id:
                 self._doubles.add(task)
                 return
-            lease = replace(machine, identity=task, facts=facts, machine=on)
+            lease = replace(machine, identity=task, facts=facts, machine=machine_id)
             self._leases[facts.lease_id], self._leases_of[task] = lease, {facts.lease_id: lease}
 
     def destroy(self, lease_id: ProviderLeaseId) -> MemoryLease | None:
         """Remove a lease with its sessions, and return it.  A machine's task loses its
         lease too."""
         with self.lock:
-            if lease_id in self._places:
-                self.destroy(self._places[lease_id])
+            if lease_id in self._task_leases:
+                self.destroy(self._task_leases[lease_id])
             lease = self._leases.pop(lease_id, None)
             if lease is None:
                 return None
             if lease.machine is not None:
-                del self._places[lease.machine]
+                del self._task_leases[lease.machine]
             self.changes += 1
             others = self._leases_of[lease.identity]
             del others[lease_id]
@@ -261,7 +261,9 @@ class MemoryWorld:
         """Return the attempt's session with this id, or without an id its latest session."""
         with self.lock:
             latest = reversed(self._sessions.get(identity, []))
-            return next((one for one in latest if session_id in {None, one.session_id}), None)
+            return next(
+                (session for session in latest if session_id in {None, session.session_id}), None
+            )
 
     def end(self, session: MemorySession, how: str) -> bool:
         """End a session.  Return False if it had ended already."""
@@ -310,7 +312,9 @@ class MemoryLives:
         """Return the lives that are running now, sorted by identity."""
         with self._world.lock:
             machines = self._world.live
-            self._latest = {at: life for at, life in self._latest.items() if at in machines}
+            self._latest = {
+                identity: life for identity, life in self._latest.items() if identity in machines
+            }
             return tuple(life for _, life in sorted(self._latest.items()) if life.end is None)
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> bool:

@@ -106,12 +106,12 @@ def _locked_file(path: Path) -> int:
 def _held_by(holder: str, path: Path) -> RunHeld:
     is_own = holder == str(os.getpid())
     who, end = ("this program", "close that cluster") if is_own else (f"process {holder}", "end it")
-    held = RunHeld(
+    error = RunHeld(
         f"{who} keeps this run already (run id {path.stem.removeprefix('run-')}): "
         f"{end} first, or give this cluster a `run_id` or a name of its own"
     )
-    held.pid = int(holder) if holder.isdecimal() else None
-    return held
+    error.pid = int(holder) if holder.isdecimal() else None
+    return error
 
 
 def _bound_name(path: Path) -> socket.socket | None:

@@ -48,12 +48,12 @@ def accept_offers(run_folder: Path, hint: Callable[[], str]) -> None:
 
 def known() -> list[Agent]:
     """Return the inherited ssh-agent and then the offered ones.  Some may no longer be running."""
-    found = []
+    agents = []
     offered = (_target(folder / _LINK) for folder in _runs.copy())
     for path in dict.fromkeys([os.environ.get(VARIABLE, ""), *offered]):
         with suppress(OSError):
-            found.append(Agent(path, os.stat(path).st_mtime_ns))
-    return found
+            agents.append(Agent(path, os.stat(path).st_mtime_ns))
+    return agents
 
 
 def live() -> list[str]:

@@ -39,9 +39,9 @@ def recall() -> frozenset[str]:
 
 def _noted() -> dict[Path, str]:
     """Return the path in each note file, skipping files that are still being written."""
-    found = {}
+    paths = {}
     for note_file in (default_state_dir() / FOLDER).iterdir():
         with suppress(OSError):
             if (text := os.fsdecode(note_file.read_bytes())).endswith("\0"):
-                found[note_file] = text[:-1]
-    return found
+                paths[note_file] = text[:-1]
+    return paths

@@ -142,12 +142,12 @@ class Api:
 
     def pages(self, action: str, key: str, **request: object) -> list[Any]:
         """Call a paginated action, and return the entries of `key` from all pages."""
-        found: list[Any] = []
+        entries: list[Any] = []
         while True:
             page = self.call(action, **request)
-            found += page[key]
+            entries += page[key]
             if not page.get("NextToken"):
-                return found
+                return entries
             request["NextToken"] = page["NextToken"]
 
     def secrets(self) -> list[str]:
@@ -155,11 +155,11 @@ class Api:
         try:
             self._client("ec2")
             with self._lock:
-                found = self._session.get_credentials() if self._session else None
-            frozen = found and found.get_frozen_credentials()
+                credentials = self._session.get_credentials() if self._session else None
+            frozen = credentials and credentials.get_frozen_credentials()
         except (exceptions.BotoCoreError, exceptions.ClientError, ValueError) as error:
             raise self._without_credentials(error) from None
-        return [one for one in (frozen.secret_key, frozen.token) if one] if frozen else []
+        return [secret for secret in (frozen.secret_key, frozen.token) if secret] if frozen else []
 
     def close(self) -> None:
         """Close the connections.  The next call reads the credentials anew."""
@@ -198,29 +198,29 @@ class Api:
             return "its words are withheld"
 
     def _refusal(self, action: str, response: Json) -> ProviderError:
-        told, status = response.get("Error", {}), response["ResponseMetadata"]["HTTPStatusCode"]
-        if not (code := told.get("Code")):  # Something between us and AWS has answered.
+        details, status = response.get("Error", {}), response["ResponseMetadata"]["HTTPStatusCode"]
+        if not (code := details.get("Code")):  # Something between us and AWS has answered.
             return ProviderError(f"{action} got no answer (HTTP {status})", Disposition.AMBIGUOUS)
         # What follows is of no use to a reader, and may repeat the request with its session token.
-        said = re.split(r"\n|Encoded authorization", told.get("Message") or "")[0]
-        said = _one_line(self._masked(said))
+        message = re.split(r"\n|Encoded authorization", details.get("Message") or "")[0]
+        message = _one_line(self._masked(message))
         if code in _THROTTLED:
             return Throttled(f"AWS limits the rate of {action}", retry_after=THROTTLED_S)
         advice = ""
         if code in _WRONG_CREDENTIALS:
             self.close()
-            cause = f"AWS refuses the credentials ({code}: {said})"
+            cause = f"AWS refuses the credentials ({code}: {message})"
             advice = f"renew them, and check the clock and that {self.region} is enabled"
         elif code in DENIED:
-            cause = f"AWS does not allow {action} ({said})"
+            cause = f"AWS does not allow {action} ({message})"
             advice = POLICY
         else:
-            cause = f"AWS refuses {action} ({code}: {said})"
+            cause = f"AWS refuses {action} ({code}: {message})"
         if advice:
             refused = Refused(cause, retry_after=NEEDS_USER_S, needs_user=True, advice=advice)
         else:
             refused = Refused(cause, _disposition(not 400 <= status < 500))
-        refused.code, refused.said = code, said
+        refused.code, refused.said = code, message
         return refused
 
 
@@ -235,7 +235,7 @@ def _lack(value: Any, path: list[str]) -> str:  # noqa: ANN401 - any part of an 
         if missing := [key for key in path[0].split(",") if key not in value]:
             return missing[0]
         value = [value[key] for key in path[0].split(",")]
-    return next(filter(None, (_lack(one, path[1:]) for one in value)), "")
+    return next(filter(None, (_lack(item, path[1:]) for item in value)), "")
 
 
 def _disposition(may_have_acted: bool) -> Disposition:

@@ -95,10 +95,10 @@ class Prices:
     def of_all_types(self) -> dict[str, float]:
         """Return the on-demand prices of all types in the region, using about ten bulk calls."""
         if not self._of_types:
-            found: dict[str, float] = {}
+            highest: dict[str, float] = {}
             for name, price in self._prices_of(_LINUX):
-                found[name] = max(price, found.get(name, 0.0))
-            self._of_types = {name: price for name, price in found.items() if price}
+                highest[name] = max(price, highest.get(name, 0.0))
+            self._of_types = {name: price for name, price in highest.items() if price}
             self._listed |= self._of_types
         return self._of_types
 
@@ -124,20 +124,20 @@ class Prices:
                     raise
                 raise Denied("ec2:DescribeSpotPriceHistory is not allowed") from None
             history.sort(key=lambda entry: entry["Timestamp"])
-            told = {entry["AvailabilityZone"]: as_price(entry["SpotPrice"]) for entry in history}
-            prices = {place: price for place, price in told.items() if price}
+            latest = {entry["AvailabilityZone"]: as_price(entry["SpotPrice"]) for entry in history}
+            prices = {name: price for name, price in latest.items() if price}
             self._spot[instance_type] = monotonic() + SPOT_FRESH_S, prices
         if zone not in prices:
             raise Unknown(f"there is no spot price for {instance_type} in {zone}")
         return prices[zone]
 
-    def _from_list(self, what: str, **fields: str) -> float:
-        if what not in self._listed:
+    def _from_list(self, product: str, **fields: str) -> float:
+        if product not in self._listed:
             # A type may also have a product for reserved blocks, whose price is 0.
-            if not (price := max((one for _, one in self._prices_of(fields)), default=0.0)):
-                raise Unknown(f"AWS lists no price for {what} in {self._api.region}")
-            self._listed[what] = price
-        return self._listed[what]
+            if not (price := max((amount for _, amount in self._prices_of(fields)), default=0.0)):
+                raise Unknown(f"AWS lists no price for {product} in {self._api.region}")
+            self._listed[product] = price
+        return self._listed[product]
 
     def _prices_of(self, fields: dict[str, str]) -> list[tuple[str, float]]:
         """Return the instance type, if any, and the price of each product that matches `fields`."""
@@ -231,10 +231,10 @@ class Ec2Options(Options, frozen=True):
 def options_of(shape: DesiredNodeShape) -> Ec2Options:
     """Return the shape's EC2 options, with duplicates removed from lists."""
     # Earlier releases required `instance_type`, so enabling the newer keys changes no old spec.
-    if not (found := Ec2Options.of(shape.options)).instance_type:
-        found = Ec2Options.of({**shape.options, ENABLE: " ".join(OF_CLOUDS)})
-    lists = {name: one for name, one in asdict(found).items() if isinstance(one, tuple)}
-    return replace(found, **{name: tuple(dict.fromkeys(one)) for name, one in lists.items()})
+    if not (options := Ec2Options.of(shape.options)).instance_type:
+        options = Ec2Options.of({**shape.options, ENABLE: " ".join(OF_CLOUDS)})
+    lists = {name: value for name, value in asdict(options).items() if isinstance(value, tuple)}
+    return replace(options, **{name: tuple(dict.fromkeys(value)) for name, value in lists.items()})
 
 
 class Catalog:
@@ -255,24 +255,24 @@ class Catalog:
 
         Listed types keep their order.  Raises ProviderError if no type fits.
         """
-        subnets, found, unfit = self.subnets(shape), [], []
+        subnets, choices, unfit = self.subnets(shape), [], []
         self._check_location(options_of(shape).rent_location, subnets)
         for name in options_of(shape).instance_type or self._cheapest(shape):
             zones = sorted(self._zones(name) & subnets.keys())
             if not zones:
                 unfit.append(f"EC2 has no instance_type {name} in {', '.join(sorted(subnets))}")
-            elif objection := _against(about := self.about(name), shape):
+            elif objection := _why_excluded(about := self.about(name), shape):
                 unfit.append(objection)
             else:
                 image, where = self._image(about, shape), {zone: subnets[zone] for zone in zones}
                 if image["Architecture"] in about["ProcessorInfo"]["SupportedArchitectures"]:
                     user = options_of(shape).user or _user_of(image, shape)
-                    found.append(Choice(name, about, image, _disks(image, shape), user, where))
+                    choices.append(Choice(name, about, image, _disks(image, shape), user, where))
                 else:
                     unfit.append(f"image excludes {name}: it is for {image['Architecture']}")
-        if not found:
+        if not choices:
             raise needs_user(", and ".join(unfit), "change that key, or list other types")
-        return sorted(found, key=lambda one: _is_larger(one.about, shape))
+        return sorted(choices, key=lambda choice: _is_larger(choice.about, shape))
 
     def _check_location(self, location: tuple[str, ...], zones: Iterable[str]) -> None:
         try:
@@ -296,19 +296,19 @@ class Catalog:
             cause = f"the cheapest type cannot be chosen, because {why}"
             raise needs_user(cause, "mend that, or set instance_type") from None
         ask = partial(self._api.pages, "ec2:DescribeInstanceTypes", "InstanceTypes", MaxResults=100)
-        every = self._kept("types", ask)
+        all_types = self._cached("types", ask)
         processor = self._image({}, shape)["Architecture"] if shape.image else "x86_64"
         fitting = {
-            one["InstanceType"]
-            for one in every
-            if processor in one["ProcessorInfo"]["SupportedArchitectures"]
-            and _gpus(one).maker == ("NVIDIA" if has_gpu else "")
+            about["InstanceType"]
+            for about in all_types
+            if processor in about["ProcessorInfo"]["SupportedArchitectures"]
+            and _gpus(about).maker == ("NVIDIA" if has_gpu else "")
             # Burstable types are slow under steady load, and Xen types show their host key late.
-            and not (one.get("BurstablePerformanceSupported") or one.get("Hypervisor") == "xen")
-            and not _against(one, shape)
+            and not (about.get("BurstablePerformanceSupported") or about.get("Hypervisor") == "xen")
+            and not _why_excluded(about, shape)
         }
         chosen: list[str] = []
-        for name in sorted(fitting & prices.keys(), key=lambda one: (prices[one], one)):
+        for name in sorted(fitting & prices.keys(), key=lambda name: (prices[name], name)):
             is_dear = bool(chosen) and prices[name] > DEARER_MAX * prices[chosen[0]]
             if is_dear or len(chosen) == CHOSEN_MAX:
                 break
@@ -331,15 +331,15 @@ class Catalog:
         none.
         """
         limit = float(options_of(shape).max_price or math.inf)
-        every = [
+        all_offers = [
             self._offer(choice, zone, shape, limit)
             for choice in self.choices(shape)
             for zone in choice.subnets
         ]
-        if fitting := [offer for offer in every if (offer.price or math.inf) <= limit]:
+        if fitting := [offer for offer in all_offers if (offer.price or math.inf) <= limit]:
             return fitting
         excludes = f"max_price = {limit:g} excludes every type that fits"
-        best = min(every, key=lambda offer: offer.price or math.inf)
+        best = min(all_offers, key=lambda offer: offer.price or math.inf)
         if best.price is None:
             cause = f"{excludes}, because {best.details['no price']}"
             raise needs_user(cause, "mend that, or remove max_price")
@@ -353,23 +353,26 @@ class Catalog:
 
     def subnets(self, shape: DesiredNodeShape) -> dict[str, Json]:
         """Return one subnet for each zone, preferring the subnet with the most free addresses."""
-        own = [*options_of(shape).subnet]
-        wanted = filters(subnet_id=own) if own else filters(default_for_az="true")
+        subnet_ids = [*options_of(shape).subnet]
+        wanted = filters(subnet_id=subnet_ids) if subnet_ids else filters(default_for_az="true")
 
         def ask() -> list[Json]:
-            found = self._api.pages("ec2:DescribeSubnets", "Subnets", Filters=wanted)
-            if missing := sorted({*own} - {subnet["SubnetId"] for subnet in found}):
+            subnets = self._api.pages("ec2:DescribeSubnets", "Subnets", Filters=wanted)
+            if missing := sorted({*subnet_ids} - {subnet["SubnetId"] for subnet in subnets}):
                 cause = f"{self._api.region} has no {missing[0]}"
                 raise needs_user(cause, "check subnet and region")
-            if not found:
+            if not subnets:
                 make = f"aws ec2 create-default-vpc --region {self._api.region}"
                 cause = f"{self._api.region} has no default VPC with a subnet"
                 raise needs_user(cause, f"name a subnet, or run `{make}`")
-            if len({subnet["VpcId"] for subnet in found}) > 1:
+            if len({subnet["VpcId"] for subnet in subnets}) > 1:
                 raise needs_user("the subnets are in different VPCs", "list those of one VPC")
-            return sorted(found, key=lambda subnet: subnet["AvailableIpAddressCount"])
+            return sorted(subnets, key=lambda subnet: subnet["AvailableIpAddressCount"])
 
-        return {one["AvailabilityZone"]: one for one in self._kept(f"subnets {own}", ask)}
+        return {
+            subnet["AvailabilityZone"]: subnet
+            for subnet in self._cached(f"subnets {subnet_ids}", ask)
+        }
 
     def _offer(self, choice: Choice, zone: str, shape: DesiredNodeShape, limit: float) -> Offer:
         name, gpus, price = choice.instance_type, _gpus(choice.about), None
@@ -411,14 +414,14 @@ class Catalog:
     def _zones(self, name: str) -> set[str]:
         action, key = "ec2:DescribeInstanceTypeOfferings", "InstanceTypeOfferings"
         where = {"LocationType": "availability-zone", "Filters": filters(instance_type=name)}
-        found = self._kept(f"zones {name}", partial(self._api.pages, action, key, **where))
-        return {offering["Location"] for offering in found}
+        offerings = self._cached(f"zones {name}", partial(self._api.pages, action, key, **where))
+        return {offering["Location"] for offering in offerings}
 
     def about(self, name: str) -> Json:
         """Return EC2's description of an instance type."""
         ask = partial(self._api.pages, "ec2:DescribeInstanceTypes", "InstanceTypes")
-        for found in self._kept(f"type {name}", lambda: ask(InstanceTypes=[name])):
-            return found
+        for description in self._cached(f"type {name}", lambda: ask(InstanceTypes=[name])):
+            return description
         raise ProviderError(f"the answer to ec2:DescribeInstanceTypes has no {name}")
 
     def _image(self, about: Json, shape: DesiredNodeShape) -> Json:
@@ -431,25 +434,25 @@ class Catalog:
                 image = name
                 if name.startswith("/"):
                     image = self._api.call("ssm:GetParameter", Name=name)["Parameter"]["Value"]
-                found = self._api.pages("ec2:DescribeImages", "Images", ImageIds=[image])
+                images = self._api.pages("ec2:DescribeImages", "Images", ImageIds=[image])
             except Refused as error:
                 if not error.code.startswith(("InvalidAMIID", "ParameterNotFound")):
                     raise
-                found = []
-            if not found:
+                images = []
+            if not images:
                 cause = f"{self._api.region} has no image {name}"
                 raise needs_user(cause, "set image to an AMI of this region")
-            if found[0].get("Platform") or found[0]["RootDeviceType"] != "ebs":
+            if images[0].get("Platform") or images[0]["RootDeviceType"] != "ebs":
                 raise needs_user(f"{name} is no Linux on an EBS disk", "choose another image")
-            if (state := found[0]["State"]) in _UNUSABLE:
+            if (state := images[0]["State"]) in _UNUSABLE:
                 raise needs_user(f"the image {name} is {state}", "choose another image")
             if state != "available":
                 raise ProviderError(f"the image {name} is {state}", retry_after=30)
-            return found
+            return images
 
-        return self._kept(f"image {name}", ask)[0]
+        return self._cached(f"image {name}", ask)[0]
 
-    def _kept(self, key: str, ask: Callable[[], list[Json]]) -> list[Json]:
+    def _cached(self, key: str, ask: Callable[[], list[Json]]) -> list[Json]:
         until, answer = self._answers.get(key, (0.0, []))
         if monotonic() >= until:
             answer = ask()
@@ -458,8 +461,8 @@ class Catalog:
 
 
 def _gpus(about: Json) -> Gpus:
-    for one in about.get("GpuInfo", {}).get("Gpus", ()):
-        return Gpus(one["Manufacturer"], one["Name"], one["Count"], one["MemoryInfo"]["SizeInMiB"])
+    for gpu in about.get("GpuInfo", {}).get("Gpus", ()):
+        return Gpus(gpu["Manufacturer"], gpu["Name"], gpu["Count"], gpu["MemoryInfo"]["SizeInMiB"])
     return Gpus()
 
 
@@ -479,7 +482,7 @@ def _is_larger(about: Json, shape: DesiredNodeShape) -> bool:
     return 0 < size * 1024 * 1.05 < _gpus(about).memory_mb
 
 
-def _against(about: Json, shape: DesiredNodeShape) -> str | None:
+def _why_excluded(about: Json, shape: DesiredNodeShape) -> str | None:
     """Return a message that names the requirement this type fails, or None if it fits."""
     name, gpus, options = about["InstanceType"], _gpus(about), options_of(shape)
     if requirement := options.gpu or shape.gpu_name:
@@ -513,6 +516,10 @@ def _user_of(image: Json, shape: DesiredNodeShape) -> str:
 
 def _disks(image: Json, shape: DesiredNodeShape) -> dict[str, int]:
     mappings = image["BlockDeviceMappings"]
-    disks = {one["DeviceName"]: one["Ebs"]["VolumeSize"] for one in mappings if "Ebs" in one}
+    disks = {
+        mapping["DeviceName"]: mapping["Ebs"]["VolumeSize"]
+        for mapping in mappings
+        if "Ebs" in mapping
+    }
     least = disks.get(root := image["RootDeviceName"], 0)
     return disks | {root: max(least, shape.disk_gb or max(DISK_GB, least + FREE_GB))}

@@ -31,8 +31,8 @@ _NO_INSTANCE = "i-1234567890abcdef0"
 
 
 def _quota_code(instance_type: str, *, is_spot: bool) -> str | None:
-    found = (codes[is_spot] for form, codes in _QUOTAS.items() if re.match(form, instance_type))
-    return next(found, None)
+    matches = (codes[is_spot] for form, codes in _QUOTAS.items() if re.match(form, instance_type))
+    return next(matches, None)
 
 
 def raise_quota(instance_type: str, region: str, *, is_spot: bool) -> str:
@@ -49,25 +49,25 @@ def diagnose(api: Api, catalog: Catalog, groups: Sequence[RunNodeGroupSpec]) -> 
         caller = api.call("sts:GetCallerIdentity")
     except ProviderError as error:
         return [failed_check("credentials", error, _LATER)]
-    found = [Finding("credentials", "ok", f"{caller['Arn']} in {api.region}")]
-    found += _rights_for_instances(api)
+    findings = [Finding("credentials", "ok", f"{caller['Arn']} in {api.region}")]
+    findings += _rights_for_instances(api)
     for group in groups:
         topic = "network"
         try:
             subnets = [*catalog.subnets(group.shape).values()]
-            found += _network(api, group.shape, subnets)
+            findings += _network(api, group.shape, subnets)
             topic = "offers"
             offers, choices = catalog.offers(group.shape), catalog.choices(group.shape)
             offered = {offer.id.partition("@")[0] for offer in offers}
             choices = [choice for choice in choices if choice.instance_type in offered]
-            found += _offers(catalog, group, offers, choices)
+            findings += _offers(catalog, group, offers, choices)
             topic = "rights"
-            found += _rights_to_rent(api, group.shape, offers[0], choices[0])
+            findings += _rights_to_rent(api, group.shape, offers[0], choices[0])
             topic = "quota"
-            found.append(_quota(api, group, choices))
+            findings.append(_quota(api, group, choices))
         except ProviderError as error:
-            found.append(failed_check(topic, error, _LATER))
-    return list(dict.fromkeys(found))
+            findings.append(failed_check(topic, error, _LATER))
+    return list(dict.fromkeys(findings))
 
 
 def _right(api: Api, action: str, **request: object) -> Finding:
@@ -98,12 +98,15 @@ def _rights_for_instances(api: Api) -> Iterator[Finding]:
 
 
 def _network(api: Api, shape: DesiredNodeShape, subnets: list[Json]) -> Iterator[Finding]:
-    vpc, zones = subnets[0]["VpcId"], ", ".join(sorted(one["AvailabilityZone"] for one in subnets))
+    vpc, zones = (
+        subnets[0]["VpcId"],
+        ", ".join(sorted(entry["AvailabilityZone"] for entry in subnets)),
+    )
     name = vpc if options_of(shape).subnet else f"the default VPC {vpc}"
     yield Finding("network", "ok", f"{name}, in {zones}")
     if options_of(shape).public_ip:
         tables = api.pages("ec2:DescribeRouteTables", "RouteTables", Filters=filters(vpc_id=vpc))
-        for subnet in (one["SubnetId"] for one in subnets):
+        for subnet in (entry["SubnetId"] for entry in subnets):
             if not _has_gateway(tables, subnet):
                 text = f"{subnet} has no route to an internet gateway, so no login reaches it"
                 advice = "name a public subnet, or set public_ip = false and run inside the VPC"
@@ -125,9 +128,9 @@ def _network(api: Api, shape: DesiredNodeShape, subnets: list[Json]) -> Iterator
 
 def _has_gateway(tables: list[Json], subnet: str) -> bool:
     links = [(link, table) for table in tables for link in table.get("Associations", ())]
-    own = [table for link, table in links if link.get("SubnetId") == subnet]
+    associated = [table for link, table in links if link.get("SubnetId") == subnet]
     main = [table for link, table in links if link.get("Main")]
-    routes = [route for table in own or main for route in table["Routes"]]
+    routes = [route for table in associated or main for route in table["Routes"]]
     return any(route.get("GatewayId", "").startswith("igw-") for route in routes)
 
 
@@ -163,7 +166,7 @@ def _rights_to_rent(
 
 def _quota(api: Api, group: RunNodeGroupSpec, choices: list[Choice]) -> Finding:
     """Check that the vCPU quota is enough for the group, ignoring instances that already run."""
-    spot, capacity, told = options_of(group.shape).spot, Counter[str](), {}
+    spot, capacity, descriptions = options_of(group.shape).spot, Counter[str](), {}
     for choice in choices:
         name = choice.instance_type
         try:
@@ -175,9 +178,9 @@ def _quota(api: Api, group: RunNodeGroupSpec, choices: list[Choice]) -> Finding:
             return Finding("quota", "warning", text, "look it up in the Service Quotas console")
         cpus = int(quota["Quota"]["Value"])
         capacity[code] = max(capacity[code], cpus // choice.cpus)
-        told[code] = f'"{quota["Quota"]["QuotaName"]}" is {cpus} vCPUs'
+        descriptions[code] = f'"{quota["Quota"]["QuotaName"]}" is {cpus} vCPUs'
     room = capacity.total()
-    text = f"{' and '.join(told.values())}: room for {room} machines of {group.group_id}"
+    text = f"{' and '.join(descriptions.values())}: room for {room} machines of {group.group_id}"
     if room >= group.at_once:
         return Finding("quota", "ok", text)
     advice = raise_quota(choices[0].instance_type, api.region, is_spot=spot)

@@ -32,8 +32,8 @@ class Note(Struct, frozen=True):
 def host_key_in(console: str) -> str:
     """Return the host key that cloud-init printed to the console, or an empty string."""
     block = _BLOCK.search(console)
-    found = (re.search(form, block[1]) for form in _HOST_KEYS) if block else ()
-    return next((key[0] for key in found if key), "")
+    matches = (re.search(form, block[1]) for form in _HOST_KEYS) if block else ()
+    return next((key[0] for key in matches if key), "")
 
 
 class Keys:

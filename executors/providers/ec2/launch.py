@@ -110,7 +110,9 @@ def _user_data(order: Order, user: str, login_key: str) -> str:
         "ssh": {"emit_keys_to_console": True},
     }
     # Unlike `runcmd`, these run at every boot, and before anything that may hang.
-    config["bootcmd"] = [["/bin/sh", "-c", one] for one in (order.script, _CALM_APT) if one]
+    config["bootcmd"] = [
+        ["/bin/sh", "-c", script] for script in (order.script, _CALM_APT) if script
+    ]
     if options_of(order.shape).spot:
         in_background = 'setsid python3 -I -c "$0" </dev/null >/dev/null 2>&1 &'
         config["bootcmd"].append(["/bin/sh", "-c", in_background, _AWAIT_NOTICE])

@@ -111,12 +111,19 @@ class Ec2Machines:
         """
         offers = self._catalog.offers(shape)
         if not options_of(shape).instance_type:
-            offers.sort(key=lambda one: one.price or math.inf)
+            offers.sort(key=lambda offer: offer.price or math.inf)
         types = [*map(_type, offers)]
-        ours = Counter(_zone(one) for one in [*self._seen.values()] if _is_alive(one))
+        ours = Counter(
+            _zone(instance) for instance in [*self._seen.values()] if _is_alive(instance)
+        )
         return sorted(
             offers,
-            key=lambda one: (types.index(_type(one)), -ours[one.place], one.price or 0, one.place),
+            key=lambda offer: (
+                types.index(_type(offer)),
+                -ours[offer.place],
+                offer.price or 0,
+                offer.place,
+            ),
         )
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
@@ -150,15 +157,15 @@ class Ec2Machines:
 
     def _arguments(self, order: Order) -> Json:
         shape, zone = order.shape, order.offer.place
-        choices = {one.instance_type: one for one in self._catalog.choices(shape)}
+        choices = {choice.instance_type: choice for choice in self._catalog.choices(shape)}
         if (choice := choices.get(_type(order.offer))) is None or zone not in choice.subnets:
             raise OfferGone(f"EC2 no longer offers {order.offer.id}")
         try:
             extras = 0.0 if order.offer.price is None else self._catalog.extras(choice, shape)
         except Unknown as why:
             raise OfferGone(str(why)) from None
-        own = [*options_of(shape).security_groups]
-        groups = own or [self._groups.of(choice.subnets[zone]["VpcId"])]
+        user_groups = [*options_of(shape).security_groups]
+        groups = user_groups or [self._groups.of(choice.subnets[zone]["VpcId"])]
         key = self._keys.public_login_key()
         return launch.request_for(order, choice, groups=groups, login_key=key, extras=extras)
 
@@ -208,7 +215,7 @@ class Ec2Machines:
             advice = "upgrade to the paid plan in the Billing console, or list a Free Tier type"
             return needs_user(cause, f"{advice}, such as t3.micro")
         advice = raise_quota(name, self._api.region, is_spot=options_of(shape).spot)
-        is_ending = any(not _is_alive(one) for one in [*self._seen.values()])
+        is_ending = any(not _is_alive(instance) for instance in [*self._seen.values()])
         if is_ending or any(monotonic() < at + RELEASE_S for at in [*self._destroyed.values()]):
             cause += ", perhaps until an old machine has ended"
             return ProviderError(f"{cause}; if it stays so, {advice}", retry_after=NO_QUOTA_S)
@@ -223,29 +230,39 @@ class Ec2Machines:
         were ours and only until `destroy` has been called.
         """
         wanted = [{"Name": f"tag:{key}", "Values": [value]} for key, value in tags.items()]
-        listed, found = [], {one["InstanceId"]: one for one in self._described(wanted)}
-        for name, instance in (found | self._overlooked(tags, found)).items():
+        listed, instances = (
+            [],
+            {instance["InstanceId"]: instance for instance in self._described(wanted)},
+        )
+        for name, instance in (instances | self._overlooked(tags, instances)).items():
             is_known = name in self._seen or self._keys.note(name) is not None
             if name not in self._destroyed and (is_known or _state(instance) not in _ENDED):
                 self._seen[name] = instance
                 listed.append(self._machine(instance))
         return listed
 
-    def _overlooked(self, tags: Mapping[str, str], found: Mapping[str, Json]) -> dict[str, Json]:
+    def _overlooked(
+        self, tags: Mapping[str, str], instances: Mapping[str, Json]
+    ) -> dict[str, Json]:
         """Look up by id the known instances that a search by tags has missed, with their old tags.
 
         That search may lag, and anyone in the account can edit a tag.
         """
-        shown = {name for name, one in found.items() if tags.items() <= _tags(one).items()}
+        shown = {
+            name for name, instance in instances.items() if tags.items() <= _tags(instance).items()
+        }
         missed = {
-            name: one["Tags"]
-            for name, one in self._seen.copy().items()
-            if name not in shown and _tags(one) and tags.items() <= _tags(one).items()
+            name: instance["Tags"]
+            for name, instance in self._seen.copy().items()
+            if name not in shown and _tags(instance) and tags.items() <= _tags(instance).items()
         }
         again: dict[str, Json] = {}
         for at in range(0, len(missed), _FILTER_MAX):
-            some = self._described(filters(instance_id=[*missed][at : at + _FILTER_MAX]))
-            again |= {one["InstanceId"]: one | {"Tags": missed[one["InstanceId"]]} for one in some}
+            batch = self._described(filters(instance_id=[*missed][at : at + _FILTER_MAX]))
+            again |= {
+                instance["InstanceId"]: instance | {"Tags": missed[instance["InstanceId"]]}
+                for instance in batch
+            }
         self._check_account(missed.keys() - again.keys())
         return again
 
@@ -254,17 +271,25 @@ class Ec2Machines:
 
         Renewed credentials may be for a different account, in which all instances would seem gone.
         """
-        owners = {n.account: one for one in unlisted if (n := self._keys.note(one)) and n.account}
+        owners = {
+            note.account: name
+            for name in unlisted
+            if (note := self._keys.note(name)) and note.account
+        }
         account = self._api.call("sts:GetCallerIdentity")["Account"] if owners else ""
         for owner in owners.keys() - {account}:
             cause = f"{owners[owner]} belongs to the AWS account {owner}"
             raise needs_user(cause, f"use its credentials, not those of {account}")
 
     def _described(self, wanted: Sequence[Json]) -> Sequence[Json]:
-        found = self._api.pages(
+        reservations = self._api.pages(
             "ec2:DescribeInstances", "Reservations", Filters=wanted, MaxResults=1000
         )
-        return [one | {"OwnerId": each["OwnerId"]} for each in found for one in each["Instances"]]
+        return [
+            instance | {"OwnerId": reservation["OwnerId"]}
+            for reservation in reservations
+            for instance in reservation["Instances"]
+        ]
 
     def _machine(self, instance: Json) -> Machine:
         name, tags, state = instance["InstanceId"], _tags(instance), _state(instance)
@@ -272,8 +297,8 @@ class Ec2Machines:
         is_queued = False
         if not _is_alive(instance):
             reason = instance.get("StateReason", {})
-            told = reason.get("Message") or reason.get("Code")
-            cause = _CAUSES.get(reason.get("Code")) or told or f"it is {state}"
+            message = reason.get("Message") or reason.get("Code")
+            cause = _CAUSES.get(reason.get("Code")) or message or f"it is {state}"
         elif state == "pending":
             waiting = "EC2 starts the instance"
         elif state != "running":
@@ -444,7 +469,7 @@ def _first_launch(instance: Json) -> datetime:
 
     `LaunchTime` alone is the time of its latest start.
     """
-    disks = (one.get("Ebs", {}) for one in instance.get("BlockDeviceMappings", ()))
+    disks = (mapping.get("Ebs", {}) for mapping in instance.get("BlockDeviceMappings", ()))
     times: list[datetime] = [disk["AttachTime"] for disk in disks if "AttachTime" in disk]
     return min([*times, instance["LaunchTime"]])
 

@@ -13,8 +13,8 @@ SSH = {"IpProtocol": "tcp", "FromPort": 22, "ToPort": 22, "IpRanges": [{"CidrIp"
 def find(api: Api, vpc: str, name: str = NAME) -> Json | None:
     """Return EC2's description of the named security group in this VPC, or None."""
     wanted = filters(vpc_id=vpc, group_name=name)
-    found = api.pages("ec2:DescribeSecurityGroups", "SecurityGroups", Filters=wanted)
-    return found[0] if found else None
+    groups = api.pages("ec2:DescribeSecurityGroups", "SecurityGroups", Filters=wanted)
+    return groups[0] if groups else None
 
 
 def not_shown_yet() -> Throttled:

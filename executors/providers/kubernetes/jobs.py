@@ -29,12 +29,12 @@ def wrapped(pod: Json) -> Json:
     """Wrap a pod manifest in a Job with the same labels, which queues and policies look for."""
     metadata, spec = pod["metadata"], pod["spec"]
     template = {"metadata": {k: v for k, v in metadata.items() if k != "name"}, "spec": spec}
-    own = {
+    job_spec = {
         "backoffLimit": 0 if spec["restartPolicy"] == "Never" else RESTARTS_MAX,
         "podReplacementPolicy": "Failed",
         "template": template,
     }
-    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": own}
+    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": job_spec}
 
 
 class Jobs:
@@ -75,8 +75,10 @@ class Jobs:
         """Describe a Job for which no pod has been seen as a waiting or an ended machine."""
         metadata, status = job["metadata"], job.get("status", {})
         machine = Machine(metadata["name"], metadata["name"], tags_of(job))
-        ends = (one for one in status.get("conditions", ()) if one["status"] == "True")
-        if any(one["type"] in {"Complete", "Failed"} for one in ends):
+        ends = (
+            condition for condition in status.get("conditions", ()) if condition["status"] == "True"
+        )
+        if any(condition["type"] in {"Complete", "Failed"} for condition in ends):
             return replace(machine, alive=False, cause="the pod of its Job was deleted or evicted")
         machine = replace(machine, is_queued=True, wait_kind=WaitKind.QUEUE)
         if job["spec"].get("suspend"):
@@ -98,7 +100,7 @@ class Jobs:
         path = f"{self._kubectl.events}?fieldSelector=reason%3DFailedCreate"
         try:
             events = self._kubectl.ask("get", path)["items"]
-            events.sort(key=lambda one: one.get("lastTimestamp") or "")
+            events.sort(key=lambda event: event.get("lastTimestamp") or "")
             self._refusals = {e["involvedObject"].get("uid"): e.get("message") for e in events}
         except ProviderError as error:
             self._refusals = None if "forbidden" in str(error) else self._refusals

@@ -69,17 +69,17 @@ def find(
         advice = f"set `context` to one of {some(sorted(contexts))}"
         raise _fault(cause, advice if contexts else "log in to your cluster first")
     # Without a server, kubectl would try localhost:8080.
-    if not (found := _address(clusters.get(contexts[context].get("cluster"), {}).get("server"))):
+    if not (address := _address(clusters.get(contexts[context].get("cluster"), {}).get("server"))):
         raise _fault(f"the context {context} of {joined} has no server", "set another `context`")
-    if server and _address(server) != found:  # There, all pods would seem to be gone.
+    if server and _address(server) != address:  # There, all pods would seem to be gone.
         raise _fault(
-            f"the context {context} of {joined} leads to {found}, but the pods of this run belong "
+            f"the context {context} of {joined} leads to {address}, but the pods of this run belong "
             f"on {_address(server)}",
-            f'restore the context, or if the cluster has moved, set `server = "{found}"` in the '
+            f'restore the context, or if the cluster has moved, set `server = "{address}"` in the '
             "provider and start the reconciler again",
         )
     namespace = namespace or contexts[context].get("namespace") or "default"
-    return Target(joined, context, namespace, found)
+    return Target(joined, context, namespace, address)
 
 
 def _address(server: object) -> str:
@@ -113,7 +113,7 @@ class _TextLoader(yaml.SafeLoader):
     """A YAML loader that keeps scalars as text, since a namespace may be called `2024` or `no`."""
 
     yaml_implicit_resolvers = {  # noqa: RUF012
-        first: [one for one in resolvers if one[0].endswith((":null", ":merge"))]
+        first: [resolver for resolver in resolvers if resolver[0].endswith((":null", ":merge"))]
         for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
     }
 
@@ -136,15 +136,19 @@ def _without_preferences() -> tuple[list[str], list[str]]:
     # kubectl 1.34 reads the second file even if the variable names another.
     for file in os.environ.get("KUBERC", ""), os.path.expanduser("~/.kube/kuberc"):
         try:
-            parts += [dict(one) for one in yaml.safe_load_all(Path(file).read_bytes()) if one]
+            parts += [
+                dict(document)
+                for document in yaml.safe_load_all(Path(file).read_bytes())
+                if document
+            ]
         except OSError:
             continue
         except (yaml.YAMLError, TypeError, ValueError):
             return [], []  # kubectl says what is wrong with it.
-    kept = [{k: v for k, v in one.items() if k not in _PREFERENCES} for one in parts]
+    kept = [{k: v for k, v in document.items() if k not in _PREFERENCES} for document in parts]
     if kept == parts:
         return [], []
-    if rest := [one for one in kept if one.keys() - {"apiVersion", "kind"}]:
+    if rest := [document for document in kept if document.keys() - {"apiVersion", "kind"}]:
         return [], [f"--kuberc={_stored('kuberc', yaml.safe_dump_all(rest))}"]
     return ["KUBERC=off"], []  # Unlike the option, it does no harm to an older kubectl.
 

@@ -135,11 +135,13 @@ class Kubectl:
         errors = _errors(done)
 
         def result(name: str) -> str | ProviderError | None:
-            own = [error for error in errors if f'"{name}"' in error]
-            if not own and not any(error.startswith(("Error from", "The ")) for error in errors):
+            pod_errors = [error for error in errors if f'"{name}"' in error]
+            if not pod_errors and not any(
+                error.startswith(("Error from", "The ")) for error in errors
+            ):
                 # The connection may have failed between two pods.
                 return ProviderError(str(self._meaning(errors[-1])), Disposition.AMBIGUOUS)
-            return self._meaning(own[0]) if own else None
+            return self._meaning(pod_errors[0]) if pod_errors else None
 
         return [uids.get(name := pod["metadata"]["name"]) or result(name) for pod in pods]
 
@@ -162,8 +164,8 @@ class Kubectl:
         return self._programs.run(words, input=stdin, seconds=CALL_S)
 
     def _meaning(self, error: str) -> ProviderError:
-        found, context = _PREFIX.match(error), self.target.context or "this pod's service account"
-        reason, text = (found["reason"] or "", error[found.end() :]) if found else ("", error)
+        prefix, context = _PREFIX.match(error), self.target.context or "this pod's service account"
+        reason, text = (prefix["reason"] or "", error[prefix.end() :]) if prefix else ("", error)
         text = " ".join(text.split()).removesuffix(" - did you specify the right host or port?")
         text = printable(shortened(text.rstrip("."), 900))
         if _NO_LOGIN.search(error) or "getting credentials" in error:
@@ -171,7 +173,9 @@ class Kubectl:
             return ProviderError(cause, needs_user=True, advice="log in to the cluster again")
         if quota := _QUOTA.search(text):
             limits = _amounts(quota[4])
-            if all(one <= limits.get(name, one) for name, one in _amounts(quota[3]).items()):
+            if all(
+                amount <= limits.get(name, amount) for name, amount in _amounts(quota[3]).items()
+            ):
                 return Throttled(f"the quota {quota[1]} is used up ({quota[2]})")
             cause = f"the quota {quota[1]} is too small for one node ({quota[2]})"
             return ProviderError(cause, needs_user=True, advice="ask for less, or have it raised")
@@ -179,7 +183,7 @@ class Kubectl:
             return Throttled(text)
         if "cannot " in text and reason == "Forbidden" and monotonic() < self._away_at + STARTING_S:
             return ProviderError(text, advice="the API server may still be starting")
-        if advice := next((one for key, one in _ADVICE.items() if re.search(key, text)), ""):
+        if advice := next((hint for key, hint in _ADVICE.items() if re.search(key, text)), ""):
             return ProviderError(text, needs_user=True, advice=advice)
         if reason in {"NotFound", "AlreadyExists", "Conflict", "Forbidden", "BadRequest"}:
             refused = Refused(text)
@@ -203,7 +207,7 @@ def _amounts(text: str) -> dict[str, Decimal]:
 
 def _errors(done: Finished) -> list[str]:
     """Split kubectl's stderr into error messages.  The result has at least one."""
-    errors = [one.strip() for one in _START.split(_NOISE.sub("", done.stderr)) if one.strip()]
+    errors = [part.strip() for part in _START.split(_NOISE.sub("", done.stderr)) if part.strip()]
     return errors or [f"kubectl has ended with code {done.code}"]
 
 

@@ -225,7 +225,7 @@ class KubernetesMachines:
                     gone.append(known)
         for known in gone:
             self._forget(known)
-        return [one for one in listed.values() if tags.items() <= one.tags.items()]
+        return [machine for machine in listed.values() if tags.items() <= machine.tags.items()]
 
     def _take(self, known: _Known, job: Json | None, pods: Sequence[Json]) -> Machine:
         """Update and return a machine's state from its listed Job and its pods, oldest first."""
@@ -262,7 +262,7 @@ class KubernetesMachines:
     def _jobs_with(self, tags: Mapping[str, str]) -> Sequence[Json]:
         """Return the Jobs with these tags, if this or an earlier reconciler has used
         `wrap_in_job`."""
-        if not (self._wraps or any(one.is_job for one in self._known.copy().values())):
+        if not (self._wraps or any(known.is_job for known in self._known.copy().values())):
             return ()
         jobs: Sequence[Json] = self._kubectl.ask("get", _selected(self._kubectl.jobs, tags))[
             "items"
@@ -277,11 +277,13 @@ class KubernetesMachines:
         """
         with self._lock:
             known = [k for k in self._known.values() if tags.items() <= k.machine.tags.items()]
-        if self._has_seen_all and all(one.has_labels or one.machine.is_over for one in known):
+        if self._has_seen_all and all(entry.has_labels or entry.machine.is_over for entry in known):
             path = _selected(self._kubectl.pods, tags)
             pods: Sequence[Json] = self._kubectl.ask("get", path)["items"]
-            alive = [one for one in known if one.machine.alive and one.deleted_at is None]
-            if {one.pod[1] for one in alive if one.pod} <= {p["metadata"]["uid"] for p in pods}:
+            alive = [entry for entry in known if entry.machine.alive and entry.deleted_at is None]
+            if {entry.pod[1] for entry in alive if entry.pod} <= {
+                p["metadata"]["uid"] for p in pods
+            }:
                 return pods
         pods = self._kubectl.ask("get", self._kubectl.pods)["items"]
         self._has_seen_all = True
@@ -303,7 +305,7 @@ class KubernetesMachines:
         A copy has our annotation too, but the key in its command belongs to the original's name.
         """
         key = first_command(self._python, states.owner_of(pod)[0], 0)[-2]
-        return any(key in one.get("command", ()) for one in pod["spec"]["containers"])
+        return any(key in container.get("command", ()) for container in pod["spec"]["containers"])
 
     def address(self, machine: str) -> Address | None:
         """Return the machine's address.  `MachinesProvider` reads it from the listing instead."""
@@ -311,8 +313,8 @@ class KubernetesMachines:
 
     def _look_up(self, name: str) -> _Known | None:
         """Ask the server for our pod or Job of this name.  Return None if there is none."""
-        found = self._get(self._kubectl.jobs, name) if self._wraps else None
-        if tags := states.tags_of(found or self._get(self._kubectl.pods, name) or {}):
+        job = self._get(self._kubectl.jobs, name) if self._wraps else None
+        if tags := states.tags_of(job or self._get(self._kubectl.pods, name) or {}):
             self.list(tags)
         return self._known.get(name) if tags else None
 
@@ -467,8 +469,10 @@ class KubernetesMachines:
 
 
 def _disk_limit(pod: Json) -> str:
-    own = next(one for one in pod["spec"]["containers"] if one["name"] == CONTAINER)
-    return str(own["resources"].get("limits", {}).get(DISK, ""))
+    node_container = next(
+        container for container in pod["spec"]["containers"] if container["name"] == CONTAINER
+    )
+    return str(node_container["resources"].get("limits", {}).get(DISK, ""))
 
 
 def _warn_of_quota(metadata: Json) -> None:

@@ -96,14 +96,14 @@ class Products:
     def present(self) -> dict[str, float] | None:
         """Return the cluster's GPU products with their MiB or 0, or None if nodes cannot be
         listed."""
-        product, memory = (rf"{{.metadata.labels.nvidia\.com/gpu\.{one}}}" for one in _FACTS)
+        product, memory = (rf"{{.metadata.labels.nvidia\.com/gpu\.{fact}}}" for fact in _FACTS)
         output = f'--output=jsonpath={{range .items[*]}}{product} {memory}{{"\\n"}}{{end}}'
         with self._lock:
             if not self._has_asked:
                 try:
                     text = self._kubectl("get", "nodes", f"--selector={PRODUCT}", output)
-                    found = re.findall(r"(?m)^(\S+) (\d*)", text)
-                    self._present = {name: float(mib or 0) for name, mib in found}
+                    rows = re.findall(r"(?m)^(\S+) (\d*)", text)
+                    self._present = {name: float(mib or 0) for name, mib in rows}
                 except ProviderError as error:
                     if "forbidden" not in str(error).lower():
                         raise ProviderError(str(error), needs_user=error.error.needs_user) from None
@@ -117,15 +117,18 @@ def values_for(model: str, of_nodes: Iterable[tuple[str, float]] = ()) -> list[s
     `of_nodes` adds the labels that the cluster is known to have, each with its memory in MiB or 0.
     """
     known = [*((name, gb * 1024.0) for name, gb in _KNOWN.items()), *of_nodes]
-    found = {
+    values = {
         name
         for name, mib in known
         if is_model(model, name, mib) and bool(_PARTS.search(name)) == bool(_PARTS.search(model))
     }
     written = re.sub(r"[^A-Za-z0-9._]+", "-", model).strip("-._")
-    guessed = () if found else ("NVIDIA-", "NVIDIA-GeForce-", "Tesla-")
-    found |= {written, *(start + one for start in guessed for one in (written, written.upper()))}
-    return sorted(filter(VALUE.fullmatch, found))
+    guessed = () if values else ("NVIDIA-", "NVIDIA-GeForce-", "Tesla-")
+    values |= {
+        written,
+        *(start + spelling for start in guessed for spelling in (written, written.upper())),
+    }
+    return sorted(filter(VALUE.fullmatch, values))
 
 
 class PodOptions(ResourceOptions, frozen=True):
@@ -162,23 +165,31 @@ def manifest_of(
     pod = template.read(options.pod_template or "{}")
     metadata, spec = pod.get("metadata", {}), pod.get("spec", {})
     containers = spec.get("containers", [])
-    own: Json = next((one for one in containers if one["name"] == CONTAINER), {"name": CONTAINER})
+    main: Json = next(
+        (container for container in containers if container["name"] == CONTAINER),
+        {"name": CONTAINER},
+    )
     # As init containers they end with ours.  Otherwise they would hold the pod's GPUs for good.
-    sidecars = [one | {"restartPolicy": "Always"} for one in containers if one is not own]
-    spec["initContainers"], spec["containers"] = [*spec.get("initContainers", ()), *sidecars], [own]
+    sidecars = [
+        container | {"restartPolicy": "Always"} for container in containers if container is not main
+    ]
+    spec["initContainers"], spec["containers"] = (
+        [*spec.get("initContainers", ()), *sidecars],
+        [main],
+    )
     spec["restartPolicy"] = "OnFailure" if has_outputs else "Never"
     command = [*command, f"{VOLUME}/{name}.wait"] if has_outputs else command
     spec.setdefault("enableServiceLinks", False)  # A Service "redis" would set REDIS_PORT.
     if "serviceAccountName" not in spec:
         spec.setdefault("automountServiceAccountToken", False)
-    own["image"] = shape.image
-    own["command"] = [word.replace("$", "$$") for word in command]  # $(NAME) would be expanded.
-    own["env"] = [*own.get("env", ()), {"name": VARIABLE, "value": f"{VOLUME}/home"}]
-    own.pop("terminationMessagePath", None)  # The first process leaves a job's result there.
-    for container in (own, *spec["initContainers"]):
+    main["image"] = shape.image
+    main["command"] = [word.replace("$", "$$") for word in command]  # $(NAME) would be expanded.
+    main["env"] = [*main.get("env", ()), {"name": VARIABLE, "value": f"{VOLUME}/home"}]
+    main.pop("terminationMessagePath", None)  # The first process leaves a job's result there.
+    for container in (main, *spec["initContainers"]):
         container.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
-    _add_resources(spec, own, options.resources, options.pod_disk_gb)
-    _add_volumes(spec, own)
+    _add_resources(spec, main, options.resources, options.pod_disk_gb)
+    _add_volumes(spec, main)
     if products:
         _require(
             spec, "matchExpressions", {"key": PRODUCT, "operator": "In", "values": [*products]}
@@ -219,7 +230,7 @@ def _add_resources(spec: Json, container: Json, wanted: Resources, disk_gb: str)
     for side in ("requests", "limits"):
         resources[side] = dict(resources.get(side, {})) | {k: v for k, v in amounts.items() if v}
     tolerations = spec.setdefault("tolerations", [])
-    if wanted.gpus and not any(one.get("key") == GPU for one in tolerations):
+    if wanted.gpus and not any(toleration.get("key") == GPU for toleration in tolerations):
         tolerations.append({"key": GPU, "operator": "Exists", "effect": "NoSchedule"})
 
 
@@ -232,7 +243,7 @@ def _add_volumes(spec: Json, container: Json) -> None:
     if container.get("securityContext", {}).get("readOnlyRootFilesystem"):
         folders["/tmp"] = {}
     mounts = container.setdefault("volumeMounts", [])
-    taken = {str(one.get("mountPath")).rstrip("/") for one in mounts}
+    taken = {str(mount.get("mountPath")).rstrip("/") for mount in mounts}
     for path, options in folders.items():
         if path not in taken:
             name = "cluster-reconciler" + path.removeprefix(VOLUME).replace("/", "-")

@@ -66,8 +66,8 @@ AGAIN = "then `restart` the node, or `apply` a new template"
 def machine_of(pod: Json, kubectl: tuple[str, ...], python: str) -> Machine:
     """Convert a pod's status into a `Machine`.  `kubectl` is the command line for its namespace."""
     name, status, (key, _) = pod["metadata"]["name"], pod.get("status", {}), owner_of(pod)
-    machine, own = Machine(key, key, tags_of(pod)), _own_status(pod)
-    if (ended := _ended(machine, pod, _last_end(own))) is not None:
+    machine, container = Machine(key, key, tags_of(pod)), _own_status(pod)
+    if (ended := _ended(machine, pod, _last_end(container))) is not None:
         if ended.never_starts or not _comes_back(pod):
             return ended
         # What `setup` has installed is gone, so it only hands its outputs over.
@@ -75,7 +75,7 @@ def machine_of(pod: Json, kubectl: tuple[str, ...], python: str) -> Machine:
     elif _is_dropped(pod):
         cause = "Kueue will never admit its pod, which has joined a pod group that was over"
         return replace(machine, alive=False, cause=cause)
-    elif "running" not in own.get("state", {}) or not status.get("podIP"):
+    elif "running" not in container.get("state", {}) or not status.get("podIP"):
         return _waiting(machine, pod)
     words = (*kubectl, "exec", "--stdin", f"--container={CONTAINER}", name, "--")
     words += handover_words(python, key)
@@ -88,8 +88,10 @@ def machine_of(pod: Json, kubectl: tuple[str, ...], python: str) -> Machine:
 def owner_of(pod: Json) -> tuple[str, str]:
     """Return the name and uid of the pod's Job, or of the pod itself if it has no Job."""
     metadata = pod["metadata"]
-    jobs = (one for one in metadata.get("ownerReferences", ()) if one["kind"] == "Job")
-    owner = next((one for one in jobs if one.get("controller")), metadata)
+    jobs = (
+        reference for reference in metadata.get("ownerReferences", ()) if reference["kind"] == "Job"
+    )
+    owner = next((reference for reference in jobs if reference.get("controller")), metadata)
     return owner["name"], owner["uid"]
 
 
@@ -130,13 +132,13 @@ def seconds_since(time: str) -> float:
 
 def _own_status(pod: Json) -> Json:
     statuses = pod.get("status", {}).get("containerStatuses", ())
-    return next((one for one in statuses if one["name"] == CONTAINER), {})
+    return next((status for status in statuses if status["name"] == CONTAINER), {})
 
 
 def _last_end(container: Json) -> Json:
     """Return a container's latest termination state, even after a restart, or an empty dict."""
     states = container.get("state", {}), container.get("lastState", {})
-    return next((one["terminated"] for one in states if "terminated" in one), {})
+    return next((state["terminated"] for state in states if "terminated" in state), {})
 
 
 def _comes_back(pod: Json) -> bool:
@@ -168,10 +170,10 @@ def _is_dropped(pod: Json) -> bool:
 
 def _condition(pod: Json, kind: str) -> Json:
     conditions = pod.get("status", {}).get("conditions", ())
-    return next((one for one in conditions if one["type"] == kind), {})
+    return next((condition for condition in conditions if condition["type"] == kind), {})
 
 
-def _said(part: Json) -> str:
+def _message_of(part: Json) -> str:
     text = " ".join(str(part.get("message") or "").split())
     text = text or part.get("reason") or "no reason is given"
     return printable(shortened(text.rstrip(". "), 400))
@@ -180,7 +182,7 @@ def _said(part: Json) -> str:
 def _last_line(end: Json) -> str:
     """Return the last line of a failed container's termination message, which is its log's tail."""
     lines = str(end.get("message") or "").strip().splitlines()
-    return _said(end | {"message": lines[-1] if lines else ""})
+    return _message_of(end | {"message": lines[-1] if lines else ""})
 
 
 def _ended(machine: Machine, pod: Json, end: Json) -> Machine | None:
@@ -206,17 +208,17 @@ def _outside_cause(pod: Json) -> str:
     if disruption.get("status") == "True" and disruption.get("reason") in _DISRUPTIONS:
         return _DISRUPTIONS[disruption["reason"]].format(host)
     if status.get("reason") == "Evicted":
-        said = _said(status)
-        advice = (f"; {text}" for key, text in _SHORTAGES.items() if re.search(key, said))
-        return f"its pod was evicted from {host}: {said}{next(advice, '')}"
+        message = _message_of(status)
+        advice = (f"; {text}" for key, text in _SHORTAGES.items() if re.search(key, message))
+        return f"its pod was evicted from {host}: {message}{next(advice, '')}"
     if status.get("reason") == "DeadlineExceeded":
         return "its pod has reached its activeDeadlineSeconds"
     if status.get("reason"):
-        return f"{host} has ended its pod: {_said(status)}"
+        return f"{host} has ended its pod: {_message_of(status)}"
     if disruption.get("status") == "True":
-        return f"its pod was evicted from {host}: {_said(disruption)}"
+        return f"its pod was evicted from {host}: {_message_of(disruption)}"
     if (of_kueue := _condition(pod, "TerminationTarget")).get("status") == "True":
-        return f"Kueue has stopped its pod: {_said(of_kueue)}"
+        return f"Kueue has stopped its pod: {_message_of(of_kueue)}"
     return "its pod was deleted" if "deletionTimestamp" in pod["metadata"] else ""
 
 
@@ -227,30 +229,34 @@ def _has_ended_by_init(pod: Json) -> bool:
 
 def _why_exited(pod: Json, end: Json) -> tuple[str, bool]:
     """Return why the node's container exited, and whether a new pod would fail the same way."""
-    own = next(one for one in pod["spec"]["containers"] if one["name"] == CONTAINER)
+    main = next(
+        container for container in pod["spec"]["containers"] if container["name"] == CONTAINER
+    )
     code = end.get("exitCode", 0)
-    said = _said(end | {"message": for_people(end.get("message", ""))})
+    message = _message_of(end | {"message": for_people(end.get("message", ""))})
     if code == 0:  # With any other code, a container with outputs would be started again.
         is_alone = ALONE in end.get("message", "")
         return cause_of_exit(UNATTENDED) if is_alone else "its container was told to end", False
     if end.get("reason") == "OOMKilled" and not cause_of_exit(code):  # It may mean an earlier kill.
-        limit = own.get("resources", {}).get("limits", {}).get("memory")
+        limit = main.get("resources", {}).get("limits", {}).get("memory")
         advice = f" (the limit is {limit}); raise `memory`" if limit else "; set `memory`"
         return f"its pod ran out of memory{advice}", False
-    if end.get("reason") == "StartError" and '"/bin/sh"' in said:
-        return f"the image {own['image']} has no /bin/sh; use one with a shell and Python", True
-    if code in {1, 126, 127} and _NO_PYTHON.search(said):
-        cause = f"the image {own['image']} has no Python 3.8 or later ({said})"
+    if end.get("reason") == "StartError" and '"/bin/sh"' in message:
+        return f"the image {main['image']} has no /bin/sh; use one with a shell and Python", True
+    if code in {1, 126, 127} and _NO_PYTHON.search(message):
+        cause = f"the image {main['image']} has no Python 3.8 or later ({message})"
         return f"{cause}; use another image, or set `python` to its path", True
-    return cause_of_exit(code) or f"its container has ended with code {code}: {said}", False
+    return cause_of_exit(code) or f"its container has ended with code {code}: {message}", False
 
 
 def _init_statuses(pod: Json) -> dict[str, Json]:
     """Return the statuses of the init containers by name, leaving out sidecars."""
     declared = pod["spec"].get("initContainers", ())
-    sidecars = {one["name"] for one in declared if one.get("restartPolicy") == "Always"}
+    sidecars = {
+        container["name"] for container in declared if container.get("restartPolicy") == "Always"
+    }
     statuses = pod.get("status", {}).get("initContainerStatuses", ())
-    return {one["name"]: one for one in statuses if one["name"] not in sidecars}
+    return {status["name"]: status for status in statuses if status["name"] not in sidecars}
 
 
 def _failed_init(pod: Json) -> str:
@@ -264,7 +270,7 @@ def _failed_init(pod: Json) -> str:
 def _running_init(pod: Json) -> str:
     """Return the name of the running init container, or an empty string."""
     statuses = _init_statuses(pod).items()
-    return next((name for name, one in statuses if "running" in one.get("state", {})), "")
+    return next((name for name, status in statuses if "running" in status.get("state", {})), "")
 
 
 def _waiting(machine: Machine, pod: Json) -> Machine:
@@ -277,23 +283,26 @@ def _waiting(machine: Machine, pod: Json) -> Machine:
         if re.search(r'persistentvolumeclaim "[^"]*" not found', text):
             return replace(machine, waiting=f"{text}; {CREATE_IT}", never_starts=True)
         return replace(machine, waiting=text)
-    for one in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
-        wait = one.get("state", {}).get("waiting", {})
-        reason, said = wait.get("reason", ""), _said(wait)
+    for container in (
+        *status.get("initContainerStatuses", ()),
+        *status.get("containerStatuses", ()),
+    ):
+        wait = container.get("state", {}).get("waiting", {})
+        reason, message = wait.get("reason", ""), _message_of(wait)
         if reason in _PULLS:
             # The two reasons take turns, and the status should not change with them.
-            said = said.rpartition("ErrImagePull: ")[2]
-            text = f"the image {one['image']} cannot be pulled: {said}"
+            message = message.rpartition("ErrImagePull: ")[2]
+            text = f"the image {container['image']} cannot be pulled: {message}"
             is_wrong = bool(_NO_IMAGE.search(wait.get("message", "")))
             advice = "; check `image`, and imagePullSecrets in `pod_template`" if is_wrong else ""
             return replace(machine, waiting=text + advice, never_starts=is_wrong)
         if reason in _WRONG:
-            text = f"container {one['name']} cannot start: {said}; {_WRONG[reason]}"
+            text = f"container {container['name']} cannot start: {message}; {_WRONG[reason]}"
             return replace(machine, waiting=text, never_starts=True)
         if reason not in {"", "ContainerCreating", "PodInitializing"}:
-            if last := one.get("lastState", {}).get("terminated"):
-                said = _last_line(last)
-            text = f"container {one['name']} does not start ({reason}): {said}"
+            if last := container.get("lastState", {}).get("terminated"):
+                message = _last_line(last)
+            text = f"container {container['name']} does not start ({reason}): {message}"
             return replace(machine, waiting=text, is_queued=False)
     text = f"its init container {name}" if (name := _running_init(pod)) else _STARTING
     return replace(machine, waiting=text, is_placed=True)
@@ -302,28 +311,30 @@ def _waiting(machine: Machine, pod: Json) -> Machine:
 def _explained(machine: Machine, events: Sequence[Json]) -> Machine:
     """Add the cause of a slow start from a scheduled pod's events, such as a missing volume."""
     faults: list[Json] = []
-    for one in sorted(
-        events, key=lambda one: (one.get("lastTimestamp") or "", one.get("type") != "Warning")
+    for event in sorted(
+        events, key=lambda event: (event.get("lastTimestamp") or "", event.get("type") != "Warning")
     ):
-        if one.get("type") == "Warning":
-            faults.append(one)
-        elif one.get("reason") in _PROGRESS:
+        if event.get("type") == "Warning":
+            faults.append(event)
+        elif event.get("reason") in _PROGRESS:
             faults.clear()
-    if missing := [one for one in faults if _NO_VOLUME.search(one.get("message", ""))]:
-        return replace(machine, waiting=f"{_said(missing[-1])}; {CREATE_IT}", never_starts=True)
+    if missing := [event for event in faults if _NO_VOLUME.search(event.get("message", ""))]:
+        return replace(
+            machine, waiting=f"{_message_of(missing[-1])}; {CREATE_IT}", never_starts=True
+        )
     if faults:
-        return replace(machine, waiting=f"the start of its pod: {_said(faults[-1])}")
+        return replace(machine, waiting=f"the start of its pod: {_message_of(faults[-1])}")
     return machine
 
 
 def _why_unscheduled(pod: Json) -> str:
     if gates := pod["spec"].get("schedulingGates"):
-        return f"its pod is held back by {some([one['name'] for one in gates])}"
+        return f"its pod is held back by {some([gate['name'] for gate in gates])}"
     if (condition := _condition(pod, "PodScheduled")).get("status") != "False":
         return "a host for its pod"
-    said = re.split(r"\.? (?:no new claims|preemption:)", _said(condition))[0]
-    text = f"its pod is {condition.get('reason', 'Unschedulable')}: {said}"
-    if "affinity" in said and PRODUCT in json.dumps(pod["spec"].get("affinity", {})):
+    message = re.split(r"\.? (?:no new claims|preemption:)", _message_of(condition))[0]
+    text = f"its pod is {condition.get('reason', 'Unschedulable')}: {message}"
+    if "affinity" in message and PRODUCT in json.dumps(pod["spec"].get("affinity", {})):
         text += f"; the model in `gpu` must fit a node's label {PRODUCT}"
     return text
 
@@ -407,9 +418,9 @@ class Starts:
             which = f"uid%3D{uid}" if len(self._since) == 1 else "kind%3DPod"
             path = self._kubectl.events
             try:
-                found = self._kubectl.ask("get", f"{path}?fieldSelector=involvedObject.{which}")
-                self._events, self._is_forbidden = found["items"], False
+                answer = self._kubectl.ask("get", f"{path}?fieldSelector=involvedObject.{which}")
+                self._events, self._is_forbidden = answer["items"], False
             except ProviderError as error:
                 self._events, self._is_forbidden = (), "forbidden" in str(error)
             self._asked_at = monotonic()
-        return [one for one in self._events if one["involvedObject"].get("uid") == uid]
+        return [event for event in self._events if event["involvedObject"].get("uid") == uid]

@@ -92,10 +92,12 @@ def read(value: str) -> Json:
     try:
         if not is_content(value) and not os.path.isfile(value):
             raise ValueError(f"{value} is no file; give the path of a Pod manifest")
-        found = json.loads(value) if is_content(value) else yaml.safe_load(Path(value).read_bytes())
-        if found is None:
+        document = (
+            json.loads(value) if is_content(value) else yaml.safe_load(Path(value).read_bytes())
+        )
+        if document is None:
             raise ValueError("it is empty; write a Pod manifest into it, or remove the key")
-        pod: Json = _without_nulls(json.loads(json.dumps(found, default=str)))
+        pod: Json = _without_nulls(json.loads(json.dumps(document, default=str)))
         if isinstance(pod, dict) and pod.get("kind", "Pod") != "Pod":
             raise ValueError(f"it is a {pod['kind']}; write only a pod's `metadata` and `spec`")
         msgspec.convert(pod, _Pod)
@@ -115,17 +117,21 @@ def read(value: str) -> Json:
 def _without_nulls(value: Any) -> Any:  # noqa: ANN401
     """Remove null fields at all depths, since Kubernetes treats a null as a missing field."""
     if isinstance(value, dict):
-        return {key: _without_nulls(one) for key, one in value.items() if one is not None}
+        return {key: _without_nulls(item) for key, item in value.items() if item is not None}
     return [*map(_without_nulls, value)] if isinstance(value, list) else value
 
 
 def _faults(pod: Json) -> Iterator[str]:
     spec = pod.get("spec", {})
-    containers = {one["name"]: one for one in spec.get("containers", ())}
-    for place, table in {**pod, CONTAINER: containers.get(CONTAINER, {})}.items():
-        for field, reason in _REFUSED.get(place, {}).items():
+    containers = {container["name"]: container for container in spec.get("containers", ())}
+    for section, table in {**pod, CONTAINER: containers.get(CONTAINER, {})}.items():
+        for field, reason in _REFUSED.get(section, {}).items():
             if table.get(field):
-                name = f"{field} of container {place}" if place == CONTAINER else f"{place}.{field}"
+                name = (
+                    f"{field} of container {section}"
+                    if section == CONTAINER
+                    else f"{section}.{field}"
+                )
                 yield f"{name} cannot be set, because {reason}; remove it"
     if spec.get("restartPolicy", "Never") != "Never":
         advice = "remove it, and set `restart` in the group"

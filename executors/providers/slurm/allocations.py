@@ -126,8 +126,8 @@ def script(first: Sequence[str], comment: str, starters: Sequence[Starter], begi
     if starters:
         root = shlex.quote(posixpath.dirname(starters[0].folder))
         names = " ".join(
-            posixpath.basename(one.folder) + machine_id("$SLURM_JOB_ID", index)
-            for index, one in enumerate(starters)
+            posixpath.basename(starter.folder) + machine_id("$SLURM_JOB_ID", index)
+            for index, starter in enumerate(starters)
         )
         alone = _ALONE.format(root=root, names=names, folders=FOLDERS, hosts=HOSTS)
         lines = shlex.quote(f'folder=$1; shift{begins}exec "$@"')
@@ -188,7 +188,7 @@ class Allocations:
 
         Raises TooLarge if the gang does not fit into one job.
         """
-        offsets = ",".join(str(one.attempt - int(tags[ATTEMPT])) for one in members)
+        offsets = ",".join(str(member.attempt - int(tags[ATTEMPT])) for member in members)
         tags, options = {**tags, GANG: offsets}, (*words, f"--nodes={len(members)}")
         if starters:
             tags = {**tags, STARTER: starters[0].tag}
@@ -215,8 +215,8 @@ class Allocations:
         """
         given = (word.partition("=")[2] for word in words if word.startswith("--partition="))
         counts = Counter[str]()
-        for one in of_partitions(self._all_hosts(), names) if (names := next(given, "")) else ():
-            counts[one.partition] += one.number
+        for hosts in of_partitions(self._all_hosts(), names) if (names := next(given, "")) else ():
+            counts[hosts.partition] += hosts.number
         return max(counts.values(), default=0)
 
     def machines(self, job: Job) -> Iterator[Machine]:
@@ -230,22 +230,22 @@ class Allocations:
             ended, why = "", job.note
         for index, offset in enumerate(job.tags[GANG].split(",")):
             host = hosts[index] if hosts else job.host
-            found = self._plain(job._replace(host=host, note=why))
-            cause = self._note_size(job) if found.never_starts else ""
-            if found.alive and str(index) in ended.split():
+            machine = self._plain(job._replace(host=host, note=why))
+            cause = self._note_size(job) if machine.never_starts else ""
+            if machine.alive and str(index) in ended.split():
                 words = f": {why}; set `python` to a Python 3.8 or later of the compute nodes"
                 cause = f"its part of the job has ended on {host}{why and words}"
-            if found.is_queued and size_of(job.tags) > 1 and _LACKS_HOSTS.match(job.reason_code):
+            if machine.is_queued and size_of(job.tags) > 1 and _LACKS_HOSTS.match(job.reason_code):
                 way_out = 'with sbatch = "--nodes=1", the members may share the other hosts'
-                found = replace(found, waiting=f"{found.waiting}; {way_out}")
+                machine = replace(machine, waiting=f"{machine.waiting}; {way_out}")
             if cause:
-                found = Machine(job.id, job.name, {}, alive=False, cause=cause)
+                machine = Machine(job.id, job.name, {}, alive=False, cause=cause)
             yield replace(
-                found,
+                machine,
                 id=machine_id(job.id, index),
                 tags=_tags_of(job.tags, index, int(offset)),
-                address=found.address if hosts else None,
-                cause=found.cause.replace("its host", "a host of its gang"),
+                address=machine.address if hosts else None,
+                cause=machine.cause.replace("its host", "a host of its gang"),
             )
 
     def _note_size(self, job: Job) -> str:
@@ -261,8 +261,8 @@ class Allocations:
         if (size := size_of(job.tags)) == 1:
             return [job.host]
         if (key := (job.id, job.submitted)) not in self._hosts and job.state == "RUNNING":
-            said = self._output("/bin/sh", "-c", _HOSTS, "sh", job.id)
-            if len(hosts := re.findall(r"(?m)^host\|(\S+)", said)) == size:
+            output = self._output("/bin/sh", "-c", _HOSTS, "sh", job.id)
+            if len(hosts := re.findall(r"(?m)^host\|(\S+)", output)) == size:
                 self._hosts[key] = hosts
         return self._hosts.get(key, ())
 
@@ -272,5 +272,8 @@ def _tags_of(tags: Mapping[str, str], index: int, offset: int) -> Mapping[str, s
 
     Only the submitting member keeps the digest.  If that member is outdated, the job ends for all.
     """
-    own = {NODE: node_name(group_of(tags[NODE]), index), ATTEMPT: str(int(tags[ATTEMPT]) + offset)}
-    return {key: text for key, text in tags.items() if key != DIGEST or not offset} | own
+    member_tags = {
+        NODE: node_name(group_of(tags[NODE]), index),
+        ATTEMPT: str(int(tags[ATTEMPT]) + offset),
+    }
+    return {key: text for key, text in tags.items() if key != DIGEST or not offset} | member_tags

@@ -52,7 +52,7 @@ _STEP = (
     "--unbuffered",  # Else output without a line break is held back.
 )
 _IF_SILENT = (
-    "`srun` needs the compute nodes to connect back to {place}, so ask the administrators whether "
+    "`srun` needs the compute nodes to connect back to {host}, so ask the administrators whether "
     "a firewall closes its SrunPortRange, or use another login node"
 )
 _SLEEPS = "sleeping and retrying", "temporarily disabled, retrying"
@@ -109,7 +109,7 @@ class Clients:
     """
 
     def __init__(self, login: SshAddress | None, python: str, ssh_config: str | None) -> None:
-        self.login, self.place = login, login.host if login else THIS_MACHINE
+        self.login, self.host_name = login, login.host if login else THIS_MACHINE
         # The temporary folder of the job that we run in exists only there.
         is_in_job = login is None and "SLURM_JOB_ID" in os.environ
         self._unset = f"{_UNSET}|TMPDIR" if is_in_job else _UNSET
@@ -120,9 +120,9 @@ class Clients:
 
     def cluster(self) -> str:
         """Return a short id that distinguishes this cluster from the user's other clusters."""
-        chosen = sorted(one for one in os.environ.items() if re.fullmatch(_CLUSTER, one[0]))
-        place = (self.login.host, self.login.port, self.login.user) if self.login else chosen
-        return sha256(repr(place).encode()).hexdigest()[:12]
+        chosen = sorted(item for item in os.environ.items() if re.fullmatch(_CLUSTER, item[0]))
+        selector = (self.login.host, self.login.port, self.login.user) if self.login else chosen
+        return sha256(repr(selector).encode()).hexdigest()[:12]
 
     def run(self, *words: str, script: str = "", within: str = "") -> Finished:
         """Run a command with `script` as its input, and return its result even if it fails.
@@ -140,7 +140,9 @@ class Clients:
                 if self.login
                 else 'run this on a login node, or name one in the provider: login = "host"'
             )
-            raise NotRun(f"`{words[0]}` is not found on {self.place}; {advice}", needs_user=True)
+            raise NotRun(
+                f"`{words[0]}` is not found on {self.host_name}; {advice}", needs_user=True
+            )
         return done
 
     def _read_profile(self) -> tuple[str, ...]:
@@ -158,7 +160,7 @@ class Clients:
         fails.
         """
         if (done := self.run(*words)).code:
-            raise ProviderError(f"{words[0]} has failed: {said(done)}")
+            raise ProviderError(f"{words[0]} has failed: {error_text(done)}")
         return done.stdout
 
     def before_submit(self, *words: str) -> str:
@@ -197,15 +199,15 @@ class Clients:
         job.
         """
         at_home = "/bin/sh", "-c", 'cd 2>/dev/null; exec "$@"', "sh"
-        place = f"--jobid={job}", f"--nodelist={host}"
+        target = f"--jobid={job}", f"--nodelist={host}"
         return CommandAddress(
-            (*self._env, _BESIDE, "srun", *place, *_STEP, *at_home, *words),
+            (*self._env, _BESIDE, "srun", *target, *_STEP, *at_home, *words),
             self.peers.address_of(host),
             name=f"job {job} on {host}",
             login=self.login,
             is_relayed=True,
             unset=f"{self._unset}|SLURM_JWT",  # Only the controller takes a token.
-            if_silent=_IF_SILENT.format(place=self.place),
+            if_silent=_IF_SILENT.format(host=self.host_name),
         )
 
 
@@ -213,7 +215,7 @@ def _as_wait(error: ProviderError) -> ProviderError:
     return error if error.error.needs_user else Throttled(str(error), retry_after=AWAY_S)
 
 
-def said(done: Finished) -> str:
+def error_text(done: Finished) -> str:
     """Return a command's error output, condensed into one line."""
     lines = (_PREFIX.sub("", line).strip(" .") for line in done.stderr.splitlines())
     useful = [line for line in lines if re.search(r"\w", line) and not line.startswith('Try "')]
@@ -228,7 +230,7 @@ def failure_of_sbatch(
 
     The error is definite only if `sbatch` itself says that the job was refused or never sent.
     """
-    text = said(done)
+    text = error_text(done)
     if _AWAY.search(text):
         return Throttled(f"Slurm's controller does not answer ({text})", retry_after=AWAY_S)
     if any(words in text for words in _SLEEPS):
@@ -245,8 +247,10 @@ def failure_of_sbatch(
             f"sbatch has failed: {text}", advice="check whether `sinfo` works there"
         )
     # This sentence ends every refusal by a limit, whichever that is.
-    own = text.partition("Job violates accounting/QOS policy")[0]
-    keys = next((key for words, key in _KEYS.items() if re.search(f"(?i){words}", own)), _ALL_KEYS)
+    specific = text.partition("Job violates accounting/QOS policy")[0]
+    keys = next(
+        (key for words, key in _KEYS.items() if re.search(f"(?i){words}", specific)), _ALL_KEYS
+    )
     if keys == "`partition`" and (names := partitions()):
         keys += f" (Slurm lists {', '.join(names)})"
     return ProviderError(f"Slurm refuses the job: {text}", needs_user=True, advice=f"check {keys}")

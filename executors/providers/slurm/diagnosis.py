@@ -53,7 +53,7 @@ def findings(
     try:
         if clients.login:
             clients.run("true")
-            yield Finding(topic, "ok", f"the login to {clients.place} works")
+            yield Finding(topic, "ok", f"the login to {clients.host_name} works")
         topic = "commands"
         yield _commands(clients)
         topic = "controller"
@@ -82,9 +82,9 @@ def findings(
 
 def _commands(clients: Clients) -> Finding:
     versions = [clients.output(name, "--version") for name in ("sbatch", "srun", "scancel")]
-    found = re.search(r"(?m)^slurm\S* ((\d+)\.(\d+)\S*)", versions[0])
-    text = f"Slurm {found[1] if found else 'is'} on {clients.place}"
-    if found and (int(found[2]), int(found[3])) < OLDEST:
+    version = re.search(r"(?m)^slurm\S* ((\d+)\.(\d+)\S*)", versions[0])
+    text = f"Slurm {version[1] if version else 'is'} on {clients.host_name}"
+    if version and (int(version[2]), int(version[3])) < OLDEST:
         advice = "use a cluster with 20.11 or later"
         return Finding("commands", "error", f"{text} is too old", advice)
     return Finding("commands", "ok", text)
@@ -108,15 +108,15 @@ def _state_dir(clients: Clients, python: str, state_dir: str) -> Finding:
     script = f'{python} -I -S -c "$@" || exit $(($? == 73 ? 73 : 1))'
     done = clients.run("/bin/sh", "-c", script, "sh", _TRY, state_dir)
     if not done.code:
-        return Finding("state_dir", "ok", f"it can be written on {clients.place}")
+        return Finding("state_dir", "ok", f"it can be written on {clients.host_name}")
     cause = last_line(done.stderr.encode())
     if done.code != os.EX_CANTCREAT:
         advice = "set `python` to a Python 3.8 or later of the login node and the compute nodes"
-        return Finding("python", "warning", f"it fails on {clients.place}: {cause}", advice)
+        return Finding("python", "warning", f"it fails on {clients.host_name}: {cause}", advice)
     return Finding(
         "state_dir",
         "warning",
-        f"on {clients.place}, {cause}",
+        f"on {clients.host_name}, {cause}",
         "set `state_dir` to a folder that you can write; if the compute nodes cannot write this "
         "one either, every node fails",
     )
@@ -126,17 +126,17 @@ def _trial(clients: Clients, topic: str, options: SlurmOptions, words: Sequence[
     done = clients.run("sbatch", "--test-only", *words, script="#!/bin/sh\n")
     if done.code:
         raise failure_of_sbatch(done, clients.partitions)
-    found = re.search(r"to start at (\d+) .* in partition (\S+)", done.stderr)
+    estimate = re.search(r"to start at (\d+) .* in partition (\S+)", done.stderr)
     names = options.partition.split(",")
-    if found and found[2] not in names:  # It is the default, or the site has chosen it.
-        names = found[2].split(",")
+    if estimate and estimate[2] not in names:  # It is the default, or the site has chosen it.
+        names = estimate[2].split(",")
     if obstacle := _obstacle(clients, topic, names, options):
         return obstacle
-    if found is None:
+    if estimate is None:
         return Finding(topic, "ok", "Slurm would accept its jobs")
-    start = time.strftime("%b %d %H:%M", time.localtime(int(found[1])))
-    when = "now" if int(found[1]) < time.time() + 60 else f"by {start}"
-    text = f"Slurm would accept its jobs, and start one in partition {found[2]} {when}"
+    start = time.strftime("%b %d %H:%M", time.localtime(int(estimate[1])))
+    when = "now" if int(estimate[1]) < time.time() + 60 else f"by {start}"
+    text = f"Slurm would accept its jobs, and start one in partition {estimate[2]} {when}"
     return Finding(topic, "ok", text)
 
 
@@ -170,24 +170,24 @@ def _obstacle(
 
     By default Slurm accepts a forbidden job, even with `--test-only`, and never starts it.
     """
-    found = []
+    worst = []
     with suppress(ProviderError):
-        every = partitions.settings(clients.output(*partitions.SHOW))
-        for settings in (every[name] for name in every if name in names):
-            if not (some := [*_obstacles(clients, topic, settings, options)]):
+        all_settings = partitions.settings(clients.output(*partitions.SHOW))
+        for settings in (all_settings[name] for name in all_settings if name in names):
+            if not (obstacles := [*_obstacles(clients, topic, settings, options)]):
                 return None
-            found.append(max(some, key=lambda one: one.level == "error"))
-        return min(found, key=lambda one: one.level == "error", default=None)
+            worst.append(max(obstacles, key=lambda finding: finding.level == "error"))
+        return min(worst, key=lambda finding: finding.level == "error", default=None)
     return None
 
 
 def _obstacles(
     clients: Clients, topic: str, settings: Mapping[str, str], options: SlurmOptions
 ) -> Iterator[Finding]:
-    place = f"partition {settings['PartitionName']}"
+    partition = f"partition {settings['PartitionName']}"
     groups = settings.get("AllowGroups", "ALL")  # Since 23.02, Slurm does not refuse such a job.
     if groups != "ALL" and {*groups.split(",")}.isdisjoint(clients.output("id", "-Gn").split()):
-        cause = f"{place} allows none of your Unix groups (AllowGroups={groups})"
+        cause = f"{partition} allows none of your Unix groups (AllowGroups={groups})"
         yield Finding(topic, "error", cause, "change `partition`")
     for key, (ending, noun) in _KEYS.items():
         allowed, denied = settings.get(f"Allow{ending}", "ALL"), settings.get(f"Deny{ending}", "")
@@ -197,14 +197,14 @@ def _obstacles(
         change = f"change `{key}` or `partition`"
         if allowed == "ALL":
             if given and _is_among(clients, key, given, denied):
-                cause = f"{place} denies the {noun} {given} (Deny{ending}={denied})"
+                cause = f"{partition} denies the {noun} {given} (Deny{ending}={denied})"
                 yield Finding(topic, "error", cause, change)
         elif not given:
-            cause = f"{place} does not allow every {noun} (Allow{ending}={allowed})"
+            cause = f"{partition} does not allow every {noun} (Allow{ending}={allowed})"
             advice = f"set `{key}` to one of these, unless your default {noun} is allowed"
             yield Finding(topic, "warning", cause, advice)
         elif not _is_among(clients, key, given, allowed):
-            cause = f"{place} does not allow the {noun} {given} (Allow{ending}={allowed})"
+            cause = f"{partition} does not allow the {noun} {given} (Allow{ending}={allowed})"
             yield Finding(topic, "error", cause, change)
 
 

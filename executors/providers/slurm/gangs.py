@@ -56,7 +56,7 @@ It gets a starter for every member, or none at all.  It raises TooLarge or Provi
 """
 
 
-class _Question(NamedTuple):
+class _Request(NamedTuple):
     identity: AttemptIdentity
     spec: LogicalNodeSpec
     at: float
@@ -74,8 +74,8 @@ class Gangs:
         self._runner, self._expiry = leases.records.runner, leases.expiry
         self._starter = leases.orders.starter
         self._lock = threading.Lock()
-        self._asked: dict[tuple[RunId, LogicalNodeId], _Question] = {}
-        self._turns: dict[AttemptIdentity, Sequence[_Question]] = {}
+        self._requests: dict[tuple[RunId, LogicalNodeId], _Request] = {}
+        self._turns: dict[AttemptIdentity, Sequence[_Request]] = {}
         """The members that are about to submit a job, each with the requests of its whole gang.
 
         A submitter's own request is withdrawn meanwhile, so that no other member submits a second
@@ -93,31 +93,31 @@ class Gangs:
         """Defer a gang member's create until the whole gang has asked.  Return None to go ahead."""
         if not (spec.boot.lifecycle and spec.boot.lifecycle.together):
             return None
-        if not (what := self._awaited(identity, spec)):
+        if not (awaited := self._awaited(identity, spec)):
             return None
-        self._runner.links.notices.waits(identity, Wait(what, kind=WaitKind.GANG))
+        self._runner.links.notices.waits(identity, Wait(awaited, kind=WaitKind.GANG))
         return CreateDeferred(timedelta(seconds=ASK_S + ASK_EACH_S * self._count(identity)))
 
     def _awaited(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> str | None:
         """Register a member's request, and return what it has to wait for, or None."""
         with self._lock:
             self._turns.pop(identity, None)
-            self._asked.pop((identity.run_id, identity.node), None)
+            self._requests.pop((identity.run_id, identity.node), None)
             if self._has_machine(identity):
                 return None
             others = self._others(identity)
-            if job := next(filter(None, (shared_job(one.machine) for one in others)), ""):
+            if job := next(filter(None, (shared_job(member.machine) for member in others)), ""):
                 self._end_for_all(job, f"{identity.node} needs a machine")
                 return f"the end of its gang's Slurm job {job}, which has no host for it"
             # Members with a job of their own keep it.
-            has_own = any(not (one.is_ending or one.has_died) for one in others)
+            has_own = any(not (member.is_ending or member.has_died) for member in others)
             if (
                 has_own
                 or not (count := self._count(identity))
                 or not shares_job(spec.shape, spec.boot)
             ):
                 return None
-            return self._gather(_Question(identity, spec, monotonic()), count)
+            return self._gather(_Request(identity, spec, monotonic()), count)
 
     def _has_machine(self, identity: AttemptIdentity) -> bool:
         """Return whether a submitted job has a machine for this member.
@@ -125,27 +125,31 @@ class Gangs:
         The listing is checked too, because the answer of `sbatch` may have been lost.
         """
         listed = self._listing.newest(identity.run_id)
-        if listed and (found := listed.find(identity)) and found.alive and shared_job(found.id):
-            self._unclaimed.setdefault(identity, (found.id, found.tags.get(STARTER, "")))
+        if listed and (entry := listed.find(identity)) and entry.alive and shared_job(entry.id):
+            self._unclaimed.setdefault(identity, (entry.id, entry.tags.get(STARTER, "")))
         return identity in self._unclaimed
 
     def _others(self, identity: AttemptIdentity) -> list[QueueRecord]:
         group, records = group_of(identity.node), self._records.of_run(identity.run_id)
-        others = (one for one in records if one.machine and one.identity != identity)
-        return [one for one in others if group_of(one.identity.node) == group]
+        others = (record for record in records if record.machine and record.identity != identity)
+        return [record for record in others if group_of(record.identity.node) == group]
 
-    def _gather(self, own: _Question, count: int) -> str | None:
-        run_id, node = own.identity.run_id, own.identity.node
-        self._asked[run_id, node], members = own, []
+    def _gather(self, request: _Request, count: int) -> str | None:
+        run_id, node = request.identity.run_id, request.identity.node
+        self._requests[run_id, node], members = request, []
         for name in (node_name(group_of(node), index) for index in range(count)):
-            one = self._asked.get((run_id, name))
-            if one is None or one.spec.shape != own.spec.shape or one.at < own.at - ASKED_S:
+            member = self._requests.get((run_id, name))
+            if (
+                member is None
+                or member.spec.shape != request.spec.shape
+                or member.at < request.at - ASKED_S
+            ):
                 return f"{name}, because its gang asks for one Slurm job"
-            members.append(one)
-        del self._asked[run_id, node]
-        if own not in members:
+            members.append(member)
+        del self._requests[run_id, node]
+        if request not in members:
             return "its removal, because `count` was lowered"
-        self._turns[own.identity] = members
+        self._turns[request.identity] = members
         return None
 
     def create(self, tags: Mapping[str, str], submit: Submit) -> str | None:
@@ -157,8 +161,8 @@ class Gangs:
         if (identity := self._runner.ownership.identity(tags)) is None:
             return None
         record = self._records.of(identity)
-        if questions := self._turns.pop(identity, None):
-            members, starters = [one.identity for one in questions], self._starters(questions)
+        if requests := self._turns.pop(identity, None):
+            members, starters = [request.identity for request in requests], self._starters(requests)
             tag = starters[0].tag if starters else ""
             try:
                 job = submit(members, starters)
@@ -169,28 +173,32 @@ class Gangs:
                 self._runner.links.notices.progress(printable(text))
                 return None
             with self._lock:
-                for index, one in enumerate(members):
-                    self._unclaimed[one] = machine_id(job, index), tag
-                    self._asked.pop((one.run_id, one.node), None)
-        if (found := self._unclaimed.pop(identity, None)) is None:
+                for index, member in enumerate(members):
+                    self._unclaimed[member] = machine_id(job, index), tag
+                    self._requests.pop((member.run_id, member.node), None)
+        if (claimed := self._unclaimed.pop(identity, None)) is None:
             return None
-        machine, record.starter_tag = found
+        machine, record.starter_tag = claimed
         return machine
 
-    def _starters(self, members: Sequence[_Question]) -> Sequence[Starter]:
+    def _starters(self, members: Sequence[_Request]) -> Sequence[Starter]:
         """Return a starter for each member, or nothing if the gang needs a reconciler to start.
 
         All members must have the same variables, because the job carries them only once.
         """
-        found = [self._starter and self._starter(one.identity, one.spec) for one in members]
-        starters = [one for one in found if one]
-        is_fit = len(starters) == len(members) and len({one.tag for one in starters}) == 1
+        candidates = [
+            self._starter and self._starter(member.identity, member.spec) for member in members
+        ]
+        starters = [starter for starter in candidates if starter]
+        is_fit = len(starters) == len(members) and len({starter.tag for starter in starters}) == 1
         return starters if is_fit else ()
 
     def _count(self, identity: AttemptIdentity) -> int:
         """Return the `count` of the attempt's group in the current shape, or 0 if it is unknown."""
         groups = demand.groups() if (demand := self.demands.get(identity.run_id)) else ()
-        return next((one.count for one in groups if one.group_id == group_of(identity.node)), 0)
+        return next(
+            (group.count for group in groups if group.group_id == group_of(identity.node)), 0
+        )
 
     # -- another `count` --------------------------------------------------------------------------
 
@@ -228,7 +236,7 @@ class Gangs:
 
     def holders(self, job: str) -> list[QueueRecord]:
         """Return the members that may still need this job, if only to fetch their outputs."""
-        return [one for one in self._records.held() if shared_job(one.machine) == job]
+        return [record for record in self._records.held() if shared_job(record.machine) == job]
 
     def leave(self, identity: AttemptIdentity, machine: str) -> QueueRecord:
         """Prepare a member's destroy: set its exit code, make the others leave, and return its
@@ -237,15 +245,15 @@ class Gangs:
         Call this before each try.  Slurm should record the gang's result instead of a cancellation,
         so after one member's failure the stopped members exit too.
         """
-        own: QueueRecord = self._records.of(identity)
-        codes = {one.exit_code for one in self._others(identity)} - {None}
-        if own.exit_code is None and codes and not own.is_ending:
+        record: QueueRecord = self._records.of(identity)
+        codes = {member.exit_code for member in self._others(identity)} - {None}
+        if record.exit_code is None and codes and not record.is_ending:
             if any(codes):
-                own.exit_code = TERMINATED
-            elif self._expiry.has_succeeded(own, machine):  # An earlier process has seen that.
-                own.exit_code = 0
+                record.exit_code = TERMINATED
+            elif self._expiry.has_succeeded(record, machine):  # An earlier process has seen that.
+                record.exit_code = 0
         self._end_for_all(shared_job(machine), f"{identity.node} has left it")
-        return own
+        return record
 
     def needs_cancel(self, left: QueueRecord, job: str) -> bool:
         """Return whether the job must be cancelled now that this member has left it.
@@ -271,14 +279,14 @@ class Gangs:
         try.
         """
         notices = self._runner.links.notices
-        for one in self.holders(job):
-            identity = one.identity
+        for member in self.holders(job):
+            identity = member.identity
             is_idle = self._goes_on(identity) and self.demands[identity.run_id].is_idle(
                 identity.node
             )
             # A stored start reports its end instead of the loss, possibly after its stop.
-            is_told = one.has_died and not one.has_stored_start
-            if is_idle and not is_told and isinstance(notices, HearsLosses):
+            is_reported = member.has_died and not member.has_stored_start
+            if is_idle and not is_reported and isinstance(notices, HearsLosses):
                 notices.lost(
-                    identity, one.cause or f"its gang needs a new Slurm job, because {why}"
+                    identity, member.cause or f"its gang needs a new Slurm job, because {why}"
                 )

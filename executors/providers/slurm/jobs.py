@@ -159,8 +159,8 @@ class Job(NamedTuple):
 
         For exit code 1, Slurm 23.02 and later print "1:0", and older releases the wait status 256.
         """
-        if found := re.fullmatch(r"(\d+):(\d+)", self.exit_code):
-            return int(found[1]), int(found[2])
+        if match := re.fullmatch(r"(\d+):(\d+)", self.exit_code):
+            return int(match[1]), int(match[2])
         status = int(self.exit_code) if self.exit_code.isdecimal() else 0
         return status >> 8 & 0xFF, status & 0x7F
 
@@ -233,9 +233,9 @@ class Job(NamedTuple):
 
     def _failure(self) -> str:
         code, signal = self.code_and_signal
-        if said := "exit code 1" if self.has_failed_silently else self.note:
+        if message := "exit code 1" if self.has_failed_silently else self.note:
             advice = "; set `python` to a Python 3.8 or later of the compute nodes"
-            return f"its batch script has failed on {self.host}: {said}{advice}"
+            return f"its batch script has failed on {self.host}: {message}{advice}"
         how = f" with exit code {code}" if code else f" with signal {signal}" if signal else ""
         known = cause_of_exit(code) if code else ""
         return known or f"{_ENDS['FAILED']}{how} (FAILED, {self.reason_code})"

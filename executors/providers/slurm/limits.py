@@ -68,13 +68,15 @@ class Limits:
         return ""
 
     def _by_qos(self, job: Job, limit: str, whom: str) -> str:
-        open_ = _amounts(job.asked)  # For each resource, only the first QoS that limits it counts.
+        unchecked = _amounts(
+            job.asked
+        )  # For each resource, only the first QoS that limits it counts.
         for name, flags, allowed in self._qos_of(job, limit):
             is_in_percent = "Relative" in flags
-            if not is_in_percent and (excess := _excess(open_, allowed)):
+            if not is_in_percent and (excess := _excess(unchecked, allowed)):
                 cause = f"it asks for {excess[0]}, and the QoS {name} allows {whom} {excess[1]}"
                 return f"{cause}; ask for less, or change `qos` or `partition`"
-            open_ = {key: open_[key] for key in open_.keys() - _amounts(allowed)}
+            unchecked = {key: unchecked[key] for key in unchecked.keys() - _amounts(allowed)}
         return ""
 
     def _qos_of(self, job: Job, field: str) -> list[list[str]]:
@@ -92,16 +94,16 @@ class Limits:
         ours.
         """
         factors = (row[2] for row in self._qos_of(job, "LimitFactor"))
-        if any(re.fullmatch(r"\d+(\.\d+)?", one) and float(one) > 1 for one in factors):
+        if any(re.fullmatch(r"\d+(\.\d+)?", factor) and float(factor) > 1 for factor in factors):
             return ""
         replaced = {key for row in self._qos_of(job, "GrpTRES") for key in _amounts(row[2])}
         asked = {key: amount for key, amount in _amounts(job.asked).items() if key not in replaced}
         query = f"accounts={job.account}", "format=Cluster,User,Partition,GrpTRES"
-        found: dict[str, tuple[str, str] | None] = {}
+        excesses: dict[str, tuple[str, str] | None] = {}
         for cluster, user, partition, allowed in self._rows("associations", *query):
             if user in {"", job.user} and partition in {"", job.partitions}:
-                found[cluster] = found.get(cluster) or _excess(asked, allowed)
-        if not (all(found.values()) and (excess := next(iter(found.values()), None))):
+                excesses[cluster] = excesses.get(cluster) or _excess(asked, allowed)
+        if not (all(excesses.values()) and (excess := next(iter(excesses.values()), None))):
             return ""
         cause = f"it asks for {excess[0]}, and the account {job.account} allows you {excess[1]}"
         return f"{cause}; ask for less, or change `account`"

@@ -37,7 +37,7 @@ from cluster_reconciler.executors.providers.slurm import allocations, diagnosis,
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.gangs import Gangs
 from cluster_reconciler.executors.providers.slurm.limits import Limits
-from cluster_reconciler.executors.providers.slurm.records import Records
+from cluster_reconciler.executors.providers.slurm.records import Submissions
 from cluster_reconciler.executors.providers.slurm.request import (
     SlurmOptions,
     excluding,
@@ -130,7 +130,7 @@ class SlurmMachines:
         self._clients, self._python, self._timeout = clients, python, timeout
         self._prefix = re.sub(r"[^\w.-]", "-", run_name)[:24] + "." if run_name else ""
         self._state_dir = state_dir
-        self._records = Records(default_state_dir() / "slurm-jobs" / clients.cluster())
+        self._records = Submissions(default_state_dir() / "slurm-jobs" / clients.cluster())
         self.traits = Traits(
             Pace(list=poll_s),
             lists_addresses=True,
@@ -223,8 +223,8 @@ class SlurmMachines:
         if members > 1:
             return allocations.script(first, comment, starters, begins)
         if starters:
-            own = allocations.machine_id("$SLURM_JOB_ID", 0) if members else "$SLURM_JOB_ID"
-            begins = f"folder={shlex.quote(starters[0].folder)}{own}{begins}"
+            machine_id = allocations.machine_id("$SLURM_JOB_ID", 0) if members else "$SLURM_JOB_ID"
+            begins = f"folder={shlex.quote(starters[0].folder)}{machine_id}{begins}"
         version = shlex.join(("/bin/sh", "-c", f"exec {self._python} -V"))
         return _SCRIPT.format(
             first=shlex.join(first),
@@ -264,7 +264,7 @@ class SlurmMachines:
         """Return the machines with these tags, including jobs that ended in the last few
         minutes."""
         ours = (job for job in self._jobs().values() if tags.items() <= job.tags.items())
-        return [one for job in ours for one in self._allocations.machines(job)]
+        return [machine for job in ours for machine in self._allocations.machines(job)]
 
     def _machine(self, job: jobs.Job) -> Machine:
         return job.machine(self._address(job), self._limits.misfit(job))
@@ -289,7 +289,7 @@ class SlurmMachines:
 
     def address(self, machine: str) -> Address | None:
         """Return the `srun` address of a running machine, or None."""
-        return next((one.address for one in self.list({}) if one.id == machine), None)
+        return next((entry.address for entry in self.list({}) if entry.id == machine), None)
 
     def destroy(self, machine: str) -> bool:
         """Cancel the machine's job, and return whether the job has already ended.
@@ -313,7 +313,7 @@ class SlurmMachines:
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """Run the `doctor` checks of the Slurm cluster for these groups."""
-        found = diagnosis.findings(
+        findings = diagnosis.findings(
             self._clients,
             groups,
             self._sbatch_words,
@@ -321,7 +321,7 @@ class SlurmMachines:
             python=self._python,
             state_dir=self._state_dir,
         )
-        return [*found]
+        return [*findings]
 
 
 class SlurmProvider(MachinesProvider):

@@ -31,27 +31,29 @@ class Hosts(NamedTuple):
 
 def read(output: str) -> list[Hosts]:
     """Parse the output of `sinfo`, skipping other lines such as those from login scripts."""
-    found = []
+    hosts = []
     for line in output.splitlines():
         match line.split("|"):
             case ["hosts", name, limit, number, gres, features] if number.isdecimal():
                 gpus = {kind: int(count) for kind, count in _GPUS.findall(gres)}
                 named = [] if features == "(null)" else features.split(",")
                 is_default = name.endswith("*")
-                found.append(Hosts(name.rstrip("*"), is_default, limit, int(number), gpus, named))
-    return found
+                hosts.append(Hosts(name.rstrip("*"), is_default, limit, int(number), gpus, named))
+    return hosts
 
 
 def settings(output: str) -> dict[str, dict[str, str]]:
     """Parse the output of `scontrol show partition` into the settings of each partition."""
-    every = (dict(re.findall(r"(\w+)=(\S*)", line)) for line in output.splitlines())
-    return {one["PartitionName"]: one for one in every if "PartitionName" in one}
+    rows = (dict(re.findall(r"(\w+)=(\S*)", line)) for line in output.splitlines())
+    return {row["PartitionName"]: row for row in rows if "PartitionName" in row}
 
 
 def of_partitions(hosts: Sequence[Hosts], names: str) -> list[Hosts]:
     """Return the hosts of the comma-separated partitions, or else of the default partition."""
     return [
-        one for one in hosts if (one.partition in names.split(",") if names else one.is_default)
+        group
+        for group in hosts
+        if (group.partition in names.split(",") if names else group.is_default)
     ]
 
 
@@ -61,7 +63,8 @@ def time_above_limit(hosts: Sequence[Hosts], names: str, time: str, seconds: int
     `seconds` is None or 0 for a job that asks for unlimited time.
     """
     limits = {
-        seconds_on_clock(one.time_limit) or 0: one.time_limit for one in of_partitions(hosts, names)
+        seconds_on_clock(group.time_limit) or 0: group.time_limit
+        for group in of_partitions(hosts, names)
     }
     if not limits or 0 in limits or 0 < (seconds or 0) <= max(limits):
         return ""
@@ -81,21 +84,26 @@ def name_of_model(
     chosen = of_partitions(hosts, partition)
     for among in [chosen] if chosen and partition else [chosen, hosts]:
         types, features = Counter[str](), Counter[str]()
-        for one in among:
-            types.update({kind: one.number for kind, has in one.gpus.items() if has >= count})
-            if any(has >= count and not _SLICE.search(kind) for kind, has in one.gpus.items()):
-                features.update(dict.fromkeys(one.features, one.number))
+        for group in among:
+            types.update(
+                {kind: group.number for kind, installed in group.gpus.items() if installed >= count}
+            )
+            if any(
+                installed >= count and not _SLICE.search(kind)
+                for kind, installed in group.gpus.items()
+            ):
+                features.update(dict.fromkeys(group.features, group.number))
         if name := _best(types, model):
             return name, ""
         if name := _best(features, model):
             return "", name
     most: dict[str, int] = {}
-    for kind, has in (each for one in among for each in one.gpus.items()):
-        most[kind] = max(has, most.get(kind, 0))
-    there = ", ".join(f"{kind or 'GPUs without a type'}:{most[kind]}" for kind in sorted(most))
-    place = f"partition {partition}" if chosen and partition else "the cluster"
+    for kind, installed in (item for group in among for item in group.gpus.items()):
+        most[kind] = max(installed, most.get(kind, 0))
+    available = ", ".join(f"{kind or 'GPUs without a type'}:{most[kind]}" for kind in sorted(most))
+    scope = f"partition {partition}" if chosen and partition else "the cluster"
     raise ProviderError(
-        f"no host of {place} has {model}:{count} (Slurm lists {there or 'no GPU'}); "
+        f"no host of {scope} has {model}:{count} (Slurm lists {available or 'no GPU'}); "
         "change `gpu` or `partition`",
         needs_user=True,
     )

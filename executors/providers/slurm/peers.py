@@ -30,8 +30,8 @@ class Peers:
         """Check in batches which host names resolve, and cache the results for `address_of`."""
         wanted = {*hosts}
         while new := [name for name in wanted if name not in self._resolves][:AT_ONCE]:
-            said = self._output("/bin/sh", "-c", _UNKNOWN, "sh", *new).split()
-            self._resolves.update({name: f"unknown|{name}" not in said for name in new})
+            output = self._output("/bin/sh", "-c", _UNKNOWN, "sh", *new).split()
+            self._resolves.update({name: f"unknown|{name}" not in output for name in new})
 
     def address_of(self, host: str) -> str:
         """Return the host's name if the login node can resolve it, or else its `NodeAddr`."""
@@ -39,6 +39,6 @@ class Peers:
         if self._resolves[host]:
             return host
         if self._addresses is None or monotonic() > self._addresses[0] + ADDRESSES_S:
-            said = self._output("sinfo", "--all", "--Node", "--noheader", "--format=host|%N|%o")
-            self._addresses = monotonic(), dict(re.findall(r"(?m)^host\|(\S+)\|(\S+)", said))
+            output = self._output("sinfo", "--all", "--Node", "--noheader", "--format=host|%N|%o")
+            self._addresses = monotonic(), dict(re.findall(r"(?m)^host\|(\S+)\|(\S+)", output))
         return self._addresses[1].get(host, host)

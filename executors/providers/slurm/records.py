@@ -1,4 +1,4 @@
-"""Records the jobs submitted from this machine, so that they can be recognised later.
+"""Submissions the jobs submitted from this machine, so that they can be recognised later.
 
 The user or a site's submit filter may change a job's comment and name, and Slurm reuses job ids.
 Only the id together with the submission time identifies a job reliably.
@@ -23,7 +23,7 @@ UNLISTED_S = 86_400.0
 """The age in seconds at which the record of a job that is no longer listed is deleted."""
 
 
-class Record(msgspec.Struct):
+class Submission(msgspec.Struct):
     """The stored record of one call of `sbatch`."""
 
     name: str
@@ -41,24 +41,24 @@ class Record(msgspec.Struct):
         return job.submitted.isdecimal() and self.earliest <= int(job.submitted) <= self.latest
 
 
-class Records:
+class Submissions:
     """Stores one file for each job submitted to a cluster.  Shared by processes; not
     thread-safe."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._known: dict[str, Record] = {}
+        self._known: dict[str, Submission] = {}
         """The records by file name, kept for as long as Slurm lists their jobs."""
         self._own: set[str] = set()
         """The files that this process has created, and so never needs to read again."""
 
-    def begin(self, name: str, tags: Mapping[str, str]) -> Record:
+    def begin(self, name: str, tags: Mapping[str, str]) -> Submission:
         """Record a submission before `sbatch` runs, since its answer may get lost."""
-        self._keep(record := Record(name, dict(tags), time.time() - SKEW_S))
+        self._keep(record := Submission(name, dict(tags), time.time() - SKEW_S))
         self._own.add(_file(record))
         return record
 
-    def confirm(self, record: Record, job: str) -> None:
+    def confirm(self, record: Submission, job: str) -> None:
         """Add the job id that `sbatch` has returned to the record."""
         record.job, record.latest = job, time.time() + SKEW_S
         self._keep(record)
@@ -68,16 +68,19 @@ class Records:
         lost.
         """
         files = self._load()
-        by_name = {one.name: one for one in self._known.values()}
-        by_id = {one.job: one for one in sorted(by_name.values(), key=lambda one: one.latest)}
-        found, seen = {}, set()
+        by_name = {record.name: record for record in self._known.values()}
+        by_id = {
+            record.job: record
+            for record in sorted(by_name.values(), key=lambda record: record.latest)
+        }
+        ours, seen = {}, set()
         for job in listed:
             record = by_id.get(job.id)
             if record is None or not record.has_time_of(job):
                 record = by_name.get(job.name)
             tags = job.tags if record is None or OWNER in job.tags else record.tags
             if tags:
-                found[job.id] = job._replace(tags=tags)
+                ours[job.id] = job._replace(tags=tags)
             if (record := by_id.get(job.id, record)) is not None and record.tags == tags:
                 seen.add(record.name)
                 self._follow(record, job, files)
@@ -86,9 +89,9 @@ class Records:
                 self._remove(file)
                 del self._known[file]
                 self._own.discard(file)
-        return found
+        return ours
 
-    def _follow(self, record: Record, job: Job, files: set[str]) -> None:
+    def _follow(self, record: Submission, job: Job, files: set[str]) -> None:
         """Update the record from a listed job with its tags, or delete its file if the job has
         ended.
 
@@ -110,10 +113,10 @@ class Records:
         for file in files - self._own:
             with suppress(OSError, msgspec.DecodeError):
                 data = (self._folder / file).read_bytes()
-                self._known[file] = msgspec.json.decode(data, type=Record)
+                self._known[file] = msgspec.json.decode(data, type=Submission)
         return files
 
-    def _keep(self, record: Record) -> None:
+    def _keep(self, record: Submission) -> None:
         """Save a record.  Write errors are ignored, since the comment normally identifies
         the job."""
         self._known[file := _file(record)] = record
@@ -127,5 +130,5 @@ class Records:
             (self._folder / file).unlink()
 
 
-def _file(record: Record) -> str:
+def _file(record: Submission) -> str:
     return f"{sha256(record.name.encode()).hexdigest()[:24]}.json"

@@ -45,9 +45,9 @@ class SlurmOptions(ResourceOptions, frozen=True):
 
 def seconds_on_clock(text: str) -> int | None:
     """Parse a Slurm time such as "2-04:00:00" into seconds.  Return None for any other text."""
-    if (found := _CLOCK.fullmatch(text)) is None:
+    if (match := _CLOCK.fullmatch(text)) is None:
         return None
-    days, *given = found.groups()
+    days, *given = match.groups()
     parts = [int(part) for part in given if part is not None]
     units = (3600, 60, 1) if days or len(parts) == 3 else (60, 1)
     return int(days or 0) * 86_400 + sum(n * unit for n, unit in zip(parts, units, strict=False))
@@ -77,13 +77,15 @@ def further_options(text: str) -> list[tuple[str, str | None]]:
         raise ValueError("options whose quotes are closed") from None
     options = []
     for word in words:
-        if (found := _OPTION.fullmatch(word)) is None:
+        if (match := _OPTION.fullmatch(word)) is None:
             raise ValueError('long options; write each as "--exclusive" or "--constraint=ib"')
         for names, reason in _REFUSED.items():
             # sbatch also takes the beginning of a name.
-            if name := next((one for one in names.split() if one.startswith(found[1])), None):
+            if name := next(
+                (refused for refused in names.split() if refused.startswith(match[1])), None
+            ):
                 raise ValueError(f"an option other than --{name}; {reason}")
-        options.append((found[1], found[2]))
+        options.append((match[1], match[2]))
     return options
 
 
@@ -116,7 +118,7 @@ def shares_job(shape: DesiredNodeShape, boot: BootSpec) -> bool:
     with suppress(ValueError):  # The create says what is wrong.
         for name, value in further_options(SlurmOptions.of(shape.options).sbatch):
             has_tasks = name.startswith("ntasks") and (name, value) != ("ntasks-per-node", "1")
-            if has_tasks or any(one.startswith(name) for one in _OF_A_WHOLE_JOB):
+            if has_tasks or any(option.startswith(name) for option in _OF_A_WHOLE_JOB):
                 return False
     return True
 
@@ -138,16 +140,16 @@ def _scripts(lines: str, folder: str) -> Iterator[str]:
 def excluding(words: Sequence[str], hosts: Collection[str]) -> list[str]:
     """Add an `--exclude` for these hosts, merged with the user's, as `sbatch` keeps only
     the last."""
-    own = [value for word in words for value in re.findall(r"^--exclude?=(.+)", word)]
-    return [*words, f"--exclude={','.join([*own[-1:], *hosts])}"]
+    excluded = [value for word in words for value in re.findall(r"^--exclude?=(.+)", word)]
+    return [*words, f"--exclude={','.join([*excluded[-1:], *hosts])}"]
 
 
 def exporting(words: Sequence[str], variable: str) -> list[str]:
     """Return the `sbatch` options, with `variable` added to the user's `--export` if there
     is one."""
-    own = [value for word in words for value in re.findall(r"^--export=(.+)", word)]
-    names = [one for one in own[-1:] if one.upper() not in {"NONE", "NIL"}]
-    return [*words, f"--export={','.join([*names, variable])}"] if own else [*words]
+    exported = [value for word in words for value in re.findall(r"^--export=(.+)", word)]
+    names = [value for value in exported[-1:] if value.upper() not in {"NONE", "NIL"}]
+    return [*words, f"--export={','.join([*names, variable])}"] if exported else [*words]
 
 
 def sbatch_options(options: SlurmOptions, gpu_type: str = "", feature: str = "") -> list[str]:
@@ -156,7 +158,7 @@ def sbatch_options(options: SlurmOptions, gpu_type: str = "", feature: str = "")
     `gpu_type` or `feature` is the cluster's name for the model in `gpu`.
     """
     wanted, further = options.resources, further_options(options.sbatch)
-    own = {
+    from_keys = {
         "partition": options.partition,
         "account": options.account,
         "qos": options.qos,
@@ -169,8 +171,10 @@ def sbatch_options(options: SlurmOptions, gpu_type: str = "", feature: str = "")
         raise ValueError(f"either a key or its option, but {cause}; remove one of them")
     # Of several --gres, sbatch keeps only the last.
     gres = [":".join(filter(None, ("gpu", gpu_type, str(wanted.gpus))))] if wanted.gpus else []
-    own["gres"] = ",".join(gres + [value for name, value in further if name == "gres" and value])
-    words = [f"--{name}={value}" for name, value in own.items() if value]
+    from_keys["gres"] = ",".join(
+        gres + [value for name, value in further if name == "gres" and value]
+    )
+    words = [f"--{name}={value}" for name, value in from_keys.items() if value]
     return words + [
         f"--{name}" if value is None else f"--{name}={value}"
         for name, value in further

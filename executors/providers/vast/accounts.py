@@ -64,14 +64,18 @@ class Accounts:
 
     def check(self, missing: Iterable[str]) -> None:
         """Raise ProviderError if any of these missing machines may belong to another account."""
-        notes = {one: note for one in sorted(missing) if (note := self.note(one))}
-        owners = {one: n.account for one, n in notes.items() if n.key not in self._own_keys}
-        own = self._own_account() if owners else ""
-        if not (foreign := [one for one, owner in owners.items() if not own or owner != own]):
+        notes = {machine: note for machine in sorted(missing) if (note := self.note(machine))}
+        owners = {machine: n.account for machine, n in notes.items() if n.key not in self._own_keys}
+        account = self._own_account() if owners else ""
+        if not (
+            foreign := [
+                machine for machine, owner in owners.items() if not account or owner != account
+            ]
+        ):
             return
         cause, advice = f"machine {foreign[0]} was rented", "use a key of that account"
-        if (owner := owners[foreign[0]]) and own:
-            cause += f" by the Vast.ai account {owner}, but the API key is of account {own}"
+        if (owner := owners[foreign[0]]) and account:
+            cause += f" by the Vast.ai account {owner}, but the API key is of account {account}"
         else:
             cause += " with another API key, perhaps of another account, and this one cannot see it"
             advice = f"use a key of account {owner} with user_read" if owner else "use that key"

@@ -83,7 +83,9 @@ class Api:
     def __init__(self, url: str, key: str, image_login: str = "") -> None:
         """Create a client.  Raises ValueError if `image_login` is given without a password."""
         self.url, self.key, self.image_login = url.rstrip("/"), key, " ".join(image_login.split())
-        self._passwords = [one.strip("'\"") for one in _PASSWORD.findall(self.image_login)]
+        self._passwords = [
+            password.strip("'\"") for password in _PASSWORD.findall(self.image_login)
+        ]
         if self.image_login and not self._passwords:
             raise ValueError('image_login must lead to a text like "-u USER -p TOKEN docker.io"')
         self._accepted, saved = key, _saved(_KEY_FILE)
@@ -169,11 +171,11 @@ class Api:
         try:  # The key is not sent on to another host.
             return self._client.send(request, follow_redirects=request.method == "GET")
         except httpx.HTTPError as error:
-            said = _shown(mask(str(error) or type(error).__name__, self.secrets()))
+            message = _shown(mask(str(error) or type(error).__name__, self.secrets()))
             if isinstance(error, _NOT_SENT):
-                text = f"{self.url} cannot be reached ({said})"
+                text = f"{self.url} cannot be reached ({message})"
                 raise ProviderError(text, advice="check the network") from None
-            raise unclear(f"Vast.ai did not answer ({said})") from None
+            raise unclear(f"Vast.ai did not answer ({message})") from None
 
     def _answer(self, reply: httpx.Response, penalty: float) -> Row:
         answer: object = None
@@ -233,11 +235,11 @@ class Api:
 def _masked(value: Any, secrets: list[str]) -> Any:  # noqa: ANN401
     """Return a JSON value with secrets masked in the fields that are shown to the user."""
     if isinstance(value, list):
-        return [_masked(one, secrets) for one in value]
+        return [_masked(item, secrets) for item in value]
     if isinstance(value, dict):
         return {
-            name: mask(str(one), secrets) if one and name in _WORDS else _masked(one, secrets)
-            for name, one in value.items()
+            name: mask(str(item), secrets) if item and name in _WORDS else _masked(item, secrets)
+            for name, item in value.items()
         }
     return value
 

@@ -85,8 +85,8 @@ class Instances:
         return self.labels.get(text(row, "id"), (name, tags))
 
     def _has_wrong_image(self, row: Row) -> bool:
-        said = text(row, "status_msg") if text(row, "actual_status") in _LOADING else ""
-        is_refused = _NO_IMAGE.search(said) or (self._has_login and _NO_LOGIN.search(said))
+        message = text(row, "status_msg") if text(row, "actual_status") in _LOADING else ""
+        is_refused = _NO_IMAGE.search(message) or (self._has_login and _NO_LOGIN.search(message))
         return bool(is_refused) and text(row, "image_uuid") not in self._images_that_ran
 
     def _machine(self, row: Row) -> Machine:

@@ -187,9 +187,13 @@ class VastMachines:
         """
         with self._listing:
             machines = self.instances.machines(self._all_rows())
-            self._check_account(tags, {one.id for one in machines})
+            self._check_account(tags, {machine.id for machine in machines})
             self._attach_key(machines)
-            lacking = {one.id for one in machines if one.alive and self._attach_at.get(one.id)}
+            lacking = {
+                machine.id
+                for machine in machines
+                if machine.alive and self._attach_at.get(machine.id)
+            }
             for machine in self._refused_keys - lacking:
                 self.warn(f"key of {machine}", None)
             self._refused_keys &= lacking
@@ -198,10 +202,14 @@ class VastMachines:
         return [machine for machine in machines if tags.items() <= machine.tags.items()]
 
     def _check_account(self, tags: Mapping[str, str], listed: set[str]) -> None:
-        ours = (one for one in listed if one in self._attach_at or self._accounts.note(one))
+        ours = (
+            machine
+            for machine in listed
+            if machine in self._attach_at or self._accounts.note(machine)
+        )
         self._accounts.listed(ours)
         known = self.instances.labels.copy().items()
-        wanted = {one for one, (_, its_tags) in known if tags.items() <= its_tags.items()}
+        wanted = {machine for machine, (_, its_tags) in known if tags.items() <= its_tags.items()}
         self._accounts.check(wanted - listed)
 
     def _all_rows(self) -> Sequence[Row]:
@@ -241,7 +249,7 @@ class VastMachines:
         """Attach our SSH key to at most one machine, since this call's rate limit is
         undocumented."""
         now = monotonic()
-        tries = ((self._attach_at.get(one.id), one.id) for one in machines if one.alive)
+        tries = ((self._attach_at.get(entry.id), entry.id) for entry in machines if entry.alive)
         due = [(at, machine) for at, machine in tries if at is not None and at <= now]
         if not due or self._key_fault:
             return
@@ -266,7 +274,7 @@ class VastMachines:
 
     def address(self, machine: str) -> Address | None:
         """Return the instance's SSH address from a new listing, or None if it has none."""
-        return next((one.address for one in self.list({}) if one.id == machine), None)
+        return next((entry.address for entry in self.list({}) if entry.id == machine), None)
 
     def destroy(self, machine: str) -> bool:
         """Destroy the instance and return True, also if it was already gone."""
@@ -312,11 +320,11 @@ class VastMachines:
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """Run the `doctor` checks of the SSH key, the API key, the offers and the credit."""
         fault = self._key_fault
-        own = [Finding("ssh_key", "error", *fault.cause_and_advice())] if fault else []
+        key_findings = [Finding("ssh_key", "error", *fault.cause_and_advice())] if fault else []
         count = max((group.at_once for group in groups), default=0) + FEW_OFFERS
         search = cache(partial(self._market.offers, count=count))
-        found = _diagnose(self._api, lambda shape: search(self._requirements(shape)), groups)
-        return [*own, *found]
+        findings = _diagnose(self._api, lambda shape: search(self._requirements(shape)), groups)
+        return [*key_findings, *findings]
 
 
 def _diagnose(

@@ -60,7 +60,7 @@ class Market:
         searches = requirements, *requirements.others
         # Check for all searches at once, or each try would spend the limit on the first ones.
         self._need_searches(len(searches))
-        offers = {offer.id: offer for one in searches for offer in self._fitting(one, count)}
+        offers = {offer.id: offer for search in searches for offer in self._fitting(search, count)}
         if offers:
             return sorted(offers.values(), key=lambda offer: offer.price or 0)
         why, until = self._explained.get(requirements, ("", 0.0))
@@ -69,7 +69,10 @@ class Market:
                 why = self._explain(requirements)
                 self._explained[requirements] = why, monotonic() + EXPLANATION_S
             except ProviderError:
-                keys = [requirements.model, *(one.key for one in requirements.conditions)]
+                keys = [
+                    requirements.model,
+                    *(condition.key for condition in requirements.conditions),
+                ]
                 why = (
                     f"none meets all of {', '.join(filter(None, keys))}; the search for the cause "
                     "has failed, so try again in a minute, or ask for less"
@@ -102,8 +105,8 @@ class Market:
         }
         # Of two lower limits on one field the search gets one, and `_unmet` checks both.
         filters: dict[str, dict[str, object]] = {}
-        for one in conditions:
-            filters.setdefault(one.field, {})[one.operator] = one.value
+        for condition in conditions:
+            filters.setdefault(condition.field, {})[condition.operator] = condition.value
         if "cuda_max_good" in filters:  # Alone, that filter has hidden the newest cards.
             filters["compute_cap"] = {"gte": COMPUTE_CAP_MIN}
         query.update(filters)
@@ -138,7 +141,7 @@ class Market:
         model = requirements.model
         if rows := self._search(requirements, model, (), SAMPLE_MAX):
             if len(rows) >= SAMPLE_MAX:
-                rows = self._telling_sample(rows, requirements)
+                rows = self._informative_sample(rows, requirements)
             return _below_floors(rows, requirements) or _worst_requirement(rows, requirements)
         if not model:
             return "it has no free machine at all; try again later"
@@ -149,18 +152,18 @@ class Market:
         cause = f'gpu = "{requirements.model}" excludes all, as no free machine has that model'
         return f"{cause}; {advice}"
 
-    def _telling_sample(self, cheapest: list[Row], requirements: Requirements) -> list[Row]:
+    def _informative_sample(self, cheapest: list[Row], requirements: Requirements) -> list[Row]:
         """Return sample rows that show whether lower default minimums or a higher price would help.
 
         The cheapest rows alone may not show that.
         """
         whole = requirements.conditions
-        floors = {one for one in whole if one.lowered_by}
-        prices = {one for one in whole if one.field == "dph_total"}
+        floors = {condition for condition in whole if condition.lowered_by}
+        prices = {condition for condition in whole if condition.field == "dph_total"}
         for lifted in filter(None, (floors, prices)):
             if any(lifted.issuperset(_unmet(row, requirements)) for row in cheapest):
                 break
-            others = [one for one in whole if one not in lifted]
+            others = [condition for condition in whole if condition not in lifted]
             if rows := self._search(requirements, requirements.model, others, SAMPLE_MAX):
                 return rows
         return cheapest
@@ -188,7 +191,11 @@ def _completed(row: Row, requirements: Requirements) -> Row:
 
 def _unmet(row: Row, requirements: Requirements) -> list[Requirement]:
     """Return the requirements that an offer fails.  Vast.ai may ignore a filter of the search."""
-    return [one for one in requirements.conditions if not one.allows(row.get(one.field))]
+    return [
+        condition
+        for condition in requirements.conditions
+        if not condition.allows(row.get(condition.field))
+    ]
 
 
 def _offer(row: Row, requirements: Requirements) -> Offer:
@@ -226,13 +233,13 @@ def _below_floors(rows: Sequence[Row], requirements: Requirements) -> str:
     """If only default minimums exclude some offer, return a message naming the fewest to lower."""
     unmet = ((row, _unmet(row, requirements)) for row in rows)
     worse = [
-        ({one.key: one.lowered_by for one in failed}, row["dph_total"])
+        ({condition.key: condition.lowered_by for condition in failed}, row["dph_total"])
         for row, failed in unmet
-        if failed and all(one.lowered_by for one in failed)
+        if failed and all(condition.lowered_by for condition in failed)
     ]
     if not worse:
         return ""
-    floors, price = min(worse, key=lambda one: (len(one[0]), one[1]))
+    floors, price = min(worse, key=lambda candidate: (len(candidate[0]), candidate[1]))
     cause = f"the best one, at {dollars(price)}/h, misses the default floor {', '.join(floors)}"
     return f"{cause}; to accept it, give the group {' and '.join(floors.values())}"
 
@@ -245,12 +252,18 @@ def _worst_requirement(rows: Sequence[Row], requirements: Requirements) -> str:
     unmet = [(row, _unmet(row, requirements)) for row in rows]
     excluded = Counter(condition for _, failed in unmet for condition in failed)
     alone = {failed[0] for _, failed in unmet if len(failed) == 1}
-    worst = max(requirements.conditions, key=lambda one: (one in alone, excluded[one]))
+    worst = max(
+        requirements.conditions, key=lambda condition: (condition in alone, excluded[condition])
+    )
     if not excluded[worst]:
         return "the market has just changed; try again"
     among = f"{len(rows)} offers" + (f" with {requirements.model}" if requirements.model else "")
     cause = f"{worst.key} excludes {excluded[worst]} of {among}"
     if prices := [row["dph_total"] for row, failed in unmet if failed == [worst]]:
         return f"{cause}; change it: the other wishes can be met from {dollars(min(prices))}/h"
-    others = [one.key for one in requirements.conditions if one is not worst and excluded[one]]
+    others = [
+        condition.key
+        for condition in requirements.conditions
+        if condition is not worst and excluded[condition]
+    ]
     return f"{cause}; change it, and also {' or '.join(others) or 'try again later'}"

@@ -136,8 +136,8 @@ class VastProvider(MachinesProvider):
         A gang at Vast.ai has only one node, which cannot reach itself at its public address.
         """
         if (life := session.life) and (public := life.variables.get("MASTER_ADDR")):
-            own = {name: LOOPBACK for name, value in life.variables.items() if value == public}
-            session = replace(session, life=replace(life, variables={**life.variables, **own}))
+            loopback = {name: LOOPBACK for name, value in life.variables.items() if value == public}
+            session = replace(session, life=replace(life, variables={**life.variables, **loopback}))
         super().start_bootstrap(session, context)
 
 
@@ -165,6 +165,6 @@ def login_key(given: Path | str | None) -> tuple[str, str]:
 
 def _beside(path: Path) -> str:
     """Read the public key from the `.pub` file, as is needed for a key with a passphrase."""
-    if found := re.match(r"[\w@.-]+ AAAA[\w+/=]+", Path(f"{path}.pub").read_text().strip()):
-        return found[0]
+    if match := re.match(r"[\w@.-]+ AAAA[\w+/=]+", Path(f"{path}.pub").read_text().strip()):
+        return match[0]
     raise ValueError("its .pub is no public key")

@@ -88,16 +88,16 @@ class Requirement(Struct, frozen=True):
     lowered_by: str = ""
     """Advice on how to relax a default limit.  Empty for a requirement that the user has set."""
 
-    def allows(self, found: object) -> bool:
+    def allows(self, actual: object) -> bool:
         """Return whether an offer with this value in the field meets the requirement."""
         if isinstance(self.value, tuple):
-            return found is not None and (found in self.value) == (self.operator == "in")
+            return actual is not None and (actual in self.value) == (self.operator == "in")
         if isinstance(self.value, str):
-            return found in {self.value, None}
-        if not isinstance(found, int | float):
+            return actual in {self.value, None}
+        if not isinstance(actual, int | float):
             return False
-        allowed = {"eq": found == self.value, "gte": found >= self.value}
-        return allowed.get(self.operator, found <= self.value)
+        allowed = {"eq": actual == self.value, "gte": actual >= self.value}
+        return allowed.get(self.operator, actual <= self.value)
 
 
 _USUAL = (
@@ -177,12 +177,20 @@ def spellings(model: str) -> list[str]:
     """Return the names that Vast.ai may use for a GPU model, since its search matches whole
     names."""
     if "," in model:
-        return [*dict.fromkeys(name for one in model.split(",") for name in spellings(one))]
+        return [
+            *dict.fromkeys(
+                name for alternative in model.split(",") for name in spellings(alternative)
+            )
+        ]
     given, requirement = " ".join(model.replace("_", " ").split()), model_in(model)
     name = " ".join(word for word in requirement.words if word not in {"rtx", "gtx"}).upper()
     ends = "".join(end for variant, end in _ENDS.items() if variant in requirement.variants)
     names = (form.format(name + end) for end in (ends, f" {ends}".rstrip()) for form in _FORMS)
-    fitting = (one for one in names if "  " not in one and is_named(requirement, model_in(one)))
+    fitting = (
+        spelling
+        for spelling in names
+        if "  " not in spelling and is_named(requirement, model_in(spelling))
+    )
     return [*dict.fromkeys((given, given.upper(), *fitting))]
 
 
