@@ -25,7 +25,8 @@ def digest_of(description: Struct) -> str:
     """Return a short hash of a spec.  Defaults are left out, so a new field changes no digest."""
     version = VERSION
     if isinstance(description, LogicalNodeSpec) and description.boot.lifecycle is not None:
-        version, description = OF_THE_MACHINE, of_the_machine(description)
+        version = OF_THE_MACHINE
+        description = of_the_machine(description)
     text = msgspec.json.encode(_without_defaults(description), order="sorted")
     return version + sha256(text).hexdigest()[:24]
 
@@ -52,7 +53,8 @@ def _without_defaults(value: object) -> object:
         return value
     explicit = {}
     for field in _fields(type(value)):
-        given, make = getattr(value, field.name), field.default_factory
+        given = getattr(value, field.name)
+        make = field.default_factory
         if given != (field.default if make is msgspec.NODEFAULT else make()):
             is_set = field.name in IN_ANY_ORDER
             explicit[field.name] = (

@@ -24,7 +24,8 @@ def require(extra: str, package: str = "") -> str:
         cause = f"{package} is not installed (the extra [{extra}])"
         advice = f"run: {install_command(package)}"
         if extra == "ssh":
-            cause, advice = "`ssh` is not installed", f"install OpenSSH's client, or {advice}"
+            cause = "`ssh` is not installed"
+            advice = f"install OpenSSH's client, or {advice}"
         raise ProviderError(f"{cause}; {advice}")
     return package
 

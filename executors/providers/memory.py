@@ -353,7 +353,8 @@ class MemoryProvider:
         if self.creates_per_second is None:
             return
         with self.world.lock:
-            now, recent = self._now(), self._recent_creates
+            now = self._now()
+            recent = self._recent_creates
             while recent and now - recent[0] >= timedelta(seconds=1):
                 recent.popleft()
             if len(recent) >= self.creates_per_second:

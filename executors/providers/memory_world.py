@@ -213,7 +213,8 @@ class MemoryWorld:
         gone."""
         facts = place.lease_of(self._kind, task.attempt)
         with self.lock:
-            machine = self._leases.get(machine_id := ProviderLeaseId(place.lease_id))
+            machine_id = ProviderLeaseId(place.lease_id)
+            machine = self._leases.get(machine_id)
             if machine is None or facts.lease_id in self._leases:
                 return
             self.changes += 1
@@ -348,7 +349,8 @@ class MemoryLives:
 
     def repeat_end(self, identity: AttemptIdentity) -> None:
         """Report the end of the attempt's latest life, if it has ended."""
-        if (life := self._latest.get(identity)) and (end := self._end_of(life)):
+        life = self._latest.get(identity)
+        if life and (end := self._end_of(life)):
             life.context.report(CommandEnded(life.context.session_id, end))
 
     def stop(self, identity: AttemptIdentity, number: int) -> LifeEnd | None:
@@ -358,7 +360,8 @@ class MemoryLives:
         with self._world.lock:
             self._fences[identity] = max(number, self._fences.get(identity, 0))
             self._finish(identity, EndCause.STOPPED, "it was stopped", None)
-            return self._end_of(life) if (life := self._latest.get(identity)) else None
+            life = self._latest.get(identity)
+            return self._end_of(life) if life else None
 
     def _finish(
         self, identity: AttemptIdentity, cause: EndCause, reason: str, code: int | None

@@ -37,7 +37,8 @@ class RunLock:
 
     def __init__(self, path: Path) -> None:
         """Take the lock at `path`.  Callers should use `lock_run` instead."""
-        self._path, self._descriptor = path, _locked_file(path)
+        self._path = path
+        self._descriptor = _locked_file(path)
         self._name: socket.socket | None = None
         _held.add(self)
         try:

@@ -29,10 +29,12 @@ class Agent(NamedTuple):
 
 def offer(run_folder: Path) -> None:
     """Offer this client's ssh-agent to the run's reconciler, if that agent is running."""
-    path, link = os.path.abspath(os.environ.get(VARIABLE) or os.devnull), run_folder / _LINK
+    path = os.path.abspath(os.environ.get(VARIABLE) or os.devnull)
+    link = run_folder / _LINK
     with suppress(OSError):
         if _target(link) != path and answers(path):
-            (new := link.with_name(f"{_LINK}.{os.urandom(4).hex()}")).symlink_to(path)
+            new = link.with_name(f"{_LINK}.{os.urandom(4).hex()}")
+            new.symlink_to(path)
             new.replace(link)
 
 

@@ -17,10 +17,13 @@ FOLDER = "shape-files"
 
 def note(file: str) -> None:
     """Record that a run was started from this shape file, on disk if possible."""
-    shape_files.add(real := os.path.realpath(file))
+    real = os.path.realpath(file)
+    shape_files.add(real)
     with suppress(OSError, ProviderError):
-        (state := default_state_dir()).mkdir(0o700, parents=True, exist_ok=True)
-        (folder := state / FOLDER).mkdir(0o700, exist_ok=True)
+        state = default_state_dir()
+        state.mkdir(0o700, parents=True, exist_ok=True)
+        folder = state / FOLDER
+        folder.mkdir(0o700, exist_ok=True)
         noted = _noted()
         for note_file, path in noted.items():
             if not os.path.exists(path):
@@ -42,6 +45,7 @@ def _noted() -> dict[Path, str]:
     paths = {}
     for note_file in (default_state_dir() / FOLDER).iterdir():
         with suppress(OSError):
-            if (text := os.fsdecode(note_file.read_bytes())).endswith("\0"):
+            text = os.fsdecode(note_file.read_bytes())
+            if text.endswith("\0"):
                 paths[note_file] = text[:-1]
     return paths

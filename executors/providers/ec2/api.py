@@ -136,7 +136,8 @@ class Api:
             raise ProviderError(reason, Disposition.AMBIGUOUS) from None
         for path in _NEEDED[operation].split():
             if lack := _lack(answer, path.split(".")):
-                cause, advice = f"the answer to {action} has no {lack}", "check the endpoint"
+                cause = f"the answer to {action} has no {lack}"
+                advice = "check the endpoint"
                 raise ProviderError(cause, Disposition.AMBIGUOUS, advice=advice)
         return answer
 
@@ -198,7 +199,8 @@ class Api:
             return "its words are withheld"
 
     def _refusal(self, action: str, response: Json) -> ProviderError:
-        details, status = response.get("Error", {}), response["ResponseMetadata"]["HTTPStatusCode"]
+        details = response.get("Error", {})
+        status = response["ResponseMetadata"]["HTTPStatusCode"]
         if not (code := details.get("Code")):  # Something between us and AWS has answered.
             return ProviderError(f"{action} got no answer (HTTP {status})", Disposition.AMBIGUOUS)
         # What follows is of no use to a reader, and may repeat the request with its session token.
@@ -232,7 +234,8 @@ def _lack(value: Any, path: list[str]) -> str:  # noqa: ANN401 - any part of an 
     if path[0] == "+" and not value:
         return "instance"
     if path[0] not in "*+":
-        if missing := [key for key in path[0].split(",") if key not in value]:
+        missing = [key for key in path[0].split(",") if key not in value]
+        if missing:
             return missing[0]
         value = [value[key] for key in path[0].split(",")]
     return next(filter(None, (_lack(item, path[1:]) for item in value)), "")

@@ -86,7 +86,9 @@ class Prices:
         self._listed: dict[str, float] = {}
         self._of_types: dict[str, float] = {}
         self._spot: dict[str, tuple[float, dict[str, float]]] = {}
-        self._failures, self._unknown_until, self._unknown = 0, 0.0, Unknown()
+        self._failures = 0
+        self._unknown_until = 0.0
+        self._unknown = Unknown()
 
     def on_demand(self, instance_type: str) -> float:
         """Return the type's hourly on-demand price, for Linux on shared hardware."""
@@ -231,7 +233,8 @@ class Ec2Options(Options, frozen=True):
 def options_of(shape: DesiredNodeShape) -> Ec2Options:
     """Return the shape's EC2 options, with duplicates removed from lists."""
     # Earlier releases required `instance_type`, so enabling the newer keys changes no old spec.
-    if not (options := Ec2Options.of(shape.options)).instance_type:
+    options = Ec2Options.of(shape.options)
+    if not options.instance_type:
         options = Ec2Options.of({**shape.options, ENABLE: " ".join(OF_CLOUDS)})
     lists = {name: value for name, value in asdict(options).items() if isinstance(value, tuple)}
     return replace(options, **{name: tuple(dict.fromkeys(value)) for name, value in lists.items()})
@@ -244,7 +247,8 @@ class Catalog:
     """
 
     def __init__(self, api: Api) -> None:
-        self.prices, self._api = Prices(api), api
+        self.prices = Prices(api)
+        self._api = api
         self.unpriced: dict[str, Unknown] = {}
         """The latest reason why an offer had no price, by offer id."""
         self._answers: dict[str, tuple[float, Any]] = {}
@@ -255,7 +259,9 @@ class Catalog:
 
         Listed types keep their order.  Raises ProviderError if no type fits.
         """
-        subnets, choices, unfit = self.subnets(shape), [], []
+        subnets = self.subnets(shape)
+        choices = []
+        unfit = []
         self._check_location(options_of(shape).rent_location, subnets)
         for name in options_of(shape).instance_type or self._cheapest(shape):
             zones = sorted(self._zones(name) & subnets.keys())
@@ -264,7 +270,8 @@ class Catalog:
             elif objection := _why_excluded(about := self.about(name), shape):
                 unfit.append(objection)
             else:
-                image, where = self._image(about, shape), {zone: subnets[zone] for zone in zones}
+                image = self._image(about, shape)
+                where = {zone: subnets[zone] for zone in zones}
                 if image["Architecture"] in about["ProcessorInfo"]["SupportedArchitectures"]:
                     user = options_of(shape).user or _user_of(image, shape)
                     choices.append(Choice(name, about, image, _disks(image, shape), user, where))
@@ -286,7 +293,8 @@ class Catalog:
                 raise needs_user(cause, "choose another subnet, or remove location")
 
     def _cheapest(self, shape: DesiredNodeShape) -> list[str]:
-        options, zones = options_of(shape), self.subnets(shape).keys()
+        options = options_of(shape)
+        zones = self.subnets(shape).keys()
         has_gpu = options.gpu or shape.gpu_name or shape.min_gpu_ram_mb
         if not (has_gpu or any(_least(options))):
             raise needs_user("the group has no instance_type", "add one, or gpu, cpus or memory")
@@ -336,7 +344,8 @@ class Catalog:
             for choice in self.choices(shape)
             for zone in choice.subnets
         ]
-        if fitting := [offer for offer in all_offers if (offer.price or math.inf) <= limit]:
+        fitting = [offer for offer in all_offers if (offer.price or math.inf) <= limit]
+        if fitting:
             return fitting
         excludes = f"max_price = {limit:g} excludes every type that fits"
         best = min(all_offers, key=lambda offer: offer.price or math.inf)
@@ -375,8 +384,11 @@ class Catalog:
         }
 
     def _offer(self, choice: Choice, zone: str, shape: DesiredNodeShape, limit: float) -> Offer:
-        name, gpus, price = choice.instance_type, _gpus(choice.about), None
-        offer, details = f"{name}@{zone}", {"disk": f"{sum(choice.disks.values())} GB"}
+        name = choice.instance_type
+        gpus = _gpus(choice.about)
+        price = None
+        offer = f"{name}@{zone}"
+        details = {"disk": f"{sum(choice.disks.values())} GB"}
         disks = most = None
         try:
             if choice.image.get("PlatformDetails", "Linux/UNIX") != "Linux/UNIX":
@@ -484,8 +496,11 @@ def _is_larger(about: Json, shape: DesiredNodeShape) -> bool:
 
 def _why_excluded(about: Json, shape: DesiredNodeShape) -> str | None:
     """Return a message that names the requirement this type fails, or None if it fits."""
-    name, gpus, options = about["InstanceType"], _gpus(about), options_of(shape)
-    if requirement := options.gpu or shape.gpu_name:
+    name = about["InstanceType"]
+    gpus = _gpus(about)
+    options = options_of(shape)
+    requirement = options.gpu or shape.gpu_name
+    if requirement:
         fits = (
             gpus.count >= count and (not model or is_model(model, gpus.model, gpus.memory_mb))
             for model, count in parse_gpus(requirement) or [(requirement, 1)]
@@ -521,5 +536,6 @@ def _disks(image: Json, shape: DesiredNodeShape) -> dict[str, int]:
         for mapping in mappings
         if "Ebs" in mapping
     }
-    least = disks.get(root := image["RootDeviceName"], 0)
+    root = image["RootDeviceName"]
+    least = disks.get(root, 0)
     return disks | {root: max(least, shape.disk_gb or max(DISK_GB, least + FREE_GB))}

@@ -98,10 +98,8 @@ def _rights_for_instances(api: Api) -> Iterator[Finding]:
 
 
 def _network(api: Api, shape: DesiredNodeShape, subnets: list[Json]) -> Iterator[Finding]:
-    vpc, zones = (
-        subnets[0]["VpcId"],
-        ", ".join(sorted(entry["AvailabilityZone"] for entry in subnets)),
-    )
+    vpc = subnets[0]["VpcId"]
+    zones = ", ".join(sorted(entry["AvailabilityZone"] for entry in subnets))
     name = vpc if options_of(shape).subnet else f"the default VPC {vpc}"
     yield Finding("network", "ok", f"{name}, in {zones}")
     if options_of(shape).public_ip:
@@ -140,7 +138,8 @@ def _offers(
     for choice in choices:
         image = f"{choice.image['ImageId']} ({choice.image.get('Name')})"
         yield Finding("image", "ok", f"{image}, as {choice.user}")
-    if prices := [offer.price for offer in offers if offer.price is not None]:
+    prices = [offer.price for offer in offers if offer.price is not None]
+    if prices:
         text = f"{group.group_id}: {len(prices)} offers from {dollars(min(prices))} per hour"
         yield Finding("price", "ok", text)
     for why in (catalog.unpriced[offer.id] for offer in offers if offer.price is None):
@@ -166,7 +165,9 @@ def _rights_to_rent(
 
 def _quota(api: Api, group: RunNodeGroupSpec, choices: list[Choice]) -> Finding:
     """Check that the vCPU quota is enough for the group, ignoring instances that already run."""
-    spot, capacity, descriptions = options_of(group.shape).spot, Counter[str](), {}
+    spot = options_of(group.shape).spot
+    capacity = Counter[str]()
+    descriptions = {}
     for choice in choices:
         name = choice.instance_type
         try:

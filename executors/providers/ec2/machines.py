@@ -91,7 +91,8 @@ class Ec2Machines:
 
     def __init__(self, region: str, *, profile: str | None = None) -> None:
         """Set up access to a region, with boto3's usual credentials.  Raises ProviderError."""
-        self._api, self._keys = Api(region, profile), Keys()
+        self._api = Api(region, profile)
+        self._keys = Keys()
         self._catalog = Catalog(self._api)
         self._groups = security_group.SecurityGroups(self._api)
         self._seen: dict[str, Json] = {}
@@ -158,7 +159,8 @@ class Ec2Machines:
     def _arguments(self, order: Order) -> Json:
         shape, zone = order.shape, order.offer.place
         choices = {choice.instance_type: choice for choice in self._catalog.choices(shape)}
-        if (choice := choices.get(_type(order.offer))) is None or zone not in choice.subnets:
+        choice = choices.get(_type(order.offer))
+        if choice is None or zone not in choice.subnets:
             raise OfferGone(f"EC2 no longer offers {order.offer.id}")
         try:
             extras = 0.0 if order.offer.price is None else self._catalog.extras(choice, shape)
@@ -180,7 +182,8 @@ class Ec2Machines:
                 self._unconfirmed.pop(order.name, None)
             raise meant from None
         self._unconfirmed.pop(order.name, None)
-        name: str = (instance := answer["Instances"][0])["InstanceId"]
+        instance = answer["Instances"][0]
+        name: str = instance["InstanceId"]
         self._rented[name] = monotonic()
         self._seen.setdefault(name, instance)
         self._keys.keep(name, Note(answer.get("OwnerId", "")))
@@ -230,10 +233,8 @@ class Ec2Machines:
         were ours and only until `destroy` has been called.
         """
         wanted = [{"Name": f"tag:{key}", "Values": [value]} for key, value in tags.items()]
-        listed, instances = (
-            [],
-            {instance["InstanceId"]: instance for instance in self._described(wanted)},
-        )
+        listed = []
+        instances = {instance["InstanceId"]: instance for instance in self._described(wanted)}
         for name, instance in (instances | self._overlooked(tags, instances)).items():
             is_known = name in self._seen or self._keys.note(name) is not None
             if name not in self._destroyed and (is_known or _state(instance) not in _ENDED):
@@ -292,7 +293,9 @@ class Ec2Machines:
         ]
 
     def _machine(self, instance: Json) -> Machine:
-        name, tags, state = instance["InstanceId"], _tags(instance), _state(instance)
+        name = instance["InstanceId"]
+        tags = _tags(instance)
+        state = _state(instance)
         cause = waiting = ""
         is_queued = False
         if not _is_alive(instance):
@@ -364,12 +367,14 @@ class Ec2Machines:
         if not (host_key := self._host_key(instance)):
             return None
         private = instance["PrivateIpAddress"]
-        host, user = instance.get("PublicIpAddress") or private, _tags(instance).get(launch.USER)
+        host = instance.get("PublicIpAddress") or private
+        user = _tags(instance).get(launch.USER)
         return SshAddress(host, 22, user, str(self._keys.login_file), host_key, peer_host=private)
 
     def _host_key(self, instance: Json) -> str:
         name = instance["InstanceId"]
-        if (note := self._keys.note(name)) and note.host_key:
+        note = self._keys.note(name)
+        if note and note.host_key:
             return note.host_key
         try:
             latest = {"Latest": True} if self._has_live_console(instance) else {}

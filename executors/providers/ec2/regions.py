@@ -43,7 +43,8 @@ def outside(region: str, location: Sequence[str]) -> tuple[str, str] | None:
 
     An empty `location` allows all regions.  Raises ValueError for an invalid location.
     """
-    prefix, wanted = region.partition("-")[0], f"location ({' '.join(location)})"
+    prefix = region.partition("-")[0]
+    wanted = f"location ({' '.join(location)})"
     country = prefix.upper() if prefix in _NAMED_BY_COUNTRY else _COUNTRIES.get(region)
     if not location or country in countries(location):
         return None

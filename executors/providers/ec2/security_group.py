@@ -26,7 +26,8 @@ class SecurityGroups:
     """Finds or creates our security group in each VPC.  Safe across threads and processes."""
 
     def __init__(self, api: Api) -> None:
-        self._api, self._lock = api, threading.Lock()
+        self._api = api
+        self._lock = threading.Lock()
         self._complete: dict[str, str] = {}
 
     def of(self, vpc: str) -> str:
@@ -49,7 +50,8 @@ class SecurityGroups:
 
     def _completed(self, group: Json) -> str:
         name: str = group["GroupId"]
-        rules, missing = group.get("IpPermissions", ()), []
+        rules = group.get("IpPermissions", ())
+        missing = []
         # A rule for port 22 that its owner has narrowed stays as it is.
         if not any(rule.get("FromPort") == 22 for rule in rules):
             missing.append(SSH)

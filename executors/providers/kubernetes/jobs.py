@@ -27,7 +27,8 @@ against that limit, and then deletes the pod with its outputs.
 
 def wrapped(pod: Json) -> Json:
     """Wrap a pod manifest in a Job with the same labels, which queues and policies look for."""
-    metadata, spec = pod["metadata"], pod["spec"]
+    metadata = pod["metadata"]
+    spec = pod["spec"]
     template = {"metadata": {k: v for k, v in metadata.items() if k != "name"}, "spec": spec}
     job_spec = {
         "backoffLimit": 0 if spec["restartPolicy"] == "Never" else RESTARTS_MAX,
@@ -73,7 +74,8 @@ class Jobs:
 
     def without_pod(self, job: Json) -> Machine:
         """Describe a Job for which no pod has been seen as a waiting or an ended machine."""
-        metadata, status = job["metadata"], job.get("status", {})
+        metadata = job["metadata"]
+        status = job.get("status", {})
         machine = Machine(metadata["name"], metadata["name"], tags_of(job))
         ends = (
             condition for condition in status.get("conditions", ()) if condition["status"] == "True"

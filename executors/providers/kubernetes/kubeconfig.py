@@ -63,7 +63,8 @@ def find(
             raise _fault(f"there is no kubeconfig at {named}", "set KUBECONFIG or `kubeconfig`")
         return Target("", "", namespace or _of_account("namespace") or "default")
     current, contexts, clusters = _merged(files)
-    joined, context = os.pathsep.join(files), context or current
+    joined = os.pathsep.join(files)
+    context = context or current
     if context not in contexts:
         cause = f"{joined} has no " + (f"context {context}" if context else "current context")
         advice = f"set `context` to one of {some(sorted(contexts))}"
@@ -73,8 +74,8 @@ def find(
         raise _fault(f"the context {context} of {joined} has no server", "set another `context`")
     if server and _address(server) != address:  # There, all pods would seem to be gone.
         raise _fault(
-            f"the context {context} of {joined} leads to {address}, but the pods of this run belong "
-            f"on {_address(server)}",
+            f"the context {context} of {joined} leads to {address}, but the pods of this run "
+            f"belong on {_address(server)}",
             f'restore the context, or if the cluster has moved, set `server = "{address}"` in the '
             "provider and start the reconciler again",
         )
@@ -148,7 +149,8 @@ def _without_preferences() -> tuple[list[str], list[str]]:
     kept = [{k: v for k, v in document.items() if k not in _PREFERENCES} for document in parts]
     if kept == parts:
         return [], []
-    if rest := [document for document in kept if document.keys() - {"apiVersion", "kind"}]:
+    rest = [document for document in kept if document.keys() - {"apiVersion", "kind"}]
+    if rest:
         return [], [f"--kuberc={_stored('kuberc', yaml.safe_dump_all(rest))}"]
     return ["KUBERC=off"], []  # Unlike the option, it does no harm to an older kubectl.
 
@@ -166,7 +168,8 @@ def _file_for_this_cluster() -> str:
     kubectl finds that account by itself only if it is called without certain options.
     """
     host = os.environ["KUBERNETES_SERVICE_HOST"]
-    host, port = f"[{host}]" if ":" in host else host, os.environ.get("KUBERNETES_SERVICE_PORT")
+    host = f"[{host}]" if ":" in host else host
+    port = os.environ.get("KUBERNETES_SERVICE_PORT")
     parts = {
         "cluster": {
             "server": f"https://{host}:{port or 443}",
@@ -185,7 +188,8 @@ def _stored(name: str, text: str) -> str:
     try:
         if not file.exists():
             file.parent.mkdir(0o700, parents=True, exist_ok=True)
-            (new := file.with_suffix(f".{os.urandom(4).hex()}")).write_text(text)
+            new = file.with_suffix(f".{os.urandom(4).hex()}")
+            new.write_text(text)
             new.replace(file)
     except OSError as error:
         raise _fault(f"{file} cannot be written: {error.strerror}", "set XDG_STATE_HOME") from None

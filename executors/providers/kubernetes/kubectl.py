@@ -76,7 +76,8 @@ class Kubectl:
     """Calls the Kubernetes API through kubectl.  Thread-safe.  Methods raise ProviderError."""
 
     def __init__(self, target: Target) -> None:
-        self.target, self._programs = target, Programs()
+        self.target = target
+        self._programs = Programs()
         self.words = target.kubectl()
         """The start of the command line of the latest call, which selects the cluster and
         namespace.
@@ -119,7 +120,8 @@ class Kubectl:
 
     def text(self, *words: str, stdin: str = "") -> str:
         """Run kubectl with these arguments, and return its standard output."""
-        if (done := self._run(words, stdin)).code:
+        done = self._run(words, stdin)
+        if done.code:
             raise self._meaning(_errors(done)[-1])
         return done.stdout
 
@@ -143,7 +145,8 @@ class Kubectl:
                 return ProviderError(str(self._meaning(errors[-1])), Disposition.AMBIGUOUS)
             return self._meaning(pod_errors[0]) if pod_errors else None
 
-        return [uids.get(name := pod["metadata"]["name"]) or result(name) for pod in pods]
+        names = (pod["metadata"]["name"] for pod in pods)
+        return [uids.get(name) or result(name) for name in names]
 
     def may(self, right: str) -> bool:
         """Return whether the user has a permission such as "create pods".
@@ -164,7 +167,8 @@ class Kubectl:
         return self._programs.run(words, input=stdin, seconds=CALL_S)
 
     def _meaning(self, error: str) -> ProviderError:
-        prefix, context = _PREFIX.match(error), self.target.context or "this pod's service account"
+        prefix = _PREFIX.match(error)
+        context = self.target.context or "this pod's service account"
         reason, text = (prefix["reason"] or "", error[prefix.end() :]) if prefix else ("", error)
         text = " ".join(text.split()).removesuffix(" - did you specify the right host or port?")
         text = printable(shortened(text.rstrip("."), 900))
@@ -215,7 +219,8 @@ class Creator:
     """Creates pods or Jobs, batching concurrent requests into one kubectl call.  Thread-safe."""
 
     def __init__(self, kubectl: Kubectl) -> None:
-        self._kubectl, self._lock = kubectl, threading.Lock()
+        self._kubectl = kubectl
+        self._lock = threading.Lock()
         self._waiting: list[tuple[Json, Future[str]]] = []
         self._accepted = {""}
         """The templates in which the server has found no unknown field."""
@@ -232,7 +237,8 @@ class Creator:
                     uid = self._alone(pod)
                     self._accepted.add(template)
                     return uid
-        self._waiting.append((pod, answer := Future[str]()))
+        answer = Future[str]()
+        self._waiting.append((pod, answer))
         while not answer.done():
             with self._lock:
                 if not answer.done():

@@ -128,9 +128,11 @@ class KubernetesMachines:
         )
         self._python, self._alone, self._boot_of = python, alone, boot_of
         self.finishes_jobs: Callable[[], bool] = bool
-        self._is_unused, self._kubectl = is_unused, Kubectl(target)
+        self._is_unused = is_unused
+        self._kubectl = Kubectl(target)
         self._creator = Creator(self._kubectl)
-        self._wraps, self._jobs = wraps, Jobs(self._kubectl, file_of)
+        self._wraps = wraps
+        self._jobs = Jobs(self._kubectl, file_of)
         self._starts = Starts(self._kubectl, start_timeout, self._give_up)
         self._known: dict[str, _Known] = {}
         self._has_seen_all = False
@@ -150,7 +152,10 @@ class KubernetesMachines:
         try:
             uid = self._creator.create(manifest, PodOptions.of(shape.options).pod_template)
         except Refused as refusal:
-            if refusal.reason != "AlreadyExists" or (earlier := self._look_up(name)) is None:
+            if refusal.reason != "AlreadyExists":
+                raise
+            earlier = self._look_up(name)
+            if earlier is None:
                 raise
             if not earlier.machine.alive or earlier.machine.tags != tags:
                 reason = f"an earlier {manifest['kind'].lower()} still has the name {name}"
@@ -194,7 +199,8 @@ class KubernetesMachines:
         Kubernetes forgets a deleted pod at once.  Here it stays listed, with its last known cause,
         until `destroy` is called.
         """
-        began, pods = monotonic(), self._pods(tags)
+        began = monotonic()
+        pods = self._pods(tags)
         jobs = {job["metadata"]["uid"]: job for job in self._jobs_with(tags)}
         owners: dict[tuple[str, str], Sequence[Json]] = {
             (job["metadata"]["name"], uid): () for uid, job in jobs.items()
@@ -229,8 +235,10 @@ class KubernetesMachines:
 
     def _take(self, known: _Known, job: Json | None, pods: Sequence[Json]) -> Machine:
         """Update and return a machine's state from its listed Job and its pods, oldest first."""
-        last, by_uid = known.machine, {pod["metadata"]["uid"]: pod for pod in pods}
-        known.is_job, oldest = known.uid not in by_uid, next(iter(by_uid), "")
+        last = known.machine
+        by_uid = {pod["metadata"]["uid"]: pod for pod in pods}
+        known.is_job = known.uid not in by_uid
+        oldest = next(iter(by_uid), "")
         if not known.first_pod:
             first = self._jobs.first_pod(last.tags, known.uid, oldest) if known.is_job else oldest
             known.first_pod = first
@@ -264,9 +272,8 @@ class KubernetesMachines:
         `wrap_in_job`."""
         if not (self._wraps or any(known.is_job for known in self._known.copy().values())):
             return ()
-        jobs: Sequence[Json] = self._kubectl.ask("get", _selected(self._kubectl.jobs, tags))[
-            "items"
-        ]
+        path = _selected(self._kubectl.jobs, tags)
+        jobs: Sequence[Json] = self._kubectl.ask("get", path)["items"]
         return jobs
 
     def _pods(self, tags: Mapping[str, str]) -> Sequence[Json]:
@@ -309,7 +316,8 @@ class KubernetesMachines:
 
     def address(self, machine: str) -> Address | None:
         """Return the machine's address.  `MachinesProvider` reads it from the listing instead."""
-        return known.machine.address if (known := self._look_up(machine)) else None
+        known = self._look_up(machine)
+        return known.machine.address if known else None
 
     def _look_up(self, name: str) -> _Known | None:
         """Ask the server for our pod or Job of this name.  Return None if there is none."""
@@ -324,7 +332,8 @@ class KubernetesMachines:
         The request includes the uid, so a late request cannot delete a newer object of the same
         name.
         """
-        if (known := self._known.get(machine) or self._look_up(machine)) is None:
+        known = self._known.get(machine) or self._look_up(machine)
+        if known is None:
             return True
         # Process 1 does not get a TERM that comes while it is still loading.
         soon = {"gracePeriodSeconds": 1} if self._is_unused(known.machine.tags) else {}
@@ -346,7 +355,8 @@ class KubernetesMachines:
 
         The Job goes first, or it would replace the pod.  The server deletes the Job's other pods.
         """
-        path, job = f"{self._kubectl.jobs}/{known.machine.id}", None
+        path = f"{self._kubectl.jobs}/{known.machine.id}"
+        job = None
         if known.is_job:
             job = self._delete(path, known.uid, propagationPolicy="Background")
         if (pod := known.pod) is None:
@@ -372,7 +382,8 @@ class KubernetesMachines:
         metadata = pod["metadata"]
         if not (due := metadata.get("deletionTimestamp")):
             return
-        overdue, name = states.seconds_since(due), metadata["name"]
+        overdue = states.seconds_since(due)
+        name = metadata["name"]
         if overdue < OVERDUE_S:
             return
         alone = self._alone_of(self._machine(pod).tags)
@@ -446,7 +457,8 @@ class KubernetesMachines:
             else:
                 text = "the server accepts one in a dry run, which pulls no image"
                 yield Finding(topic, "ok", text)
-                if (limit := _disk_limit(made)) and not _disk_limit(manifest):
+                limit = _disk_limit(made)
+                if limit and not _disk_limit(manifest):
                     text = f"the namespace evicts a pod with more than {limit} of files"
                     yield Finding(f"disk of {group.group_id}", "warning", text, "set `disk`")
         except Throttled as refusal:
@@ -456,7 +468,8 @@ class KubernetesMachines:
             return
         if model := PodOptions.of(group.shape.options).resources.gpu_model:
             topic = f"GPUs of {group.group_id}"
-            wanted, present = self._products.of(model), self._products.present()
+            wanted = self._products.of(model)
+            present = self._products.present()
             if present is None:
                 yield Finding(topic, "ok", f"its pods ask for a {PRODUCT} of {', '.join(wanted)}")
             elif fitting := sorted(present.keys() & wanted):

@@ -84,7 +84,8 @@ class Products:
     """
 
     def __init__(self, kubectl: Callable[..., str]) -> None:
-        self._kubectl, self._lock = kubectl, threading.Lock()
+        self._kubectl = kubectl
+        self._lock = threading.Lock()
         self._has_asked = False
         self._present: dict[str, float] | None = None
 
@@ -163,7 +164,8 @@ def manifest_of(
     """
     options = PodOptions.of(shape.options)
     pod = template.read(options.pod_template or "{}")
-    metadata, spec = pod.get("metadata", {}), pod.get("spec", {})
+    metadata = pod.get("metadata", {})
+    spec = pod.get("spec", {})
     containers = spec.get("containers", [])
     main: Json = next(
         (container for container in containers if container["name"] == CONTAINER),

@@ -65,8 +65,11 @@ AGAIN = "then `restart` the node, or `apply` a new template"
 
 def machine_of(pod: Json, kubectl: tuple[str, ...], python: str) -> Machine:
     """Convert a pod's status into a `Machine`.  `kubectl` is the command line for its namespace."""
-    name, status, (key, _) = pod["metadata"]["name"], pod.get("status", {}), owner_of(pod)
-    machine, container = Machine(key, key, tags_of(pod)), _own_status(pod)
+    name = pod["metadata"]["name"]
+    status = pod.get("status", {})
+    key, _ = owner_of(pod)
+    machine = Machine(key, key, tags_of(pod))
+    container = _own_status(pod)
     if (ended := _ended(machine, pod, _last_end(container))) is not None:
         if ended.never_starts or not _comes_back(pod):
             return ended
@@ -193,7 +196,8 @@ def _ended(machine: Machine, pod: Json, end: Json) -> Machine | None:
     is_over = pod.get("status", {}).get("phase") in {"Failed", "Succeeded"}
     if not (end or is_over or "deletionTimestamp" in pod["metadata"] or _failed_init(pod)):
         return None
-    cause, never_starts = _outside_cause(pod), False
+    cause = _outside_cause(pod)
+    never_starts = False
     if end and not cause:
         cause, never_starts = _why_exited(pod, end)
     cause = cause or _failed_init(pod) or "its pod has failed"
@@ -203,7 +207,8 @@ def _ended(machine: Machine, pod: Json, end: Json) -> Machine | None:
 
 def _outside_cause(pod: Json) -> str:
     """Return why the cluster or a person ended the pod, or an empty string if neither did."""
-    status, host = pod.get("status", {}), pod["spec"].get("nodeName", "its host")
+    status = pod.get("status", {})
+    host = pod["spec"].get("nodeName", "its host")
     disruption = _condition(pod, "DisruptionTarget")
     if disruption.get("status") == "True" and disruption.get("reason") in _DISRUPTIONS:
         return _DISRUPTIONS[disruption["reason"]].format(host)
@@ -217,7 +222,8 @@ def _outside_cause(pod: Json) -> str:
         return f"{host} has ended its pod: {_message_of(status)}"
     if disruption.get("status") == "True":
         return f"its pod was evicted from {host}: {_message_of(disruption)}"
-    if (of_kueue := _condition(pod, "TerminationTarget")).get("status") == "True":
+    of_kueue = _condition(pod, "TerminationTarget")
+    if of_kueue.get("status") == "True":
         return f"Kueue has stopped its pod: {_message_of(of_kueue)}"
     return "its pod was deleted" if "deletionTimestamp" in pod["metadata"] else ""
 
@@ -275,7 +281,8 @@ def _running_init(pod: Json) -> str:
 
 def _waiting(machine: Machine, pod: Json) -> Machine:
     """Return the machine with the reason why its pod is not running yet."""
-    status, has_host = pod.get("status", {}), pod["spec"].get("nodeName")
+    status = pod.get("status", {})
+    has_host = pod["spec"].get("nodeName")
     kind = WaitKind.SCHEDULER if has_host else WaitKind.QUEUE
     machine = replace(machine, is_queued=True, wait_kind=kind)
     if not has_host:
@@ -288,7 +295,8 @@ def _waiting(machine: Machine, pod: Json) -> Machine:
         *status.get("containerStatuses", ()),
     ):
         wait = container.get("state", {}).get("waiting", {})
-        reason, message = wait.get("reason", ""), _message_of(wait)
+        reason = wait.get("reason", "")
+        message = _message_of(wait)
         if reason in _PULLS:
             # The two reasons take turns, and the status should not change with them.
             message = message.rpartition("ErrImagePull: ")[2]
@@ -304,7 +312,8 @@ def _waiting(machine: Machine, pod: Json) -> Machine:
                 message = _last_line(last)
             text = f"container {container['name']} does not start ({reason}): {message}"
             return replace(machine, waiting=text, is_queued=False)
-    text = f"its init container {name}" if (name := _running_init(pod)) else _STARTING
+    name = _running_init(pod)
+    text = f"its init container {name}" if name else _STARTING
     return replace(machine, waiting=text, is_placed=True)
 
 
@@ -318,7 +327,8 @@ def _explained(machine: Machine, events: Sequence[Json]) -> Machine:
             faults.append(event)
         elif event.get("reason") in _PROGRESS:
             faults.clear()
-    if missing := [event for event in faults if _NO_VOLUME.search(event.get("message", ""))]:
+    missing = [event for event in faults if _NO_VOLUME.search(event.get("message", ""))]
+    if missing:
         return replace(
             machine, waiting=f"{_message_of(missing[-1])}; {CREATE_IT}", never_starts=True
         )
@@ -330,7 +340,8 @@ def _explained(machine: Machine, events: Sequence[Json]) -> Machine:
 def _why_unscheduled(pod: Json) -> str:
     if gates := pod["spec"].get("schedulingGates"):
         return f"its pod is held back by {some([gate['name'] for gate in gates])}"
-    if (condition := _condition(pod, "PodScheduled")).get("status") != "False":
+    condition = _condition(pod, "PodScheduled")
+    if condition.get("status") != "False":
         return "a host for its pod"
     message = re.split(r"\.? (?:no new claims|preemption:)", _message_of(condition))[0]
     text = f"its pod is {condition.get('reason', 'Unschedulable')}: {message}"
@@ -355,12 +366,14 @@ class Starts:
         """The uids of each node's pods whose init containers have failed since its last good start.
         """
         self._events: Sequence[Json] = ()
-        self._asked_at, self._is_forbidden = -math.inf, False
+        self._asked_at = -math.inf
+        self._is_forbidden = False
 
     def judged(self, pod: Json, machine: Machine) -> Machine:
         """Apply the start timeout to a pod, deleting it if overdue, and return its updated
         machine."""
-        uid, node = pod["metadata"]["uid"], (machine.tags.get(RUN, ""), machine.tags.get(NODE, ""))
+        uid = pod["metadata"]["uid"]
+        node = (machine.tags.get(RUN, ""), machine.tags.get(NODE, ""))
         with self._lock:
             if uid in self._given_up:
                 return self._given_up[uid]
@@ -372,7 +385,8 @@ class Starts:
             elif _has_ended_by_init(pod):
                 # The cause may pass, as for a download.  But no command has run, so `retries`
                 # does not count these pods.
-                (failed := self._failed.setdefault(node, set())).add(uid)
+                failed = self._failed.setdefault(node, set())
+                failed.add(uid)
                 if len(failed) >= INIT_TRIES:
                     cause = f"{machine.cause} (in {INIT_TRIES} pods); correct that, {AGAIN}"
                     machine = self._given_up[uid] = replace(machine, cause=cause, never_starts=True)
@@ -394,7 +408,8 @@ class Starts:
             if self._is_forbidden and now >= since + min(ASK_MAX_S, self._timeout):
                 machine = replace(machine, waiting=f"{machine.waiting}; to see its events, {ROLE}")
         if machine.never_starts and not was_wrong:
-            self._since[uid] = True, (since := now)
+            since = now
+            self._since[uid] = True, since
         # A pull that is tried again makes a pod look well for a moment, so the time goes on.
         limit = min(WRONG_S, self._timeout) if machine.never_starts else self._timeout
         if now < since + limit:

@@ -122,7 +122,8 @@ def script(first: Sequence[str], comment: str, starters: Sequence[Starter], begi
 
     With `starters`, the shell lines `begins` run before it, with the member's folder in `$folder`.
     """
-    task, alone = f'{shlex.join(("/bin/sh", "-c", _AS_A_JOB, "sh"))} "$SLURM_JOB_NAME"', ""
+    task = f'{shlex.join(("/bin/sh", "-c", _AS_A_JOB, "sh"))} "$SLURM_JOB_NAME"'
+    alone = ""
     if starters:
         root = shlex.quote(posixpath.dirname(starters[0].folder))
         names = " ".join(
@@ -189,14 +190,16 @@ class Allocations:
         Raises TooLarge if the gang does not fit into one job.
         """
         offsets = ",".join(str(member.attempt - int(tags[ATTEMPT])) for member in members)
-        tags, options = {**tags, GANG: offsets}, (*words, f"--nodes={len(members)}")
+        tags = {**tags, GANG: offsets}
+        options = (*words, f"--nodes={len(members)}")
         if starters:
             tags = {**tags, STARTER: starters[0].tag}
         if len(json.dumps(tags)) > COMMENT_MAX:
             raise TooLarge("the comment of one job cannot name so many members")
         if reason := self._too_large.get(options):
             raise TooLarge(f"one job on {len(members)} hosts could not start ({reason})")
-        if 0 < (most := self._most_hosts(words)) < len(members):
+        most = self._most_hosts(words)
+        if 0 < most < len(members):
             raise TooLarge(f"it has {len(members)} members, and its partition only {most} hosts")
         try:
             job = sbatch(tags, options, starters)
@@ -215,7 +218,10 @@ class Allocations:
         """
         given = (word.partition("=")[2] for word in words if word.startswith("--partition="))
         counts = Counter[str]()
-        for hosts in of_partitions(self._all_hosts(), names) if (names := next(given, "")) else ():
+        names = next(given, "")
+        if not names:
+            return 0
+        for hosts in of_partitions(self._all_hosts(), names):
             counts[hosts.partition] += hosts.number
         return max(counts.values(), default=0)
 
@@ -225,7 +231,8 @@ class Allocations:
         if not size_of(job.tags):
             yield self._plain(job)
             return
-        hosts, (ended, has_list, why) = self._hosts_of(job), job.note.partition(";")
+        hosts = self._hosts_of(job)
+        ended, has_list, why = job.note.partition(";")
         if size_of(job.tags) == 1 or not has_list:
             ended, why = "", job.note
         for index, offset in enumerate(job.tags[GANG].split(",")):
@@ -251,7 +258,8 @@ class Allocations:
     def _note_size(self, job: Job) -> str:
         """If a gang's job is too large ever to start, record that and return the cause to
         report."""
-        if (size := size_of(job.tags)) == 1 or not _BY_SIZE.fullmatch(job.reason_code):
+        size = size_of(job.tags)
+        if size == 1 or not _BY_SIZE.fullmatch(job.reason_code):
             return ""
         self._too_large[self._options.get(job.id, ())] = job.reason_code
         return f"it cannot start on {size} hosts ({job.reason_code}), so each member gets a job"
@@ -260,9 +268,11 @@ class Allocations:
         """Return the job's hosts in member order, or nothing unless it runs with all of them."""
         if (size := size_of(job.tags)) == 1:
             return [job.host]
-        if (key := (job.id, job.submitted)) not in self._hosts and job.state == "RUNNING":
+        key = (job.id, job.submitted)
+        if key not in self._hosts and job.state == "RUNNING":
             output = self._output("/bin/sh", "-c", _HOSTS, "sh", job.id)
-            if len(hosts := re.findall(r"(?m)^host\|(\S+)", output)) == size:
+            hosts = re.findall(r"(?m)^host\|(\S+)", output)
+            if len(hosts) == size:
                 self._hosts[key] = hosts
         return self._hosts.get(key, ())
 

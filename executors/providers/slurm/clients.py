@@ -109,14 +109,16 @@ class Clients:
     """
 
     def __init__(self, login: SshAddress | None, python: str, ssh_config: str | None) -> None:
-        self.login, self.host_name = login, login.host if login else THIS_MACHINE
+        self.login = login
+        self.host_name = login.host if login else THIS_MACHINE
         # The temporary folder of the job that we run in exists only there.
         is_in_job = login is None and "SLURM_JOB_ID" in os.environ
         self._unset = f"{_UNSET}|TMPDIR" if is_in_job else _UNSET
         self._programs = Programs(login, python=python, ssh_config=ssh_config, unset=self._unset)
         self._env: tuple[str, ...] = _ENV
         self._submitting = threading.Semaphore(AT_ONCE - 1)  # A listing always finds room.
-        self.peers, self.close = Peers(self.output), self._programs.close
+        self.peers = Peers(self.output)
+        self.close = self._programs.close
 
     def cluster(self) -> str:
         """Return a short id that distinguishes this cluster from the user's other clusters."""
@@ -130,7 +132,8 @@ class Clients:
         Slurm prints times as seconds since 1970.  `within` is an optional wrapper script that gets
         the command as its arguments.
         """
-        env, line = self._env, ("/bin/sh", "-c", within, "sh", *words) if within else words
+        env = self._env
+        line = ("/bin/sh", "-c", within, "sh", *words) if within else words
         done = self._programs.run((*env, *line), input=script, name=words[0])
         if done.code == 127 and self.login and self._read_profile() != env:
             done = self._programs.run((*self._env, *line), input=script, name=words[0])
@@ -159,7 +162,8 @@ class Clients:
         """Run a command that is safe to repeat, and return its output.  Raises if the command
         fails.
         """
-        if (done := self.run(*words)).code:
+        done = self.run(*words)
+        if done.code:
             raise ProviderError(f"{words[0]} has failed: {error_text(done)}")
         return done.stdout
 
@@ -175,7 +179,8 @@ class Clients:
         """Submit a batch script with `sbatch`, and return the job's id."""
         within = _SUBMIT
         if variable is not None:  # Through its input, because others can read a command line.
-            name, script = variable[0], f"{variable[1]}\n{script}"
+            name = variable[0]
+            script = f"{variable[1]}\n{script}"
             within = f"IFS= read -r {name}; export {name}{_SUBMIT}"
         try:
             with self._submitting:

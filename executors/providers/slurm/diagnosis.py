@@ -151,7 +151,8 @@ def _of_gang(
         if not error.error.needs_user:
             raise
         cause = f"on {count} hosts at once, {error.cause_and_advice().cause}"
-    if (alone := trial(words)).level != "ok":
+    alone = trial(words)
+    if alone.level != "ok":
         return alone
     text = f"{cause}, so each member would get a job of its own, and hold it while others wait"
     return Finding(alone.topic, "warning", text, "if you can, lower `count` or change `partition`")
@@ -190,7 +191,8 @@ def _obstacles(
         cause = f"{partition} allows none of your Unix groups (AllowGroups={groups})"
         yield Finding(topic, "error", cause, "change `partition`")
     for key, (ending, noun) in _KEYS.items():
-        allowed, denied = settings.get(f"Allow{ending}", "ALL"), settings.get(f"Deny{ending}", "")
+        allowed = settings.get(f"Allow{ending}", "ALL")
+        denied = settings.get(f"Deny{ending}", "")
         if allowed == "ALL" and not denied:
             continue
         given = getattr(options, key) or _default(clients, key)

@@ -111,11 +111,10 @@ class Gangs:
                 return f"the end of its gang's Slurm job {job}, which has no host for it"
             # Members with a job of their own keep it.
             has_own = any(not (member.is_ending or member.has_died) for member in others)
-            if (
-                has_own
-                or not (count := self._count(identity))
-                or not shares_job(spec.shape, spec.boot)
-            ):
+            if has_own:
+                return None
+            count = self._count(identity)
+            if not count or not shares_job(spec.shape, spec.boot):
                 return None
             return self._gather(_Request(identity, spec, monotonic()), count)
 
@@ -125,18 +124,21 @@ class Gangs:
         The listing is checked too, because the answer of `sbatch` may have been lost.
         """
         listed = self._listing.newest(identity.run_id)
-        if listed and (entry := listed.find(identity)) and entry.alive and shared_job(entry.id):
+        entry = listed.find(identity) if listed else None
+        if entry and entry.alive and shared_job(entry.id):
             self._unclaimed.setdefault(identity, (entry.id, entry.tags.get(STARTER, "")))
         return identity in self._unclaimed
 
     def _others(self, identity: AttemptIdentity) -> list[QueueRecord]:
-        group, records = group_of(identity.node), self._records.of_run(identity.run_id)
+        group = group_of(identity.node)
+        records = self._records.of_run(identity.run_id)
         others = (record for record in records if record.machine and record.identity != identity)
         return [record for record in others if group_of(record.identity.node) == group]
 
     def _gather(self, request: _Request, count: int) -> str | None:
         run_id, node = request.identity.run_id, request.identity.node
-        self._requests[run_id, node], members = request, []
+        self._requests[run_id, node] = request
+        members = []
         for name in (node_name(group_of(node), index) for index in range(count)):
             member = self._requests.get((run_id, name))
             if (
@@ -162,7 +164,8 @@ class Gangs:
             return None
         record = self._records.of(identity)
         if requests := self._turns.pop(identity, None):
-            members, starters = [request.identity for request in requests], self._starters(requests)
+            members = [request.identity for request in requests]
+            starters = self._starters(requests)
             tag = starters[0].tag if starters else ""
             try:
                 job = submit(members, starters)
@@ -195,7 +198,8 @@ class Gangs:
 
     def _count(self, identity: AttemptIdentity) -> int:
         """Return the `count` of the attempt's group in the current shape, or 0 if it is unknown."""
-        groups = demand.groups() if (demand := self.demands.get(identity.run_id)) else ()
+        demand = self.demands.get(identity.run_id)
+        groups = demand.groups() if demand else ()
         return next(
             (group.count for group in groups if group.group_id == group_of(identity.node)), 0
         )

@@ -233,10 +233,15 @@ class Job(NamedTuple):
 
     def _failure(self) -> str:
         code, signal = self.code_and_signal
-        if message := "exit code 1" if self.has_failed_silently else self.note:
+        message = "exit code 1" if self.has_failed_silently else self.note
+        if message:
             advice = "; set `python` to a Python 3.8 or later of the compute nodes"
             return f"its batch script has failed on {self.host}: {message}{advice}"
-        how = f" with exit code {code}" if code else f" with signal {signal}" if signal else ""
+        how = ""
+        if code:
+            how = f" with exit code {code}"
+        elif signal:
+            how = f" with signal {signal}"
         known = cause_of_exit(code) if code else ""
         return known or f"{_ENDS['FAILED']}{how} (FAILED, {self.reason_code})"
 

@@ -43,7 +43,8 @@ class Limits:
 
     def _misfits(self, job: Job) -> Iterator[str]:
         if job.reason_code in {"PartitionConfig", "PartitionTimeLimit"}:
-            hosts, seconds = self._all_hosts(), seconds_on_clock(job.time_limit)
+            hosts = self._all_hosts()
+            seconds = seconds_on_clock(job.time_limit)
             yield partitions.time_above_limit(hosts, job.partitions, job.time_limit, seconds)
         if job.reason_code in {"PartitionConfig", "PartitionNodeLimit"}:
             yield self._by_size(job)
@@ -58,7 +59,8 @@ class Limits:
 
         The reason PartitionNodeLimit is no proof: it also appears when too many hosts are down.
         """
-        settings, asked = self._partition(job), _amounts(job.asked).get("node", "")
+        settings = self._partition(job)
+        asked = _amounts(job.asked).get("node", "")
         for name, sign in ("MinNodes", -1), ("MaxNodes", 1), ("TotalNodes", 1):
             limit = settings.get(name, "")
             if limit.isdecimal() and asked and sign * (_number(asked) - int(limit)) > 0:
@@ -103,7 +105,10 @@ class Limits:
         for cluster, user, partition, allowed in self._rows("associations", *query):
             if user in {"", job.user} and partition in {"", job.partitions}:
                 excesses[cluster] = excesses.get(cluster) or _excess(asked, allowed)
-        if not (all(excesses.values()) and (excess := next(iter(excesses.values()), None))):
+        if not all(excesses.values()):
+            return ""
+        excess = next(iter(excesses.values()), None)
+        if not excess:
             return ""
         cause = f"it asks for {excess[0]}, and the account {job.account} allows you {excess[1]}"
         return f"{cause}; ask for less, or change `account`"

@@ -143,7 +143,8 @@ class SlurmMachines:
         self._limits = Limits(clients.output, self._all_hosts)
         self.gangs: Gangs | None = None
         self._allocations = allocations.Allocations(clients.output, self._machine, self._all_hosts)
-        self._lock, self._asking = threading.Lock(), threading.Lock()
+        self._lock = threading.Lock()
+        self._asking = threading.Lock()
         self._hosts: tuple[float, list[partitions.Hosts]] | None = None
         self._listed: dict[str, jobs.Job] = {}
         self._listed_at: float | None = None
@@ -215,7 +216,8 @@ class SlurmMachines:
         return job
 
     def _script(self, comment: str, members: int, starters: Sequence[Starter]) -> str:
-        first, begins = first_command(self._python, _FIRST, self._timeout), ""
+        first = first_command(self._python, _FIRST, self._timeout)
+        begins = ""
         if starters:
             handover = shlex.join(handover_words(self._python, _FIRST))
             script = shlex.quote(starters[0].script)
@@ -296,7 +298,8 @@ class SlurmMachines:
 
         Slurm reuses ids, so only a job that is recognised as ours is cancelled.
         """
-        machine = (shared := allocations.shared_job(machine)) or machine
+        shared = allocations.shared_job(machine)
+        machine = shared or machine
         with self._asking:
             # An id that this object has not made comes from a listing, or is older than all.
             if self._listed_at is None and machine not in self._submitted:

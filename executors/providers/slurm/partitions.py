@@ -83,7 +83,8 @@ def name_of_model(
     # A site may choose the partition by the GPU, and sbatch knows best about a wrong partition.
     chosen = of_partitions(hosts, partition)
     for among in [chosen] if chosen and partition else [chosen, hosts]:
-        types, features = Counter[str](), Counter[str]()
+        types = Counter[str]()
+        features = Counter[str]()
         for group in among:
             types.update(
                 {kind: group.number for kind, installed in group.gpus.items() if installed >= count}

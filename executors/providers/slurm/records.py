@@ -1,4 +1,4 @@
-"""Submissions the jobs submitted from this machine, so that they can be recognised later.
+"""Records the jobs submitted from this machine, so that they can be recognised later.
 
 The user or a site's submit filter may change a job's comment and name, and Slurm reuses job ids.
 Only the id together with the submission time identifies a job reliably.
@@ -54,7 +54,8 @@ class Submissions:
 
     def begin(self, name: str, tags: Mapping[str, str]) -> Submission:
         """Record a submission before `sbatch` runs, since its answer may get lost."""
-        self._keep(record := Submission(name, dict(tags), time.time() - SKEW_S))
+        record = Submission(name, dict(tags), time.time() - SKEW_S)
+        self._keep(record)
         self._own.add(_file(record))
         return record
 
@@ -73,7 +74,8 @@ class Submissions:
             record.job: record
             for record in sorted(by_name.values(), key=lambda record: record.latest)
         }
-        ours, seen = {}, set()
+        ours = {}
+        seen = set()
         for job in listed:
             record = by_id.get(job.id)
             if record is None or not record.has_time_of(job):
@@ -81,7 +83,8 @@ class Submissions:
             tags = job.tags if record is None or OWNER in job.tags else record.tags
             if tags:
                 ours[job.id] = job._replace(tags=tags)
-            if (record := by_id.get(job.id, record)) is not None and record.tags == tags:
+            record = by_id.get(job.id, record)
+            if record is not None and record.tags == tags:
                 seen.add(record.name)
                 self._follow(record, job, files)
         for file, record in [*self._known.items()]:
@@ -119,10 +122,12 @@ class Submissions:
     def _keep(self, record: Submission) -> None:
         """Save a record.  Write errors are ignored, since the comment normally identifies
         the job."""
-        self._known[file := _file(record)] = record
+        file = _file(record)
+        self._known[file] = record
         with suppress(OSError):
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-            (new := self._folder / f"{file}.{os.getpid()}").write_bytes(msgspec.json.encode(record))
+            new = self._folder / f"{file}.{os.getpid()}"
+            new.write_bytes(msgspec.json.encode(record))
             new.replace(self._folder / file)
 
     def _remove(self, file: str) -> None:

@@ -157,7 +157,8 @@ def sbatch_options(options: SlurmOptions, gpu_type: str = "", feature: str = "")
 
     `gpu_type` or `feature` is the cluster's name for the model in `gpu`.
     """
-    wanted, further = options.resources, further_options(options.sbatch)
+    wanted = options.resources
+    further = further_options(options.sbatch)
     from_keys = {
         "partition": options.partition,
         "account": options.account,

@@ -32,12 +32,14 @@ class Accounts:
     """Stores the account of each rented machine in the user's state directory.  Thread-safe."""
 
     def __init__(self, api: Api) -> None:
-        self._api, self._folder = api, default_state_dir() / "vast"
+        self._api = api
+        self._folder = default_state_dir() / "vast"
         self._key = hashlib.sha256(api.key.encode()).hexdigest()[:16]
         self._own_keys = {self._key}
         """The digests of the current API key, and of earlier keys whose machines it can see."""
         self._account, self._ask_at = "", 0.0
-        self._lock, self._gone = threading.Lock(), set[str]()
+        self._lock = threading.Lock()
+        self._gone = set[str]()
 
     def keep(self, machine: str) -> None:
         """Record that the current API key can see this machine.  Write errors are ignored."""
@@ -67,14 +69,13 @@ class Accounts:
         notes = {machine: note for machine in sorted(missing) if (note := self.note(machine))}
         owners = {machine: n.account for machine, n in notes.items() if n.key not in self._own_keys}
         account = self._own_account() if owners else ""
-        if not (
-            foreign := [
-                machine for machine, owner in owners.items() if not account or owner != account
-            ]
-        ):
+        foreign = [machine for machine, owner in owners.items() if not account or owner != account]
+        if not foreign:
             return
-        cause, advice = f"machine {foreign[0]} was rented", "use a key of that account"
-        if (owner := owners[foreign[0]]) and account:
+        cause = f"machine {foreign[0]} was rented"
+        advice = "use a key of that account"
+        owner = owners[foreign[0]]
+        if owner and account:
             cause += f" by the Vast.ai account {owner}, but the API key is of account {account}"
         else:
             cause += " with another API key, perhaps of another account, and this one cannot see it"

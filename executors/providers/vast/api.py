@@ -70,7 +70,8 @@ def account_key(given: str | None) -> str:
     key = os.environ.get(KEY_VARIABLE, "") if given is None else given
     if given is None and not key:
         key = _saved(_KEY_FILE) or _saved(_SESSION_FILE)
-    if not re.fullmatch("[!-~]+", key := key.strip()):
+    key = key.strip()
+    if not re.fullmatch("[!-~]+", key):
         cause = "the API key has blanks or special characters" if key else "there is no API key"
         advice = f"create one at {KEYS_PAGE}, and set {KEY_VARIABLE} or api_key"
         raise ProviderError(cause, needs_user=True, advice=advice)
@@ -82,18 +83,22 @@ class Api:
 
     def __init__(self, url: str, key: str, image_login: str = "") -> None:
         """Create a client.  Raises ValueError if `image_login` is given without a password."""
-        self.url, self.key, self.image_login = url.rstrip("/"), key, " ".join(image_login.split())
+        self.url = url.rstrip("/")
+        self.key = key
+        self.image_login = " ".join(image_login.split())
         self._passwords = [
             password.strip("'\"") for password in _PASSWORD.findall(self.image_login)
         ]
         if self.image_login and not self._passwords:
             raise ValueError('image_login must lead to a text like "-u USER -p TOKEN docker.io"')
-        self._accepted, saved = key, _saved(_KEY_FILE)
+        self._accepted = key
+        saved = _saved(_KEY_FILE)
         self._saved_key = saved if key in {saved, _saved(_SESSION_FILE)} else None
         # On a connection that the server has closed meanwhile, the outcome of a create is unknown.
         limits = httpx.Limits(max_keepalive_connections=0)
         self._client = httpx.Client(limits=limits)
-        self.close, self._limits = self._client.close, Limits()
+        self.close = self._client.close
+        self._limits = Limits()
 
     def session(self) -> str:
         """Return the session key of the latest `vastai tfa login`, or an empty string.
@@ -158,7 +163,8 @@ class Api:
         ProviderError."""
         path = f"/api/v0/instances/request_logs/{machine}/"
         answer = self.ask("PUT", path, body={"tail": "50"}, penalty=0)
-        if not (url := text(answer, "result_url")).startswith(("https://", f"{self.url}/")):
+        url = text(answer, "result_url")
+        if not url.startswith(("https://", f"{self.url}/")):
             raise unclear(f"the answer of Vast.ai names no log ({words_of(answer)})")
         for _ in range(LOG_TRIES):  # That is another service, so it gets no key.
             reply = self._send(self._client.build_request("GET", url, timeout=TIMEOUT_S))
@@ -186,7 +192,8 @@ class Api:
             words = words_of(answer)
         else:
             page = re.sub("<[^<>]*>", " ", mask(reply.text, self.secrets()))
-            words, answer = _shown(page) or "it is empty", None
+            words = _shown(page) or "it is empty"
+            answer = None
         if status == httpx.codes.TOO_MANY_REQUESTS and _SPEND_LIMIT not in reply.text:
             raise self._limits.refusal(reply, words, penalty)
         if reply.is_server_error:
@@ -204,7 +211,8 @@ class Api:
         """Build the error for a failed request.  `is_no` marks a refusal in Vast.ai's usual
         form."""
         if status == httpx.codes.PAYMENT_REQUIRED or re.search(_NO_CREDIT, words):
-            text, advice = "the account at Vast.ai has no credit", f"add some at {BILLING_PAGE}"
+            text = "the account at Vast.ai has no credit"
+            advice = f"add some at {BILLING_PAGE}"
         elif _SPEND_LIMIT in words:
             text = f"Vast.ai limits what a new account may spend per hour ({_SPEND_LIMIT})"
             advice = (
@@ -265,7 +273,8 @@ def rows_of(answer: Row, name: str, *, whole: bool = False) -> list[Row]:
     Raises ProviderError if the list is missing, which must not look like an empty list.  With
     `whole`, a single invalid row is an error too.
     """
-    if isinstance(rows := answer.get(name), list):
+    rows = answer.get(name)
+    if isinstance(rows, list):
         usable = [row for row in rows if isinstance(row, dict) and text(row, "id").isdecimal()]
         if len(usable) == len(rows) or (usable and not whole):
             return [*usable]

@@ -59,7 +59,8 @@ class Instances:
     ) -> None:
         self._key_file, self._load_timeout, self._settle_time = key_file, load_timeout, settle_time
         self._loads: dict[str, _Load] = {}
-        self._has_login, self._images_that_ran = has_login, set[str]()
+        self._has_login = has_login
+        self._images_that_ran = set[str]()
         self.wrong_images: set[str] = set()
         """The machines whose image no other host could pull either.  Any thread may read this."""
         self.labels: dict[str, tuple[str, Mapping[str, str]]] = {}
@@ -90,7 +91,8 @@ class Instances:
         return bool(is_refused) and text(row, "image_uuid") not in self._images_that_ran
 
     def _machine(self, row: Row) -> Machine:
-        status, message = text(row, "actual_status"), text(row, "status_msg")[-200:]
+        status = text(row, "actual_status")
+        message = text(row, "status_msg")[-200:]
         address = self._address(row) if status not in _LOADING else None
         cause, waiting, waits_at_most = "", "", None
         if status in _LOADING:
@@ -151,13 +153,16 @@ class Instances:
         return min(load.progressed + timeout, load.began + LOAD_TIMEOUTS_MAX * timeout)
 
     def _address(self, row: Row) -> SshAddress | None:
-        host, table = text(row, "public_ipaddr"), row.get("ports")
+        host = text(row, "public_ipaddr")
+        table = row.get("ports")
         ports = {}
         for name, bindings in table.items() if isinstance(table, dict) else ():
             inner = re.fullmatch("([0-9]+)/tcp", name)
             first = bindings[0] if isinstance(bindings, list) and bindings else None
-            if inner and isinstance(first, dict) and is_port(outer := text(first, "HostPort")):
-                ports[int(inner[1])] = int(outer)
+            if inner and isinstance(first, dict):
+                outer = text(first, "HostPort")
+                if is_port(outer):
+                    ports[int(inner[1])] = int(outer)
         if not host or 22 not in ports:
             return None
         return SshAddress(

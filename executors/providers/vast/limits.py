@@ -35,7 +35,8 @@ class Limits:
     def refusal(self, reply: httpx.Response, words: str, penalty: float) -> Throttled:
         """Record an HTTP 429 and return its error.  `penalty` is the wait if the reply
         gives none."""
-        now, seconds = time(), min(_header(reply, "Retry-After"), HOLD_MAX_S)
+        now = time()
+        seconds = min(_header(reply, "Retry-After"), HOLD_MAX_S)
         why = f"Vast.ai limits the rate of requests ({words})"
         if QUOTA in reply.text:
             reset = _header(reply, "X-RateLimit-Reset") or now - now % _DAY_S + _DAY_S
@@ -60,6 +61,7 @@ def _endpoint(method: str, path: str) -> str:
 def _header(reply: httpx.Response, name: str) -> float:
     """Return a header's value as a positive number, or 0 if it is missing or invalid."""
     with suppress(ValueError):
-        if 0 < (value := float(reply.headers.get(name, ""))) < math.inf:
+        value = float(reply.headers.get(name, ""))
+        if 0 < value < math.inf:
             return value
     return 0.0

@@ -77,8 +77,11 @@ class VastMachines:
         """
         self._key_fault, self._cannot_rent = key_fault, cannot_rent
         self._requirements = partial(requirements_of, finishes_jobs=finishes_jobs)
-        self._api, self._public_key, self.settle_time = api, key[1], settle_time
-        self._penalty, self.close = PENALTY_S / rate_factor, api.close
+        self._api = api
+        self._public_key = key[1]
+        self.settle_time = settle_time
+        self._penalty = PENALTY_S / rate_factor
+        self.close = api.close
         pace = Pace(
             create=CREATE_S / rate_factor,
             list=LIST_S / rate_factor,
@@ -92,12 +95,14 @@ class VastMachines:
             self_destruct=start.self_destruct(api.url),
             self_stop=start.self_stop(api.url),
         )
-        self._market, has_login = Market(api, rate_factor), bool(api.image_login)
+        self._market = Market(api, rate_factor)
+        has_login = bool(api.image_login)
         self.instances = Instances(key[0], load_timeout, settle_time, has_login=has_login)
         self._accounts = Accounts(api)
         self.warn: Callable[[str, str | None], None] = lambda _topic, _text: None
         """A hook that sets the user's warning for a topic, or clears it with None."""
-        self._listing, self._next_page_at = threading.Lock(), 0.0
+        self._listing = threading.Lock()
+        self._next_page_at = 0.0
         self._attach_at: dict[str, float | None] = {}
         """When next to try attaching our SSH key to each machine, or None once it is attached."""
         self._refused_keys: set[str] = set()
@@ -113,9 +118,11 @@ class VastMachines:
     def first_offers(self, shape: DesiredNodeShape, count: int) -> Sequence[Offer]:
         """Return about `count` of the cheapest offers, which uses less of the daily search
         quota."""
-        if fault := self._key_fault or self._cannot_rent:
+        fault = self._key_fault or self._cannot_rent
+        if fault:
             raise ProviderError(str(fault), retry_after=USER_S, needs_user=True)
-        offers = self._market.offers(requirements := self._requirements(shape), count)
+        requirements = self._requirements(shape)
+        offers = self._market.offers(requirements, count)
         self._found[requirements] = len(offers)
         return offers
 
@@ -125,7 +132,8 @@ class VastMachines:
 
     def rent(self, order: Order) -> str:
         """Rent the order's offer and return the instance's id.  Raises OfferGone if it is taken."""
-        offer, path = order.offer, f"/api/v0/asks/{order.offer.id}/"
+        offer = order.offer
+        path = f"/api/v0/asks/{order.offer.id}/"
         try:
             answer = self._api.ask("PUT", path, body=self._request(order), penalty=self._penalty)
         except Refused as refused:
@@ -136,7 +144,8 @@ class VastMachines:
                 raise unclear(f"Vast.ai does not confirm the order ({refused.words})") from None
             raise refused if refused.error.needs_user else self._bad_offer(order, refused) from None
         self._refused.pop(self._requirements(order.shape), None)
-        if not (made := str(answer.get("new_contract") or "")).isdecimal():
+        made = str(answer.get("new_contract") or "")
+        if not made.isdecimal():
             raise unclear(f"the answer of Vast.ai names no instance ({words_of(answer)})")
         self.instances.labels[made] = order.name, {**order.shape.provider_labels, **order.tags}
         self._accounts.keep(made)
@@ -147,7 +156,8 @@ class VastMachines:
 
         The answer itself does not say whether the offer or the request is at fault.
         """
-        requirements, words = self._requirements(order.shape), re.sub("[0-9]+", "", refused.words)
+        requirements = self._requirements(order.shape)
+        words = re.sub("[0-9]+", "", refused.words)
         earlier = self._refused.setdefault(requirements, {})
         earlier[order.offer.id] = words
         alike = [*earlier.values()].count(words)
@@ -159,13 +169,15 @@ class VastMachines:
         return OfferGone(reason, retry_after=USER_S, needs_user=True)
 
     def _request(self, order: Order) -> Row:
-        shape, requirements = order.shape, self._requirements(order.shape)
+        shape = order.shape
+        requirements = self._requirements(order.shape)
         text = label.label_of(order.name, {**shape.provider_labels, **order.tags})
         if (over := len(text) - label.LENGTH_MAX) > 0:
             cause = f"its label is {over} characters too long for Vast.ai"
             advice = "shorten the name of its group, or provider_labels"
             raise ProviderError(cause, needs_user=True, advice=advice)
-        if len(onstart := start.onstart(order.script, self._public_key)) > start.ONSTART_MAX:
+        onstart = start.onstart(order.script, self._public_key)
+        if len(onstart) > start.ONSTART_MAX:
             cause = "its start script is too long for Vast.ai with this ssh_key"
             raise ProviderError(cause, needs_user=True, advice="use an Ed25519 key")
         return {
@@ -253,7 +265,8 @@ class VastMachines:
         due = [(at, machine) for at, machine in tries if at is not None and at <= now]
         if not due or self._key_fault:
             return
-        machine, body = min(due)[1], {"ssh_key": self._public_key}
+        machine = min(due)[1]
+        body = {"ssh_key": self._public_key}
         self._attach_at[machine] = now + self._penalty
         try:
             self._api.do("POST", f"/api/v0/instances/{machine}/ssh/", body, 0, ATTACH_TIMEOUT_S)
@@ -280,7 +293,8 @@ class VastMachines:
         """Destroy the instance and return True, also if it was already gone."""
         if not machine.isdecimal():  # With an empty id, the path is that of all instances.
             return True
-        path, penalty = f"/api/v0/instances/{machine}/", 2 * self.traits.pace.destroy
+        path = f"/api/v0/instances/{machine}/"
+        penalty = 2 * self.traits.pace.destroy
         try:
             self._api.do("DELETE", path, {}, penalty)
         except Refused as refused:
@@ -306,7 +320,8 @@ class VastMachines:
         self._set_state(machine, "stopped")
 
     def _set_state(self, machine: str, state: str) -> None:
-        path, body = f"/api/v0/instances/{int(machine)}/", {"state": state}
+        path = f"/api/v0/instances/{int(machine)}/"
+        body = {"state": state}
         self._api.do("PUT", path, body, self._penalty)
 
     def credit(self) -> float:
@@ -345,7 +360,8 @@ def _diagnose(
         yield Finding("credentials", "ok", "Vast.ai accepts the API key")
     per_hour = 0.0
     for group in groups:
-        topic, wanted = f"offers for {group.group_id}", group.at_once
+        topic = f"offers for {group.group_id}"
+        wanted = group.at_once
         try:
             prices = [offer.price or 0 for offer in search(group.shape)]
         except ProviderError as error:
@@ -366,7 +382,8 @@ def _credit_of(api: Api) -> float:
     """Return the account's remaining credit in US dollars.  Raises ProviderError."""
     user = api.ask("GET", USER, penalty=0)
     # What was paid in advance is `credit`.  Debts are a `balance` below 0.
-    credit, balance = number(user, "credit"), number(user, "balance")
+    credit = number(user, "credit")
+    balance = number(user, "balance")
     left = balance if credit is None else credit + min(balance or 0, 0)
     if left is None:
         raise ProviderError(f"the answer of Vast.ai lacks it ({words_of(user)})")

@@ -48,8 +48,10 @@ class Market:
     Thread-safe."""
 
     def __init__(self, api: Api, rate_factor: float) -> None:
-        self._api, self._minute = api, _MINUTE_S / rate_factor
-        self._lock, self._searched_at = threading.RLock(), deque[float](maxlen=SEARCHES_A_MINUTE)
+        self._api = api
+        self._minute = _MINUTE_S / rate_factor
+        self._lock = threading.RLock()
+        self._searched_at = deque[float](maxlen=SEARCHES_A_MINUTE)
         self._explained: dict[Requirements, tuple[str, float]] = {}
 
     def offers(self, requirements: Requirements, count: int) -> list[Offer]:
@@ -175,7 +177,8 @@ def _disk_price(row: Row, requirements: Requirements) -> float:
 
 def _completed(row: Row, requirements: Requirements) -> Row:
     """Return an offer's row with its fields named and computed as the search filters expect."""
-    least_bid, price = amount(row, "min_bid"), amount(row, "dph_total")
+    least_bid = amount(row, "min_bid")
+    price = amount(row, "dph_total")
     if requirements.is_spot:
         disk = _disk_price(row, requirements)
         price = None if least_bid is None else max(least_bid, BID_MIN) + disk
@@ -216,7 +219,8 @@ def _offer(row: Row, requirements: Requirements) -> Offer:
         f"{text(row, 'num_gpus')}x {text(row, 'gpu_name')} ({gpu_gb:.0f} GB), "
         f"{number(row, 'cpu_cores_effective') or 0:.0f} CPUs, {ram_gb:.0f} GB"
     )
-    place, host = text(row, "place"), text(row, "machine_id")
+    place = text(row, "place")
+    host = text(row, "machine_id")
     return Offer(
         text(row, "id"),
         price,
@@ -259,7 +263,8 @@ def _worst_requirement(rows: Sequence[Row], requirements: Requirements) -> str:
         return "the market has just changed; try again"
     among = f"{len(rows)} offers" + (f" with {requirements.model}" if requirements.model else "")
     cause = f"{worst.key} excludes {excluded[worst]} of {among}"
-    if prices := [row["dph_total"] for row, failed in unmet if failed == [worst]]:
+    prices = [row["dph_total"] for row, failed in unmet if failed == [worst]]
+    if prices:
         return f"{cause}; change it: the other wishes can be met from {dollars(min(prices))}/h"
     others = [
         condition.key

@@ -135,7 +135,8 @@ class VastProvider(MachinesProvider):
 
         A gang at Vast.ai has only one node, which cannot reach itself at its public address.
         """
-        if (life := session.life) and (public := life.variables.get("MASTER_ADDR")):
+        life = session.life
+        if life and (public := life.variables.get("MASTER_ADDR")):
             loopback = {name: LOOPBACK for name, value in life.variables.items() if value == public}
             session = replace(session, life=replace(life, variables={**life.variables, **loopback}))
         super().start_bootstrap(session, context)

@@ -182,7 +182,8 @@ def spellings(model: str) -> list[str]:
                 name for alternative in model.split(",") for name in spellings(alternative)
             )
         ]
-    given, requirement = " ".join(model.replace("_", " ").split()), model_in(model)
+    given = " ".join(model.replace("_", " ").split())
+    requirement = model_in(model)
     name = " ".join(word for word in requirement.words if word not in {"rtx", "gtx"}).upper()
     ends = "".join(end for variant, end in _ENDS.items() if variant in requirement.variants)
     names = (form.format(name + end) for end in (ends, f" {ends}".rstrip()) for form in _FORMS)
@@ -246,7 +247,8 @@ def _floors(shape: DesiredNodeShape, options: VastOptions, model: str) -> Iterat
     mib = resources.memory(memory) / 1024**2 * RAM_SHARE
     yield Requirement(f'memory = "{memory}"', "cpu_ram", "gte", mib, how)
     given = _number("max_traffic_price", options.rent_max_traffic_price)
-    most, how = given or MAX_TRAFFIC_PRICE, "" if given else "a higher max_traffic_price"
+    most = given or MAX_TRAFFIC_PRICE
+    how = "" if given else "a higher max_traffic_price"
     for field in ("inet_down_cost", "inet_up_cost"):
         yield Requirement(f"max_traffic_price = {most:g}", field, "lte", most, how)
 
