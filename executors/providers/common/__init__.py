@@ -1,1 +1,1 @@
-"""What the built-in providers share."""
+"""The code that the built-in providers share."""

@@ -1,4 +1,4 @@
-"""The node directories that were given up while their host was silent.
+"""Remembers the node directories that were abandoned while their host was unreachable.
 
 They are noted on this machine's disk, because the host may return after the run has ended, or after
 it has left the run's file.  Whichever process of this user reaches it next removes them.
@@ -24,8 +24,10 @@ from cluster_reconciler.executors.text import some
 
 
 class Abandoned(set[str]):
-    """The `Link.abandoned` of a host, with a file for each directory.  If the disk is full, only
-    this process knows the directory."""
+    """The names of one host's abandoned node directories, for `Link.abandoned`.
+
+    Each name is also saved in a local file.  If the disk is full, only this process knows it.
+    """
 
     def __init__(self, login: Login) -> None:
         super().__init__()
@@ -34,14 +36,20 @@ class Abandoned(set[str]):
         self.reload({})
 
     def reload(self, machine: Mapping[str, Any]) -> None:
-        """Another process may have added some.  Or it has removed one, and used its name again.
-        `machine`: what the host has said of itself, if anything."""
+        """Read the saved directories again, because another process may have added or removed some.
+
+        The name of a removed directory may be in use again.  `machine` has the facts that the host
+        has reported about itself, if any.
+        """
         self.difference_update(one.name for one in self._stored)
         self._stored = [one for one in given_up() if self._is_here(one, machine)]
         self.update(one.name for one in self._stored)
 
     def _is_here(self, directory: GivenUp, machine: Mapping[str, Any]) -> bool:
-        """The host may have a new name by now, or its name may lead to another machine."""
+        """Return whether the abandoned directory is on this host.
+
+        The host may have been renamed since, or its name may now lead to another machine.
+        """
         old, own = directory.login, self._login
         if old.host != own.host and old.host not in machine.get("aliases", ()):
             return False
@@ -50,7 +58,7 @@ class Abandoned(set[str]):
         return (old.ssh_config, old.state_dir) == (own.ssh_config, own.state_dir)
 
     def store(self, name: str, tags: Mapping[str, str], root: str) -> None:
-        """Make it outlast this process."""
+        """Save an abandoned directory to disk, so that later processes can clean it up."""
         directory = GivenUp(self._login, root, name, dict(tags))
         with suppress(OSError):
             _folder().mkdir(0o700, parents=True, exist_ok=True)
@@ -58,7 +66,7 @@ class Abandoned(set[str]):
             self._stored.append(directory)
 
     def remove(self, name: str) -> None:
-        """The host has removed it."""
+        """Forget a directory that has been removed from its host."""
         super().remove(name)
         with suppress(OSError):
             forget(one for one in self._stored if one.name == name)
@@ -66,7 +74,7 @@ class Abandoned(set[str]):
 
 
 def given_up(run_id: int | None = None) -> list[GivenUp]:
-    """Those of the runs with this id, or all."""
+    """Return the abandoned directories of the run `run_id`, or of all runs if that is None."""
     found = []
     with suppress(OSError, ProviderError):
         for name in sorted(one for one in os.listdir(_folder()) if one.endswith(".json")):
@@ -76,13 +84,13 @@ def given_up(run_id: int | None = None) -> list[GivenUp]:
 
 
 def forget(directories: Iterable[GivenUp]) -> None:
-    """Nobody looks for them any more.  Raises OSError."""
+    """Delete the local records of these abandoned directories.  Raises OSError."""
     for directory in directories:
         _file_of(directory).unlink(missing_ok=True)
 
 
 def nodes_by_host(directories: Iterable[GivenUp]) -> dict[str, str]:
-    """Their names, for a message."""
+    """Return, for each host, the names of its abandoned nodes as text for a message."""
     nodes: dict[str, set[str]] = defaultdict(set)
     for directory in directories:
         nodes[directory.login.host].add(directory.tags.get(NODE, directory.name))
@@ -90,13 +98,13 @@ def nodes_by_host(directories: Iterable[GivenUp]) -> dict[str, str]:
 
 
 def what_next(host: str) -> str:
-    """For a message about a host with such directories."""
+    """Return advice for the user on how to clean up a host that has abandoned directories."""
     command = f"`gc --forget {shlex.quote(host)}`"
     return f"if it returns, `up`, `hosts` or `gc` cleans up there; if it never will, run {command}"
 
 
 def may_still_run(directories: Iterable[GivenUp]) -> list[str]:
-    """A line for each host."""
+    """Return one warning for each host on which abandoned nodes may still be running."""
     hosts = nodes_by_host(directories).items()
     return [f"{one} was given up, and may still run {its}; {what_next(one)}" for one, its in hosts]
 

@@ -1,4 +1,4 @@
-"""Takes the files of a tree from a folder of this machine, so that they need not be sent.
+"""Reuses files from a local folder during a fetch, so that they need not be transferred again.
 
 A file is taken only with a proof that it has the sender's bytes: an equal digest, or an earlier
 transfer since which neither side's file has changed.  Sizes and times alone prove nothing.
@@ -28,27 +28,33 @@ from cluster_reconciler.executors.node.trees.stream import Digest, Room
 
 
 class Base(Struct, frozen=True):
-    """A folder that may have some files of a tree, under the same paths."""
+    """A local folder that may already have some files of a transfer, under the same paths."""
 
     folder: str
     links: bool = False
-    """Files are hard-linked where the disk can, so an edit of one changes both.  Else: copied."""
+    """Whether to hard-link reused files where possible, instead of copying them.  An edit then
+    changes both.
+    """
     known: Mapping[str, tuple[int, ...]] = {}
-    """By the sender's key: the `version_of` the file here.  Neither side reads such a file."""
+    """The expected `version_of` each local file, by the sender's key.  A file that still has that
+    version is reused without comparing its content.
+    """
 
 
 class Sender(Protocol):
-    """The other side, after it has sent its list."""
+    """The sending side of a transfer, after it has sent its listing."""
 
     def digests(self, indexes: Sequence[int]) -> Iterable[bytes]:
-        """The `Digest` of each of these entries.  It is called once."""
+        """Return the content hash of each of these entries.  This is called once for each
+        transfer."""
 
     def keep_waiting(self) -> None:
-        """Called often while this side works."""
+        """Keep the sender from timing out.  This is called often while the receiver works."""
 
 
 def base_of(folder: str, entries: Iterable[Entry], *, links: bool) -> Base:
-    """For a folder in which these entries have just arrived."""
+    """Describe a folder that has just received `entries`, so that the next transfer can
+    reuse them."""
     known = {}
     for entry in (one for one in entries if one.size):
         with suppress(OSError):
@@ -58,7 +64,9 @@ def base_of(folder: str, entries: Iterable[Entry], *, links: bool) -> Base:
 
 
 class Taking:
-    """Of one list, into the `content` of a staging.  What cannot be taken is left to the sender."""
+    """Stages those files of a listing that a local base folder already has.  The sender sends the
+    rest.
+    """
 
     def __init__(self, base: Base, entries: Sequence[Entry], content: str) -> None:
         self._base, self._entries, self._content = base, entries, content
@@ -66,8 +74,11 @@ class Taking:
         self._linked: set[int] = set()
 
     def take(self, sender: Sender, count: Callable[[int], None]) -> None:
-        """`count` gets the bytes of each piece that is read, and may raise to end it.  Raises
-        BadStream, and what the sender does."""
+        """Link or copy each local file that equals the sender's into the staging folder.
+
+        `count` is called with the size of each piece that is read, and may raise to abort.  Raises
+        BadStream, and the sender's errors.
+        """
 
         def go_on(size: int) -> None:
             count(size)
@@ -90,7 +101,11 @@ class Taking:
                 os.unlink(new)
 
     def _candidates(self, go_on: Callable[[int], None]) -> Iterator[tuple[int, os.stat_result]]:
-        """A file with another time was most likely written anew, and is not worth two reads."""
+        """Yield the index and status of each local file that has its entry's size and about its
+        mtime.
+
+        A file with another mtime was probably rewritten, and is not worth reading on both sides.
+        """
         is_direct = cache(lambda folder: os.path.realpath(folder) == folder)
         staged = set(os.listdir(self._content))
         for index, entry in enumerate(self._entries):
@@ -111,7 +126,10 @@ class Taking:
         theirs: bytes | None,
         go_on: Callable[[int], None],
     ) -> bool:
-        """Whether `new` has the sender's bytes.  `theirs` is None for a known file."""
+        """Link or copy the local file to `new`, and return whether it has the sender's content.
+
+        `theirs` is the sender's hash, or None if the file is known from an earlier transfer.
+        """
         path, ours = f"{self._top}/{entry.path}", Digest()
 
         def pieces(source: Source) -> Iterator[tuple[int, bytes]]:

@@ -1,4 +1,4 @@
-"""When all machines vanish from a listing at once, the listing is more likely wrong.  Pure.
+"""Protects a run from a provider listing that wrongly shows none of its machines.  It does no I/O.
 
 One machine is given up as a trial.  If the loss is real, its replacement is listed, and the others
 are given up too.  It may get no replacement, so the number of trials doubles over time.
@@ -10,21 +10,26 @@ DOUBLES_S = 300.0
 
 
 class EmptyListingGuard:
-    """About the listings of one provider.  Its owner guards it."""
+    """Limits how many machines are given up while a provider's listing is empty.  It is not
+    thread-safe.
+    """
 
     def __init__(self) -> None:
         self._since = 0.0
         self.tried: set[AttemptIdentity] = set()
         self.spared: set[AttemptIdentity] = set()
-        """Those that were kept although no listing has them."""
+        """The attempts whose machines are kept although the listing does not show them."""
 
     @property
     def is_on(self) -> bool:
-        """Whether a trial is under way."""
+        """Return whether any machine has been given up as a trial since the listing became
+        empty."""
         return bool(self.tried)
 
     def gives_up(self, identity: AttemptIdentity, now: float) -> bool:
-        """Whether an empty listing is believed about this machine.  `now` is in seconds."""
+        """Decide whether to treat this machine as lost after an empty listing.  `now` is in
+        seconds.
+        """
         if not self.tried:
             self._since = now
         if len(self.tried) < 2 ** min((now - self._since) // DOUBLES_S, 64):
@@ -36,11 +41,12 @@ class EmptyListingGuard:
         return False
 
     def end(self) -> None:
-        """A listing has shown a machine, or none is expected any more."""
+        """Reset the guard, once a listing shows a machine or no machine is expected any more."""
         self.tried, self.spared = set(), set()
 
     def warning(self, kind: str) -> str | None:
-        """For people, while machines are spared."""
+        """Return a warning for the user while unlisted machines are being kept, and
+        otherwise None."""
         if not self.spared:
             return None
         return (

@@ -1,4 +1,5 @@
-"""What a request of `executors/inside.py` means, the same for every kind of node."""
+"""Validates and encodes the requests of `executors/inside.py`, in the same way for all
+providers."""
 
 import marshal
 import os
@@ -15,21 +16,25 @@ from cluster_reconciler.executors.providers.common.keeper_program import exec_pr
 
 NO_MACHINE = "it has no machine to look into now; see `status`"
 WORDS_BYTES_MAX = 120_000
-"""Linux takes no longer argument than 128 KiB, and the node's shell gets all words as one."""
+"""The size limit of an `exec` command.  The node's shell gets it as one argument, and Linux limits
+an argument to 128 KiB.
+"""
 _USERS_SHELL = 'exec "$(command -v "${SHELL:-bash}" || echo /bin/sh)"'
 
 
 class Setting(Struct, frozen=True):
-    """What the commands of a node run with.  It has secrets."""
+    """The environment and shell with which `exec` runs commands on a node.  It contains secrets."""
 
     env: dict[str, str] = {}
     shell: list[str] = []
     note: str = ""
-    """To tell whoever runs a command with it."""
+    """A warning to show to the user who runs a command with this setting."""
 
     @classmethod
     def of(cls, spec: Spec | None) -> "Setting":
-        """`spec`: the latest that this process has started or attached to."""
+        """Build the setting from the latest spec that this process has started or attached to, if
+        any.
+        """
         if spec is None:
             return cls(
                 note="`env` is not set: this reconciler has not started the node's command\n"
@@ -37,18 +42,21 @@ class Setting(Struct, frozen=True):
         return cls(spec["env"], spec.get("shell", []))
 
     def arguments(self, run: Run) -> list[str]:
-        """For the node's shell, which may set up an environment, as `bash -l` does."""
+        """Return the arguments with which the node's shell runs the command.
+
+        The shell is used because it may set up an environment, as `bash -l` does.
+        """
         if run.words:
             return ["-c", "exec " + shlex.join(map(os.fsdecode, run.words))]
         return [] if self.shell else ["-c", _USERS_SHELL]
 
     def variables(self, run: Run) -> dict[str, str]:
-        """The node's, and that of the terminal."""
+        """Return the node's environment variables, plus TERM if the command has a terminal."""
         return self.env | ({"TERM": run.terminal.name} if run.terminal else {})
 
 
 def check(request: Request | Sync) -> None:
-    """Raises ProviderError for what no node can do."""
+    """Raise ProviderError if the request has an invalid port, path, command or terminal size."""
     match request:
         case Connect(port):
             if not 0 < port < 65536:
@@ -70,8 +78,10 @@ def check(request: Request | Sync) -> None:
 def first_bytes(
     request: Request | Sync, setting: Setting, where: Order, *, compiled: bool
 ) -> bytes:
-    """The exec program and its order.  `where` has what only the provider knows.  Raises
-    OSError or ProviderError."""
+    """Return the bytes that start an exec session: its program, followed by the encoded request.
+
+    `where` has the fields that only the provider knows.  Raises OSError or ProviderError.
+    """
     check(request)
     order: Order
     match request:

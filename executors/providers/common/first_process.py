@@ -1,4 +1,4 @@
-"""The command lines with which a scheduler's machine is held and entered.
+"""Builds the command lines that keep a Slurm job or pod alive, and that run commands inside it.
 
 `node/batch/first_process.py` and `node/batch/handover.py` are their programs.
 """
@@ -26,32 +26,39 @@ _FOR_READERS = re.compile(r'(?ms)^ *""".*?"""\n|  # [^\n]*|^\n')
 
 
 def first_command(python: str, name: str, timeout: float) -> tuple[str, ...]:
-    """Process 1 of a pod, or what a batch script replaces itself with.
+    """Return the command that runs as process 1 of a pod, or that a batch script executes.
 
-    `python` is the setting, which a shell reads.  `timeout`: the seconds after which it ends if no
-    reconciler is there and nothing has run.  Each one that starts a command sets its own.
+    `python` is the provider's setting, which a shell expands.  The process exits after `timeout`
+    seconds if no reconciler connects.  A reconciler that starts a command sets its own timeout.
     """
     return *_run(python, "batch.first_process"), _key(name), f"{timeout:.1f}"
 
 
 def unused_timeout(unattended: float, poll_interval: float) -> float:
-    """The `timeout` of a new machine.  A reconciler learns of its start only from a listing."""
+    """Return how long a new machine waits for its first reconciler.
+
+    That includes two poll intervals, because a reconciler learns of the start only from a listing.
+    """
     return max(min(unattended, UNUSED_MAX_S), UNUSED_MIN_S + 2 * poll_interval)
 
 
 def handover_words(python: str, name: str) -> tuple[str, ...]:
-    """On that machine, these have its first process run the command that is appended."""
+    """Return the command prefix that makes the machine's first process run the appended command."""
     return *_run(python, "batch.handover"), _key(name)
 
 
 def cause_of_exit(code: int) -> str:
-    """For `Machine.cause`.  Empty if the scheduler knows more than this exit code says."""
+    """Explain an exit code of the first process for `Machine.cause`, or return "" for other
+    codes."""
     return _CAUSES.get(code, "")
 
 
 def end_in(last_words: str, folder: str | None = None) -> tuple[LifeEnd, bool] | None:
-    """The end in `Machine.last_words`, and whether outputs were lost with the machine.  With a
-    `folder`, only that of a command in the node directory of this name."""
+    """Parse a machine's termination message into the command's end and whether outputs were lost.
+
+    Returns None if the message has no end, or if `folder` is given and the end belongs to another
+    node directory.
+    """
     with suppress(ValueError, LookupError, TypeError, OverflowError):
         told = json.loads(last_words.partition(LAST_WORDS)[2].partition("\n")[0])
         if folder is None or told["folder"] == folder:
@@ -60,7 +67,7 @@ def end_in(last_words: str, folder: str | None = None) -> tuple[LifeEnd, bool] |
 
 
 def for_people(last_words: str) -> str:
-    """Without the line that `end_in` reads."""
+    """Return a machine's termination message without its machine-readable line."""
     return re.sub(f"{LAST_WORDS}.*\n?", "", last_words)
 
 
@@ -69,11 +76,16 @@ def _run(python: str, module: str) -> tuple[str, ...]:
 
 
 def _key(name: str) -> str:
-    """A socket's name is short.  Machines outlive upgrades, so this must stay as it is."""
+    """Hash a machine's name to fit into a socket name.  This must not change, because machines
+    outlive upgrades.
+    """
     return f"{zlib.crc32(name.encode()):08x}"
 
 
 @cache
 def _source(module: str) -> str:
+    """Return the module's source without docstrings and trailing comments, to shorten command
+    lines.
+    """
     text = _FOR_READERS.sub("", source_of(module))
     return re.sub(r"(?m)^(    )+", lambda indent: " " * (len(indent[0]) // 4), text)

@@ -44,7 +44,7 @@ MODULES = (
     "keeper.keeper",
     "keeper.main",
 )
-"""Each imports only those before it."""
+"""The modules of the keeper in load order.  Each imports only those before it."""
 _AGENTS = (
     "identity",
     "trees.listing",
@@ -82,7 +82,9 @@ _EXEC_NEEDS = {
 }
 
 ARGUMENTS = ("-I", "-S", "-c", "exec(eval(open(0,'rb',0,closefd=False).readline()))", "keeper")
-"""They read one line byte by byte, and run it.  The last word is for people who read `ps`."""
+"""The Python arguments that read one line from standard input, unbuffered, and execute it.  The
+last word labels the process in `ps`.
+"""
 
 _LOADER = """
 import gc
@@ -111,33 +113,37 @@ gc.freeze()
 gc.enable()
 module.main()
 """
-"""Collections would take an eighth of the start, and find nothing.  The input is read in place,
-because `srun` brings it in pieces of 1 kB."""
+"""The bootstrap code that reads the packed modules from standard input and runs them.
+
+It disables garbage collection, which would take an eighth of the startup time.  It reads into one
+buffer, because `srun` delivers input in pieces of 1 kB.
+"""
 
 
 def python_line(python: str) -> str:
-    """The shell line that runs such a program.  `python` is the setting."""
+    """Return the shell command that starts `python` to run a packed program from standard input."""
     return f"exec {python} {shlex.join(ARGUMENTS)}"
 
 
 @cache
 def keeper_program(*, compiled: bool) -> bytes:
-    """What to send first.  Raises OSError if the package has no source files.
+    """Return the packed keeper, to be sent first.  Raises OSError if the package has no source
+    files.
 
-    `compiled`: for the same Python as this one only.  That saves each node the compilation.
+    With `compiled`, it has bytecode, which starts faster but needs the same Python as this process.
     """
     return _packed(MODULES, compiled=compiled)
 
 
 @cache
 def fork_server_program(*, compiled: bool) -> bytes:
-    """The same for the process whose forks are the keepers of this machine."""
+    """Return the packed program of the fork server, which starts the keepers on this machine."""
     return _packed((*MODULES, "keeper.spare", "keeper.fork_server"), compiled=compiled)
 
 
 @cache
 def agent_program() -> bytes:
-    """The same for the agent, which starts the keepers of another machine.
+    """Return the packed program of the agent, which starts the keepers on a remote machine.
 
     It has the source, and compiled code for a machine with this release of Python.  Compressed,
     both together are about as large as the source.
@@ -152,27 +158,33 @@ def agent_program() -> bytes:
 
 @cache
 def stored_start_program() -> bytes:
-    """The same for a start that waits on a shared disk.  The machine's Python is not known."""
+    """Return the packed program that runs a stored start.  It has only source, because the
+    machine's Python version is not known.
+    """
     names = *MODULES, *_AGENTS[: _AGENTS.index("agent.stored_start") + 1]
     return _with_loader(marshal.dumps({None: zlib.compress(_marshalled(names, compiled=False))}, 4))
 
 
 @cache
 def exec_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
-    """The same for an exec with this kind of order.  Unless it is local, it is a child of the
-    agent, and has that one's modules."""
+    """Return the packed program of an exec process for this type of request.
+
+    A remote exec process is a child of the agent, so the modules that it inherits are left out.
+    """
     shared, own = _EXEC_NEEDS.get(order, ((), ()))
     return _packed((*(shared if is_local else ()), "frames", *own, "exec.main"), compiled=compiled)
 
 
 @cache
 def relay_program() -> bytes:
-    """The same for the relay on a login host."""
+    """Return the packed program of the relay that runs on a login host."""
     return _packed(("batch.relay",), compiled=False)
 
 
 def program_with_trees(*modules: ModuleType) -> bytes:
-    """The same for other modules, which import only each other and the transfer of trees."""
+    """Pack the given modules together with the file transfer modules, the only others they may
+    import.
+    """
     trees = (*_UP_TO_LOGS, "trees.listing", "trees.stream", "trees.delivery", "trees.cache")
     sources = [(f"{PACKAGE}.{name}", source_of(name)) for name in trees]
     sources += [(one.__name__, Path(str(one.__file__)).read_text("utf-8")) for one in modules]
@@ -180,12 +192,12 @@ def program_with_trees(*modules: ModuleType) -> bytes:
 
 
 def source_of(module: str) -> str:
-    """The text of a module of the package, such as `keeper.main`."""
+    """Return the source text of a module in `executors/node`, such as `keeper.main`."""
     return files(PACKAGE).joinpath(module.replace(".", "/") + ".py").read_text("utf-8")
 
 
 def _packed(names: tuple[str, ...], *, compiled: bool) -> bytes:
-    """The `main` of the last module is run."""
+    """Pack the named modules into a program that runs the last module's `main`."""
     return _with_loader(_marshalled(names, compiled=compiled))
 
 
@@ -200,7 +212,9 @@ def _marshalled(names: tuple[str, ...], *, compiled: bool) -> bytes:
 
 
 def _compiled(name: str, source: str) -> CodeType:
-    """From Python's cache if possible, because compiling all modules takes 0.1 s."""
+    """Return the module's bytecode, from Python's cache if possible: compiling all modules takes
+    0.1 s.
+    """
     spec = find_spec(name)
     code = spec.loader.get_code(name) if spec and isinstance(spec.loader, InspectLoader) else None
     return code or compile(source, name, "exec")

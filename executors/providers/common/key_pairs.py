@@ -1,4 +1,4 @@
-"""The key pairs for logins to rented machines: by `ssh-keygen`, or else by asyncssh."""
+"""Creates and reads SSH keys for rented machines, with `ssh-keygen` or else with asyncssh."""
 
 import os
 import shutil
@@ -13,8 +13,10 @@ KEYGEN_S = 30.0
 
 
 def create(path: Path) -> None:
-    """Make a private key if there is none.  Of two processes that do this at once, both use the
-    key of the first.  Raises OSError."""
+    """Create a private key at `path` unless one exists.  Raises OSError.
+
+    If two processes race, both end up using the first one's key.
+    """
     if path.exists():
         if path.stat().st_mode & 0o077:  # A copy of the state directory may have lost the mode.
             path.chmod(0o600)
@@ -34,8 +36,10 @@ def create(path: Path) -> None:
 
 
 def public_key(path: Path) -> str | None:
-    """As in `ssh-ed25519 AAAA...`.  None: the private key is damaged, or has a passphrase.
-    Raises OSError."""
+    """Return the public key for the private key at `path`, in the form `ssh-ed25519 AAAA...`.
+
+    Returns None if the private key is damaged or has a passphrase.  Raises OSError.
+    """
     data = path.read_bytes()
     if not shutil.which("ssh-keygen"):
         with suppress(ValueError):
@@ -44,7 +48,8 @@ def public_key(path: Path) -> str | None:
     done = _keygen("-y", "-P", "", "-f", path)
     if "too open" in done.stderr:
         raise PermissionError("others can read it, so `ssh` refuses it")
-    if done.returncode and "Load key" not in done.stderr:  # That says nothing about the key.
+    # This failure does not show that the key is damaged.
+    if done.returncode and "Load key" not in done.stderr:
         raise OSError(done.stderr.strip() or "`ssh-keygen` fails")
     return _plain(done.stdout) or None
 

@@ -18,7 +18,10 @@ EXPECTED = f'a country\'s ISO code, such as "DE" or "GB", or one of {", ".join(C
 
 
 def countries(places: Iterable[str]) -> frozenset[str]:
-    """The codes of all countries in these places.  Raises ValueError with what it expected."""
+    """Expand continent names and country codes into a set of country codes.
+
+    Raises ValueError with a description of the valid values.
+    """
     known = " ".join(CONTINENTS.values()).split()
     found = {code for one in places for code in CONTINENTS.get(one.lower(), one.upper()).split(" ")}
     if not found.issubset(known):

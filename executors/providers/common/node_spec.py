@@ -1,4 +1,4 @@
-"""Makes what a keeper is told about its node.  It contains secrets."""
+"""Builds the `Spec` that tells a keeper how to run its node.  The spec contains secrets."""
 
 import math
 import os
@@ -35,7 +35,8 @@ from cluster_reconciler.messages.boot import (
 JOIN_AFTER = timedelta(seconds=1)
 VERIFY_TIMEOUT = timedelta(seconds=60)
 PARSING_SHELLS = ("bash", "ksh", "zsh")
-"""Besides /bin/sh, these are known to run nothing with `-n`."""
+"""The shells besides /bin/sh whose `-n` option is known to check syntax without running anything.
+"""
 
 
 def node_spec(
@@ -46,7 +47,7 @@ def node_spec(
     join_after: timedelta,
     verify_timeout: timedelta = VERIFY_TIMEOUT,
 ) -> Spec:
-    """The spec without a folder, a swarm and the variables of the node's machine.
+    """Build a keeper's spec.  The provider adds the folder, the swarm and the machine's variables.
 
     Raises OSError, or ProviderError for text that no environment or command line can contain.
     """
@@ -99,12 +100,15 @@ def node_spec(
 
 
 def is_job(boot: BootSpec | None) -> bool:
-    """Also for the session of a job's setup."""
+    """Return whether the boot spec belongs to a job, or to the setup of one."""
     return boot is not None and boot.lifecycle is not None and boot.lifecycle.is_job
 
 
 def time_to_finish(boot: BootSpec | None) -> float:
-    """How long a job's checks and command may last, which may be infinite.  0: it is no job."""
+    """Return the most seconds that a job's checks and command may take, or 0 if it is not a job.
+
+    The result is infinite for a job without a time limit.
+    """
     if boot is None or boot.lifecycle is None or not boot.lifecycle.is_job:
         return 0.0
     checks = (boot.verify_time or VERIFY_TIMEOUT) * len(boot.verify_commands)
@@ -113,7 +117,7 @@ def time_to_finish(boot: BootSpec | None) -> float:
 
 
 def shell_of(boot: BootSpec) -> list[str]:
-    """The words of its shell; empty for the default.  Raises ProviderError."""
+    """Split the `shell` setting into words.  The default shell gives [].  Raises ProviderError."""
     try:
         return shlex.split(boot.shell)
     except ValueError:
@@ -172,7 +176,9 @@ def _ready(check: ReadyCheck) -> Ready:
 
 
 def _command_line(boot: BootSpec, shell: list[str]) -> str:
-    """The command with its arguments.  Comments at its end are cut off: they would hide those."""
+    """Return the command with its arguments appended.  Trailing comments are removed first, because
+    they would swallow the arguments.
+    """
     command = boot.start_swactor_command.strip()
     if not command or not boot.args:
         return command
@@ -186,8 +192,11 @@ def _command_line(boot: BootSpec, shell: list[str]) -> str:
 
 @lru_cache(maxsize=256)
 def _ends_in_comment(command: str, parser: str) -> bool:
-    """Only the shell knows all its ways to quote.  It is given the command with a stray bracket to
-    parse, not to run: it complains unless the bracket is in a comment."""
+    """Return whether the command's last line ends in a shell comment.
+
+    Only the shell knows all its quoting rules.  So it parses, without running it, the command plus
+    a stray parenthesis, and reports an error unless that is inside a comment.
+    """
     if "#" not in command.rpartition("\n")[2]:
         return False
     text = os.fsencode(f"{command} )")
@@ -195,7 +204,10 @@ def _ends_in_comment(command: str, parser: str) -> bool:
 
 
 def join_after_of(found: str | None, default: timedelta = JOIN_AFTER) -> timedelta:
-    """How long the node's command must have run before the node joins.  Raises ProviderError."""
+    """Parse the `join_after` option: how long a command must run before its node joins the swarm.
+
+    Raises ProviderError.
+    """
     if found is None:
         return default
     with suppress(ValueError):

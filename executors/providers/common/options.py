@@ -13,11 +13,13 @@ from typing import ClassVar, Self
 from msgspec import Struct
 
 ENABLE = "enable"
-"""Its value has blanks between the names."""
+"""The name of the option that lists the enabled opt-in options, separated by spaces."""
 
 SAME_FOLDER = "/."
-"""Ends a `workdir` on other machines that was written as a relative path.  They must then have
-this very folder, and not another one with the same path and older code."""
+"""The suffix that marks a remote `workdir` which the user wrote as a relative path.
+
+The remote machine must then see this very folder, not another with the same path and older code.
+"""
 
 OF_REMOTE = ("workdir",)
 OF_CLOUDS = ("cpus", "memory")
@@ -39,20 +41,24 @@ OF_DOCKER = (
 
 
 def ignored(options: Mapping[str, str], opt_in: tuple[str, ...]) -> set[str]:
-    """Those of a kind's `opt_in` that are given and do not count."""
+    """Return the `opt_in` options that are set but have no effect, because `enable` omits them."""
     return {*opt_in} & options.keys() - {*options.get(ENABLE, "").split()}
 
 
 class Options(Struct, frozen=True):
-    """Each field is an option.  Its default tells how it is read: as words, as "true" or "false",
-    or as it is.  Decoding never fails, so that a node with a wrong option can still be removed."""
+    """The base class for a provider's decoded `shape.options`, with one field for each option.
+
+    A field's default decides whether it is read as a list of words, a boolean or a string.
+    Decoding never fails, so that a node with an invalid option can still be removed.
+    """
 
     opt_in: ClassVar[tuple[str, ...]] = ()
-    """Those that count only if the option `enable` names them."""
+    """The options that take effect only if the option `enable` names them."""
 
     @classmethod
     def of(cls, options: Mapping[str, str], **defaults: object) -> Self:
-        """The `defaults` replace those of the fields."""
+        """Decode the string options into this class.  `defaults` override the fields' own
+        defaults."""
         values, unread = defaults, ignored(options, cls.opt_in)
         for name, default in zip(cls.__struct_fields__, cls.__struct_defaults__, strict=True):
             if name in options and name not in unread:
@@ -61,7 +67,7 @@ class Options(Struct, frozen=True):
 
 
 class RemoteOptions(Options, frozen=True):
-    """What `MachinesProvider` and the runner on SSH hosts read, whatever the machines are."""
+    """The options that all remote machines share, read by `MachinesProvider` and on SSH hosts."""
 
     opt_in = OF_REMOTE
 

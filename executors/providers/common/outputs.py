@@ -1,4 +1,4 @@
-"""Brings a node's outputs to this machine.  A provider only supplies tar streams:
+"""Fetches a node's outputs to this machine.  A provider only supplies tar streams:
 
     def fetch_outputs(self, identity, lease, paths, folder):
         def bring(transfer: Transfer) -> Sequence[str]:
@@ -63,33 +63,44 @@ from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, F
 from cluster_reconciler.messages.lifecycle import CHECKPOINTS
 
 POLL_S = 1.0
-"""A call waits so long for the end, so a small fetch needs one call."""
+"""How long one poll waits for a fetch to finish, so that a small fetch needs only one call."""
 EARLIER, INCOMPLETE = origins.EARLIER, "incomplete"
 GIVE_UP_S = 20.0
-"""For so long a destroy waits while the whole files of a fetch are put in place."""
+"""How long a machine's destruction waits for the complete files of an abandoned fetch to be saved.
+"""
 STAGED, FLUSH_BYTES = staging.STAGED, CHECK_BYTES
-"""Plug-ins import them from here."""
+"""Constants that are re-exported because plug-ins import them from this module."""
 
 
 class Transfer:
-    """One fetch into one folder.  Its methods belong to the thread of that fetch."""
+    """Receives the outputs of one fetch into one folder.  Unless a method says otherwise, only the
+    fetch's thread may call it.
+    """
 
     def __init__(self, folder: str, base: Base | None = None) -> None:
         self.folder = os.path.abspath(folder)
         self.base = base
-        """`listed` takes from it what it can."""
+        """A local folder whose matching files `listed` reuses instead of transferring them."""
         self.recent: Container[int] = ()
-        """The indexes of listed files that are so new that a change may leave their keys alone."""
+        """The indexes of listed files that are so new that another write might not change their
+        keys.
+        """
         self.progress = Progress()
         self.trouble: str | None = None
-        """While the provider sets this, polls raise it, but the fetch goes on."""
+        """A temporary error that the provider may set.  Polls raise it, but the fetch continues."""
         self.cancelled = threading.Event()
-        """A provider that waits for something should look at it."""
+        """The event that is set when the fetch is cancelled.  A provider should check it while it
+        waits.
+        """
         self.kept_on = ""
-        """The machine that keeps outputs which were not fetched.  Then the fetch ends when a file
-        cannot be read.  Empty: that is an error, so that the machine stays for another try."""
+        """The name of the host that keeps unfetched outputs, or "" if they are lost with the
+        machine.
+
+        If it is set, an unreadable file ends the fetch with `NotFetched`.  Otherwise that is an
+        error, so that the machine stays for another try.
+        """
         self.staged = ""
-        """The folder in which the files gather; empty before the first one."""
+        """The staging folder in which files are collected, or "" before the first file arrives."""
         self._staging: Staging | None = None
         self._listed: Sequence[Entry] = ()
         self._received: dict[str, Entry] = {}
@@ -97,16 +108,17 @@ class Transfer:
         self._is_resumable = self._is_discarded = self._is_cut_short = self._is_given_up = False
         self._receiver: Receiver | None = None
         self.failed: dict[str, OSError] = {}
-        """By path: why the sender could not read a listed file."""
+        """The error for each listed file that the sender could not read, by path."""
         self.is_cut: bool | UnsetType = UNSET
-        """See `Fetched`."""
+        """Whether the fetched checkpoints may be incomplete.  It is reported as `Fetched.is_cut`.
+        """
         self._refused: list[str] = []
         self._large_links: set[str] = set()
         self._held, self._stamp = ExitStack(), origins.STAMP.get()
 
     @property
     def done(self) -> int:
-        """Bytes of files."""
+        """Return the number of bytes received so far."""
         return self.progress.size
 
     @done.setter
@@ -115,7 +127,7 @@ class Transfer:
 
     @property
     def total(self) -> int:
-        """The provider sets it if it knows it."""
+        """Return the total size of the outputs in bytes, which the provider sets if it knows it."""
         return self.progress.size_total
 
     @total.setter
@@ -124,28 +136,37 @@ class Transfer:
 
     @property
     def leftover(self) -> str:
-        """The folder that may stay after an error; empty if there is none."""
+        """Return the staging folder that may remain after an error, or "" if there is none."""
         return self._staging.path if self._staging else ""
 
     def place_of(self, path: str) -> str:
-        """Its path in `staged`, which differs if that disk takes its name for an earlier one."""
+        """Return an output's path inside `staged`.  It differs from `path` if the file was renamed
+        after a clash, as on a disk that ignores case.
+        """
         return self._staging.place_of(path) if self._staging else path
 
     def own_base(self) -> Base | None:
-        """What this job has fetched last.  Its files are copied, because a user may edit them."""
+        """Return this job's previously fetched folder as a source of reusable files, if it has one.
+
+        Its files are copied and not linked, because a user may edit them.
+        """
         own = next(self._stamp.own(self.folder), None) if self._stamp else None
         return Base(own) if own else None
 
     def as_base(self, *, links: bool) -> Base:
-        """After a complete `run`, its folder as the base of the next transfer from this sender.
-        Remove older folders first: a file that loses a link counts as changed, and is read."""
+        """Return this completed transfer's folder as a source of reusable files for the next one.
+
+        Both transfers must have the same sender.  Remove older folders first: a file that loses a
+        hard link counts as changed, and has to be read.
+        """
         steady = (one for index, one in enumerate(self._listed) if index not in self.recent)
         return base_of(self.folder, steady, links=links)
 
     def receive(
         self, pieces: Iterable[bytes], rename: Callable[[tarfile.TarInfo], str | None] | None = None
     ) -> None:
-        """Stage a tar stream.  It may be called for several, and the first file of a name counts.
+        """Unpack a tar stream into the staging folder.  If several streams have a path, the first
+        wins.
 
         `rename` gives a member's path in the folder, or None to skip it.  It also gets the target
         of a hard link, as a member of that name.  Whatever would lead out of the folder, and
@@ -178,11 +199,13 @@ class Transfer:
         at_hand: Mapping[str, str] | None = None,
         sender: Sender | None = None,
     ) -> Iterator[Receiver | None]:
-        """These are all the outputs, in place of an earlier list; see `files.Outputs`.  The block
-        gives the receiver what it wants.  None: there is nothing to bring.
+        """Prepare to receive exactly these outputs, and yield the `Receiver` for the missing
+        content.
 
-        `at_hand`: by key, files of this machine that are linked if they are on the same disk.
-        `sender`: without it, `base` is not used.
+        The `with` block must feed the receiver.  None is yielded if there are no entries.  The
+        listing replaces any earlier one; see `files.Outputs`.  `at_hand` maps keys to local files,
+        which are hard-linked if they are on the same disk.  `base` is used only if `sender` is
+        given.
         """
         self._listed, self._receiver = entries, None
         self.failed = {path: OSError(why) for path, why in unreadable.items()}
@@ -212,8 +235,11 @@ class Transfer:
         self.failed.update({entries[n].path: error for n, error in receiver.failed.items()})
 
     def until_steady(self, bring: Callable[[bool], Sequence[str]]) -> Sequence[str]:
-        """Call `bring`, which uses `listed`.  If files have changed meanwhile, call it again with
-        True, which stands for `as_it_is`: in a shared folder they may never stand still."""
+        """Fetch with `bring(False)`, and again with `bring(True)` if files changed meanwhile.
+
+        `bring` must use `listed`.  True tells it to accept changing files (`as_it_is`), because in
+        a shared folder they may never settle.  Returns the patterns that matched nothing.
+        """
         missing = bring(False)
         if changed := self._changed():
             missing = bring(True)
@@ -225,7 +251,8 @@ class Transfer:
         return missing
 
     def warn_of_link(self, path: str, size: int) -> None:
-        """Once for each link that brings much from outside the outputs."""
+        """Warn, once for each link, that a symbolic link adds large data from outside the
+        outputs."""
         if path not in self._large_links:
             self._large_links.add(path)
             logger.warning(
@@ -237,13 +264,16 @@ class Transfer:
             )
 
     def raise_if_cancelled(self) -> None:
-        """Raises ProviderError."""
+        """Raise ProviderError if the fetch has been cancelled."""
         if self.cancelled.is_set():
             raise ProviderError("the fetch of the outputs was cancelled")
 
     def run(self, bring: Callable[["Transfer"], Sequence[str]]) -> Fetched | NotFetched:
-        """The whole fetch, on this thread.  After an error, what `listed` has brought stays for
-        the next one, or until `discard`."""
+        """Run the whole fetch on this thread, and move the result into its folder.
+
+        After an error, data received through `listed` is kept for the next fetch, unless `discard`
+        was called.
+        """
         with self._held:
             try:
                 missing = self._bring(bring)
@@ -259,13 +289,15 @@ class Transfer:
                     remove(self._staging.tree if stays else self._staging.path)
 
     def discard(self) -> None:
-        """No other fetch will go on with it.  For any thread."""
+        """Cancel the fetch, and have its partial data deleted.  Any thread may call this."""
         self._is_discarded = True
         self.cancelled.set()
 
     def cut_short(self, *, is_given_up: bool = False) -> None:
-        """End it with the files that are whole by now, as if they were all.  `is_given_up`: they
-        go to `INCOMPLETE` instead.  For any thread."""
+        """End the fetch early, and treat the files that are complete by now as its result.
+
+        With `is_given_up`, they go to the `incomplete` folder instead.  Any thread may call this.
+        """
         self._is_given_up, self._is_cut_short = is_given_up, True
         self.cancelled.set()
 
@@ -295,7 +327,9 @@ class Transfer:
         return self._staging
 
     def _stage(self, entry: Entry, stream: TarStream) -> None:
-        """A tar stream need not name the folders above a file, or may name them later."""
+        """Stage one tar member.  Missing parents are created, because a stream may omit or postpone
+        them.
+        """
         if self._staging is None:
             self._stage_in().keep_only(())
         known = self._received.get(entry.path)
@@ -338,7 +372,7 @@ class Transfer:
         above, name = os.path.split(self.folder)
         folder = os.path.join(above, INCOMPLETE, name) if failed else self.folder
         entries = [
-            # A folder that was closed there would stop every later `copy` of the project here.
+            # A folder that stayed unreadable would break every later `copy` of the project.
             entry._replace(mode=entry.mode | 0o700) if entry.path in failed else entry
             for entry in self._listed
             if stat.S_IFMT(entry.mode) != stat.S_IFREG or (entry.link or entry.path) not in failed
@@ -361,7 +395,10 @@ class Transfer:
         return Fetched(files, size, missing, earlier, is_cut=self.is_cut)
 
     def _incomplete(self, folder: str) -> NotFetched:
-        """The rest stays out of the node's own folder, which stands for a whole result."""
+        """Report a fetch that lacks some files, by returning `NotFetched` or raising ProviderError.
+
+        The other files are in `folder`, because the node's own folder is only for complete results.
+        """
         if self._is_given_up:
             cause = f"the fetch was given up without {_some([*self.failed])}"
             if folder:
@@ -405,7 +442,7 @@ class Transfer:
 
 
 class _OfSender(Exception):
-    """Carries an OSError past the code that would blame this machine's disk."""
+    """Wraps a sender's OSError, so that it is not reported as an error of the local disk."""
 
     def __init__(self, error: OSError) -> None:
         self.error = error
@@ -427,17 +464,17 @@ class _Fetch(threading.Thread):
 
 
 class Fetches:
-    """The fetches of one provider, each on a thread.  Calls for one key must not overlap."""
+    """Runs a provider's fetches, each in its own thread.  Calls for one key must not overlap."""
 
     def __init__(self) -> None:
         self._running: dict[Hashable, _Fetch] = {}
         self._staged: dict[Hashable, str] = {}
-        """What fetches that have failed may have left."""
+        """The staging folder that each failed or paused fetch may have left behind."""
 
     def poll(
         self, key: Hashable, folder: str, bring: Callable[[Transfer], Sequence[str]]
     ) -> FetchAnswer:
-        """Begin a fetch unless one runs for this key, and answer as `FetchesOutputs` asks.
+        """Start a fetch for `key` unless one is running, and return its progress or result.
 
         `bring` gives its streams to `Transfer.receive`, and returns the globs that matched nothing.
         What it raises is raised here, an OSError as ProviderError.  After an error or the end, the
@@ -461,27 +498,34 @@ class Fetches:
         return fetch.result
 
     def cut_short(self, key: Hashable) -> bool:
-        """See `Transfer.cut_short`.  Returns whether there is a fetch, whose end `poll` gives."""
+        """End the fetch early with its complete files, and return whether there was a fetch.
+
+        `poll` then returns its result.
+        """
         if (fetch := self._running.get(key)) is not None:
             fetch.transfer.cut_short()
         return fetch is not None
 
     def pause(self, key: Hashable) -> None:
-        """End the fetch, if there is one.  The next goes on from what has arrived."""
+        """Stop the fetch, if there is one, and keep its data so that the next fetch can resume."""
         if (fetch := self._running.pop(key, None)) is not None:
             fetch.transfer.cancelled.set()
             fetch.join(POLL_S)
             self._staged[key] = fetch.transfer.leftover or self._staged.get(key, "")
 
     def give_up(self, key: Hashable) -> None:
-        """As `cancel`, but the files that are whole stay: their machine is about to go."""
+        """Cancel the fetch, but save its complete files, because the machine is about to be
+        destroyed.
+        """
         if (fetch := self._running.get(key)) is not None:
             fetch.transfer.cut_short(is_given_up=True)
             fetch.join(GIVE_UP_S)
         self.cancel(key)
 
     def cancel(self, key: Hashable) -> None:
-        """End the fetch, if there is one.  Call it before the node's files are removed."""
+        """Stop the fetch, if any, and delete its partial data.  Call this before removing the
+        node's files.
+        """
         if (fetch := self._running.get(key)) is not None:
             fetch.transfer.discard()
         self.pause(key)
@@ -504,7 +548,10 @@ class LostFiles:
         self._first: dict[tuple[object, str], object] = {}
 
     def warn(self, identity: AttemptIdentity, names: Sequence[str]) -> None:
-        """`names`: see `executors.node.files.left_behind`.  For any thread."""
+        """Warn that the files `names` were deleted, unless the node's group has had that warning.
+
+        Any thread may call this.  The names come from `executors.node.files.left_behind`.
+        """
         group, mine = identity.node.rpartition("-")[0], object()
         if names and self._first.setdefault((identity.run_id, group), mine) is mine:
             some = ", ".join(names[:3]) + (" and more" if len(names) > 3 else "")
@@ -517,9 +564,11 @@ class LostFiles:
 
 
 def fetched_in(workdir: str, folder: str) -> str:
-    """A `workdir` usually holds the fetched outputs, which a glob would fetch into themselves.
-    This expression finds them in "/PATH/".  Other names beside the node's `folder` may be the
-    command's own files."""
+    """Return a regular expression that matches already fetched outputs inside a `workdir`.
+
+    They must be excluded, or a glob would fetch them into themselves.  Search for the expression in
+    "/PATH/".  Other names beside the node's `folder` may be the command's files, and do not match.
+    """
     above, name = os.path.split(folder)
     top = os.path.relpath(os.path.realpath(above), os.path.realpath(workdir))
     group = re.escape(name.rpartition("-")[0])
@@ -544,8 +593,11 @@ def _some(names: Sequence[str]) -> str:
 
 @contextmanager
 def _unprotected(folder: str) -> Iterator[None]:
-    """A result that the user has made read-only could neither move to `earlier` nor get a new
-    record.  It gets its mode back wherever it is afterwards."""
+    """Make a read-only result folder writable for the `with` block, and restore its mode
+    afterwards.
+
+    Otherwise it could neither move to `earlier` nor get a new record.
+    """
     with ExitStack() as held:
         with suppress(OSError):  # What follows meets the same error, and reports it.
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
@@ -557,7 +609,9 @@ def _unprotected(folder: str) -> Iterator[None]:
 
 
 def _put_in_place(tree: str, folder: str) -> str:
-    """Returns where the earlier content has gone."""
+    """Move the staged `tree` to `folder`.  Return where a different earlier result was moved, or
+    "".
+    """
     (above, name), earlier = os.path.split(folder), ""
     os.makedirs(above, exist_ok=True)
     if os.path.lexists(folder) and not are_same(tree, folder):
@@ -587,8 +641,11 @@ def _move_to_earlier(folder: str, above: str, name: str) -> str:
 
 
 def _clear_incomplete(stamp: origins.Stamp, result: str) -> None:
-    """What the result lacks may be the only copy of an earlier try's work, so that is kept.  Its
-    name differs from the node's, because no start may take it for a whole result."""
+    """Clean up this job's incomplete fetches, now that it has a complete result.
+
+    Files that the result lacks may be the only copy of an earlier try's work, so they move to
+    `earlier`.  Their folder gets a prefix, so that no start mistakes it for a complete result.
+    """
     above, name = os.path.split(result)
     parts = os.path.join(above, INCOMPLETE)
     for part in [*stamp.own(os.path.join(parts, name))]:

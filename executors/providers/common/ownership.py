@@ -1,4 +1,4 @@
-"""Names and tags for machines in a place that others use too: a host, an engine, an account.
+"""Names and tags machines on a host, engine or account that other users may share.
 
 Run ids are small numbers that users choose.  Without an owner in name and tags, two people with run
 1 would find and end each other's machines.
@@ -21,35 +21,41 @@ OWNER, RUN, NODE, ATTEMPT, DIGEST, NAME = (
 )
 """The keys of the tags.  Some clouds allow no dot and no slash in them."""
 STARTER = "cluster-reconciler-starter"
-"""The key for `Starter.tag`."""
+"""The key of the tag whose value is `Starter.tag`."""
 
 
 class Ownership:
-    """Marks the machines of one user at one provider."""
+    """Names, tags and recognizes the machines of one user at one provider."""
 
     def __init__(self, kind: str, owner: str = "") -> None:
-        """Without an `owner`, the user's state directory stands for one.  Raises ProviderError if
-        that cannot be written."""
+        """Derive the owner id from `owner`, or else from the user's state directory.
+
+        Raises ProviderError if that directory cannot be written.
+        """
         who = ("owner", owner) if owner else (user_text(create=True),)
         self.owner = _hashed(*who, kind)
         self._locks = default_state_dir() / "locks" / self.owner
 
     def name(self, identity: AttemptIdentity) -> str:
-        """At most 63 small letters, digits and dashes, so it is valid as a host name too."""
+        """Return the name of the attempt's machine.  It is a valid host name, of at most 63
+        lowercase letters, digits and dashes.
+        """
         node = re.sub("[^a-z0-9]+", "-", identity.node.lower())[-24:].strip("-")
         return f"cr-{node}-{identity.attempt}-{_hashed(self.owner, identity.run_id, identity.node)}"
 
     def tags_of_run(self, run_id: RunId) -> dict[str, str]:
-        """All machines of the run have these."""
+        """Return the tags that all machines of the run have."""
         return {OWNER: self.owner, RUN: str(run_id)}
 
     def tags(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Only the machine of this attempt has all of these."""
+        """Return the tags that together identify the machine of this attempt."""
         own = {NODE: str(identity.node), ATTEMPT: str(identity.attempt)}
         return self.tags_of_run(identity.run_id) | own
 
     def identity(self, tags: Mapping[str, str]) -> AttemptIdentity | None:
-        """Whose machine it is; None if it is not one of ours."""
+        """Return the attempt that a machine with these tags belongs to, or None if it is not this
+        owner's.
+        """
         try:
             run, attempt = RunId(int(tags[RUN])), NodeAttemptId(int(tags[ATTEMPT]))
             identity = AttemptIdentity(run, LogicalNodeId(tags[NODE]), attempt)
@@ -58,11 +64,12 @@ class Ownership:
             return None
 
     def file_of_run(self, run_id: RunId, name: str) -> Path:
-        """A path beside the run's lock, for a note to its next process."""
+        """Return a path beside the run's lock, at which to leave data for the run's next
+        process."""
         return self._locks / f"{name}-{run_id}"
 
     def runs(self, tagged: Iterable[Mapping[str, str]]) -> list[RunId]:
-        """The runs of those machines with these tags that are ours."""
+        """Return the ids of this owner's runs, given the tags of each machine."""
         return sorted({one.run_id for one in map(self.identity, tagged) if one is not None})
 
     def lock_run(self, run_id: RunId) -> RunLock:
@@ -75,7 +82,9 @@ class Ownership:
 
 
 def name_tag(run_name: str) -> dict[str, str]:
-    """Unlike the run's id, it is the same for every owner.  Empty for a run without a name."""
+    """Return the tag for the run's name, which is the same for every owner, or {} if it has no
+    name.
+    """
     return {NAME: _hashed("name", run_name)} if run_name else {}
 
 

@@ -33,7 +33,7 @@ STAGES = {
     "running": BootstrapStage.SWACTOR_STARTING,
     "ready": BootstrapStage.WAITING_FOR_SWACTOR_JOIN,
 }
-"""The stages of a node that has not begun to stop."""
+"""Maps the keeper's stages before a stop to the reconciler's bootstrap stages."""
 STOPPED_EARLIER = "an earlier reconciler has stopped it"
 
 
@@ -42,32 +42,39 @@ class End(Struct, frozen=True):
 
     reason: str
     exit_code: int | None = None
-    """See `BootstrapFailed`."""
+    """The command's exit code, if it exited by itself.  See `BootstrapFailed`."""
 
 
 class Reporter:
-    """Reports for one session.  Any thread may call `repeat`."""
+    """Reports one session's stage, join and end to the reconciler.  Any thread may call
+    `repeat`."""
 
     joins_when_ready = True
-    """Being attached to the ready node is its membership.  False: it joins with its ticket."""
+    """Whether the node counts as joined once it is ready.  If not, it joins the swarm with its
+    ticket.
+    """
 
     def __init__(self, context: BootstrapContext, host: str = "", life: int | None = None) -> None:
-        """`host` is named in the reason for its end.  `life`: the number of the session's life."""
+        """Create the reporter for life number `life`, if any.  `host` is named in failure
+        messages."""
         self.context = context
         self.life = life
         self.end: End | None = None
         self.life_end: LifeEnd | None = None
-        """Set with `end` if only the life has ended, and its machine is still usable."""
+        """How the life ended, if its machine is still usable.  It is set together with `end`."""
         self.needs_stop = True
-        """See `CommandEnded`."""
+        """Whether the ended life still needs a stop operation.  See `CommandEnded`."""
         self.asked_to_end = False
-        """Neither a join nor the end is reported then, except a life's end by its own exit."""
+        """Whether a stop was requested.  That suppresses reports of a join or an end, unless the
+        life's command exited by itself.
+        """
         self.has_joined = False
         self._host = host
         self._stage: BootstrapObserved | None = None
 
     def reach(self, stage: str, stdout: int, stderr: int) -> None:
-        """The node is at one of `STAGES`, and has printed so many lines."""
+        """Report that the node has reached `stage`, with the line counts of its two output
+        streams."""
         context = self.context
         self._stage = BootstrapObserved(context.session_id, STAGES[stage], stdout, stderr)
         context.report(self._stage)
@@ -78,24 +85,31 @@ class Reporter:
             context.report(SwactorJoined(context.session_id, member_name(context.identity)))
 
     def copying(self) -> None:
-        """More of its files have arrived, so `join_timeout` begins again."""
+        """Report that the upload of the node's files has progressed, which restarts
+        `join_timeout`."""
         self.context.report(BootstrapObserved(self.context.session_id, BootstrapStage.COPYING))
 
     def fail(self, reason: str, exit_code: int | None = None) -> None:
-        """The node has ended, and its machine is given up.  The first reason counts."""
+        """Report that the node has failed and its machine is to be given up.  Only the first end
+        counts.
+        """
         if self.end is None:
             self.end = End(self._located(reason), exit_code)
             self._tell_end()
 
     def end_life(self, end: LifeEnd) -> None:
-        """The life has ended, and its machine stays.  The first end counts."""
+        """Report that the life has ended and its machine is still usable.  Only the first end
+        counts.
+        """
         if self.end is None:
             self.life_end = replace(end, reason=self._located(end.reason))
             self.end = End(self.life_end.reason, end.exit_code)
             self._tell_end()
 
     def vanish(self, reason: str) -> None:
-        """What kept the command has ended without a result, on a machine that still answers."""
+        """Report that the command's supervisor has disappeared from a machine that is still
+        reachable.
+        """
         if self.life is None:
             self.fail(reason)
         else:
@@ -107,7 +121,9 @@ class Reporter:
         return cause + where + details
 
     def report_to(self, context: BootstrapContext) -> None:
-        """Another session follows the same life from now on, and hears how far it is."""
+        """Send future reports to another session, and bring it up to date on the life's stage and
+        end.
+        """
         self.context, self.has_joined, self.asked_to_end = context, False, False
         if (seen := self._stage) is not None:
             stage = next(name for name, one in STAGES.items() if one is seen.stage)
@@ -121,8 +137,11 @@ class Reporter:
         self._tell_end()
 
     def _tell_end(self) -> None:
-        """Reports both a failed bootstrap and a lost node.  The driver uses the first until the
-        hand-over, and the second after it."""
+        """Report the node's end, if it has one.
+
+        A failure is reported both as a failed bootstrap and as a lost node.  The driver uses the
+        former until the hand-over, and the latter after it.
+        """
         if self.life_end is not None:
             if not self.asked_to_end or self.life_end.cause is EndCause.EXIT:
                 ended = CommandEnded(self.context.session_id, self.life_end, self.needs_stop)
@@ -133,23 +152,25 @@ class Reporter:
 
 
 def member_name(identity: AttemptIdentity) -> str:
-    """The name under which the node joins."""
+    """Return the name under which the node joins the swarm."""
     return f"{identity.node}/{identity.attempt}"
 
 
 class KeeperReports(Reporter):
-    """What has been heard of one started node."""
+    """Translates the messages of one node's keeper into reports for the reconciler."""
 
     def __init__(self, context: BootstrapContext, host: str = "", life: int | None = None) -> None:
         super().__init__(context, host, life)
         self.was_heard = False
         self.position = 0
-        """How many lines of output have come."""
+        """The number of output lines received so far."""
         self._gap = ""
-        """Stands before the next line."""
+        """A notice of dropped lines to show before the next line of output, or ""."""
 
     def take(self, report: dict[str, Any]) -> None:
-        """Raises KeyError, TypeError or ValueError for what is not the protocol."""
+        """Handle one message from the keeper.  Raises KeyError, TypeError or ValueError if it is
+        malformed.
+        """
         match report["t"]:
             case "output":
                 stream, text = Stream(report["stream"]), str(report["text"])
@@ -172,13 +193,15 @@ class KeeperReports(Reporter):
                 self.fail(report["reason"])
 
     def take_unread(self, folder: str) -> None:
-        """Take the output that a keeper on this machine has left, and that has not come yet."""
+        """Forward the output that a local keeper has saved in `folder` and that has not been
+        received.
+        """
         with suppress(ValueError):  # The node may have changed the files.
             for report in unread_output(folder, self.position):
                 self.take(report)
 
     def take_state(self, state: State) -> None:
-        """Report its stage, or why it ends."""
+        """Report the node's stage, or its end, from a keeper's state message."""
         self.was_heard = True
         if self.life is not None and "end" in state:
             self.end_life(life_end(state["end"]))
@@ -189,7 +212,9 @@ class KeeperReports(Reporter):
 
 
 def life_end(end: KeepersEnd) -> LifeEnd:
-    """As a message.  Raises KeyError, TypeError or ValueError for what is not the protocol."""
+    """Convert a keeper's `End` to a `LifeEnd`.  Raises KeyError, TypeError or ValueError if
+    malformed.
+    """
     ran = None if end["ran"] is None else timedelta(seconds=end["ran"])
     cause, ago = EndCause(end["cause"]), timedelta(seconds=end["ago"])
     code, is_last = shell_code(end["code"]), bool(end.get("is_last"))
@@ -197,7 +222,8 @@ def life_end(end: KeepersEnd) -> LifeEnd:
 
 
 def end_in(state: Mapping[str, Any]) -> End | None:
-    """Why the node ends, by a keeper's `State`.  None: it goes on, or the state is empty."""
+    """Return why the node is ending according to a keeper's `State`, or None if that shows
+    no end."""
     if state.get("stage") not in ("stopping", "ended"):
         return None
     reason, code = state.get("reason") or STOPPED_EARLIER, state.get("code")
@@ -206,7 +232,7 @@ def end_in(state: Mapping[str, Any]) -> End | None:
 
 
 def copy_text(title: str, place: str, done: Progress) -> str:
-    """What a node waits for during an upload."""
+    """Describe an upload and its progress, for the status of a node that is waiting for it."""
     what = f"the copy of {title} to {place}"
     if done.size_total >= 1e6:
         what += f", {done.size / 1e6:.0f} of {done.size_total / 1e6:.0f} MB"

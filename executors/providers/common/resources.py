@@ -13,11 +13,12 @@ from cluster_reconciler.executors.providers.gpus.key import ONLY_ONE, parse_gpu,
 
 _SIZE = re.compile(r"(\d{1,15}(?:\.\d+)?) ?(?:([kmgt])i?)?b?", re.ASCII)
 _LEAST_MEMORY = 6 * 1024**2
-"""Docker refuses less, and elsewhere the unit was probably forgotten."""
+"""The smallest valid `memory`.  Docker refuses less, and a smaller value probably lacks its unit.
+"""
 
 
 def size(text: str) -> int:
-    """Bytes."""
+    """Parse a size such as "512m" into bytes."""
     if (found := _SIZE.fullmatch(text.lower())) is None:
         raise ValueError('a size such as "512m" or "2g"')
     number, unit = found.groups(" ")
@@ -25,14 +26,14 @@ def size(text: str) -> int:
 
 
 def memory(text: str) -> int:
-    """Bytes."""
+    """Parse a memory limit such as "2g" into bytes, and reject one below 6 MiB."""
     if size(text) < _LEAST_MEMORY:
         raise ValueError('a size of at least "6m", such as "512m" or "2g"')
     return size(text)
 
 
 def cpus(text: str) -> float:
-    """Cores."""
+    """Parse a number of CPU cores, such as "2" or "0.5"."""
     with suppress(ValueError):
         if 0.01 <= float(text) < 1e6:
             return float(text)
@@ -40,8 +41,10 @@ def cpus(text: str) -> float:
 
 
 def least(read: Callable[[str], float], text: str) -> float:
-    """`cpus` or `memory` on a cloud, or 0.  Releases ignored both options there, so a value that
-    cannot be read still counts as none."""
+    """Parse a cloud machine's minimum `cpus` or `memory` with `read`, or return 0 if it is invalid.
+
+    Earlier releases ignored both options on clouds, so an invalid value must not be an error.
+    """
     try:
         return read(text)
     except ValueError:
@@ -49,7 +52,9 @@ def least(read: Callable[[str], float], text: str) -> float:
 
 
 class Resources(NamedTuple):
-    """What one node asks of a scheduler.  What is 0 or None is left to that scheduler."""
+    """The resources that one node requests from a scheduler.  0 or None means the scheduler's
+    default.
+    """
 
     cpus: float
     memory_bytes: int
@@ -58,7 +63,7 @@ class Resources(NamedTuple):
 
 
 class ResourceOptions(Options, frozen=True):
-    """What every scheduler reads of `shape.options`."""
+    """The resource options in `shape.options` that all schedulers support."""
 
     cpus: str = ""
     memory: str = ""
@@ -66,7 +71,7 @@ class ResourceOptions(Options, frozen=True):
 
     @property
     def resources(self) -> Resources:
-        """Raises ValueError."""
+        """Parse the options into a resource request.  Raises ValueError if a value is invalid."""
         if len(parse_gpus(self.gpu)) > 1:
             raise ValueError(f"in gpu {ONLY_ONE}")
         cores = cpus(self.cpus) if self.cpus else 0

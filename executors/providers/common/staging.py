@@ -1,4 +1,4 @@
-"""The folder in which one node's outputs gather, beside the folder that they are for.
+"""Collects a node's outputs in a temporary folder beside their destination.
 
     .fetching-NAME-BOOT/content/KEY   the content of each file, under the key of its entry
     .fetching-NAME-BOOT/tree/         the tree, built from links to those when all are there
@@ -36,14 +36,17 @@ from cluster_reconciler.executors.synced import sync_files
 
 STAGED = ".fetching-"
 STALE_S = 24 * 3600
-"""What was staged for another node waits so long for that node's next fetch."""
+"""How long the partial fetch of another node is kept, so that the node's next fetch can resume it.
+"""
 CLASHES_MAX = 100
 _NO_SYMLINKS = errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS
 _STAGING = threading.Lock()
 
 
 class Staging:
-    """Locked until `held` is closed."""
+    """The temporary folder in which one fetch builds its result.  It is locked until `held` is
+    closed.
+    """
 
     def __init__(self, folder: str, held: ExitStack) -> None:
         above, name = os.path.split(folder)
@@ -62,9 +65,13 @@ class Staging:
                 _lock(self.path, held)
         self.content, self.tree = f"{self.path}/content", f"{self.path}/tree"
         self.refused: list[str] = []
-        """Links that would lead out of the tree, or that this disk cannot hold."""
+        """The symbolic links that were skipped, because they leave the tree or this disk has no
+        links.
+        """
         self.renamed: dict[str, str] = {}
-        """A disk that ignores case, as on a Mac, takes `Log` for `log`.  The later gets `~2`."""
+        """The new path of each entry whose name clashed, as `Log` and `log` do on a Mac.  The later
+        entry gets a suffix such as `~2`.
+        """
         self._folders, self._room = {""}, Room()
         self._files = 0
         self._to_sync: list[str] = []
@@ -73,7 +80,8 @@ class Staging:
         os.makedirs(self.content, exist_ok=True)
 
     def keep_only(self, entries: Sequence[Entry]) -> None:
-        """Remove other content, and what may have been edited through a link to it."""
+        """Delete staged content that `entries` do not need, or that was edited through a
+        hard link."""
         by_key = {entry.key: entry for entry in entries if entry.size}
         for found in list(os.scandir(self.content)):
             about, entry = found.stat(), by_key.get(found.name)
@@ -84,7 +92,7 @@ class Staging:
                 os.unlink(found.path)
 
     def place_of(self, path: str) -> str:
-        """Its path in the tree."""
+        """Return the entry's path in the staged tree, after any renames because of name clashes."""
         above = path
         while self.renamed and above:
             if above in self.renamed:
@@ -93,13 +101,19 @@ class Staging:
         return path
 
     def add(self, entry: Entry, pieces: Iterable[tuple[int, bytes]] | None = None) -> None:
-        """In the order of a list that a `Checker` has accepted.  Without `pieces`, a file is taken
-        from `content`.  A symbolic link waits for `finish`."""
+        """Create an entry in the tree.  Entries must come in the order that a `Checker` has
+        accepted.
+
+        Without `pieces`, a file is taken from `content`.  Symbolic links are left for `finish`.
+        """
         if not stat.S_ISLNK(entry.mode):
             self._place(entry, pieces)
 
     def finish(self, entries: Collection[Entry], go_on: Callable[[], None]) -> tuple[int, int]:
-        """For the entries that were added.  Returns the number of files and their bytes."""
+        """Create the symbolic links and set the folders' modes, once all `entries` have been added.
+
+        Returns the number of files and their total size.
+        """
         for entry in (one for one in entries if stat.S_ISLNK(one.mode)):
             go_on()
             self._link(entry)
@@ -109,7 +123,7 @@ class Staging:
         return counted
 
     def sync(self) -> None:
-        """Wait until the disk has the finished tree."""
+        """Flush the finished tree to disk."""
         try:
             sync_files(self._to_sync)
         except OSError as error:
@@ -119,7 +133,10 @@ class Staging:
             os.sync()
 
     def _count(self) -> tuple[int, int]:
-        """What is on the disk: a plug-in may have added files, or a clean-up removed some."""
+        """Return the number and total size of the staged files, and note them for `sync`.
+
+        The disk is scanned, because a plug-in may have added files, or a clean-up removed some.
+        """
         files, sizes, folders = 0, {}, [self.tree]
         while folders:
             self._to_sync.append(folder := folders.pop())
@@ -150,7 +167,10 @@ class Staging:
         self.refused.append(entry.path)
 
     def _place(self, entry: Entry, pieces: Iterable[tuple[int, bytes]] | None) -> None:
-        """Each name is created exclusively, so nothing is ever written through a link."""
+        """Create the entry, under a numbered name if its own name is taken.
+
+        Each name is created exclusively, so nothing is ever written through a link.
+        """
         place = plain = self.place_of(entry.path)
         if pieces is not None or not entry.size:
             self._room.take(self.tree, entry.size)
@@ -179,8 +199,11 @@ class Staging:
             os.replace(source, full)
 
     def _within(self, entry: Entry) -> str:
-        """What the link may say; empty if it may lead outside.  It goes up only at its start,
-        through folders of the tree.  So no chain of such links leaves the tree, on any disk."""
+        """Return a safe target for the symbolic link, or "" if it might lead outside the tree.
+
+        A safe target has `..` only at its start, through folders of the tree.  So no chain of such
+        links can leave the tree, on any file system.
+        """
         at = above = posixpath.dirname(entry.path)
         for name in parts_of(entry.link):
             if name == ".." and not (at and at in self._folders):
@@ -195,7 +218,7 @@ class Staging:
 
 
 def remove(path: str) -> None:
-    """As far as possible, and also folders that are read-only."""
+    """Delete a folder recursively, including read-only subfolders, and ignore errors."""
     shutil.rmtree(path, ignore_errors=True)
     if is_folder(path):
         for above, folders, _ in os.walk(path):
@@ -206,7 +229,10 @@ def remove(path: str) -> None:
 
 
 def remove_copy(folder: str) -> None:
-    """Of checkpoints, as far as possible.  A part of it must never have the name of a copy."""
+    """Delete a saved copy of checkpoints, and ignore errors.
+
+    The folder is renamed first, so that a partly deleted copy never looks complete.
+    """
     home, name = os.path.split(folder)
     with suppress(OSError):
         origins.drop_file(folder)
@@ -215,21 +241,21 @@ def remove_copy(folder: str) -> None:
 
 
 def remove_if_empty(home: str) -> None:
-    """The folder of a node's checkpoints, and that of all nodes."""
+    """Remove a node's checkpoint folder and its parent, if they are empty."""
     for empty in f"{home}/{origins.BESIDE}", home, os.path.dirname(home):
         with suppress(OSError):
             os.rmdir(empty)
 
 
 def remove_unless_held(path: str) -> None:
-    """For the `path` of a staging.  A fetch that holds it decides by itself."""
+    """Delete a staging folder, unless a running fetch has it locked."""
     with ExitStack() as held:
         if _lock(path, held) is not False:
             remove(path)
 
 
 def are_same(ours: str, theirs: str) -> bool:
-    """Whether two folders have the same names, modes and content."""
+    """Return whether two folders have the same names, modes and content."""
     try:
         names = sorted(os.listdir(ours))
         return (
@@ -242,7 +268,10 @@ def are_same(ours: str, theirs: str) -> bool:
 
 
 def copy_times(ours: str, theirs: str) -> None:
-    """For folders that `are_same`.  A file's time tells which start of a job has written it."""
+    """Copy the mtimes of the files in `ours` to the identical folder `theirs`.
+
+    They matter because a file's mtime shows which start of a job wrote it.
+    """
     for above, _, names in os.walk(ours):
         for path in (f"{above}/{name}" for name in names):
             with suppress(OSError):
@@ -252,7 +281,8 @@ def copy_times(ours: str, theirs: str) -> None:
 
 
 def subtract(folder: str, result: str) -> None:
-    """Remove the files that the result has too, and the folders that this leaves empty."""
+    """Delete the files in `folder` that `result` also has, and any folders that this leaves
+    empty."""
     os.chmod(folder, os.stat(folder).st_mode | 0o700)
     for name in os.listdir(folder):
         ours, theirs = f"{folder}/{name}", f"{result}/{name}"
@@ -286,7 +316,9 @@ def _is_same(ours: str, theirs: str) -> bool:
 
 @cache
 def _boot() -> str:
-    """Where a boot has no name, as on macOS, only this process goes on with what it has staged."""
+    """Return the boot id, or a random id where there is none, as on macOS.  Only this process can
+    then resume what it has staged.
+    """
     return boot_id().replace("-", "") or uuid.uuid4().hex
 
 
@@ -303,7 +335,7 @@ def _is_stale(path: str, ours: str, held: ExitStack) -> bool:
 
 
 def _lock(path: str, held: ExitStack) -> bool | None:
-    """False: somebody else has it.  None: it cannot be locked."""
+    """Try to lock the folder.  Return False if it is already locked, and None if locking fails."""
     try:
         fcntl.flock(_opened(path, held), fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

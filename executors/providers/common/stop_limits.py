@@ -8,11 +8,11 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.messages import DEFAULT_STOP_TIME
 
 LEAST_S = 1.5
-"""No limit leaves a node less than it had in version 0.1.0."""
+"""The minimum time that a node gets to stop under any limit.  It is what version 0.1.0 allowed."""
 
 
 class Deadline(NamedTuple):
-    """When a node that is stopping gets KILL, and the setting that says so."""
+    """The time at which a stopping node is killed, and the name of the setting that imposes it."""
 
     at: float
     setting: str
@@ -22,17 +22,22 @@ NO_DEADLINE = Deadline(math.inf, "")
 
 
 class StopLimits:
-    """The latest limit of each setting.  Safe for threads."""
+    """Tracks the timeouts that can shorten a node's stop time, by setting.  It is thread-safe."""
 
     def __init__(self) -> None:
         self._limits: dict[str, tuple[float, float]] = {}
 
     def set(self, seconds: float, setting: str) -> None:
-        """For a node that is stopping already, the seconds count from now."""
+        """Limit stops to `seconds` because of `setting`.  For a stop in progress, they count from
+        now.
+        """
         self._limits[setting] = monotonic(), seconds
 
     def deadline(self, began: float, stop_time: float) -> Deadline:
-        """The earliest for a stop that began then.  Only the default stop time gives way."""
+        """Return the earliest deadline for a stop that started at `began`.
+
+        Limits apply only to nodes that have the default stop time.
+        """
         if stop_time != DEFAULT_STOP_TIME.total_seconds():
             return NO_DEADLINE
         deadlines = (
@@ -43,6 +48,6 @@ class StopLimits:
 
 
 def warn_killed(node: str, seconds: float, setting: str, why: str = "") -> None:
-    """Say that the node did not end by itself, so many seconds after TERM."""
+    """Log a warning that the node had to be killed `seconds` after SIGTERM."""
     text = "{}: killed while stopping, {:.1f} s after TERM{}; if it needs longer, raise {}"
     logger.warning(text, node, seconds, f", {why}" if why else "", setting)

@@ -1,4 +1,4 @@
-"""Turns what a machine has measured into readings."""
+"""Converts a machine's raw usage measurements into `Reading` objects."""
 
 from collections.abc import Collection, Sequence
 from time import monotonic
@@ -9,29 +9,31 @@ from cluster_reconciler.executors.usage import GpuReading, Reading
 
 GPU_ANSWER_S = 20.0
 GPU_REST_S = 600.0
-"""After it has hung, `nvidia-smi` is left alone for so long: in a hung driver nothing ends it, and
-each further one would stay too."""
+"""How long `nvidia-smi` is not run after it has hung.  In a hung driver it cannot be killed, so
+further calls would pile up.
+"""
 
 
 class GpuQueryTimeout:
-    """How long to wait for `nvidia-smi` in each place."""
+    """Chooses the timeout for `nvidia-smi` on each machine, and pauses queries where it has
+    hung."""
 
     def __init__(self) -> None:
         self._hung_at: dict[str, float] = {}
 
     def seconds(self, place: str) -> float:
-        """0: do not ask it."""
+        """Return the timeout for `nvidia-smi` on this machine, or 0 if it must not be run now."""
         if place in self._hung_at and monotonic() > self._hung_at[place] + GPU_REST_S:
             del self._hung_at[place]
         return 0.0 if place in self._hung_at else GPU_ANSWER_S
 
     def note_hang(self, place: str) -> None:
-        """It has not answered in time."""
+        """Record that `nvidia-smi` has timed out on this machine."""
         self._hung_at[place] = monotonic()
 
 
 def readings_in(answer: dict[str, Any]) -> dict[str, Reading]:
-    """By folder, from an answer of `node.usage.measure`."""
+    """Convert a result of `node.agent.usage.measure` into a `Reading` for each node's folder."""
     at, loads = answer["at"], answer.get("loads")
     readings = {}
     for folder, node in answer["nodes"].items():
@@ -43,7 +45,10 @@ def readings_in(answer: dict[str, Any]) -> dict[str, Reading]:
 
 
 def gpus_of(uuids: Collection[str] | None, loads: Sequence[Load] | None) -> tuple[GpuReading, ...]:
-    """`uuids` None: all devices.  `loads` None: `nvidia-smi` has not answered."""
+    """Return a reading for each GPU in `uuids`, or for all GPUs if that is None.
+
+    `loads` is None if `nvidia-smi` did not answer, and the readings are then empty.
+    """
     found = {uuid: GpuReading(percent, memory) for uuid, _index, percent, memory in loads or ()}
     if uuids is not None:
         return tuple(found.get(uuid, GpuReading()) for uuid in uuids)

@@ -1,4 +1,4 @@
-"""What `doctor` asks an engine.  Nothing is pulled or started."""
+"""The checks that `doctor` runs against a container engine.  Nothing is pulled or started."""
 
 import json
 import os
@@ -19,7 +19,10 @@ _REGISTRY_S = 20.0
 
 
 def diagnose(engine: Engine, requests: Mapping[str, Json]) -> Iterator[Finding]:
-    """`requests` would make the containers, by group.  Raises ProviderError."""
+    """Check the engine, and the images, GPUs, networks and mounts that the groups need.
+
+    `requests` has each group's request for creating a container.  Raises ProviderError.
+    """
     version = engine.version()
     if version.system not in {"", "linux"}:
         text = f"{version} at {engine.location.url} runs {version.system} containers"
@@ -64,7 +67,10 @@ def _image(engine: Engine, image: str, architecture: str) -> Finding:
 
 
 def _gpus(engine: Engine, groups: str, version: Version) -> Finding:
-    """Only a container could prove it: Docker also finds a toolkit that it does not list."""
+    """Check whether the engine can give GPUs to containers.
+
+    Missing support is only a warning, because Docker can also use a toolkit that it does not list.
+    """
     if version.is_podman and version.numbers < PODMAN_WITH_CDI:
         text = f"{version} cannot give CDI devices to the containers of {groups} through its API"
         return Finding("gpus", "error", text, "use Podman 5.4 or later, or Docker")

@@ -21,11 +21,13 @@ from cluster_reconciler.executors.providers.docker.settings import DockerOptions
 from cluster_reconciler.messages import LogicalNodeSpec
 
 JOIN_AFTER, STOP_TIME = "cluster-reconciler-join-after", "cluster-reconciler-stop-time"
-"""Labels, in seconds."""
+"""The container labels that store `join_after` and the stop time, in seconds."""
 LIVES, COPY_OF = "cluster-reconciler-lives", "cluster-reconciler-copy"
-"""Labels.  One marks a container with lives.  The other has `copy` for one without."""
+"""The label that marks a container which is kept between commands (it has lives), and the label
+that stores the `copy` folder of any other container.
+"""
 OWN_FOLDER = "/work"
-"""The working folder of a container with either label, if its image names none."""
+"""The working folder of a container that has lives or `copy`, if its image sets none."""
 
 ENDED = frozenset({"exited", "dead", "stopped", "removing"})
 NOT_STARTED = frozenset({"created", "configured", "initialized"})
@@ -53,7 +55,9 @@ def describe(
     tags: Mapping[str, str],
     alone_max: float,
 ) -> Json:
-    """The request that makes the container.  It has no command and no variable of the node."""
+    """Build the request that creates a node's container.  It omits the node's command and
+    variables.
+    """
     own = {key: defaults.get(key, "") for key in settings.OPTIONS}
     options = DockerOptions.of(spec.shape.options, **own, **default_lists)
     if not (image := spec.shape.image or defaults["image"]):
@@ -103,7 +107,7 @@ def describe(
 
 
 def _rights(options: DockerOptions) -> Json:
-    """What is not set is left to the engine."""
+    """Return the `HostConfig` fields for privileges and ulimits.  Unset options are omitted."""
     limits = map(settings.ulimit, options.ulimits)
     found = {
         "IpcMode": options.ipc,
@@ -129,7 +133,9 @@ def _resources(options: DockerOptions) -> Json:
 
 
 def warnings_for(request: Json, made: Json) -> list[str]:
-    """The engine's, and one that only Docker gives."""
+    """Return the engine's warnings about a new container.  Docker's warning about ports on the host
+    network is added if the engine omits it.
+    """
     config, said = request["HostConfig"], list(made.get("Warnings") or ())
     is_shared = config["NetworkMode"] == "host" and config["PortBindings"]
     if is_shared and not any("ports" in text for text in said):
@@ -138,7 +144,9 @@ def warnings_for(request: Json, made: Json) -> list[str]:
 
 
 def with_folder(request: Json, engine: Engine) -> Json:
-    """Code and outputs need a folder that is not the root."""
+    """Add a working folder to the request if the node needs one for its files and the image sets
+    none.
+    """
     needs_one = request["Labels"].keys() & {LIVES, COPY_OF}
     if needs_one and not folder_of(engine.call(f"GET /images/{request['Image']}/json")):
         return request | {"WorkingDir": OWN_FOLDER}
@@ -146,46 +154,47 @@ def with_folder(request: Json, engine: Engine) -> Json:
 
 
 def image_id(text: str) -> ImageId:
-    """As `docker images` shows it."""
+    """Shorten an image id to the 12 digits that `docker images` shows."""
     return ImageId(text.removeprefix("sha256:")[:12])
 
 
 def folder_of(image: Json) -> str:
-    """Its working folder; empty for the root."""
+    """Return the image's working folder, or "" if it is unset or the root."""
     return str((image.get("Config") or {}).get("WorkingDir") or "").rstrip("/")
 
 
 def has_lives(found: Json) -> bool:
-    """Whether it was made for a spec with a lifecycle."""
+    """Return whether the container is kept between commands, as for a spec with a lifecycle."""
     return LIVES in found["Config"]["Labels"]
 
 
 def is_kept(listed: Json) -> bool:
-    """Whether `Leases.keep` has renamed this entry of the engine's list."""
+    """Return whether the listed container was renamed and kept because it has unfetched results."""
     return any(re.search("-kept-[0-9a-f]{6}$", name) for name in listed.get("Names") or ())
 
 
 def why_refused(said: str) -> str:
-    """The engine's words for a container that it cannot make or start, and what to do."""
+    """Turn the engine's error about creating or starting a container into a message with advice."""
     cause = said.rpartition("unable to start container process: ")[2].removesuffix(": unknown")
     advice = next((f"; {text}" for sign, text in _ADVICE.items() if sign in cause), "")
     return f"the container cannot start: {cause}{advice}"
 
 
 def runs(found: Json | None) -> bool:
-    """Whether it has processes, paused or not."""
+    """Return whether the container exists and is running or paused."""
     return found is not None and found["State"]["Status"] not in ENDED | NOT_STARTED
 
 
 def own_address(found: Json) -> str | None:
-    """None if it has no network of its own."""
+    """Return the container's IP address, or None if it has no network of its own."""
     networks = (found["NetworkSettings"].get("Networks") or {}).values()
     addresses = (one.get(key) for key in ("IPAddress", "GlobalIPv6Address") for one in networks)
     return next(filter(None, addresses), None)
 
 
 def published_ports(found: Json) -> tuple[str, ...]:
-    """As `docker ps` shows them, with the ports that the engine has chosen."""
+    """Return the container's published ports as `docker ps` shows them, with the actual
+    host ports."""
     shown = []
     for inner, bindings in (found["NetworkSettings"].get("Ports") or {}).items():
         for one in bindings or ():
@@ -196,12 +205,15 @@ def published_ports(found: Json) -> tuple[str, ...]:
 
 
 def stop_time_of(found: Json, spec: Spec | None) -> float:
-    """Without a spec its label counts: an earlier process may have started the command."""
+    """Return the node's stop time from `spec`, or else from the container's label.
+
+    There is no spec if an earlier process started the command.
+    """
     return spec["stop_time"] if spec else float(found["Config"]["Labels"][STOP_TIME])
 
 
 def command_of(image: Json, args: Sequence[str]) -> str:
-    """What `docker run IMAGE ARGS` would run.  Raises ProviderError."""
+    """Return the command line that `docker run IMAGE ARGS` would run.  Raises ProviderError."""
     config = image.get("Config") or {}
     if words := [*(config.get("Entrypoint") or ()), *(args or config.get("Cmd") or ())]:
         return f"exec {shlex.join(words)}"

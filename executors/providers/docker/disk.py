@@ -40,41 +40,46 @@ _DONE = b"\0done"
 
 
 class Note(Struct, frozen=True):
-    """A file in `KEPT`."""
+    """A small state file from the container's `KEPT` folder, with its modification time and age."""
 
     data: bytes
     changed: float
-    """By the engine's clock."""
+    """The file's modification time, by the engine's clock."""
     age: float
 
 
 class Disk:
-    """Safe for threads.  All methods raise NoAnswer or Refused."""
+    """Accesses one container's files through the engine.  It is thread-safe, and its methods raise
+    NoAnswer or Refused.
+    """
 
     def __init__(self, engine: Engine, container: Json) -> None:
         self.engine, self.container = engine, container
         self.folder: str = (container["Config"].get("WorkingDir") or "").rstrip("/") or "/"
-        """The working folder."""
+        """The container's working folder."""
         self._url = f"/containers/{container['Id']}"
 
     def mounts(self) -> dict[str, str]:
-        """The type of each mount, by its path in the container."""
+        """Return the type of each mount, by its path in the container."""
         mounts = self.container.get("Mounts") or ()
         return {one["Destination"].rstrip("/"): one["Type"] for one in mounts}
 
     def has_own_shm(self) -> bool:
-        """Whether all of /dev/shm is this container's alone, so that `shm_size` is its limit."""
+        """Return whether /dev/shm belongs to this container alone, so that `shm_size` is
+        its limit."""
         is_mounted = any(re.fullmatch("/dev(/shm(/.*)?)?", path) for path in self.mounts())
         ipc = self.container["HostConfig"].get("IpcMode") or "private"
         return ipc in {"private", "shareable"} and not is_mounted
 
     def mounts_in_folder(self) -> list[str]:
-        """The relative paths of the mounts below the working folder."""
+        """Return the relative paths of the mounts below the working folder."""
         top = self.folder.rstrip("/") + "/"
         return [path.removeprefix(top) for path in self.mounts() if path.startswith(top)]
 
     def stat(self, path: str) -> Json | None:
-        """None if it does not exist.  A link is not followed."""
+        """Return the metadata of a path in the container, or None if it is missing.  Links are not
+        followed.
+        """
         try:
             with self.get(path, "HEAD") as response:
                 return _stat_of(response) if response else None
@@ -84,7 +89,10 @@ class Disk:
 
     @contextmanager
     def get(self, path: str, method: str = "GET") -> Iterator[HTTPResponse | None]:
-        """A tar stream of the file or folder, under its last name.  None: it does not exist."""
+        """Yield a tar stream of the file or folder, or None if it does not exist.
+
+        The stream's top member has the last component of `path` as its name.
+        """
         request = f"{method} {self._url}/archive?path={quote(fsencode(path))}"
         with self.engine.connection() as connection:
             try:
@@ -99,7 +107,9 @@ class Disk:
                 yield response
 
     def note(self, name: str) -> Note | None:
-        """None if there is none."""
+        """Read the state file `name` in the container's `KEPT` folder, or return None if it is
+        missing.
+        """
         asked = time.time()
         with self.get(f"{KEPT}/{name}") as response, _broken_as_no_answer():
             if response is None:
@@ -111,7 +121,9 @@ class Disk:
             return Note(data, changed, max(0.0, _engine_time(response, asked) - changed))
 
     def keep(self, notes: Mapping[str, bytes]) -> None:
-        """Write files in `KEPT`.  The container's user may change them, whoever that is."""
+        """Write state files to the container's `KEPT` folder, writable by any user of the
+        container.
+        """
 
         def fill(tar: tarfile.TarFile) -> None:
             tar.addfile(entry(KEPT[1:], 0o777, tarfile.DIRTYPE))
@@ -128,7 +140,10 @@ class Disk:
         fill: Callable[[tarfile.TarFile], None],
         goes_on: Callable[[], None] = lambda: None,
     ) -> None:
-        """Unpack there what `fill` adds.  `goes_on` is called for each piece, and may raise."""
+        """Upload the files that `fill` adds to a tar archive into `folder` in the container.
+
+        `goes_on` is called before each piece is sent, and may raise to abort.
+        """
         url = f"{self._url}/archive?noOverwriteDirNonDir=1&path={quote(fsencode(folder))}"
         with self.engine.connection() as connection:
             http = connection.http
@@ -160,7 +175,9 @@ class Disk:
                 answer(connection).close()
 
     def run(self, code: str, seconds: float = WORK_S) -> bytes | None:
-        """What shell code prints in the working folder.  None: its shell did not get to the end."""
+        """Run shell code in the working folder.  Return its output, or None if the shell ended
+        early.
+        """
         exec_id = self.engine.new_exec(self.container["Id"])
         frames, printed = Frames(), bytearray()
         with self.engine.connection() as connection, _broken_as_no_answer():
@@ -174,14 +191,14 @@ class Disk:
 
 
 def entry(name: str, mode: int, kind: bytes = tarfile.REGTYPE) -> tarfile.TarInfo:
-    """A member for `put`."""
+    """Build a tar member with the current time, for `Disk.put`."""
     member = tarfile.TarInfo(name)
     member.mode, member.type, member.mtime = mode, kind, int(time.time())
     return member
 
 
 def pieces_of(response: HTTPResponse) -> Iterator[bytes]:
-    """What `get` brings.  Raises NoAnswer."""
+    """Yield the body of a response in pieces.  Raises NoAnswer if the connection breaks."""
     with _broken_as_no_answer():
         while data := response.read(PIECE_BYTES):
             yield data
@@ -193,7 +210,10 @@ def _stat_of(response: HTTPResponse) -> Json:
 
 
 def _engine_time(response: HTTPResponse, asked: float) -> float:
-    """The engine tells only whole seconds, so our own clock counts as far as it agrees."""
+    """Estimate the current time on the engine's clock.
+
+    The Date header has only whole seconds, so the local clock is used as far as it agrees.
+    """
     now = time.time()
     if not (date := response.headers["Date"]):
         return now

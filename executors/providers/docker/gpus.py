@@ -36,43 +36,49 @@ from cluster_reconciler.messages import (
 )
 
 KEY, TITLE = f"{LABEL}-key", f"{LABEL}-holder"
-"""Labels with those fields of the container's `Claim`."""
+"""The container labels that store the `key` and `title` of its GPU claim."""
 ANSWERS_S = 5.0
-"""For so long the answers of `nvidia-smi` in a container are used again."""
+"""How long the output of `nvidia-smi` from a probe container is cached."""
 
 
 class EngineSite(ThisMachine):
-    """See `Site`.  `Claim.home` is the name of a container."""
+    """Surveys and claims the GPUs of a container engine's machine.  A claim's `home` is a container
+    name.
+    """
 
     def __init__(self, engine: Engine) -> None:
         super().__init__()
         self.name = f"the engine at {engine.location.url}"
         self.image = ""
-        """`nvidia-smi` runs in this image if it cannot run here."""
+        """The image in which `nvidia-smi` is run if it cannot be run locally."""
         self._engine, url = engine, engine.location.url
         self._socket = url.removeprefix("unix://") if url.startswith("unix://") else ""
         self._answers: dict[str, tuple[float, str]] = {}
         self._probing, self._is_closed = threading.Lock(), False
         self._probe = ""
-        """The id of the container for `nvidia-smi`, while there is one."""
+        """The id of the container that is running `nvidia-smi`, or "" if there is none."""
 
     def close(self) -> None:
-        """Returns when no container for `nvidia-smi` is left, unless the engine is silent."""
+        """Remove any container that is running `nvidia-smi`, and wait briefly until it is gone."""
         self._is_closed = True
         if probe := self._probe:
             self._remove(probe)
-        if self._probing.acquire(timeout=ANSWERS_S):  # One may just be made.
+        if self._probing.acquire(timeout=ANSWERS_S):  # A probe may be starting right now.
             self._probing.release()
 
     def is_here(self) -> bool:
-        """Whether `nvidia-smi` of this machine shows its devices.  A socket may lead elsewhere."""
+        """Return whether the local `nvidia-smi` shows the engine's GPUs.  Even a local socket may
+        be forwarded to another machine.
+        """
         if not (self._socket and shutil.which("nvidia-smi")):
             return False
         name = self._engine.call("GET /info", seconds=ANSWER_S).get("Name")
         return bool(name == socket.gethostname())
 
     def survey(self) -> Survey:
-        """See `Site`."""
+        """Return the engine's GPUs, with their holders from both the ledger and the containers'
+        labels.
+        """
         found = self._ledger.survey(None if self.is_here() else self._ask)
         holders = {uuid: one for one in self._holders() for uuid in _uuids(one)}
         for device in found["devices"]:
@@ -83,23 +89,31 @@ class EngineSite(ThisMachine):
         return found
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
-        """See `Site`.  A container that exists does not yield to a later one."""
+        """Claim the GPUs, and return whether that succeeded.  Of two containers with one GPU, the
+        older wins.
+        """
         own, rivals = self.rivals(claim["home"], uuids)
         if any(own is None or one["Created"] < own["Created"] for one in rivals):
             return False
         return super().take({**claim, "engine": self._socket, "is_made": own is not None}, uuids)
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
-        """A container's labels cannot be changed, so others only learn why it stays."""
+        """Mark the claim as blocked.  The GPUs cannot be lent out, because a container's labels are
+        fixed.
+        """
         self.take({**claim, "is_blocked": True}, uuids)
 
     def forget(self, key: str) -> None:
-        """The claim of a removed container would count again whenever the engine is away."""
+        """Delete the claims of a removed container, which would otherwise count during an engine
+        outage.
+        """
         with suppress(OSError):
             self._ledger.forget(key)
 
     def rivals(self, name: str, uuids: Sequence[str]) -> tuple[Json | None, list[Json]]:
-        """The container of this name if it holds devices, and the others that hold one of these."""
+        """Return the container `name` if it holds GPUs, and the other containers that hold any of
+        `uuids`.
+        """
         holders = self._holders()
         own = next((one for one in holders if f"/{name}" in one["Names"]), None)
         return own, [one for one in holders if one is not own and {*uuids} & {*_uuids(one)}]
@@ -120,7 +134,10 @@ class EngineSite(ThisMachine):
         return self._answers[query][1]
 
     def _run(self, query: str) -> str:
-        """NVIDIA's runtime adds the program to any image that gets GPUs."""
+        """Run `nvidia-smi` in a temporary container, and return its output.
+
+        NVIDIA's runtime adds the program to any image that gets GPUs.
+        """
         self._refuse_if_closed()
         if not self.image:
             raise ProviderError("no image is known yet in which nvidia-smi could run")
@@ -154,7 +171,9 @@ class EngineSite(ThisMachine):
             raise ProviderError("the provider is closed")
 
     def _remove(self, name: str) -> None:
-        """The engine may be removing it already, and then answers before it has finished."""
+        """Remove the container and wait until it is gone.  If the engine is already removing it,
+        the request alone returns too early.
+        """
         until = monotonic() + ANSWERS_S
         with suppress(ProviderError):
             with suppress(Refused):
@@ -169,7 +188,8 @@ def _uuids(listed: Json) -> list[str]:
 
 
 class DockerGpus(GpuQueue):
-    """The queue of one engine."""
+    """Queues nodes for the GPUs of one container engine, and assigns the GPUs to their
+    containers."""
 
     def __init__(self, leases: Leases, run_name: str) -> None:
         self.site, self._leases = EngineSite(leases.engine), leases
@@ -185,7 +205,11 @@ class DockerGpus(GpuQueue):
     def prepare_for(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, request: Json
     ) -> CreateDeferred | None:
-        """See `prepare`.  The image comes first, so that no device is idle during a pull."""
+        """Reserve the node's GPUs, or return a `CreateDeferred` while it must wait for them or its
+        image.
+
+        The image is pulled first, so that no GPU is idle during the pull.
+        """
         _refuse_both(request)
         wait = None
         try:
@@ -206,8 +230,11 @@ class DockerGpus(GpuQueue):
         request: Json,
         undo: Callable[[], object],
     ) -> Iterator[Json]:
-        """Around the creation and the start of a container.  It gives the request with devices.
-        `undo` removes the container again."""
+        """Yield the request with the node's GPUs added, for a block that creates and starts the
+        container.
+
+        If another run has taken the same GPUs meanwhile, `undo` is called to remove the container.
+        """
         if needs_gpu(spec):
             _refuse_both(request)
             self.site.image = request["Image"]
@@ -227,7 +254,10 @@ class DockerGpus(GpuQueue):
             raise Throttled("another run has taken its GPUs at the same time", retry_after=0)
 
     def in_context(self, context: BootstrapContext, found: Json) -> BootstrapContext:
-        """`hold` the devices of this container, and name them.  It sees no others."""
+        """Hold the container's GPUs, and return the context with variables that name them.
+
+        The GPUs are numbered from 0, because the container sees no others.
+        """
         if not (uuids := uuids_of(found["Config"]["Labels"], runs=True)):
             return context
         self.site.image = self.site.image or found["Image"]
@@ -237,14 +267,14 @@ class DockerGpus(GpuQueue):
         return with_variables(context, variables(uuids) | numbers)
 
     def release(self, identity: AttemptIdentity) -> None:
-        """See `GpuQueue`.  An earlier process may have made the claims."""
+        """Release the attempt's GPUs, including claims that an earlier process has made."""
         super().release(identity)
         with self._grants.lock:
             if (key := self._grants.key(identity)) not in self._grants.by_key:
                 self.site.forget(key)
 
     def findings(self, group: RunNodeGroupSpec) -> Iterator[Finding]:
-        """For `doctor`, which starts no container."""
+        """Yield the `doctor` findings about the group's GPUs, without starting a container."""
         if not needs_gpu(group):
             return
         if self.site.is_here():
@@ -256,7 +286,7 @@ class DockerGpus(GpuQueue):
 
 
 def _refuse_both(request: Json) -> None:
-    """For the request of a node with `gpu`.  Raises ProviderError."""
+    """Raise ProviderError if the request of a node that sets `gpu` also has devices from `gpus`."""
     if any("Capabilities" in one for one in request["HostConfig"].get("DeviceRequests", ())):
         cause = "gpu hands out devices, and gpus names them whoever uses them"
         raise ProviderError(cause, needs_user=True, advice="remove one of them")

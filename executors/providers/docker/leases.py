@@ -41,11 +41,12 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.addresses import group_of
 
 LOOK_S = 3.0
-"""`status` waits no longer for an engine."""
+"""How long `status` waits for the engine when it looks up an image."""
 
 
 class Leases:
-    """Those of one provider.  Safe for threads."""
+    """Creates, starts, lists and removes the containers of one Docker provider.  It is
+    thread-safe."""
 
     def __init__(
         self,
@@ -56,7 +57,9 @@ class Leases:
         notices: Callable[[], Notices],
         address: str,
     ) -> None:
-        """`address`: where other nodes reach every container; empty: each has its own."""
+        """Set up the leases.  If `address` is not empty, other nodes use it to reach every
+        container.
+        """
         self.kind, self.engine, self.ownership = kind, engine, ownership
         self._watches, self.notices, self._address = watches, notices, address
         self._engine_host = cache(engine.location.host)
@@ -67,7 +70,8 @@ class Leases:
         """The request of each lease that has no container yet, and the pull of its image."""
 
     def look_up_image(self, name: str) -> Image | None:
-        """None if the engine lacks it, or does not answer soon."""
+        """Return the image with its id, or None if the engine lacks it or does not answer
+        quickly."""
         found: list[Image] = []
 
         def ask() -> None:
@@ -81,7 +85,9 @@ class Leases:
         return found[0] if found else None
 
     def _pinned(self, identity: AttemptIdentity, request: Json) -> Json:
-        """The request with the image that its group began with.  Raises ProviderError."""
+        """Return the request with the image version that the group started with.  Raises
+        ProviderError.
+        """
         if self.pins is None or containers.LIVES not in request["Labels"]:
             return request
         image = self.engine.call(f"GET /images/{request['Image']}/json")
@@ -92,12 +98,17 @@ class Leases:
         return request if chosen == latest else request | {"Image": chosen}
 
     def adopt_image(self, identity: AttemptIdentity, found: Json) -> None:
-        """For a container that was found, in case the stored pins are lost."""
+        """Pin the group to the image of an existing container, in case the stored pins were
+        lost."""
         if self.pins is not None and containers.has_lives(found):
             self.pins.adopt(group_of(identity.node), containers.image_id(found["Image"]))
 
     def wait_for_image(self, image: str) -> Wait | None:
-        """Pull it for a node that has no lease yet.  None: it is there.  Raises ProviderError."""
+        """Start pulling the image if it is missing.  Return the pull's status, or None once it is
+        present.
+
+        This serves a node that has no lease yet.  Raises ProviderError.
+        """
         if self.engine.image(image) is not None:
             return None
         with self._lock:
@@ -109,7 +120,9 @@ class Leases:
         return Wait(f"the image {image}: {pull.state}")
 
     def create(self, identity: AttemptIdentity, request: Json) -> LeaseCreated:
-        """Make and start the container, or begin to pull its image; then `go_on` makes it."""
+        """Create and start the container.  If its image is missing, start a pull and leave the rest
+        to `go_on`.
+        """
         if self.engine.image(image := request["Image"]) is None:
             with self._lock:
                 if image not in self._pulls or not self._pulls[image].thread.is_alive():
@@ -128,7 +141,9 @@ class Leases:
             raise ProviderError(containers.why_refused(str(refused)), outcome) from refused
 
     def go_on(self, identity: AttemptIdentity) -> bool:
-        """Make the container if nothing is missing any more.  False: it still waits."""
+        """Create a pending container if its image has been pulled.  Return False while the pull
+        continues.
+        """
         if (pending := self.pending.get(identity)) is None:
             return True
         request, pull = pending
@@ -142,7 +157,7 @@ class Leases:
         return True
 
     def _make(self, identity: AttemptIdentity, request: Json) -> None:
-        """Its image is there.  Raises ProviderError."""
+        """Create the container, whose image must be present.  Raises ProviderError."""
         name, engine = self.ownership.name(identity), self.engine
         try:
             request = self._pinned(identity, host_config.for_engine(request, engine))
@@ -163,12 +178,14 @@ class Leases:
         self.pending.pop(identity, None)
 
     def cancel(self, identity: AttemptIdentity) -> None:
-        """Forget a lease that waits.  Its pull goes on."""
+        """Forget a lease that is waiting for its image.  The pull continues."""
         if self.pending.pop(identity, None):
             self.notices().waits(identity, None)
 
     def start(self, identity: AttemptIdentity) -> HostEndpoint | None:
-        """Start the container if it is new, and keep it running.  None: it does not exist."""
+        """Start the container if it is new, and watch it.  Return its endpoint, or None if it is
+        missing.
+        """
         found = self.inspect(identity)
         if found and found["State"]["Status"] in containers.NOT_STARTED:
             # The container's user may not be able to make `KEPT`.
@@ -187,7 +204,9 @@ class Leases:
         return HostEndpoint(self.host_of(found), machine, containers.published_ports(found))
 
     def revived(self, found: Json, if_refused: Disposition = Disposition.ATTEMPT_ENDING) -> Json:
-        """Start a container with lives again if it has stopped.  That runs no command."""
+        """Restart a stopped container with lives, without running a command, and return its new
+        details.
+        """
         if containers.runs(found):
             return found
         try:
@@ -197,20 +216,20 @@ class Leases:
         return self.engine.inspect(found["Id"]) or found
 
     def host_of(self, found: Json) -> str:
-        """Where other nodes reach the container."""
+        """Return the address at which other nodes reach the container."""
         return self._address or containers.own_address(found) or self._engine_host()
 
     def inspect(self, identity: AttemptIdentity) -> Json | None:
-        """None: it has no container."""
+        """Return the details of the attempt's container, or None if it has none."""
         return self.engine.inspect(self.ownership.name(identity))
 
     def facts(self, identity: AttemptIdentity) -> LeaseFacts:
-        """They follow from the identity."""
+        """Build the attempt's `LeaseFacts` from its identity, without calling the engine."""
         metadata = {"host": self.engine.location.name()}
         return LeaseFacts(self.kind, self.ownership.name(identity), provider_metadata=metadata)
 
     def remove(self, identity: AttemptIdentity) -> bool:
-        """False: it is still being removed."""
+        """Remove the attempt's container.  Return False if its removal is still in progress."""
         try:
             self.engine.call(f"DELETE /containers/{self.ownership.name(identity)}?force=1&v=1")
         except Refused as refused:
@@ -220,7 +239,8 @@ class Leases:
         return True
 
     def has_room_to_keep(self) -> bool:
-        """See `files.has_room`."""
+        """Return whether this user's kept containers are below the limits on their number
+        and size."""
         own = self.engine.containers([f"{OWNER}={self.ownership.owner}"])
         kept = [one["Id"] for one in own if containers.is_kept(one)]
         try:
@@ -229,7 +249,8 @@ class Leases:
             return False
 
     def kept_of(self, run_id: RunId) -> list[str]:
-        """The working folders of the run's kept containers, as `docker cp` takes them."""
+        """Return the working folders of the run's kept containers, as `NAME:PATH` for
+        `docker cp`."""
         kept = filter(containers.is_kept, self._containers_of(run_id))
         found = filter(None, (self.engine.find(f"/containers/{one['Id']}/json") for one in kept))
         return [f"{one['Name'].lstrip('/')}:{Disk(self.engine, one).folder}" for one in found]
@@ -239,7 +260,9 @@ class Leases:
         return self.engine.containers([f"{key}={value}" for key, value in tags.items()])
 
     def keep(self, disk: Disk, node: str) -> None:
-        """Give a stopped container a name that takes it out of its run, and say where it is."""
+        """Rename a stopped container so that its run leaves it alone, and log how to get its
+        results.
+        """
         found, docker = disk.container, f"docker -H {self.engine.location.url}"
         name = f"{found['Name'].lstrip('/')}-kept-{found['Id'][:6]}"
         self.engine.call(f"POST /containers/{found['Id']}/rename?name={name}")
@@ -252,12 +275,12 @@ class Leases:
         )
 
     def join(self, end: float) -> None:
-        """After the engine is closed: wait for the pulls, at most until this time."""
+        """Wait for the pull threads until the time `end`.  Call this after closing the engine."""
         for pull in self._pulls.copy().values():
             pull.thread.join(max(0.0, end - monotonic()))
 
     def of_run(self, run_id: RunId) -> Sequence[ListedLease]:
-        """The run's containers, and the leases that wait for an image."""
+        """List the run's containers, and its leases that are still waiting for an image."""
         listed = {
             identity: self._listed(identity, request, LeaseState.LIVE, "it has no container yet")
             for identity, (request, _) in self.pending.copy().items()
@@ -273,7 +296,10 @@ class Leases:
         return list(listed.values())
 
     def _has_an_end_to_tell(self, identity: AttemptIdentity, one: Json) -> bool:
-        """Such a container is listed as live, so that the next start reports its end."""
+        """Return whether a stopped container has a command's end that may not have been reported.
+
+        Such a container is listed as live, so that the next start reports that end.
+        """
         if one["State"] in {"removing", "dead"}:
             return False
         if containers.LIVES in one["Labels"]:

@@ -75,12 +75,17 @@ from cluster_reconciler.messages.shape import first_node
 
 
 class DockerProvider:
-    """A `Provider`; see docs/reference/machines/docker.md.  Safe for threads."""
+    """Runs nodes as Docker or Podman containers.  It is thread-safe.
+
+    See docs/reference/machines/docker.md.
+    """
 
     machine_prices = "free"
     boot_options = ("ready.http", "stop_signal", "before_stop", "inputs")
     settle_time = timedelta(0)
-    """An engine shows a container at once, and refuses a second one of its name."""
+    """The time until a new container is sure to be listed.  It is zero, because an engine lists it
+    at once, and refuses a second one of the same name.
+    """
 
     def __init__(  # noqa: PLR0913 - the keys of a shape file
         self,
@@ -111,7 +116,9 @@ class DockerProvider:
         security_opt: Sequence[str] = (),
         extra_hosts: Sequence[str] = (),
     ) -> None:
-        """Connects to nothing yet.  Raises ValueError for a wrong value, or ProviderError."""
+        """Validate the settings, without connecting.  Raises ValueError for a bad value, or
+        ProviderError.
+        """
         values = {"image": image, "gpus": gpus, "memory": memory, "network": network, "user": user}
         values |= {"shm_size": shm_size, "cpus": "" if cpus is None else str(cpus), "ipc": ipc}
         lists = {"ports": ports, "devices": devices, "ulimits": ulimits, "cap_add": cap_add}
@@ -139,37 +146,44 @@ class DockerProvider:
 
     @property
     def kind(self) -> ProviderKind:
-        """See `Provider`."""
+        """Return the kind by which groups refer to this provider."""
         return self._kind
 
     @property
     def unattended(self) -> timedelta:
-        """See `KeepsNodes`.  A container that outlives us also waits for `lost_after`."""
+        """Return how long containers run on without a reconciler.  Unless that is zero, it allows
+        for `lost_after` too.
+        """
         return timedelta(seconds=self._unattended and self._watches.alone_max)
 
     @property
     def finishes_jobs(self) -> bool:
-        """See `FinishesJobs`."""
+        """Return whether running jobs may finish without a reconciler."""
         return self._watches.finishes_jobs
 
     def finish_jobs(self, finishes: bool) -> None:
-        """See `FinishesJobs`."""
+        """Set whether running jobs may finish without a reconciler."""
         self._watches.finish_jobs(finishes)
 
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """See `KeepsNodes`.  Labels have a container's times, and a silent engine is an error."""
+        """Register a node that an earlier reconciler has started.  See `KeepsNodes`.
+
+        Little needs to be noted: a container's labels have its times, and an unreachable engine
+        raises an error.
+        """
         self._gpus.expect(identity, spec, lease_id)
         if spec is not None and is_job(spec.boot):
             self._watches.jobs.add(identity)
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:  # noqa: ARG002
-        """See `KeepsSlots`."""
+        """Tell the GPU queue which nodes the run wants.  See `KeepsSlots`."""
         self._gpus.watch_demand(demand)
 
     def send_notices_to(self, notices: Notices) -> None:
-        """See `GivesNotices`."""
+        """Send future warnings and progress to `notices`, starting with any current engine
+        outage."""
         with self._lock:
             self._notices = notices
             if self._fault:
@@ -184,7 +198,7 @@ class DockerProvider:
                     self._notices.progress(f"the Docker engine at {url} answers again")
 
     def list_runs(self) -> Sequence[RunId]:
-        """See `ListsRuns`."""
+        """Return the ids of this user's runs that have containers on the engine."""
         every = self._engine.call("GET /containers/json?all=1")
         labels = (one["Labels"] or {} for one in every if not containers.is_kept(one))
         return self._ownership.runs(labels)
@@ -194,7 +208,7 @@ class DockerProvider:
         return self._ownership.lock_run(run_id)
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """See `Diagnoses`."""
+        """Check whether the engine can run these groups, and return the findings for `doctor`."""
         requests: dict[str, Json] = {}
         for spec in (first_node(group) for group in groups):
             request = containers.describe(spec, *self._settings, {}, 0)
@@ -215,7 +229,7 @@ class DockerProvider:
         spec: LogicalNodeSpec,
         price_max: float,  # noqa: ARG002 - it costs nothing
     ) -> CreateDeferred | None:
-        """Wait for its GPUs; see `Rents.prepare_lease`."""
+        """Reserve the node's GPUs, or return a `CreateDeferred` while it has to wait for them."""
         if not needs_gpu(spec):
             return self._gpus.prepare(identity, spec)
         request = containers.describe(spec, *self._settings, {}, 0)
@@ -237,7 +251,11 @@ class DockerProvider:
             return self._leases.create(identity, complete)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Without an endpoint, so that `lookup_endpoint` finishes a start that was interrupted."""
+        """Return the attempt's lease if it exists.
+
+        The endpoint is omitted, so that `lookup_endpoint` is called and finishes an interrupted
+        start.
+        """
         exists = identity in self._leases.pending or self._leases.inspect(identity)
         return LeaseCreated(self._leases.facts(identity)) if exists else None
 
@@ -246,7 +264,7 @@ class DockerProvider:
         identity: AttemptIdentity,
         lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
     ) -> EndpointLookup | LeaseAbsent:
-        """Start the container once its image is there."""
+        """Start the container once its image has been pulled, and return its endpoint."""
         try:
             if not self._leases.go_on(identity):
                 return EndpointLookup()
@@ -261,8 +279,11 @@ class DockerProvider:
         identity: AttemptIdentity,
         handle: DestroyHandle,  # noqa: ARG002 - the identity is enough
     ) -> bool:
-        """Stop the node, and remove its container with its unnamed volumes.  One with outputs that
-        were not fetched is kept."""
+        """Stop the node and remove its container and anonymous volumes.  Return whether the lease
+        is gone.
+
+        A container with unfetched outputs is renamed and kept instead.
+        """
         self._leases.cancel(identity)
         self._exec_sessions.end(identity)
         self._outputs.cancel(identity)
@@ -293,15 +314,16 @@ class DockerProvider:
         return is_gone
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """The run's containers, and the leases that wait for an image."""
+        """List the run's containers, and its leases that are still waiting for an image."""
         return self._leases.of_run(run_id)
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
-        """See `KeepsOutputs`."""
+        """Return the working folders of the run's containers that were kept for unfetched
+        outputs."""
         return self._leases.kept_of(run_id)
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
-        """See `DescribesNodes`."""
+        """Return details of the node for display, such as its container name and log command."""
         name, url = self._ownership.name(identity), self._engine.location.url
         described = {"container": name, "logs": shlex.join(("docker", "-H", url, "logs", name))}
         return described | self._watches.describe(identity) | self._gpus.describe(identity)
@@ -309,16 +331,19 @@ class DockerProvider:
     def measure_nodes(
         self, identities: Collection[AttemptIdentity]
     ) -> Mapping[AttemptIdentity, Reading]:
-        """See `MeasuresNodes`."""
+        """Measure the CPU, memory and GPU usage of these nodes.  The result is empty during an
+        outage.
+        """
         return {} if self._fault else self._usage.measure(self._watches.containers(identities))
 
     def image_of(self, group: RunNodeGroupSpec) -> Image | None:
-        """See `RunsImages`."""
+        """Return the image that the group's image name refers to now, or None if that is
+        unknown."""
         name = group.shape.image or self._settings[0]["image"]
         return None if self._fault or not name else self._leases.look_up_image(name)
 
     def pin_images_in(self, pins: ImagePins) -> None:
-        """See `RunsImages`."""
+        """Use `pins` to keep each group on the image version that it started with."""
         self._leases.pins = pins
 
     # -- sessions ---------------------------------------------------------------------------------
@@ -345,7 +370,9 @@ class DockerProvider:
         )
 
     def _for_life(self, identity: AttemptIdentity, found: Json, new: BootstrapSessionSpec) -> Json:
-        """The container, which runs if the life is still to begin."""
+        """Prepare the container for a life, and return its details.  A stopped container is
+        restarted if the life has not begun yet.
+        """
         assert new.life is not None
         if earlier := self._watches.life(identity):
             earlier.let_go()
@@ -364,7 +391,8 @@ class DockerProvider:
         return found
 
     def _start_again(self, identity: AttemptIdentity, found: Json) -> Json:
-        """The container has ended with its last session."""
+        """Restart a container that stopped with its previous session, and return its new
+        details."""
         if containers.runs(found):
             raise ProviderError(f"the command of {identity} still runs: cancel its session first")
         self._stop(identity)
@@ -373,7 +401,11 @@ class DockerProvider:
         return self._leases.inspect(identity) or found
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """Only sessions of this object.  `start_bootstrap` attaches to those of another."""
+        """Return the id of the attempt's session if this provider object started it, and repeat its
+        reports.
+
+        `start_bootstrap` attaches to commands that another object started.
+        """
         if (session := self._watches.session(identity)) is None:
             return None
         session.repeat()
@@ -382,10 +414,11 @@ class DockerProvider:
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Does nothing, because the node is watched until it ends."""
+        """Do nothing when the node has joined, because it is watched until it ends anyway."""
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
-        """Stop the container, or only the life if it has lives."""
+        """Stop the session's command, and also its container unless that is kept between
+        commands."""
         session = self._watches.session(identity)
         if session and session.context.session_id == session_id:
             if session.life is None:
@@ -399,7 +432,8 @@ class DockerProvider:
         lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
         life: int,
     ) -> LifeEnd | None:
-        """See `RunsLives`."""
+        """Stop the node's command, and return how its latest life ended, if any.  See
+        `RunsLives`."""
         self._exec_sessions.end(identity)
         self._watches.let_go(identity)  # A copy would hold up the engine's answers.
         found = self._leases.inspect(identity)
@@ -423,7 +457,9 @@ class DockerProvider:
         paths: Sequence[str],
         folder: str,
     ) -> FetchAnswer:
-        """See `FetchesOutputs`."""
+        """Start or continue fetching `paths` from the container into `folder`.  See
+        `FetchesOutputs`.
+        """
 
         def find() -> Disk | None:
             found = self._leases.inspect(identity)
@@ -435,7 +471,8 @@ class DockerProvider:
         return self._outputs.poll(identity, paths, folder, find)
 
     def open_node(self, identity: AttemptIdentity, request: Request) -> socket.socket:
-        """See `OpensNodes`."""
+        """Open an `exec`, `cp` or `port-forward` session in the container, and return its
+        socket."""
         session, name = self._watches.session(identity), self._ownership.name(identity)
         return self._exec_sessions.open(identity, name, session.spec if session else None, request)
 
@@ -443,7 +480,7 @@ class DockerProvider:
         self._watches.stop(identity, self._ownership.name(identity))
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
-        """See `LimitsStopTime`."""
+        """Cap the default stop time of nodes at `limit`, which comes from the named setting."""
         self._watches.limits.set(limit.total_seconds(), setting)
 
     def close(self) -> None:

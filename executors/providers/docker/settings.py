@@ -16,7 +16,7 @@ from cluster_reconciler.executors.providers.common.resources import cpus, memory
 
 
 class DockerOptions(Options, frozen=True):
-    """What a container reads of `shape.options`, beside `GpuOptions`."""
+    """The options in `shape.options` that configure a container, apart from `GpuOptions`."""
 
     opt_in = OF_DOCKER
 
@@ -40,7 +40,7 @@ class DockerOptions(Options, frozen=True):
 
 
 OPTIONS = ("gpus", "memory", "cpus", "network", "shm_size", "user", "ipc")
-"""The texts for which the provider has defaults.  It has some for all `LISTS` too."""
+"""The string options for which the provider can set defaults.  It can for all `LISTS` too."""
 LISTS = tuple(name for name, default in asdict(DockerOptions()).items() if default == ())
 
 _NAME = r"[a-zA-Z0-9][\w.-]*"
@@ -58,14 +58,15 @@ def _match(pattern: str, wanted: str, text: str) -> re.Match[str]:
 
 
 def gpus(text: str) -> int | list[str]:
-    """How many, with -1 for all, or which."""
+    """Parse the `gpus` setting into a count (-1 for all) or a list of device ids."""
     wanted = '"all", a number such as "2", or devices such as "device=0,1"'
     count, devices = _match(r"all|(\d{1,4})|device=([\w:-]+(?:,[\w:-]+)*)", wanted, text).groups()
     return devices.split(",") if devices else int(count or -1)
 
 
 def mount(text: str) -> tuple[str, str, bool, tuple[str, ...]]:
-    """The host's path or a volume, the path inside, whether it is read-only, and other options."""
+    """Parse a mount into its host path or volume, container path, read-only flag and other
+    options."""
     wanted = '"/host/path:/inside" or "volume:/inside", with options such as ":ro" or ":ro,z"'
     options = rf"(?:{_MOUNT_OPTIONS})(?:,(?:{_MOUNT_OPTIONS}))*"
     found = _match(rf"(/[^:\0]*|{_NAME}):(/[^:\0]+)(?::({options}))?", wanted, text)
@@ -76,7 +77,10 @@ def mount(text: str) -> tuple[str, str, bool, tuple[str, ...]]:
 
 
 def port(text: str) -> tuple[str, str, str]:
-    """The host's address and port, each of which may be empty, and the inner port as "80/tcp"."""
+    """Parse a port mapping into its host address, host port and container port (such as "80/tcp").
+
+    The first two may be empty.
+    """
     wanted = 'a port such as "80", "8080:80", "127.0.0.1:8080:80" or "53:53/udp"'
     pattern = r"(?:(?:([\d.]+|\[[\w:]+\]):)?(\d{0,5}):)?(\d{1,5})(?:/(tcp|udp|sctp))?"
     address, outer, inner, protocol = _match(pattern, wanted, text).groups("")
@@ -88,7 +92,8 @@ def port(text: str) -> tuple[str, str, str]:
 
 
 def device(text: str) -> tuple[str, str, str]:
-    """Its paths on the host and inside, and the permissions.  A CDI name has only the first."""
+    """Parse a device into its host path, container path and permissions, or a CDI name and
+    two ""."""
     if re.fullmatch(r"[\w.-]+/[\w.-]+=[\w.:-]+", text, re.ASCII):
         return text, "", ""
     wanted = 'a device such as "/dev/fuse", "/dev/sdb:/dev/data:r" or "amd.com/gpu=0"'
@@ -97,7 +102,7 @@ def device(text: str) -> tuple[str, str, str]:
 
 
 def ulimit(text: str) -> tuple[str, int, int]:
-    """Its name, and the soft and the hard limit.  -1 is no limit."""
+    """Parse a ulimit into its name, soft limit and hard limit, where -1 means unlimited."""
     wanted = 'a limit such as "memlock=-1" or "nofile=1024:4096", with the lower one first'
     found = _match(rf"({_ULIMITS})=(-1|\d{{1,18}})(?::(-1|\d{{1,18}}))?", wanted, text)
     soft, hard = int(found[2]), int(found[3] or found[2])
@@ -148,9 +153,10 @@ _READERS: dict[str, Callable[[str], object]] = {
 
 
 def expected(key: str, text: str) -> str | None:
-    """What was expected, if the value is wrong.  Of a list, give one entry.
+    """Return a description of the valid values if `text` is invalid for `key`, and otherwise None.
 
-    An empty text means that the key is not set.  Other keys than ours may have any value.
+    For a list, pass one entry.  An empty text means that the key is not set, and unknown keys may
+    have any value.
     """
     try:
         if key in _READERS and (text or key in {"mounts", *LISTS}):
@@ -161,7 +167,7 @@ def expected(key: str, text: str) -> str | None:
 
 
 def check(texts: Mapping[str, object], lists: Mapping[str, Sequence[object]]) -> None:
-    """Raises ValueError with the key of the first wrong value."""
+    """Validate the Docker settings, and raise a ValueError that names the first invalid one."""
     for key, entries in lists.items():
         if isinstance(entries, str):
             raise ValueError(f"{key}: expected a list, found {entries!r}")

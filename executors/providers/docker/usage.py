@@ -22,13 +22,13 @@ AT_ONCE = 4
 
 
 class ContainerUsage:
-    """For one thread at a time."""
+    """Measures the resource usage of containers.  Only one thread may use it at a time."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine, self._timeout = engine, GpuQueryTimeout()
 
     def measure(self, containers: Mapping[AttemptIdentity, Json]) -> dict[AttemptIdentity, Reading]:
-        """See `MeasuresNodes`."""
+        """Return the CPU, memory and GPU usage of each container for which the engine answers."""
         with ThreadPoolExecutor(AT_ONCE, "docker-usage") as pool:
             found = zip(containers, pool.map(self._read, containers.values()), strict=True)
             return {identity: reading for identity, reading in found if reading is not None}
@@ -68,8 +68,10 @@ class ContainerUsage:
 
 
 def _without_cache(memory: Json) -> int | None:
-    """Files that were read once stay in memory until it is needed.  The first name is that of
-    cgroups 1."""
+    """Return a container's memory use without the inactive file cache, or None if it is unknown.
+
+    That cache is `total_inactive_file` in cgroups 1, and `inactive_file` in cgroups 2.
+    """
     if not (total := memory.get("usage")):
         return None
     parts = memory.get("stats") or {}

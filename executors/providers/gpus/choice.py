@@ -1,4 +1,4 @@
-"""Chooses devices from what machines have, and says why that is not possible.  It asks nobody."""
+"""Chooses GPUs from surveys of machines, or explains why none fit.  It contacts no machine."""
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -25,7 +25,7 @@ _DEADLOCK = ", whose gang waits too", ": a deadlock, which `{}` ends"
 
 
 class GpuOptions(Options, frozen=True):
-    """What the GPU queue reads of `shape.options`, for any kind."""
+    """The GPU options in `shape.options`, which the GPU queue reads for any provider."""
 
     opt_in = OF_GPUS
 
@@ -34,32 +34,37 @@ class GpuOptions(Options, frozen=True):
 
 
 class Requirement(Struct, frozen=True):
-    """What one node asks for."""
+    """The number and model of GPUs that one node needs."""
 
     text: str
     model: str | None
     count: int
     limit: str | None
-    """`VISIBLE` in the group's `env`."""
+    """The value of CUDA_VISIBLE_DEVICES in the group's `env`, which restricts the choice of GPUs.
+    """
     ignores_use: bool = False
-    """Whether it takes a device that only programs outside the ledger use."""
+    """Whether the node accepts a GPU that other programs use, as long as no node has claimed it."""
 
     def __str__(self) -> str:
         return f'gpu = "{self.text}"' if self.model else f"gpu = {self.count}"
 
 
 def needs_gpu(spec: LogicalNodeSpec | RunNodeGroupSpec) -> bool:
-    """Whether it has a `gpu`, even a wrong one."""
+    """Return whether the spec sets `gpu`, even to an invalid value."""
     return bool(GpuOptions.of(spec.shape.options).gpu)
 
 
 def requirement_of(spec: LogicalNodeSpec | RunNodeGroupSpec) -> Requirement | None:
-    """None: it has no `gpu`.  Raises ProviderError."""
+    """Return the spec's GPU requirement, or None if it does not set `gpu`.  Raises
+    ProviderError."""
     return requirement_in(GpuOptions.of(spec.shape.options), spec.boot.env)
 
 
 def requirement_in(options: GpuOptions, env: Mapping[str, str]) -> Requirement | None:
-    """The same from these parts of a spec."""
+    """Build a GPU requirement from a spec's options and `env`, or return None without `gpu`.
+
+    Raises ProviderError.
+    """
     if not (text := options.gpu):
         return None
     if (parsed := parse_gpu(text)) is None:
@@ -75,9 +80,10 @@ def _limit_in(env: Mapping[str, str]) -> str | None:
 
 
 def _allowed_by(limit: str | None, devices: Sequence[Device]) -> list[Device]:
-    """Those that its indexes and beginnings of UUIDs name, up to the first word that is neither.
+    """Return the devices that the CUDA_VISIBLE_DEVICES value `limit` allows.
 
-    Unlike CUDA, it reads on behind a device that is not there: a lost one hides no others.
+    Parsing stops at the first entry that is neither an index nor a UUID prefix.  Unlike CUDA, it
+    continues after a missing device, so that a lost GPU hides no others.
     """
     if limit is None:
         return list(devices)
@@ -92,49 +98,53 @@ def _allowed_by(limit: str | None, devices: Sequence[Device]) -> list[Device]:
 
 
 def _why_unusable(device: Device, requirement: Requirement, survey: Survey) -> str:
-    """`why_not` without the model."""
+    """Return why the GPU is faulty or excluded for this node, whatever its model, or "" if it is
+    not.
+    """
     limits = (one for one in (survey["limit"], requirement.limit) if not _allowed_by(one, [device]))
     return device["fault"] or next((f"not in {VISIBLE}={limit}" for limit in limits), "")
 
 
 def why_not(device: Device, requirement: Requirement, survey: Survey) -> str:
-    """Why the node cannot have the device even if it is free.  It follows the word "is"."""
+    """Return why the node cannot use the GPU even if it is free, worded to follow "is", or
+    else ""."""
     model = requirement.model
     fits = model is None or is_model(model, device["name"], device["memory"])
     return _why_unusable(device, requirement, survey) or ("" if fits else "another model")
 
 
 def fitting(requirement: Requirement, survey: Survey) -> list[Device]:
-    """The devices that the node could have if they were free."""
+    """Return the GPUs that the node could use if they were free."""
     return [one for one in survey["devices"] if not why_not(one, requirement, survey)]
 
 
 def new_holder(key: str, title: str, state: Literal["ends", "stays"]) -> Holder:
-    """One that is known without the ledger."""
+    """Build the `Holder` of a GPU for a node that is known from outside the ledger."""
     return {"key": key, "title": title, "home": "", "is_there": True, "state": state, "way_out": ""}
 
 
 def is_used(device: Device, requirement: Requirement) -> bool:
-    """Whether a program outside the ledger keeps the node from it."""
+    """Return whether the node must avoid the GPU because a program without a claim is using it."""
     return bool(device["user"]) and not (device["holder"] or requirement.ignores_use)
 
 
 def holder_of(device: Device) -> str | None:
-    """The key of the node that has it."""
+    """Return the key of the node that holds the GPU, or None."""
     return device["holder"]["key"] if device["holder"] else None
 
 
 def held_by(key: str, survey: Survey) -> list[str]:
-    """The UUIDs of the node with this key."""
+    """Return the UUIDs of the GPUs that the node with this key holds."""
     return [one["uuid"] for one in survey["devices"] if holder_of(one) == key]
 
 
 def choose(
     requirement: Requirement, survey: Survey, key: str, given: Collection[str]
 ) -> list[Device]:
-    """Enough devices for the node with this key, or none.  `given` are UUIDs to leave out.
+    """Choose GPUs for the node with this key, or return an empty list if too few are available.
 
-    It gets its own again.  Otherwise devices of one model are preferred, and then unused ones.
+    The UUIDs in `given` are excluded.  The node first gets those that it already holds.  Then GPUs
+    of one model are preferred, and then unused ones.
     """
     left = [one for one in fitting(requirement, survey) if one["uuid"] not in given]
     own = [one for one in left if holder_of(one) == key]
@@ -150,7 +160,9 @@ def choose(
 def why_never(
     requirement: Requirement, nodes: int, surveys: Mapping[str, Survey]
 ) -> tuple[str, str] | None:
-    """The cause and the remedy, if these machines cannot serve so many nodes at once."""
+    """Return a cause and a remedy if the machines can never serve `nodes` nodes at once, or else
+    None.
+    """
     if any(one["fault"] and not one["lasts"] for one in surveys.values()):
         return None
     if capacity(requirement, surveys.values()) >= nodes:
@@ -168,13 +180,16 @@ def why_never(
 
 
 def capacity(requirement: Requirement, surveys: Collection[Survey]) -> int:
-    """For how many such nodes the devices suffice.  A host may be listed under two names."""
+    """Return how many nodes with this requirement the machines' GPUs can serve at once.
+
+    A host that is listed under two names counts once.
+    """
     machines = {frozenset(one["uuid"] for one in fitting(requirement, each)) for each in surveys}
     return sum(len(devices) // requirement.count for devices in machines)
 
 
 def _contents(survey: Survey, requirement: Requirement) -> str:
-    """Such as "3x NVIDIA L4, 1x NVIDIA L4 that is split by MIG"."""
+    """Summarize a machine's GPUs, such as "3x NVIDIA L4, 1x NVIDIA L4 that is split by MIG"."""
     devices = survey["devices"]
     kinds = Counter((one["name"], _why_unusable(one, requirement, survey)) for one in devices)
     return ", ".join(
@@ -190,10 +205,10 @@ def shortage(
     barred: Mapping[str, str] | None = None,
     own: Collection[str] = (),
 ) -> str:
-    """What the nodes wait for, with who is in their way.  It follows the words "waits for".
+    """Describe the GPUs that the nodes need and who occupies them, worded to follow "waits for".
 
-    `barred` says why a machine takes no nodes.  `own` are the keys of their gang's other members.
-    A reserved device counts as kept for that group.
+    `barred` says why a machine takes no nodes.  `own` has the keys of their gang's other members.
+    A reserved GPU is described as kept for the group that reserved it.
     """
     barred = barred or {}
     helpful = (name for name, one in surveys.items() if may_serve(requirement, one))
@@ -218,7 +233,8 @@ def shortage(
 
 
 def may_serve(requirement: Requirement, survey: Survey) -> bool:
-    """Whether the machine has enough devices that fit, or may turn out to have them."""
+    """Return whether the machine has enough suitable GPUs, or may have once a temporary
+    fault ends."""
     has_passing_fault = bool(survey["fault"]) and not survey["lasts"]
     return has_passing_fault or len(fitting(requirement, survey)) >= requirement.count
 
@@ -226,7 +242,9 @@ def may_serve(requirement: Requirement, survey: Survey) -> bool:
 def _obstacles(
     requirement: Requirement, survey: Survey, where: str, own: Collection[str]
 ) -> Iterator[tuple[str, bool]]:
-    """Each with whether somebody has to act on it."""
+    """Yield a description of each thing that blocks suitable GPUs, and whether a user must act on
+    it.
+    """
     devices = fitting(requirement, survey)
     holders = [one["holder"] for one in devices if one["holder"]]
     is_blocked = any(one["key"] in own and one["state"] == "blocked" for one in holders)
@@ -257,8 +275,11 @@ def _held(holder: Holder, *, is_own: bool, is_blocked: bool) -> tuple[str, bool]
 
 
 def variables(uuids: Sequence[str], survey: Survey | None = None) -> dict[str, str]:
-    """For a node with these devices.  Some frameworks accept only numbers in `VISIBLE`, but UUIDs
-    are used wherever a number might name another device."""
+    """Return the environment variables that restrict a node to these GPUs.
+
+    CUDA_VISIBLE_DEVICES gets indexes, because some frameworks accept nothing else.  It gets UUIDs
+    if an index might refer to another device.
+    """
     devices = survey["devices"] if survey and survey["is_plain"] else ()
     numbers = {one["uuid"]: str(one["index"]) for one in devices}
     visible = [numbers[uuid] for uuid in uuids] if numbers.keys() >= set(uuids) else uuids

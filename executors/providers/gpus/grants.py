@@ -17,18 +17,21 @@ from cluster_reconciler.messages.addresses import group_of
 
 
 class Grant(Struct):
-    """The devices of one attempt."""
+    """The GPUs that are assigned to one attempt."""
 
     identity: AttemptIdentity
     site: Site
     uuids: Sequence[str]
     until: float | None = None
-    """When it is given up.  None: a lease has it."""
+    """The time at which this unused grant expires, or None while a lease is using it."""
     is_lent: bool = False
 
 
 class Grants:
-    """Changes need `lock`.  See `GpuQueue` for the arguments."""
+    """Tracks the GPUs assigned to one provider's nodes, and writes their claims to the ledgers.
+
+    Hold `lock` for any change.  `GpuQueue` describes the arguments.
+    """
 
     def __init__(
         self, kind: str, scope: str, run_name: str, home: Callable[[Site, AttemptIdentity], str]
@@ -38,63 +41,77 @@ class Grants:
         self.lock, self.surveys = threading.RLock(), Surveys()
         self.by_key: dict[str, Grant] = {}
         self.leased: dict[str, AttemptIdentity] = {}
-        """The nodes that have been served, also by an earlier process."""
+        """The attempts that have been given GPUs, by this or an earlier process, by their node's
+        key.
+        """
 
     def key(self, identity: AttemptIdentity) -> str:
-        """See `Claim`."""
+        """Return the key that identifies the node in GPU claims.  All its attempts have the same
+        key.
+        """
         return self.names(identity.run_id, identity.node)[0]
 
     def title(self, identity: AttemptIdentity) -> str:
-        """See `Claim`."""
+        """Return the node's display name for GPU claims, such as "train-0 of run sweep"."""
         return self.names(identity.run_id, identity.node)[1]
 
     def names(self, run_id: RunId, what: str) -> tuple[str, str]:
-        """The key and the title of a node or a group."""
+        """Return the ledger key and the display name of a node or group."""
         key = sha256(ascii((self._scope, run_id, what)).encode()).hexdigest()
         return key, f"{what} of run {self._run_name or run_id}"
 
     def groups(self) -> Sequence[RunNodeGroupSpec]:
-        """See `Demand`."""
+        """Return the groups of the run's shape, or none if the shape is not known yet."""
         return self.demand.groups() if self.demand else ()
 
     def group(self, identity: AttemptIdentity) -> RunNodeGroupSpec | None:
-        """None: the shape does not have it, or is not known."""
+        """Return the spec of the attempt's group, or None if the shape lacks it or is not known."""
         name = group_of(identity.node)
         return next((one for one in self.groups() if one.group_id == name), None)
 
     def is_needed(self, identity: AttemptIdentity) -> bool:
-        """See `Demand.needs_slot`."""
+        """Return whether the run still needs a slot for this node at this provider."""
         return self.demand is not None and self.demand.needs_slot(identity.node, self._kind)
 
     def of(self, identity: AttemptIdentity) -> Grant | None:
-        """That of this very attempt."""
+        """Return the grant of exactly this attempt, or None.  Other attempts of its node do not
+        count.
+        """
         grant = self.by_key.get(self.key(identity)) if self.by_key else None
         return grant if grant and grant.identity == identity else None
 
     def take(self, grant: Grant) -> bool:
-        """False: another node has one of its devices.  Raises ProviderError."""
+        """Record the grant and claim its GPUs.  Return False if another node holds any of them.
+
+        Raises ProviderError.
+        """
         key = self.key(grant.identity)
         if (kept := self.by_key.get(key)) and kept.site.name != grant.site.name:
             self.drop(key)
-        self.by_key[key], grant.is_lent = grant, False  # Also if the answer is lost.
+        # Record the grant first, because the site's answer may be lost.
+        self.by_key[key], grant.is_lent = grant, False
         return grant.site.take(self._claim(grant), grant.uuids)
 
     def lend(self, grant: Grant) -> None:
-        """Other nodes may use its devices.  It is not marked as lent if that fails."""
+        """Let other nodes use the grant's GPUs.  If that fails, the grant is not marked as lent."""
         with suppress(ProviderError):
             grant.site.lend(self._claim(grant), grant.uuids)
             grant.is_lent = True
         self.surveys.outdate(grant.site)
 
     def drop(self, key: str) -> None:
-        """From now on its claims count only while the node is there."""
+        """Forget the node's grant, and unlock its claims.  They then count only while the node
+        exists.
+        """
         if grant := self.by_key.pop(key, None):
             self.leased.pop(key, None)
             grant.site.let_go(key)
             self.surveys.outdate(grant.site)
 
     def added_to(self, survey: Survey) -> Survey:
-        """The survey may be older than the grants."""
+        """Return the survey with the current grants shown as holders, since it may be older than
+        they are.
+        """
         devices = {one["uuid"]: one for one in survey["devices"]}
         for key, grant in [*self.by_key.items()]:
             for uuid in () if grant.is_lent else devices.keys() & grant.uuids:
@@ -104,7 +121,7 @@ class Grants:
         return {**survey, "devices": [*devices.values()]}
 
     def _claim(self, grant: Grant) -> Claim:
-        """A site with containers fills in the rest."""
+        """Build the ledger claim for the grant.  A container engine's site adds its own fields."""
         identity, group = grant.identity, self.group(grant.identity)
         claim: Claim = {
             "key": self.key(identity),
@@ -115,7 +132,8 @@ class Grants:
         }
         if group and (lifecycle := group.boot.lifecycle) and lifecycle.is_job:
             claim["is_job"] = True
-            if lifecycle.setup:  # A machine's record does not tell its end from the command's.
+            # A life record does not distinguish the end of the setup from that of the command.
+            if lifecycle.setup:
                 return claim
             if lifecycle.restart == "never":
                 claim["last"] = "try"

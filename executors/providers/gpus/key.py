@@ -13,7 +13,7 @@ _NO_MODEL = re.compile(
     r"(?i)all|any|auto|none|true|false|yes|no|-.*|.*[.,].*|\S( +\S)+"
     r"|\d+ ?[x*] ?\w.*|.*\d ?[x*] ?\d+"
 )
-"""What people write for all devices, for certain ones, or for a number: "2xA100"."""
+"""Matches `gpu` values that are not model names, such as "all", "0,1" or "2xA100"."""
 _SPELLINGS = (
     (r"[\W_]+", " "),
     (r"\b(nvidia|geforce|tesla|quadro|q\b|generation|blackwell|edition|gpu\b|hbm\d?e?\b)", " "),
@@ -28,32 +28,38 @@ _MEMORY = re.compile(r"(?<!\b[a-z] )\b(\d{1,3}) ?(?:gi?b|g)\b")
 _VARIANTS = frozenset({"ti", "super", "d", "ada", "pro", "laptop"})
 _FORMS = frozenset({"sxm", "pcie", "nvl", "server", "workstation"})
 _PLAINLY_SXM = frozenset({"a100", "h100", "h200", "b200", "b300"})
-"""Their other forms always have that in the name."""
+"""The GPU models that are SXM unless their name gives another form factor."""
 
 
 class Model(NamedTuple):
-    """What a name says, whether nvidia-smi, a cloud or a person has written it."""
+    """The normalized parts of a GPU's name, whether nvidia-smi, a cloud or a user wrote it."""
 
     words: tuple[str, ...]
     variants: frozenset[str]
-    """Each makes it another model, as "ti" does."""
+    """The words in the name that make it a different model, such as "ti"."""
     form: str
     memory_gb: int
 
     @property
     def is_memory_alone(self) -> bool:
-        """Whether it is such as "24GB", which asks for at least so much."""
+        """Return whether the name is only a size such as "24GB", which means at least that much
+        memory.
+        """
         return bool(self.memory_gb) and not (self.words or self.variants or self.form)
 
     @property
     def memory_mib(self) -> tuple[float, float]:
-        """The least and the most that such a device reports.  Error correction takes a part."""
+        """Return the range of memory in MiB that a matching GPU may report.  Error correction uses
+        some.
+        """
         most = math.inf if self.is_memory_alone else self.memory_gb * 1024 * 1.05
         return self.memory_gb * 1024 * 0.9, most
 
 
 def parse_gpu(text: str) -> tuple[str | None, int] | None:
-    """The model and the number of GPUs in "A100:2", "A100" or "2".  None: it is none of these."""
+    """Parse "A100:2", "A100" or "2" into a model and a count, or return None if the text is
+    invalid.
+    """
     found = _GPU.fullmatch(text := text.strip())
     if found is None or not text or text.endswith(":"):
         return None
@@ -62,7 +68,9 @@ def parse_gpu(text: str) -> tuple[str | None, int] | None:
 
 
 def parse_gpus(text: str) -> list[tuple[str | None, int]]:
-    """`parse_gpu` of each alternative, between which a spec has commas.  Empty: one is wrong."""
+    """Parse comma-separated GPU alternatives into models and counts, or return [] if any is
+    invalid.
+    """
     parts = text.split(",")
     # Numbers alone, as in "1,2", are meant as devices.
     found = [one for one in map(parse_gpu, parts) if one and (one[0] or len(parts) == 1)]
@@ -71,7 +79,7 @@ def parse_gpus(text: str) -> list[tuple[str | None, int]]:
 
 @lru_cache(maxsize=1024)
 def model_in(name: str) -> Model:
-    """The same for "NVIDIA GeForce RTX 4070 Ti SUPER" and "rtx4070s_ti"."""
+    """Normalize a GPU's name, so that "NVIDIA GeForce RTX 4070 Ti SUPER" equals "rtx4070s_ti"."""
     text = name.lower()
     for pattern, usual in _SPELLINGS:
         text = re.sub(pattern, usual, text)
@@ -85,10 +93,11 @@ def model_in(name: str) -> Model:
 
 
 def is_model(wanted: str, name: str, memory_mib: float = 0) -> bool:
-    """Whether a device of this name and memory is the wanted model, on every kind.
+    """Return whether a GPU with this name and memory is the wanted model.  All providers use this
+    rule.
 
-    It must consist of whole words of the name, in their order: "A100" fits "NVIDIA A100-SXM4-80GB",
-    and "A10" does not.  A form or a memory counts if it is wanted.
+    `wanted` must consist of whole words of the name, in order: "A100" matches "NVIDIA
+    A100-SXM4-80GB", and "A10" does not.  Form factor and memory count only if it names them.
     """
     requirement, device = model_in(wanted), model_in(name)
     least, most = requirement.memory_mib
@@ -97,7 +106,7 @@ def is_model(wanted: str, name: str, memory_mib: float = 0) -> bool:
 
 
 def is_named(requirement: Model, device: Model) -> bool:
-    """`is_model` without the memory."""
+    """Return whether the device's name matches the required model, ignoring memory."""
     rest = "".join(requirement.words)
     for word in device.words:
         rest = rest.removeprefix(word)

@@ -42,21 +42,24 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.boot import port_of
 
 SURVEY_S, START_S = 2.0, 15.0
-"""How long a try, and a start, wait for `nvidia-smi`."""
+"""How long to wait for `nvidia-smi` when reserving GPUs, and when starting a command."""
 KEPT_S = 600.0
-"""How long the devices of a node wait for its next attempt."""
+"""How long a node's GPUs stay reserved for its next attempt."""
 TIDY_S = 0.5
 
 
 class GpusLost(ProviderError):
-    """A node's lease has no devices any more, so the node needs another."""
+    """Raised when a node's lease has lost its GPUs, so that the node needs a new lease."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason, Disposition.ATTEMPT_ENDING)
 
 
 class GpuQueue:
-    """Safe for threads.  Methods raise ProviderError, and cost nothing without `gpu`."""
+    """Assigns GPUs to the nodes of one provider, and makes nodes wait while none are free.
+
+    It is thread-safe.  Methods raise ProviderError, and are cheap for nodes without `gpu`.
+    """
 
     def __init__(
         self,
@@ -69,21 +72,24 @@ class GpuQueue:
         notices: Callable[[], Notices],
         why_barred: Callable[[str], str] = lambda _site: "",
     ) -> None:
-        """No other provider of the user has this `scope`.  `home` gives `Claim.home`, and
-        `why_barred` says why the site of a name takes no nodes, if it takes none."""
+        """Create the queue.  `scope` must be unique among the user's providers.
+
+        `capacities` returns the machines that a node may use, `home` its `Claim.home`, and
+        `why_barred` the reason why a named site takes no nodes, or "".
+        """
         self._grants = Grants(kind, scope, run_name, home)
         self._line, self.surveys = Line(self._grants, notices, why_barred), self._grants.surveys
         self._capacities, self._notices, self._closed = capacities, notices, threading.Event()
         self._janitor: threading.Thread | None = None
 
     def watch_demand(self, demand: Demand) -> None:
-        """See `KeepsSlots`."""
+        """Use `demand` to learn which nodes the run wants.  See `KeepsSlots`."""
         self._grants.demand = demand
 
     # -- before the lease -------------------------------------------------------------------------
 
     def prepare(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> CreateDeferred | None:
-        """See `Rents.prepare_lease`."""
+        """Reserve the node's GPUs, or return a `CreateDeferred` that says when to try again."""
         if (requirement := requirement_of(spec)) is None:
             self._forget_kept(identity)
             return None
@@ -95,7 +101,7 @@ class GpuQueue:
         return CreateDeferred(timedelta(seconds=pause)) if wait else None
 
     def _forget_kept(self, identity: AttemptIdentity) -> None:
-        """Its last attempt may have had `gpu`."""
+        """Free the GPUs kept from the node's previous attempt, now that its spec has no `gpu`."""
         if self._grants.by_key:
             with self._grants.lock:
                 key = self._grants.key(identity)
@@ -105,7 +111,9 @@ class GpuQueue:
     def _reserve(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, requirement: Requirement
     ) -> tuple[Wait | None, float]:
-        """What the node waits for, and when it asks again."""
+        """Try to reserve the GPUs.  Return what the node waits for, or None, and the seconds until
+        a retry.
+        """
         if self._grants.of(identity):
             return None, 0.0
         capacities = self._capacities(identity, spec)
@@ -117,11 +125,11 @@ class GpuQueue:
             return self._line.ask(identity, spec, requirement, capacities, surveys)
 
     def site_of(self, identity: AttemptIdentity) -> Site | None:
-        """Where its devices are.  None: it has none."""
+        """Return the machine on which the attempt has GPUs, or None if it has none."""
         return grant.site if (grant := self._grants.of(identity)) else None
 
     def give_up(self, identity: AttemptIdentity) -> None:
-        """It cannot have a lease where its devices are."""
+        """Release the attempt's GPUs, because it cannot get a lease on their machine."""
         if self._grants.of(identity):
             with self._grants.lock:
                 self._grants.drop(self._grants.key(identity))
@@ -130,7 +138,11 @@ class GpuQueue:
 
     @contextmanager
     def creating(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Iterator[Sequence[str]]:
-        """Around the making of a lease.  It gives the UUIDs, or raises Throttled."""
+        """Yield the UUIDs of the node's GPUs for a block that creates its lease.
+
+        The GPUs are released if the block fails.  Raises Throttled if the node has to wait for
+        them.
+        """
         if (requirement := requirement_of(spec)) is None:
             yield ()
             return
@@ -145,28 +157,29 @@ class GpuQueue:
         except BaseException:
             self.give_up(identity)
             raise
-        with self._grants.lock, suppress(ProviderError):  # Its start tries again.
+        with self._grants.lock, suppress(ProviderError):  # The node's start retries this.
             if self._grants.of(identity):
-                self._grants.take(grant)  # Now it has a folder to note them.
+                self._grants.take(grant)  # The node now has a folder in which to record its GPUs.
 
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """See `KeepsNodes`."""
+        """Record that a node from an earlier reconciler already has a lease with GPUs."""
         if spec is not None and lease_id is not None and needs_gpu(spec):
             with self._grants.lock:
                 self._grants.leased[self._grants.key(identity)] = identity
 
     def note(self, identity: AttemptIdentity, site: Site, uuids: Sequence[str]) -> None:
-        """The node's lease has these devices.  It returns at once."""
+        """Record that the attempt's existing lease has these GPUs.  This does not block."""
         if uuids and not self._grants.of(identity):
             self._grants.by_key[self._grants.key(identity)] = Grant(identity, site, uuids)
             self.surveys.of([site], 0)  # For the status.
 
     def hold(self, identity: AttemptIdentity) -> tuple[Site, Sequence[str]]:
-        """Before each start: the node's devices, which nobody takes from now on.  Raises GpusLost.
+        """Claim the node's GPUs again before a start, and return their machine and UUIDs.
 
-        They were open to others if the node was not running when its reconciler went away.
+        Raises GpusLost if another node has them.  That can happen if this node was not running when
+        its reconciler exited.
         """
         with self._grants.lock:
             grant = self._grants.of(identity)
@@ -178,7 +191,10 @@ class GpuQueue:
     def variables(
         self, identity: AttemptIdentity, requirement: Requirement | None
     ) -> dict[str, str]:
-        """`hold` its devices, and name them.  With a requirement, they must still fit it."""
+        """Claim the node's GPUs, and return the environment variables that select them.
+
+        Raises GpusLost if they are taken, or no longer meet the given requirement.
+        """
         site, uuids = self.hold(identity)
         survey = self.surveys.of([site], START_S)[site.name]
         if requirement is not None and survey["devices"]:
@@ -189,8 +205,11 @@ class GpuQueue:
         return variables(uuids, survey)
 
     def resumed(self, identity: AttemptIdentity) -> dict[str, str]:
-        """The same for a life that has begun already.  It is not given up for its devices: they may
-        have gone to another node since it ended, and its result is still to be fetched."""
+        """Return the GPU variables for a life that has already begun, and claim its GPUs if
+        possible.
+
+        Losing them is not an error: the life may have ended, and its result must still be fetched.
+        """
         if (grant := self._grants.of(identity)) is None:
             return {}
         with suppress(ProviderError):
@@ -198,7 +217,7 @@ class GpuQueue:
         return variables(grant.uuids, self.surveys.of([grant.site], SURVEY_S)[grant.site.name])
 
     def describe(self, identity: AttemptIdentity) -> dict[str, str]:
-        """See `DescribesNodes`."""
+        """Return the indexes, models and UUIDs of the node's GPUs, for display."""
         if (grant := self._grants.of(identity)) is None:
             return {}
         survey = self.surveys.last(grant.site)
@@ -211,7 +230,9 @@ class GpuQueue:
         return {"gpus": f"{indexes} ({models})", "gpu_uuids": uuids}
 
     def release(self, identity: AttemptIdentity) -> None:
-        """Its lease is gone.  The devices wait for its next attempt, if there is one."""
+        """Free the GPUs of a destroyed lease, or keep them for the node's next attempt if it needs
+        one.
+        """
         if not (self._grants.by_key or self._grants.leased):
             return
         with self._grants.lock:
@@ -228,7 +249,8 @@ class GpuQueue:
             self._grants.drop(key)
 
     def close(self) -> None:
-        """Nodes that go on keep their devices."""
+        """Cancel all reservations and unlock all claims.  Nodes that keep running keep
+        their GPUs."""
         self._closed.set()
         with self._grants.lock:
             self._line.close()
@@ -256,12 +278,17 @@ class GpuQueue:
 
 
 def with_variables(context: BootstrapContext, own: Mapping[str, str]) -> BootstrapContext:
-    """They win over the group's `env`, where CUDA_VISIBLE_DEVICES only limits the choice."""
+    """Return the context with the GPU variables added.
+
+    They override the group's `env`, where CUDA_VISIBLE_DEVICES only limits the choice of GPUs.
+    """
     return replace(context, env=HiddenValues({**context.env, **own}))
 
 
 def gpu_findings(group: RunNodeGroupSpec, sites: Sequence[Site]) -> Iterator[Finding]:
-    """For `doctor`: whether these machines can serve the group.  It claims nothing."""
+    """Yield `doctor` findings on whether these machines' GPUs can serve the group.  Nothing is
+    claimed.
+    """
     if (requirement := requirement_of(group)) is None or not sites:
         return
     topic, lifecycle = f"gpu of {group.group_id}", group.boot.lifecycle
@@ -284,7 +311,7 @@ def gpu_findings(group: RunNodeGroupSpec, sites: Sequence[Site]) -> Iterator[Fin
 
 
 def _shared_port(group: RunNodeGroupSpec, capacities: Sequence[int]) -> Iterator[Finding]:
-    """Among several hosts, only their devices tell which the nodes can use."""
+    """Yield a warning if so few hosts have suitable GPUs that nodes would compete for one port."""
     ready, hosts = group.boot.ready, sum(map(bool, capacities))
     port = ready and not ready.port_step and port_of(ready)
     at_once = min(group.at_once, sum(capacities))

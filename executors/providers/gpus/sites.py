@@ -1,4 +1,4 @@
-"""Machines whose GPUs are handed out, and what was last seen of them."""
+"""The machines whose GPUs are assigned to nodes, and a cache of their latest surveys."""
 
 import math
 import threading
@@ -13,40 +13,50 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 
 FRESH_S = 1.0
-"""A survey is not repeated sooner, or sooner than it took."""
+"""The minimum pause between two surveys of a machine.  A slow survey lengthens the pause."""
 USABLE_S = 30.0
-"""While the next one takes long, it counts for so long."""
+"""How long a survey's result is still used while the next survey has not finished."""
 
 
 class Site(Protocol):
-    """One machine.  Methods are those of `Ledger`, and raise ProviderError."""
+    """A machine whose GPUs can be surveyed and claimed.  Methods mirror `Ledger`, and raise
+    ProviderError.
+    """
 
     @property
     def name(self) -> str:
-        """For messages.  No other site of the provider has it."""
+        """Return the machine's name for messages, which is unique within its provider."""
 
     def survey(self) -> Survey:
-        """It may run beside any other call."""
+        """Return the machine's GPUs and their holders.  This may run concurrently with any other
+        call.
+        """
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
-        """It returns within seconds."""
+        """Claim all these GPUs or none, and return whether it succeeded.  This must return within
+        seconds.
+        """
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
-        """It returns within seconds."""
+        """Withdraw the claim on these GPUs, so that others can use them.  This must return within
+        seconds.
+        """
 
     def queue(self, reservation: Reservation, uuids: Sequence[str]) -> None:
-        """It returns within seconds."""
+        """Reserve the next turn on these GPUs for a waiting group.  This must return within
+        seconds.
+        """
 
     def let_go(self, key: str) -> None:
-        """It returns at once, and never raises."""
+        """Release the locks of the claim or reservation `key`.  This must not block or raise."""
 
 
 Capacities = Sequence[tuple[Site, int | None]]
-"""The machines that a node may use, the best first, each with its free slots or None."""
+"""The machines that a node may use, best first, each with its free slots (None for no limit)."""
 
 
 class ThisMachine:
-    """See `Site`."""
+    """The `Site` for the GPUs of the machine on which the reconciler runs."""
 
     name = THIS_MACHINE
 
@@ -54,41 +64,41 @@ class ThisMachine:
         self._ledger = Ledger()
 
     def survey(self) -> Survey:
-        """See `Site`."""
+        """Return the local GPUs and their holders."""
         return self._ledger.survey()
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
-        """See `Site`."""
+        """Claim all these GPUs or none in the local ledger, and return whether it succeeded."""
         try:
             return self._ledger.take(claim, uuids)
         except OSError as error:
             raise ProviderError(f"the claim on a GPU cannot be written: {error}") from error
 
     def queue(self, reservation: Reservation, uuids: Sequence[str]) -> None:
-        """See `Site`."""
+        """Reserve the next turn on these GPUs in the local ledger."""
         try:
             self._ledger.queue(reservation, uuids)
         except OSError as error:
             raise ProviderError(f"the turn at a GPU cannot be written: {error}") from error
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
-        """See `Site`."""
+        """Withdraw the claim on these GPUs from the local ledger."""
         try:
             self._ledger.lend(claim["key"], uuids)
         except OSError as error:
             raise ProviderError(f"the claim on a GPU cannot be removed: {error}") from error
 
     def let_go(self, key: str) -> None:
-        """See `Site`."""
+        """Release this process's locks on the claim or reservation `key`."""
         self._ledger.let_go(key)
 
 
 class _Look:
-    """One survey, in a thread of its own."""
+    """Runs one survey of a machine's GPUs in its own thread."""
 
     def __init__(self, site: Site, good: Survey | None) -> None:
         self.good = good
-        """The latest that has found devices: this one or an earlier one."""
+        """The latest survey that found any GPUs, which may be an earlier one."""
         self.began, self.ended, self.is_outdated = monotonic(), math.inf, False
         self.found = failed(f"{site.name} has not listed its GPUs yet", lasts=False)
         self.thread = threading.Thread(target=self._run, args=[site], name="gpus", daemon=True)
@@ -115,8 +125,11 @@ class _Look:
 
 
 class Surveys:
-    """Any number of waiting nodes share one survey, and a slow machine holds up no other.  Safe for
-    threads."""
+    """Runs and caches GPU surveys, so that waiting nodes share them and a slow machine delays no
+    other.
+
+    It is thread-safe.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -124,7 +137,10 @@ class Surveys:
         self._earlier: dict[str, _Look] = {}
 
     def of(self, sites: Iterable[Site], timeout: float) -> dict[str, Survey]:
-        """By name.  It waits until the latest surveys are so many seconds old."""
+        """Return a recent survey of each machine, by its name.
+
+        A survey in progress is awaited until `timeout` seconds after it began.
+        """
         with self._lock:
             looks = {site.name: self._latest(site) for site in sites}
         found = {}
@@ -144,10 +160,10 @@ class Surveys:
         return look
 
     def last(self, site: Site) -> Survey | None:
-        """The latest that has found devices, however old it is."""
+        """Return the machine's latest survey that found any GPUs, however old it is."""
         return look.good if (look := self._looks.get(site.name)) else None
 
     def outdate(self, site: Site) -> None:
-        """Its holders have changed."""
+        """Mark the machine's survey as stale, because the holders of its GPUs have changed."""
         if look := self._looks.get(site.name):
             look.is_outdated = True

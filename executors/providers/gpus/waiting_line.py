@@ -34,17 +34,22 @@ from cluster_reconciler.messages.addresses import group_of, references_in
 Plan = list[tuple[Site, list[str]]]
 """A machine and UUIDs for each node."""
 PAUSE_S, LONG_PAUSE_S, PAUSE_MAX_S, ASKS_A_SECOND = 0.5, 3.0, 60.0, 10
-"""See `_pause`."""
+"""The retry timing of waiting nodes: the shortest pause, the pause in a long wait, the longest
+pause, and the target rate of retries for all nodes together.
+"""
 LATE_S = 15.0
-"""A node that is so late for its next try has given up."""
+"""How long a node's next retry may be overdue before the node is dropped from the queue."""
 LEND_S = 60.0
-"""When a gang has lacked devices for so long, it lends out those that it has."""
+"""How long a gang waits for missing GPUs before it lends out those that it holds."""
 RESERVE_AFTER_S = 60.0
-"""When a node or gang has lacked several devices for so long, later jobs wait behind it."""
+"""How long a node or gang waits for several GPUs before it reserves them against later jobs."""
 
 
 def behind(reservation: Reservation | None, survey: Survey) -> Survey:
-    """With only the reservations that come before this one.  None: it respects none."""
+    """Return the survey with only those reservations that rank before `reservation`.
+
+    If that is None, all reservations are removed.
+    """
     devices: list[Device] = [
         one
         if reservation and one["turn"] and is_before(one["turn"], reservation)
@@ -61,8 +66,11 @@ def plan_now(
     surveys: Mapping[str, Survey],
     owed: Mapping[str, str],
 ) -> Plan | None:
-    """For the nodes with these keys, or None.  `owed` are devices that must be free too, each with
-    the key of the node that has lent it.  Free devices with a reservation are left out."""
+    """Choose a machine and GPUs for each node in `keys`, or return None if they do not all fit now.
+
+    `owed` maps lent GPUs, which must be free too, to the keys of their lenders.  Free GPUs that
+    have a reservation are not used.
+    """
     devices = [one for survey in surveys.values() for one in survey["devices"]]
     for one in (one for one in devices if one["uuid"] in owed):
         if is_used(one, requirement) or holder_of(one) not in {None, owed[one["uuid"]]}:
@@ -91,8 +99,12 @@ def plan_later(
     owed: Mapping[str, str],
     members: Collection[str],
 ) -> Plan | None:
-    """The same once jobs have ended, and as few as will do.  None: no end of a job helps, so no
-    device is worth keeping idle.  `members` are the keys of nodes that wait with these."""
+    """Choose GPUs for the nodes that become free once running jobs end, waiting for as few as
+    possible.
+
+    Returns None if no job's end would help, so that no GPU is worth keeping idle.  `members` has
+    the keys of the gang members that wait with these nodes.
+    """
     every = (one["holder"] for survey in surveys.values() for one in survey["devices"])
     ended = {one["key"] for one in every if one and one["state"] == "ends"} - {*keys, *members}
 
@@ -137,23 +149,23 @@ class _Waiter(Struct):
     identity: AttemptIdentity
     since: float
     began: float
-    """The same by the calendar, which other runs can compare."""
+    """The wall-clock time at which the node began to wait, which other runs can compare."""
     until: float
 
 
 class Line:
-    """Its methods need the lock of the grants."""
+    """The queue of one provider's nodes that wait for GPUs.  Callers must hold `Grants.lock`."""
 
     def __init__(
         self, grants: Grants, notices: Callable[[], Notices], why_barred: Callable[[str], str]
     ) -> None:
         self._grants, self._notices, self._why_barred = grants, notices, why_barred
         self._waiters: dict[str, _Waiter] = {}
-        """By the node's key."""
+        """The waiting nodes, by their keys."""
         self._reservations: dict[str, tuple[Reservation, Plan]] = {}
-        """By group."""
+        """Each group's reservation and the GPUs that it covers, by the group's name."""
         self._told: set[str] = set()
-        """The groups whose wait has had its line, since they last had no waiting node."""
+        """The groups whose current wait has already been reported to the user."""
 
     def ask(
         self,
@@ -163,7 +175,11 @@ class Line:
         capacities: Capacities,
         surveys: Mapping[str, Survey],
     ) -> tuple[Wait | None, float]:
-        """What the node waits for, and when it asks again.  None: it has a grant now."""
+        """Try to grant the node its GPUs, and queue it otherwise.
+
+        Returns what it waits for (None if it has them now), and the seconds until it should ask
+        again.
+        """
         key, now = self._grants.key(identity), monotonic()
         earlier = self._waiters.get(key)
         since, began = (earlier.since, earlier.began) if earlier else (now, time())
@@ -175,7 +191,11 @@ class Line:
         return self._serve(waiter, spec, requirement, capacities, surveys), pause
 
     def tidy(self) -> None:
-        """A provider is not told that a node without a lease has left the shape."""
+        """Drop nodes that have stopped asking, and cancel the reservations of groups without
+        waiting nodes.
+
+        A provider is not notified when a node without a lease leaves the shape.
+        """
         for key, waiter in [*self._waiters.items()]:
             if monotonic() > waiter.until:
                 del self._waiters[key]
@@ -186,7 +206,7 @@ class Line:
             self._cancel_reservation(group)
 
     def close(self) -> None:
-        """Nobody waits behind its nodes any more."""
+        """Cancel all reservations, so that other runs no longer wait behind this queue's nodes."""
         for group in [*self._reservations]:
             self._cancel_reservation(group)
 
@@ -217,7 +237,8 @@ class Line:
             if not fault:
                 self._cancel_reservation(spec.group_id)
             return _in_line(fault) if fault else None
-        for key in keys if not lacking else ():  # Who waits must not hold what others lack.
+        # A waiting node must not hold GPUs that others need.
+        for key in keys if not lacking else ():
             grants.drop(key)
         if size > 1 and waited > LEND_S:
             self._lend(spec, capacities, surveys)
@@ -238,8 +259,11 @@ class Line:
     def _party(
         self, waiter: _Waiter, spec: LogicalNodeSpec
     ) -> tuple[int, list[_Waiter], int, set[str]]:
-        """How many nodes need devices at once, which of them ask, how many are yet to, and the keys
-        of those that have theirs."""
+        """Describe the nodes that must get their GPUs together with this waiter.
+
+        Returns their total number, those that are asking, how many have not asked yet, and the keys
+        of those that already have GPUs.
+        """
         group, lifecycle = self._grants.group(waiter.identity), spec.boot.lifecycle
         if group is None or lifecycle is None or not lifecycle.together:
             return 1, [waiter], 0, set()
@@ -277,10 +301,11 @@ class Line:
     def _lend(
         self, spec: LogicalNodeSpec, capacities: Capacities, surveys: Mapping[str, Survey]
     ) -> None:
-        """Two gangs that have each lost a member, or have grown, may lack what the other holds.
+        """Lend out the GPUs of this gang's idle members, to avoid a deadlock.
 
-        The members keep their leases and files.  Those who ask hold the gang up until the very same
-        devices are back.  The surveys also show those of members that an earlier process has made.
+        Two gangs that have each lost a member, or grown, may each need what the other holds.  The
+        members keep their leases and files, and the gang waits until the same GPUs are back.  The
+        surveys also reveal the GPUs of members that an earlier process created.
         """
         demand = self._grants.demand
         for key, identity in [*self._grants.leased.items()]:
@@ -293,21 +318,28 @@ class Line:
                         self._grants.lend(grant)
 
     def _yields(self, spec: LogicalNodeSpec) -> bool:
-        """Services form no stream.  And a job that is in the way of a reservation may wait for a
-        node whose address it has."""
+        """Return whether the node must wait behind older reservations.  Only jobs do.
+
+        Services do not keep arriving, so they cannot starve others.  A job whose address another
+        group uses is exempt too, because the job that blocks a reservation may be waiting for it.
+        """
         envs = (group.boot.env for group in self._grants.groups())
         named = {group_of(node) for env in envs for _, node in references_in(env)}
         lifecycle = spec.boot.lifecycle
         return lifecycle is not None and lifecycle.is_job and spec.group_id not in named
 
     def _reservation_of(self, waiter: _Waiter, spec: LogicalNodeSpec) -> Reservation:
-        """A group's nodes are alike, so each ranks as the one that has waited longest."""
+        """Build the reservation of the waiter's group, dated by its node that has waited
+        longest."""
         key, title = self._grants.names(waiter.identity.run_id, f"group {spec.group_id}")
         since = min(one.began for one in self._waiters.values() if _is_of(spec, one.identity))
         return {"key": key, "title": title, "since": since}
 
     def _has_reservation(self, spec: LogicalNodeSpec, began: float) -> bool:
-        """Devices stand idle for this node, so it asks often however many wait."""
+        """Return whether GPUs are reserved for the node that began to wait at `began`.
+
+        They stand idle for it, so it retries often however many nodes wait.
+        """
         held = self._reservations.get(spec.group_id)
         return held is not None and held[0]["since"] == began
 
@@ -342,7 +374,10 @@ def _in_line(what: str, kind: WaitKind = WaitKind.OTHER) -> Wait:
 
 
 def _pause(waited: float, waiters: int) -> float:
-    """Until a node's next try.  In a long wait it asks less often, and so do many nodes, of which
-    one still asks soon."""
+    """Return the seconds until a node's next retry, which grow with its wait and the queue's
+    length.
+
+    In a long queue, some node still asks soon.
+    """
     pause = max(PAUSE_S, min(waited / 30, LONG_PAUSE_S), min(waiters / ASKS_A_SECOND, PAUSE_MAX_S))
     return pause * random.SystemRandom().uniform(0.5, 1.5)  # Two runs must not keep colliding.

@@ -1,4 +1,4 @@
-"""Tells of the progress of the copy into a local node's folder, which is part of its start."""
+"""Reports the progress of copying files into a local node's folder, which is part of its start."""
 
 import threading
 import time
@@ -13,11 +13,12 @@ LOOK_S = 0.5
 
 @contextmanager
 def copying(context: BootstrapContext, notices: Notices) -> Iterator[None]:
-    """Show the wait, and renew `operation_timeout` while this thread works.  Raises RuntimeError if
-    no thread can be started.
+    """Show the node as copying during the `with` block, and renew `operation_timeout` as it
+    progresses.
 
-    The thread's CPU time is the measure.  It grows while files are listed, hashed or copied, also
-    within one large file, and stands still on a disk that does not answer.
+    Progress is measured by this thread's CPU time.  That grows while files are listed, hashed or
+    copied, even within one large file, and stands still on a hung disk.  Raises RuntimeError if no
+    thread can be started.
     """
     clock, done = time.pthread_getcpuclockid(threading.get_ident()), threading.Event()
 

@@ -17,34 +17,41 @@ from cluster_reconciler.executors.providers.process.files import remove_tree
 
 LIVES_MAX = 5
 BYTES_MAX = 32 * 1024 * 1024
-"""For the ended lives of one node together.  The logs of one life are never larger."""
+"""The size limit for all kept logs of one node.  The logs of a single life never exceed it."""
 DAYS_MAX = 7
 AGES_EVERY_S = 3600.0
 LISTING_S = 5.0
-"""For how long a listing is used.  After a sweep the folder has thousands of entries."""
+"""How long a listing of the `ended` folder is cached.  After a sweep it has thousands of entries.
+"""
 
 KEPT = ("stdout.log", "stdout.log.1", "stderr.log", "stderr.log.1", KEEPER_LOG, "shim.log")
-"""The last one is in the folders of version 0.1.0."""
+"""The names of the log files that are kept.  Only version 0.1.0 wrote `shim.log`."""
 
 
 class EndedLogs:
-    """Its folders are called RUN-NODE-HASH-ATTEMPT-TIME."""
+    """Keeps the logs of ended nodes for a limited time, in folders named
+    RUN-NODE-HASH-ATTEMPT-TIME.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._next_look_at_ages = self._next_listing = 0.0
         self._names: defaultdict[str, set[str]] = defaultdict(set)
-        """Of each node's folders.  Some may be gone."""
+        """The names of each node's log folders.  Some may have been deleted since."""
         self._lock = threading.Lock()
 
     def path_for(self, name: str) -> Path:
-        """A new path.  It has the time, since a later process may use the same attempt numbers."""
+        """Return a new path for a lease's logs.  It includes the time, since attempt numbers may be
+        reused.
+        """
         self.folder.mkdir(exist_ok=True, mode=0o700)
         return self.folder / f"{name}-{_ended_at()}"
 
     def keep(self, lease: Path, names: set[str]) -> None:
-        """Move the lease's logs here, and remove older ones.  They are taken out of `names`, the
-        listing of its folder.  Raises OSError."""
+        """Move the lease's logs to the `ended` folder, and delete old logs there.  Raises OSError.
+
+        `names` is the listing of the lease's folder, and the moved files are removed from it.
+        """
         if time.monotonic() >= self._next_look_at_ages:
             self._next_look_at_ages = time.monotonic() + AGES_EVERY_S
             with suppress(FileNotFoundError):
@@ -62,7 +69,9 @@ class EndedLogs:
             self._limit(name.rpartition("-")[0], kept)
 
     def _limit(self, node: str, newest: Path) -> None:
-        """`newest` stays even if the clock was set back."""
+        """Delete the node's oldest logs beyond the limits.  `newest` stays even if the clock was
+        set back.
+        """
         with self._lock:
             if time.monotonic() >= self._next_listing:
                 self._names.clear()

@@ -25,7 +25,9 @@ from cluster_reconciler.messages import AttemptIdentity
 
 
 class ExecSessions:
-    """Safe for threads."""
+    """Starts and ends the `exec`, `cp` and `port-forward` sessions of local nodes.  It is
+    thread-safe.
+    """
 
     def __init__(self, launcher: Launcher, leases: LeaseDirectories, sessions: Sessions) -> None:
         self._launcher, self._leases, self._sessions = launcher, leases, sessions
@@ -33,11 +35,13 @@ class ExecSessions:
         self._processes: dict[subprocess.Popen[bytes], AttemptIdentity] = {}
 
     def note_start(self, identity: AttemptIdentity, spec: Spec) -> None:
-        """Later commands run as this one does."""
+        """Remember the node's environment and shell, for later `exec` commands."""
         self._settings[identity] = Setting.of(spec)
 
     def open(self, identity: AttemptIdentity, request: Request | Sync) -> socket.socket:
-        """See `OpensNodes`."""
+        """Start an exec process that serves the request in the node, and return the client's
+        socket.
+        """
         self._sessions.refuse_if_closed()
         path = self._leases.path(identity)
         if (record := self._leases.read(path)) is None or record.is_elsewhere:
@@ -67,7 +71,7 @@ class ExecSessions:
             raise ProviderError(f"no process can be started: {error}; see `ulimit -a`") from error
 
     def end(self, identity: AttemptIdentity) -> None:
-        """Its folder is about to be removed."""
+        """End the node's exec sessions and their commands, before its folder is removed."""
         self._settings.pop(identity, None)
         processes = [one for one, its in self._processes.copy().items() if its == identity]
         deadline = monotonic() + END_S
@@ -79,7 +83,8 @@ class ExecSessions:
         end_commands(str(self._leases.path(identity)), is_removed=True)
 
     def close(self, *, ends_nodes: bool) -> None:
-        """Hang all up."""
+        """End all exec sessions.  With `ends_nodes`, also stop the commands that they left
+        running."""
         for process in self._processes.copy():
             process.terminate()
         if ends_nodes:

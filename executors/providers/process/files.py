@@ -16,12 +16,15 @@ from cluster_reconciler.executors.node.machine import opened, read_file
 MOUNTS = Path("/proc/self/mountinfo")
 REMOVE_SECONDS = 60.0
 FILE_BYTES_MAX = 1024 * 1024
-"""Our own files are much smaller."""
+"""The size limit for reading a state file.  Genuine state files are much smaller."""
 
 
 def read_regular_file(path: Path | str, *, last_bytes: int | None = None) -> bytes:
-    """The file's content, or the end of it.  Raises OSError also if it is too large, or is no
-    regular file: a pipe would block, and a link may point to any file."""
+    """Return the file's content, or only its `last_bytes`.
+
+    Raises OSError also if the file is too large or not a regular file, because a pipe would block
+    and a link may point anywhere.
+    """
     with opened(path, os.O_RDONLY | os.O_NOFOLLOW) as descriptor:
         found = os.fstat(descriptor)
         if not stat.S_ISREG(found.st_mode):
@@ -34,7 +37,7 @@ def read_regular_file(path: Path | str, *, last_bytes: int | None = None) -> byt
 
 
 def regain(path: Path) -> None:
-    """Let the owner into the folder again, if the node has changed its mode."""
+    """Reset the folder's mode to 0700, in case the node's command has changed it."""
     with suppress(OSError):
         mode = os.lstat(path).st_mode
         if stat.S_ISDIR(mode) and stat.S_IMODE(mode) != 0o700:
@@ -42,7 +45,7 @@ def regain(path: Path) -> None:
 
 
 def is_folder(path: Path) -> bool:
-    """False for a link to one."""
+    """Return whether the path is a real folder, and not a symbolic link to one."""
     try:
         return stat.S_ISDIR(os.lstat(path).st_mode)
     except (FileNotFoundError, NotADirectoryError):
@@ -50,8 +53,10 @@ def is_folder(path: Path) -> bool:
 
 
 def remove_tree(path: Path) -> bool:
-    """Remove a folder with all its content, or a file.  True if nothing is left.  Raises OSError
-    if another file system is mounted there, whose files must not be removed."""
+    """Delete a file or a whole folder, and return whether nothing is left.
+
+    Raises OSError if another file system is mounted there, whose files must not be deleted.
+    """
     try:
         path.unlink()
     except OSError:
@@ -69,8 +74,10 @@ def remove_tree(path: Path) -> bool:
 
 
 def remove_flat(path: Path, names: Iterable[str]) -> bool:
-    """Remove a folder that has only these files, with far fewer system calls than `remove_tree`.
-    False: something is left for that.  Call `refuse_mounts` first."""
+    """Delete a folder that contains only the named files, and return whether that succeeded.
+
+    This needs far fewer system calls than `remove_tree`.  Call `refuse_mounts` first.
+    """
     try:
         with opened(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW) as folder:
             for name in names:
@@ -82,8 +89,7 @@ def remove_flat(path: Path, names: Iterable[str]) -> bool:
 
 
 def _remove_what_resists(path: Path) -> None:
-    """Remove folders that their owner may not change, or that are too deep for `rmtree`, which
-    recurses.  These two commands can."""
+    """Delete a folder with `chmod` and `rm`, if it is read-only or too deep for `shutil.rmtree`."""
     for command in (("chmod", "-R", "u+rwx"), ("rm", "-rf")):
         with suppress(OSError, subprocess.TimeoutExpired):
             subprocess.run(
@@ -96,14 +102,13 @@ def _remove_what_resists(path: Path) -> None:
 
 
 def refuse_mounts(path: Path) -> None:
-    """Raises OSError if another file system is mounted on the folder or below it."""
+    """Raise OSError if another file system is mounted on the folder or below it."""
     if mounted := mounts_at(path):
         raise OSError(f"a file system is mounted at {mounted[0]}: unmount that first")
 
 
 def mounts_at(path: Path) -> list[str]:
-    """Where other file systems are mounted, on the folder or below it.  Empty if that cannot be
-    read."""
+    """Return the mount points at or below the folder, or [] if the mount table cannot be read."""
     table, own = read_file(str(MOUNTS)), os.fsencode(path)
     if own not in table and b"\\" not in table:
         return []
@@ -112,5 +117,6 @@ def mounts_at(path: Path) -> list[str]:
 
 
 def _unescaped(point: bytes) -> bytes:
-    """The kernel writes a blank, for example, as a backslash and three octal digits."""
+    """Decode the octal escapes with which the kernel writes spaces and the like in a mount
+    point."""
     return point.decode("unicode_escape").encode("latin-1") if b"\\" in point else point

@@ -22,8 +22,11 @@ _INHERITED = re.compile(rb"\n(?:Umask|[UG]id|Groups|Cap|NoNewPrivs|Seccomp|Cpus_
 
 
 def inheritance() -> Hashable:
-    """What a child would get from this thread now.  A program may change that while it runs, as
-    when it gives up root, and its later nodes must not get what it had before."""
+    """Return the settings that a child would inherit from this thread now, such as user and limits.
+
+    A program may change them while it runs, for example by dropping root, and its later nodes must
+    not get the old ones.
+    """
     found: list[object] = [os.getpid(), os.getpriority(os.PRIO_PROCESS, 0)]
     found += map(resource.getrlimit, _LIMITS)
     with suppress(FileNotFoundError, PermissionError):
@@ -34,13 +37,16 @@ def inheritance() -> Hashable:
 
 
 class ForkServer:
-    """A started fork server.  For one thread at a time."""
+    """A handle to a running fork server process.  Only one thread may use it at a time."""
 
     def __init__(
         self, command: Sequence[str], env: Mapping[str, str], namespaces: int, owner: int | None
     ) -> None:
-        """`command` runs a program from standard input.  `owner` is a pidfd of this process, which
-        each keeper gets under the same number.  Raises OSError."""
+        """Start the server with `command`, which reads its program from standard input.
+
+        `owner` is a pidfd of this process, which each keeper inherits under the same number.
+        Raises OSError.
+        """
         self.owner = owner
         self.inheritance = inheritance()
         arguments = str(namespaces), str(-1 if owner is None else owner), fork_server.NAME
@@ -64,16 +70,16 @@ class ForkServer:
         self.requests.settimeout(ANSWER_SECONDS)
 
     def has_ended(self) -> bool:
-        """Whether somebody has killed it."""
+        """Return whether the server process has exited."""
         return self._process.poll() is not None
 
     def ask(self, directory: str, connection: int, log: int) -> None:
-        """Ask for a keeper with these descriptors.  Raises OSError."""
+        """Ask the server to fork a keeper with these descriptors.  Raises OSError."""
         passed = socket.SOL_SOCKET, socket.SCM_RIGHTS, DESCRIPTORS.pack(connection, log)
         self.requests.sendmsg([os.fsencode(directory)], [passed], socket.MSG_NOSIGNAL)
 
     def close(self) -> None:
-        """End it.  Its forks do not notice."""
+        """Stop the server.  The keepers that it has forked keep running."""
         self.requests.close()
         with suppress(PermissionError):  # It is root's, and ends by itself now.
             self._process.kill()
@@ -81,8 +87,11 @@ class ForkServer:
 
 
 def await_fork(connection: socket.socket) -> "Fork":
-    """The keeper that answers at a connection with SO_PASSCRED.  Only the kernel can tell its pid:
-    in its own namespace that is 1.  Raises OSError, without `errno` if there is no answer."""
+    """Wait for a forked keeper to answer on the connection, and return its process.
+
+    The socket needs SO_PASSCRED: only the kernel can report the pid, which is 1 in the keeper's own
+    namespace.  Raises OSError, without an `errno` if there is no answer.
+    """
     connection.settimeout(ANSWER_SECONDS)
     data, sender, _, _ = connection.recvmsg(ANSWER.size, socket.CMSG_LEN(_CREDENTIALS.size))
     if not data:
@@ -100,13 +109,15 @@ class Fork:
     """A child of this process that `subprocess` has not started.  Safe for threads."""
 
     def __init__(self, pid: int, code: int | None = None) -> None:
-        """With a `code` it counts as collected."""
+        """Wrap the child `pid`.  If `code` is given, the child counts as already reaped."""
         self.pid, self._code = pid, code
         self._lock = threading.RLock()
-        """Once it is collected, its pid may be that of another process."""
+        """The lock that prevents signalling the child after it is reaped, when its pid may be
+        reused.
+        """
 
     def poll(self) -> int | None:
-        """Its exit code; None while it runs."""
+        """Return the child's exit code, or None while it is running."""
         with self._lock:
             if self._code is None:
                 try:
@@ -117,14 +128,14 @@ class Fork:
             return self._code
 
     def wait(self) -> int:
-        """Collect it after its end."""
+        """Wait for the child to exit, reap it, and return its exit code."""
         while (code := self.poll()) is None:
             with suppress(ChildProcessError):
                 os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
         return code
 
     def kill(self) -> None:
-        """Send KILL, unless it has ended."""
+        """Send SIGKILL to the child, unless it has exited."""
         with self._lock, suppress(ProcessLookupError):
             if self.poll() is None:
                 os.kill(self.pid, signal.SIGKILL)

@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 
 class Order(Struct, frozen=True):
-    """What a node is started with."""
+    """The facts about a node's start that a later reconciler needs to take it over or stop it."""
 
     boot_digest: str
     address: str
@@ -46,23 +46,29 @@ class Order(Struct, frozen=True):
 
     @classmethod
     def of(cls, spec: Spec, boot_digest: str, address: str) -> "Order":
-        """Takes what a later process needs to stop the node.  The whole spec has secrets."""
+        """Extract the facts to store from the spec.  The whole spec is not stored, because it has
+        secrets.
+        """
         if (life := spec.get("life")) is not None:
             return cls(life["digest"], address, spec["stop_time"], life["number"])
         return cls(boot_digest, address, spec["stop_time"])
 
 
 class Start(Struct, frozen=True):
-    """What `start.json` holds.  Later releases read it, so a new field needs a default."""
+    """The record of a keeper's start in `start.json`.  Later releases read it, so new fields need
+    defaults.
+    """
 
     protocol: int
     process: ProcessIdentity
-    """The keeper, or its parent, which ends with it."""
+    """The keeper's process, or that of a wrapper which exits together with it."""
     has_namespace: bool
     order: Order
 
     def runs(self) -> bool:
-        """Whether its keeper lives.  Raises OSError if that cannot be found out now."""
+        """Return whether the recorded keeper is still alive.  Raises OSError if that cannot be
+        checked now.
+        """
         if boot_id() not in ("", self.process.boot_id):
             return False
         try:
@@ -72,7 +78,7 @@ class Start(Struct, frozen=True):
         return bool(fields) and fields[0] not in b"ZX" and int(fields[19]) == self.process.started
 
     def misfit(self, wanted: Order) -> str | None:
-        """Why its node cannot be taken over."""
+        """Return why the running node cannot be taken over as `wanted`, or None if it can."""
         if self.protocol > VERSION:
             return "it was started by a later release"
         if self.order.address != wanted.address:
@@ -83,7 +89,10 @@ class Start(Struct, frozen=True):
 
 
 def write_start(folder: Path, keeper: KeeperProcess, order: Order) -> None:
-    """Raises OSError.  No sync is needed, because no keeper outlives a crash of the machine."""
+    """Record the keeper's start in the node's `start.json`.  Raises OSError.
+
+    No sync is needed, because no keeper outlives a crash of the machine.
+    """
     keeper.identity = process = keeper.identity or identify(keeper.process.pid)
     if process is None:
         raise OSError("its keeper has ended at once")
@@ -92,30 +101,39 @@ def write_start(folder: Path, keeper: KeeperProcess, order: Order) -> None:
 
 
 def read_start(folder: Path) -> Start | None:
-    """None if it is missing or damaged.  Raises OSError if no file can be read now."""
+    """Read the node's `start.json`, or return None if it is missing or damaged.
+
+    Raises OSError if this process has run out of descriptors or memory.
+    """
     return _read(f"{folder}/{START_FILE}", Start)
 
 
 def read_state(folder: Path) -> State | None:
-    """The same for what its keeper has saved last."""
+    """Read the keeper's last saved state, or return None if it is missing or damaged.
+
+    Raises OSError if this process has run out of descriptors or memory.
+    """
     return _read(folder / STATE_FILE, State)
 
 
 def forget_start(folder: Path) -> None:
-    """Its keeper has ended, and the next one must not be taken for it.  Raises OSError."""
+    """Delete an exited keeper's socket and records, so that the next keeper is not mistaken for it.
+
+    Raises OSError.
+    """
     if os.path.lexists(f"{folder}/{START_FILE}"):
         for name in (SOCKET, STATE_FILE, START_FILE):
             remove_tree(folder / name)
 
 
 def has_exited(folder: Path) -> bool:
-    """Whether its command has ended by itself."""
+    """Return whether the node's saved state shows that its command exited by itself."""
     end = end_in(read_state(folder) or {})
     return end is not None and end.exit_code is not None
 
 
 def why_ended(folder: Path, start: Start) -> str:
-    """For a node whose keeper does not run."""
+    """Return why the node has ended, given that its keeper is no longer running."""
     if end := end_in(read_state(folder) or {}):
         return split_reason(end.reason).cause
     has_booted = start.process.boot_id != boot_id()
@@ -125,10 +143,10 @@ def why_ended(folder: Path, start: Start) -> str:
 
 
 def reach(folder: Path, start: Start) -> KeeperProcess | None:
-    """The keeper; None if it has ended before it could start anything.  Raises OSError.
+    """Connect to the recorded keeper, or return None if it exited before starting anything.
 
-    If it has ended later or does not listen, its connection is at its end.  The reader reports that
-    as for any other keeper.
+    If it exited later or does not listen, the returned connection is already closed, and the reader
+    reports that as for any other keeper.  Raises OSError.
     """
     process, deadline = _Adopted(start), time.monotonic() + LISTEN_SECONDS
     process.wake()
@@ -167,7 +185,7 @@ class _Adopted:
                 os.kill(self.pid, signal.SIGKILL)
 
     def wake(self) -> None:
-        """A keeper that somebody has paused accepts no connection."""
+        """Send SIGCONT to the keeper, because a suspended keeper accepts no connection."""
         with suppress(OSError):
             for pid in (self.pid, *children(self.pid)) if self._start.runs() else ():
                 os.kill(pid, signal.SIGCONT)
@@ -178,7 +196,10 @@ def _has_begun(folder: Path) -> bool:
 
 
 def _connect(folder: Path) -> socket.socket | None:
-    """Through a descriptor of the folder, because a socket's path has at most 108 bytes."""
+    """Connect to the keeper's socket, or return None if that fails.
+
+    The path goes through a descriptor of the folder, because a socket's path has at most 108 bytes.
+    """
     with opened(folder, os.O_PATH | os.O_DIRECTORY) as descriptor:
         connection = socket.socket(socket.AF_UNIX)
         connection.setblocking(False)

@@ -48,29 +48,32 @@ from cluster_reconciler.messages import AttemptIdentity, RunId
 
 SLUG_MAX = 60
 MACHINE_FACTS_S = 5.0
-"""For how long new leases share one look at the machine's name and hardware."""
-"""Working folders whose outputs were not fetched.  Only the user removes them."""
+"""How long the machine's name and hardware facts are cached for new leases."""
 
 
 class LeaseRecord(Struct, frozen=True):
-    """What `identity.json` holds."""
+    """The description of a local lease, as stored in its `identity.json`."""
 
     identity: AttemptIdentity
     owner: ProcessIdentity
-    """The reconciler process that made it."""
+    """The reconciler process that created the lease."""
     created_at: datetime
     options: dict[str, str] = {}
     instance: str = ""
-    """The id of the provider object that made it.  One process may have several."""
+    """The id of the provider object that created the lease.  One process may have several."""
     machine: str = ""
-    """Where it was made: several machines may share a home folder.  Empty in version 0.1.0."""
+    """The machine that created the lease, since several may share a home folder.  Empty in version
+    0.1.0.
+    """
     digest: str = ""
-    """Of the spec that it was made for.  Empty in version 0.1.0."""
+    """The digest of the spec for which the lease was created.  Empty in version 0.1.0."""
     hardware: Hardware = Hardware()
 
     @property
     def is_elsewhere(self) -> bool:
-        """Whether another machine made it.  Then nothing here can tell whether its node runs."""
+        """Return whether another machine created the lease, so that its node cannot be checked from
+        here.
+        """
         return self.owner.boot_id != boot_id() and not is_this_machine(self.machine, self.hardware)
 
 
@@ -91,11 +94,15 @@ class LeaseDirectories:
         self._maker: tuple[float, ProcessIdentity, str, Hardware] | None = None
 
     def path(self, identity: AttemptIdentity) -> Path:
-        """The directory of the attempt's lease.  Any node id gives a safe name of its own."""
+        """Return the directory of the attempt's lease.  Every node name maps to a safe, unique
+        path.
+        """
         return _path_of(self.state_dir, identity)
 
     def create(self, identity: AttemptIdentity, options: dict[str, str], digest: str) -> Path:
-        """Make the lease's directory, where `read` finds none."""
+        """Create the lease's directory and return its path.  Call this only if `read` finds no
+        lease there.
+        """
         path = self.path(identity)
         try:
             self._make(path, identity, options, digest)
@@ -131,7 +138,9 @@ class LeaseDirectories:
         return self._maker[1:]
 
     def has(self, path: Path) -> bool:
-        """Whether anything exists at this path, even if the node has changed a folder's mode."""
+        """Return whether anything exists at this path, even if the node has changed a parent
+        folder's mode.
+        """
         if os.path.lexists(path):
             return True
         for directory in (self.state_dir, path.parent):
@@ -139,7 +148,8 @@ class LeaseDirectories:
         return os.path.lexists(path)
 
     def read(self, path: Path) -> LeaseRecord | None:
-        """The lease at this path; None if there is none, or only a part of one."""
+        """Read the record of the lease at this path, or return None if it is missing or
+        incomplete."""
         try:
             text = read_regular_file(f"{path}/identity.json")
             record = msgspec.json.decode(text, type=LeaseRecord)
@@ -149,7 +159,9 @@ class LeaseDirectories:
         return record if self.path(record.identity) == path and not path.is_symlink() else None
 
     def processes(self, path: Path) -> dict[str, tuple[int, int]]:
-        """The pid and start time of each part of the node, as far as they are known."""
+        """Return the recorded pid and start time of the node's processes, by role, such as
+        "keeper".
+        """
         try:
             text = read_regular_file(path / PROCESSES_FILE)
             found = msgspec.json.decode(text, type=dict[str, tuple[int, int]])
@@ -158,7 +170,8 @@ class LeaseDirectories:
         return {part: found[part] for part in PARTS if part in found}
 
     def listing(self, run_id: RunId) -> list[tuple[Path, LeaseRecord]]:
-        """Every lease of the run, also those that another process made."""
+        """Return the path and record of each lease of the run, including those of other
+        processes."""
         regain(run := self.state_dir / f"run-{run_id}")
         try:
             entries = sorted(run.iterdir())
@@ -168,8 +181,8 @@ class LeaseDirectories:
         return [(path, record) for path, record in found if record is not None]
 
     def remove(self, path: Path) -> list[str]:
-        """Move the lease's logs to `ended`, and remove the rest.  Returns some of the command's
-        files that are lost with it.
+        """Move the lease's logs to `ended` and delete the rest.  Return some of the command's
+        deleted files.
 
         Raises OSError if the lease still exists.  If the logs cannot be moved, they are removed.
         """
@@ -196,8 +209,11 @@ class LeaseDirectories:
         return lost
 
     def _spare_outputs(self, path: Path) -> bool:
-        """Move the working folder away if its outputs were not fetched, and say so.  Raises
-        OSError."""
+        """Move the working folder to safety if it has unfetched results, and return whether it was
+        moved.
+
+        A warning says where it is.  Raises OSError.
+        """
         work, folder = path / "work", self.state_dir / UNFETCHED
         regain(work)
         if keeps := not path.is_symlink() and is_worth_keeping(str(path), str(work), str(folder)):

@@ -20,12 +20,17 @@ from cluster_reconciler.messages import AttemptIdentity, EndCause, LifeEnd
 
 
 class Lives:
-    """The calls for one attempt come one at a time.  Methods raise what those of `Sessions` do."""
+    """Starts, attaches to and stops the lives of local nodes.
+
+    Calls for one attempt must not overlap.  Methods raise the same errors as those of `Sessions`.
+    """
 
     def __init__(self, sessions: Sessions) -> None:
         self._sessions = sessions
         self._answered: dict[AttemptIdentity, Reporter] = {}
-        """Sessions that were told an end, and so have no keeper."""
+        """The reporters of sessions that were answered at once with a life's end, and so have no
+        keeper.
+        """
         self._stopped: dict[AttemptIdentity, LifeEnd | None] = {}
         """Leases on which certainly nothing runs, with the end that their last keeper reported."""
         self._followed: set[AttemptIdentity] = set()
@@ -39,7 +44,9 @@ class Lives:
         order: kept.Order,
         prepare: Callable[[], None],
     ) -> None:
-        """Start the spec's life, attach to it, or report its end.  `prepare` brings its files."""
+        """Start the spec's life, attach to it, or report its end.  `prepare` copies its files
+        before a start.
+        """
         identity, number = context.identity, spec["life"]["number"]
         self._followed.add(identity)
         answered = self._answered.pop(identity, None)
@@ -76,7 +83,9 @@ class Lives:
                 self._answer(context, self._end(identity, path) or lost)
 
     def stop(self, identity: AttemptIdentity, path: Path, number: int) -> LifeEnd | None:
-        """See `RunsLives.stop_command`."""
+        """Stop the node's command, block all lives up to `number`, and return how the latest life
+        ended.
+        """
         try:
             life.fence(str(path), number)
         finally:  # A folder that cannot be written is no reason to let the command run on.
@@ -87,22 +96,28 @@ class Lives:
         return heard if is_final else self._end(identity, path)
 
     def is_stopped(self, identity: AttemptIdentity) -> bool:
-        """Whether this provider has seen the end of all its processes, and started none since."""
+        """Return whether this provider has seen all of the node's processes end, and started none
+        since.
+        """
         return identity in self._stopped
 
     def answered(self, identity: AttemptIdentity) -> Reporter | None:
-        """Its latest session, if that has no keeper."""
+        """Return the reporter of the attempt's latest session, if that session ended without a
+        keeper.
+        """
         return self._answered.get(identity)
 
     def pass_on_unread(self, identity: AttemptIdentity, path: Path) -> None:
-        """Give `unread` the output of a stopped life, unless this provider has followed it."""
+        """Send a stopped life's saved output to the `unread` callback, unless it was already
+        followed.
+        """
         if self.unread is not None and identity not in self._followed and life.read_life(str(path)):
             for report in life.unread_output(str(path)):
                 for number, line in enumerate(report["text"].split("\n"), report["number"]):
                     self.unread(identity, report["stream"], number, line)
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Its lease is gone."""
+        """Discard all state about an attempt whose lease is gone."""
         self._followed.discard(identity)
         self._sessions.jobs.discard(identity)
         self._answered.pop(identity, None)
@@ -130,7 +145,10 @@ class Lives:
         return self._stopped.get(identity)
 
     def _best(self, identity: AttemptIdentity, recorded: LifeEnd) -> LifeEnd:
-        """On a full disk a keeper may have reported an end that it could not record."""
+        """Return the recorded end, or the end that the keeper reported if the record lacks it.
+
+        On a full disk, a keeper may report an end that it cannot record.
+        """
         own = self._sessions.get(identity)
         heard = own.life_end if own else self._stopped.get(identity)
         is_missing = recorded.cause is EndCause.LOST
@@ -138,8 +156,10 @@ class Lives:
 
 
 def _running(path: Path) -> kept.Start | None:
-    """The keeper of an earlier provider.  One that is just starting is waited for, because its life
-    is not on record yet."""
+    """Return the start record of an earlier provider's keeper, if that is still running.
+
+    A keeper that is just starting is awaited, because its life is not recorded yet.
+    """
     start = kept.read_start(path)
     if start is None or not start.runs():
         return None
@@ -149,5 +169,5 @@ def _running(path: Path) -> kept.Start | None:
 
 
 def do_not_end(directory: str) -> ProviderError:
-    """For a node that has outlasted KILL."""
+    """Build the error for a node whose processes have survived SIGKILL."""
     return ProviderError(f"some processes of the node do not end: {processes_of_lease(directory)}")

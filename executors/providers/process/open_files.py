@@ -11,27 +11,27 @@ from collections.abc import Hashable
 from cluster_reconciler.executors.provider import ProviderError
 
 FILES_A_NODE = 3
-"""The connection to its keeper, a pidfd, and its connection to the swarm."""
+"""The open files that each node needs: its keeper connection, a pidfd and its swarm connection."""
 FILES_A_KEPT_NODE = 2
-"""A node that is taken over is in no swarm."""
+"""The open files for a node that can be taken over, which has no swarm connection."""
 SPARE = 32
-"""Kept free for starts, listings and the host program."""
+"""The number of descriptors left free for starts, listings and the host program."""
 RAISED = 65_536
 
 
 class OpenFiles:
-    """Safe for threads."""
+    """Budgets this process's limit on open files among its local nodes.  It is thread-safe."""
 
     def __init__(self) -> None:
         self.callers_limit: int | None = None
-        """The soft limit before `raise_limit`; None: it was not raised."""
+        """The soft limit before `raise_limit` was called, or None if it was not raised."""
         self._nodes: set[tuple[Hashable, Hashable]] = set()
         self._others = 0
-        """How many files were open before the first of these nodes."""
+        """The number of files that were open before the first node was reserved."""
         self._lock = threading.Lock()
 
     def raise_limit(self) -> None:
-        """Take a higher soft limit for this process, but not for its nodes."""
+        """Raise this process's soft limit on open files.  Its nodes keep the original limit."""
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         wanted = min(RAISED, hard) if hard > 0 else RAISED
         while 0 <= soft < RAISED and soft <= wanted:  # Negative: no limit.
@@ -44,8 +44,10 @@ class OpenFiles:
                 return
 
     def reserve(self, provider: Hashable, node: Hashable, files: int = FILES_A_NODE) -> None:
-        """Count the node's files from now on.  Raises ProviderError if they do not fit: a node that
-        got only some of them would fail, and hold what the others need.  Raises OSError."""
+        """Reserve open files for a node, or raise ProviderError if the limit has no room for them.
+
+        A node that got only some would fail, while holding what others need.  Also raises OSError.
+        """
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         with self._lock:
             if not self._nodes:
@@ -59,12 +61,12 @@ class OpenFiles:
             self._nodes.add((provider, node))
 
     def release(self, provider: Hashable, node: Hashable) -> None:
-        """The node has no files any more."""
+        """Free the open files that were reserved for the node."""
         with self._lock:
             self._nodes.discard((provider, node))
 
     def release_all(self, provider: Hashable) -> None:
-        """The provider is closed."""
+        """Free the reservations of all nodes of a provider that has closed."""
         with self._lock:
             self._nodes = {held for held in self._nodes if held[0] != provider}
 

@@ -29,37 +29,41 @@ from cluster_reconciler.executors.node.machine import (
 KILL_SECONDS = 3.0
 PROCESSES_FILE = "processes.json"
 PARTS = ("keeper", "command", "shim", "agent")
-"""Its keys.  Scripts for version 0.1.0 read the last two: the first process, and the keeper."""
+"""The keys of `processes.json`.  Scripts for version 0.1.0 read "shim" (the first process) and
+"agent" (the keeper).
+"""
 _NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "lustre", "gpfs", "beegfs", "ceph", "wekafs", "afs")
 
 
 class ProcessIdentity(Struct, frozen=True, gc=False):
-    """One process, even if its pid is used again."""
+    """Identifies one process uniquely, even if its pid is reused later."""
 
     boot_id: str
     pid: int
     started: int
-    """In clock ticks since the boot."""
+    """The start time of the process, in clock ticks since boot."""
 
 
 def machine_name() -> str:
-    """The same after a reboot.  It has host name and machine id, because copies of one image may
-    share either.  The id is confidential, so only its hash is shown."""
+    """Return a name for this machine that survives a reboot: its host name and hashed machine id.
+
+    Both are needed, because clones of one image may share either.  The id itself is confidential.
+    """
     digest = hashlib.sha256(f"cluster-reconciler {read_text('/etc/machine-id')}".encode())
     return f"{os.uname().nodename} ({digest.hexdigest()[:8]})"
 
 
 class Hardware(Struct, frozen=True):
-    """What tells a machine from its copies, and from itself under another name."""
+    """The facts that distinguish a machine from its clones, and recognize it after a rename."""
 
     address: str = ""
-    """See `hardware_address`."""
+    """The machine's MAC address, or "" if that does not identify it."""
     shares_folder: bool = False
-    """Its state directory is on a network file system."""
+    """Whether the machine's state directory is on a network file system."""
 
 
 def hardware(state_dir: Path) -> Hardware:
-    """That of this machine."""
+    """Collect the `Hardware` facts of this machine."""
     mounts = (line.split() for line in read_text("/proc/mounts").splitlines())
     folder = Path(os.path.realpath(state_dir))
     kinds = {one[1]: one[2] for one in mounts if folder.is_relative_to(one[1])}
@@ -68,8 +72,12 @@ def hardware(state_dir: Path) -> Hardware:
 
 
 def is_this_machine(name: str, its: Hardware) -> bool:
-    """Whether a `machine_name` from an earlier boot is of this machine.  Another address alone
-    counts only in a shared folder, because a laptop's changes with its network."""
+    """Return whether a machine name and hardware recorded in an earlier boot belong to this
+    machine.
+
+    A different MAC address alone matters only in a shared folder, because a laptop's address
+    changes with its network.
+    """
     own, address = machine_name(), hardware_address()
     if name and address and its.address == address:
         return any(map(str.__eq__, name.rsplit(" ", 1), own.rsplit(" ", 1)))
@@ -77,7 +85,7 @@ def is_this_machine(name: str, its: Hardware) -> bool:
 
 
 def identify(pid: int) -> ProcessIdentity | None:
-    """The living process with this pid; None if there is none, or only a zombie."""
+    """Return the identity of the process with this pid, or None if it has exited or is a zombie."""
     fields = stat(pid)
     if not fields or fields[0] in b"ZX":
         return None
@@ -87,8 +95,10 @@ def identify(pid: int) -> ProcessIdentity | None:
 def parts_of(
     first: int, pids: dict[str, int], *, has_namespace: bool
 ) -> dict[str, tuple[int, int]]:
-    """The pid and start time of those `PARTS` that live.  `first` is the process that we started,
-    and `pids` are those that its keeper has reported."""
+    """Return the pid and start time of each of the node's living processes, by its role in `PARTS`.
+
+    `first` is the process that the provider started, and `pids` are those that the keeper reported.
+    """
     if has_namespace:
         keepers = [first] if _inner_pid(first) == 1 else children(first)  # Or it is `unshare`.
         outer = {_inner_pid(pid): pid for keeper in keepers for pid in children(keeper)}
@@ -105,12 +115,12 @@ def _inner_pid(pid: int) -> int | None:
 
 
 def processes_of_lease(directory: str) -> list[int]:
-    """Every living process with the lease's mark."""
+    """Return the pids of all living processes that have the lease's marker variable."""
     return marked({directory}).get(directory, [])
 
 
 def kill_leases(directories: Collection[str], seconds: float) -> frozenset[str]:
-    """Kill all processes with the mark of these leases, and their descendants.
+    """Kill all processes that have the marker variable of these leases, and their descendants.
 
     Returns the leases that still have processes after `seconds`.  It stops when it finds nothing
     twice in a row, because a process has no environment for a moment during exec.
@@ -131,5 +141,5 @@ def kill_leases(directories: Collection[str], seconds: float) -> frozenset[str]:
 
 
 def kill_lease(directory: str, seconds: float) -> bool:
-    """The same for one lease.  True if nothing is left."""
+    """Kill all processes of one lease, and return whether they were gone within `seconds`."""
     return not kill_leases((directory,), seconds)

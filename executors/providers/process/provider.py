@@ -95,17 +95,22 @@ from cluster_reconciler.messages.uncoded import split_cause
 _OPEN_INSTANCES: set[str] = set()
 """The providers of this process that are not closed."""
 _FREE_MIN = 100_000_000
-"""Bytes.  The logs of a few nodes take as much."""
+"""The free disk space in bytes below which `doctor` warns.  The logs of a few nodes take as much.
+"""
 
 
 class ProcessProvider:
-    """See `executors.provider.Provider`, `KeepsNodes`, `RunsLives` and `FetchesOutputs`.  Safe for
-    threads."""
+    """Runs nodes as processes on this machine.  It is thread-safe.
+
+    It implements `executors.provider.Provider`, `KeepsNodes`, `RunsLives` and `FetchesOutputs`.
+    """
 
     machine_prices = "free"
     boot_options = ("ready.http", "stop_signal", "before_stop", "inputs")
     settle_time = timedelta(0)
-    """A directory is visible at once."""
+    """The time until a new lease is sure to be listed.  It is zero, because a lease is a local
+    directory.
+    """
 
     def __init__(
         self,
@@ -171,45 +176,48 @@ class ProcessProvider:
 
     @property
     def kind(self) -> ProviderKind:
-        """See `Provider`."""
+        """Return the kind by which groups refer to this provider."""
         return self._kind
 
     @property
     def unattended(self) -> timedelta:
-        """See `KeepsNodes`."""
+        """Return how long nodes keep running without a reconciler."""
         return self._unattended
 
     @property
     def finishes_jobs(self) -> bool:
-        """See `FinishesJobs`."""
+        """Return whether running jobs may finish without a reconciler."""
         return self._sessions.finishes_jobs
 
     def finish_jobs(self, finishes: bool) -> None:
-        """See `FinishesJobs`."""
+        """Set whether running jobs may finish without a reconciler."""
         self._sessions.finish_jobs(finishes)
 
     @property
     def ended_dir(self) -> Path:
-        """Where the logs of ended leases are kept for a while."""
+        """Return the folder in which the logs of ended leases are kept for a while."""
         return self._leases.ended.folder
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """See `Diagnoses`."""
+        """Check the state directory, process containment and the groups' GPUs, for `doctor`."""
         state = _check_state_dir(self._leases.state_dir)
         gpus = (found for group in groups for found in gpu_findings(group, [self._machine]))
         return state, _check_containment(self._launcher), *gpus
 
     def send_notices_to(self, notices: Notices) -> None:
-        """See `GivesNotices`."""
+        """Send future warnings, waits and progress messages to `notices`."""
         self._notices = notices
 
     def send_unread_to(self, sink: Callable[[AttemptIdentity, str, int, str], None]) -> None:
-        """It gets the output of each node that is removed without ever having been followed by this
-        process, as when `down` finds no reconciler."""
+        """Send `sink` the saved output of nodes that are removed without this process having
+        followed them.
+
+        That happens when `down` finds no reconciler.
+        """
         self._lives.unread = sink
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:  # noqa: ARG002
-        """See `KeepsSlots`."""
+        """Tell the GPU queue which nodes the run wants.  See `KeepsSlots`."""
         self._gpus.watch_demand(demand)
 
     # -- leases -----------------------------------------------------------------------------------
@@ -217,7 +225,10 @@ class ProcessProvider:
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """See `KeepsNodes`.  This machine always answers."""
+        """Register a node that an earlier reconciler has started.  See `KeepsNodes`.
+
+        Only its GPUs need to be noted, because this machine is always reachable.
+        """
         self._gpus.expect(identity, spec, lease_id)
 
     def prepare_lease(
@@ -226,7 +237,7 @@ class ProcessProvider:
         spec: LogicalNodeSpec,
         price_max: float,  # noqa: ARG002 - it costs nothing
     ) -> CreateDeferred | None:
-        """Wait for its GPUs; see `Rents.prepare_lease`."""
+        """Reserve the node's GPUs, or return a `CreateDeferred` while it has to wait for them."""
         return self._gpus.prepare(identity, spec)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
@@ -250,7 +261,7 @@ class ProcessProvider:
             return self._created(path)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """See `Provider`."""
+        """Return the attempt's lease if its directory exists and belongs to this machine."""
         path = self._leases.path(identity)
         record = self._leases.read(path)
         return None if record is None or record.is_elsewhere else self._created(path)
@@ -260,7 +271,7 @@ class ProcessProvider:
         identity: AttemptIdentity,
         lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
     ) -> EndpointLookup | LeaseAbsent:
-        """The directory, if it exists."""
+        """Return the lease's directory as its endpoint, or `LeaseAbsent` if it does not exist."""
         found = self.find_lease(identity)
         return LeaseAbsent() if found is None else EndpointLookup(found.endpoint)
 
@@ -295,7 +306,7 @@ class ProcessProvider:
         return True
 
     def _has_run(self, identity: AttemptIdentity) -> bool:
-        """Whether this provider has followed or stopped its command."""
+        """Return whether this provider has followed or stopped the attempt's command."""
         return self._sessions.get(identity) is not None or self._lives.is_stopped(identity)
 
     def _refuse_elsewhere(self, identity: AttemptIdentity) -> None:
@@ -305,7 +316,9 @@ class ProcessProvider:
     def _local_record(
         self, identity: AttemptIdentity, disposition: Disposition
     ) -> LeaseRecord | None:
-        """None: there is no lease.  Raises ProviderError for that of another machine."""
+        """Return the lease's record, or None if there is none.  Raises ProviderError if the lease
+        belongs to another machine.
+        """
         path = self._leases.path(identity)
         if (record := self._leases.read(path)) is not None and record.is_elsewhere:
             reason = f"{path} is a node of the machine {record.machine}"
@@ -313,10 +326,11 @@ class ProcessProvider:
         return record
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """Every directory of the run.
+        """List all lease directories of the run, each as live or dead.
 
-        A lease is dead if the provider that made it has ended or was closed, no keeper has
-        outlived that, and no life has begun there: its result and its files are still needed.
+        A lease is dead if the provider that created it has exited or closed, and no keeper has
+        outlived it.  A lease in which a life has begun stays live, because its result and files are
+        still needed.
         """
         return [self._listed(path, record) for path, record in self._leases.listing(run_id)]
 
@@ -337,12 +351,13 @@ class ProcessProvider:
         )
 
     def list_runs(self) -> Sequence[RunId]:
-        """See `ListsRuns`."""
+        """Return the ids of the runs that have leases in the state directory."""
         numbers = {path.parent.name[4:] for path in self._leases.state_dir.glob("run-*/*")}
         return sorted(RunId(int(number)) for number in numbers if number.isdecimal())
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
-        """See `KeepsOutputs`."""
+        """Return the run's working folders that were kept because their outputs were not
+        fetched."""
         return sorted(map(str, self._leases.state_dir.glob(f"{UNFETCHED}/run-{run_id}-*")))
 
     def lock_run(self, run_id: RunId) -> RunLock:
@@ -356,7 +371,8 @@ class ProcessProvider:
             ) from error
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Its directory, where its logs go after its end, its code, and its processes.
+        """Return details of the node for display: its directory, log folder, code, GPUs and
+        processes.
 
         Each process is shown with boot and start time, because its pid may be used again.
         """
@@ -374,7 +390,7 @@ class ProcessProvider:
     def measure_nodes(
         self, identities: Collection[AttemptIdentity]
     ) -> Mapping[AttemptIdentity, Reading]:
-        """See `MeasuresNodes`."""
+        """Measure the CPU, memory and GPU usage of these nodes."""
         by_folder, keepers = {}, dict[str, int | None]()
         for identity in identities:
             path = self._leases.path(identity)
@@ -445,7 +461,8 @@ class ProcessProvider:
     def _with_gpus(
         self, record: LeaseRecord, session: BootstrapSessionSpec, context: BootstrapContext
     ) -> BootstrapContext:
-        """The context with the variables that name the node's devices.  Raises ProviderError."""
+        """Return the context with the variables that select the node's GPUs.  Raises
+        ProviderError."""
         options = GpuOptions.of(record.options)
         if not options.gpu:
             return context
@@ -462,7 +479,9 @@ class ProcessProvider:
         return with_variables(context, self._gpus.variables(identity, requirement))
 
     def _take_over(self, record: LeaseRecord, context: BootstrapContext, order: kept.Order) -> bool:
-        """False: no command of an earlier provider runs there, or will."""
+        """Attach to the command that an earlier provider started.  Return False if none runs or
+        will run.
+        """
         identity, path = record.identity, self._leases.path(record.identity)
         if self._sessions.get(identity) is not None:
             return False
@@ -475,7 +494,10 @@ class ProcessProvider:
         return False
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """See `Provider`.  An earlier process's node has no session until it is attached."""
+        """Return the id of the attempt's session, if any, and repeat its latest reports.
+
+        A node of an earlier process has no session until this provider attaches to it.
+        """
         session = self._lives.answered(identity) or self._sessions.get(identity)
         if session is None:
             return None
@@ -483,14 +505,14 @@ class ProcessProvider:
         return session.context.session_id
 
     def exit_code_of(self, identity: AttemptIdentity) -> int | None:
-        """See `KnowsExitCodes`."""
+        """Return the exit code of the node's command if it exited by itself, and otherwise None."""
         session = self._sessions.get(identity)
         return None if session is None else session.exit_code()
 
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Does nothing, because the node needs its keeper."""
+        """Do nothing when the node has joined, because its keeper must keep running."""
 
     def cancel_bootstrap(
         self,
@@ -513,7 +535,8 @@ class ProcessProvider:
         lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
         life: int,
     ) -> LifeEnd | None:
-        """See `RunsLives`."""
+        """Stop the node's command, and return how its latest life ended, if any.  See
+        `RunsLives`."""
         self._refuse_elsewhere(identity)
         end_commands(str(self._leases.path(identity)), is_removed=False)
         try:
@@ -528,7 +551,7 @@ class ProcessProvider:
         paths: Sequence[str],
         folder: str,
     ) -> FetchAnswer:
-        """See `FetchesOutputs`."""
+        """Start or continue copying the node's outputs into `folder`.  See `FetchesOutputs`."""
         record = self._local_record(identity, Disposition.DEFINITE)
         path = self._leases.path(identity)
         if record is None and not os.path.isdir(path / "work"):
@@ -541,15 +564,17 @@ class ProcessProvider:
         return answer
 
     def open_node(self, identity: AttemptIdentity, request: Request) -> socket.socket:
-        """See `OpensNodes`."""
+        """Open an `exec`, `cp` or `port-forward` session in the node, and return its socket."""
         return self._exec_sessions.open(identity, request)
 
     def sync_node(self, identity: AttemptIdentity, request: Sync) -> socket.socket:
-        """See `SyncsNodes`."""
+        """Open a resumable `cp` session in the node, and return its socket."""
         return self._exec_sessions.open(identity, request)
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
-        """See `LimitsStopTime`.  A node still gets 1.5 s after TERM."""
+        """Cap the default stop time at `limit`, from the named setting.  A node still gets at least
+        1.5 s.
+        """
         self._sessions.limits.set(limit.total_seconds(), setting)
 
     def close(self) -> None:
@@ -563,7 +588,7 @@ class ProcessProvider:
 
 
 def _is_held(record: LeaseRecord) -> bool:
-    """Whether the provider that made the lease may still exist."""
+    """Return whether the provider that created the lease may still be running."""
     if record.is_elsewhere:
         return True
     if record.owner.pid == own_pid():
@@ -572,7 +597,9 @@ def _is_held(record: LeaseRecord) -> bool:
 
 
 def _check_state_dir(folder: Path) -> Finding:
-    """It may not exist yet.  Then the nearest folder above it counts."""
+    """Check that the state directory, or its nearest existing parent, is writable and has free
+    space.
+    """
     there = next(path for path in (folder, *folder.parents) if os.path.lexists(path))
     elsewhere = "or choose another place with state_dir or XDG_STATE_HOME"
     if not os.path.isdir(there):
@@ -586,7 +613,7 @@ def _check_state_dir(folder: Path) -> Finding:
 
 
 def _check_containment(launcher: Launcher) -> Finding:
-    """How the nodes would be contained."""
+    """Report how the processes of nodes would be contained on this machine."""
     try:
         return Finding("containment", "ok", f"nodes run {launcher.describe()}")
     except OSError as error:

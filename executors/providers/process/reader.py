@@ -20,7 +20,7 @@ from cluster_reconciler.executors.providers.process.spawning import collect_left
 
 READ_BYTES = 64 * 1024
 BEATS_BYTES = 32
-"""Other reports are longer."""
+"""The size up to which a read is assumed to hold only heartbeats.  Other reports are longer."""
 LAST_BYTES_MAX = 4 * 1024 * 1024
 """How much is read at most from a node that has ended."""
 
@@ -28,14 +28,20 @@ SWEEP_SECONDS = 2.0
 POLL_SECONDS = 0.05
 """How often keepers without a pidfd are checked."""
 MANY, GATHER_SECONDS = 50, 0.02
-"""With so many keepers, beats gather for this time: waking costs more than reading."""
+"""The number of keepers from which heartbeats are read in batches, and the pause between batches.
+Waking up costs more than reading.
+"""
 MISSED_BEATS_MAX = 10
 MISSED_BEATS_MAX_IF_BUSY = 60
-"""For a node that is starting, and while most keepers are silent: the machine may be overloaded."""
+"""How many heartbeats a keeper may miss while its node is starting, or while most keepers are
+silent.  The machine may be overloaded then.
+"""
 
 
 class Reader:
-    """Its thread runs from the first session until `close`."""
+    """Reads the reports of all local keepers in one thread, which runs from the first `add` to
+    `close`.
+    """
 
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
@@ -49,7 +55,7 @@ class Reader:
         self._beating: set[Session] = set()
         self._count_at = 0.0
         self._has_news = False
-        """Whether the latest round has read more than beats."""
+        """Whether the last pass of the loop read anything besides heartbeats."""
         self._ended: list[Session] = []
         """Sessions whose keeper has just ended."""
         self._lock = threading.Lock()
@@ -57,8 +63,10 @@ class Reader:
         self._closing = False
 
     def add(self, session: Session) -> None:
-        """Read this session's reports too.  Not after `close`.  Raises RuntimeError if no
-        thread can be started; the next call tries again."""
+        """Start reading this session's reports.  This must not be called after `close`.
+
+        Raises RuntimeError if the thread cannot be started, and the next call tries again.
+        """
         with self._lock:
             assert not self._closing, "nobody is heard any more"
             if self._thread is None:
@@ -103,7 +111,10 @@ class Reader:
         self._let_go()
 
     def _count_beats(self) -> None:
-        """Find keepers that hang.  A pause of this process counts as one beat, however long."""
+        """Count a missed heartbeat for each keeper, and report those that seem to hang.
+
+        A pause of this process counts as only one missed heartbeat, however long it is.
+        """
         self._count_at = monotonic() + BEAT_SECONDS
         self.spares.end()
         silent = sum(one.missed_beats >= MISSED_BEATS_MAX / 2 for one in self._beating)
@@ -141,7 +152,7 @@ class Reader:
                 self._selector.register(keeper.exited, selectors.EVENT_READ, seen)
 
     def _read(self, session: Session) -> bool:
-        """Read once.  True if there may be more."""
+        """Read once from the session's keeper, and return whether more data may be available."""
         if not self._is_watched(session.keeper.connection.fileno()):
             return False
         try:
@@ -158,7 +169,9 @@ class Reader:
         return False
 
     def _hear(self, session: Session) -> None:
-        """If its keeper becomes a spare, the session ends as if the keeper had."""
+        """Read the keeper's reports.  If it offers itself for reuse, end the session as if it had
+        exited.
+        """
         if not (self._read(session) and session.has_left_node):
             return
         if session.may_hand_on() and self.spares.has_room():
@@ -169,7 +182,9 @@ class Reader:
             session.keeper.end()
 
     def _collect(self) -> None:
-        """For each ended keeper: read its last reports, kill what it left, report the end."""
+        """Finish the sessions whose keepers have exited: read their last reports, kill leftover
+        processes, and report their ends.
+        """
         ended = dict.fromkeys(self._ended)
         self._ended.clear()
         if ended:
@@ -204,7 +219,10 @@ class Reader:
                 self._selector.unregister(watched)
 
     def _is_watched(self, descriptor: int) -> bool:
-        """By number: for a socket that it lacks, the selector asks the kernel for its addresses."""
+        """Return whether the descriptor is registered with the selector.
+
+        It is looked up by number, because a failed lookup of a socket object costs system calls.
+        """
         return descriptor >= 0 and descriptor in self._selector.get_map()
 
     def _let_go(self) -> None:

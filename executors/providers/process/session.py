@@ -35,14 +35,18 @@ LINE_BYTES_MAX = 1024 * 1024
 LAST_WORDS_MAX = 400
 BEAT_SECONDS = 1.0
 HELLO: Hello = {"t": "hello", "owner": "its parent", "epoch": 1, "position": 0, "silence": None}
-"""No limit on silence: a reconciler that is paused with Ctrl-Z keeps its nodes."""
+"""The message that attaches to a local keeper.  It sets no timeout, so that a reconciler which is
+suspended with Ctrl-Z keeps its nodes.
+"""
 
 KILLED_BELOW_UNSHARE = "unshare: sigprocmask unblock failed"
-"""When its child was killed, `unshare` prints this and exits with code 1.  We report SIGKILL."""
+"""The message with which `unshare` exits (code 1) when its child was killed.  It is reported as
+SIGKILL.
+"""
 
 
 class Session(KeeperReports):
-    """A started node."""
+    """Follows the keeper of one local node, and reports the node's progress and end."""
 
     def __init__(
         self,
@@ -53,8 +57,10 @@ class Session(KeeperReports):
         *,
         is_kept: bool,
     ) -> None:
-        """`is_kept`: a life, or a node that can outlive this process and its swarm.  Being
-        attached is its membership."""
+        """Follow `keeper`.  `is_kept` is true for a life, or a node that can outlive this process.
+
+        Such a node counts as a member by being attached, and does not join the swarm.
+        """
         super().__init__(context, life=order.life)
         self.is_kept = self.joins_when_ready = is_kept
         self.missed_beats = 0
@@ -63,16 +69,18 @@ class Session(KeeperReports):
         self.directory = directory
         self.order = order
         self.ended = threading.Event()
-        """Set once its keeper has ended and was collected, or is left to itself."""
+        """The event that is set once the keeper has exited and was reaped, or was left to run
+        unattended.
+        """
         self.is_left = False
         self.clean = False
         """Whether it is known that no process of the node is left."""
         self.verifies = True
-        """False: it has no `verify`, so its first stage is over at once."""
+        """Whether the node has `verify` commands.  Without them, its first stage ends at once."""
         self.kind: Hashable = None
-        """Its keeper may go on to a node of the same kind."""
+        """The key that another task must share with this one to reuse its keeper, or None."""
         self.has_left_node = False
-        """Its keeper has said that it is spare."""
+        """Whether the keeper has reported that it is done with this node and can be reused."""
         self._buffer = b""
         self._is_visited = False
         self._namespace: int | None = None
@@ -81,7 +89,7 @@ class Session(KeeperReports):
         self._noting = threading.Lock()
 
     def ask_to_end(self) -> None:
-        """TERM to its processes, and KILL after the stop time.  Its end is not reported."""
+        """Ask the keeper to stop the node with SIGTERM, then SIGKILL.  That end is not reported."""
         self.asked_to_end = True
         self.keeper.write(encoded({"t": "stop"}))
 
@@ -98,14 +106,14 @@ class Session(KeeperReports):
         self.keeper.process.kill()
 
     def leave(self) -> None:
-        """The provider is closed, and the node goes on."""
+        """Stop following the node and let it run on, because the provider is closing."""
         if not self.ended.is_set():
             self.is_left = self.asked_to_end = True
             self.keeper.leave()
             self.ended.set()
 
     def feed(self, data: bytes) -> None:
-        """Take bytes from the connection.  Any report counts as a beat."""
+        """Handle bytes received from the keeper.  Any data counts as a heartbeat."""
         self.missed_beats = 0
         *lines, self._buffer = (self._buffer + data).split(b"\n")
         self._buffer = self._buffer[-LINE_BYTES_MAX:]
@@ -117,7 +125,9 @@ class Session(KeeperReports):
                 logger.debug("{}: a broken report: {}", self.context.identity, error)
 
     def take_state(self, state: State) -> None:
-        """Also write down its processes, unless it is a life that may be over in a moment."""
+        """Report the keeper's state, and save the node's pids unless it is a life that may end at
+        once.
+        """
         self.clean = state["clean"]
         if self.end is None and self.clean and "end" in state:
             self.needs_stop = state["end"]["cause"] != "exit"
@@ -131,7 +141,7 @@ class Session(KeeperReports):
         super().take_state(state)
 
     def note_processes(self) -> None:
-        """Bring `processes.json` up to date.  For any thread."""
+        """Update the node's `processes.json`.  Any thread may call this."""
         with self._noting:
             pids, keeper = self._pids, self.keeper
             if pids != self._noted_pids and not self.ended.is_set():
@@ -142,27 +152,37 @@ class Session(KeeperReports):
                 replace_file(os.path.join(self.directory, PROCESSES_FILE), encoded(parts))
 
     def visit(self) -> int | None:
-        """The pid of its keeper, if that is known to run in namespaces of its own."""
+        """Record that an exec session is entering the node.  Return the keeper's pid if it has its
+        own namespaces to join, and otherwise None.
+        """
         self.note_processes()
         self._is_visited = True
         return None if self.has_left_node or self.ended.is_set() else self._namespace
 
     def may_hand_on(self) -> bool:
-        """Whether its keeper is spare, and no exec session can be on its way into that one's
-        namespace.  Each side sets its flag before it reads the other's."""
+        """Return whether the keeper can be reused: it is idle, and no exec session can be entering
+        its namespace.
+
+        The reader and `visit` each set their own flag before they read the other's.
+        """
         return self.has_left_node and self.clean and not self._is_visited
 
     def read_last_state(self) -> None:
-        """The keeper has ended.  If its last reports did not fit into the connection, because this
-        process stood still, its folder has them."""
+        """Read an exited keeper's last output and state from the node's folder.
+
+        They may not have fitted into the connection if this process was suspended.
+        """
         if self.life is not None and self.end is None:
             self.take_unread(self.directory)
         if not self.clean and (state := self._saved_state()) and state["stage"] == "ended":
             self.take_state(state)
 
     def exit_code(self) -> int | None:
-        """For any thread.  The keeper saves its state before it leaves the swarm, so its folder may
-        know more than has been read from the connection."""
+        """Return the command's exit code if it exited by itself.  Any thread may call this.
+
+        The keeper saves its state before it leaves the swarm, so that may be ahead of the
+        connection.
+        """
         end = self.end or end_in(self._saved_state() or {})
         return end.exit_code if end else None
 
@@ -172,7 +192,8 @@ class Session(KeeperReports):
         return None
 
     def closed(self, code: int, *, clean: bool) -> None:
-        """The keeper has ended.  `clean`: no process of the node is left."""
+        """Handle the keeper's exit with `code`.  `clean` means that no process of the node
+        is left."""
         self.clean = clean
         self._take_recorded_end()
         with self._noting:  # Its folder may be removed from now on.
@@ -185,7 +206,9 @@ class Session(KeeperReports):
             self.vanish(f"its keeper {how_it_ended(code) if code else 'has ended'}{words}")
 
     def _take_recorded_end(self) -> None:
-        """The keeper may have been killed between its record and its report."""
+        """Report the life's end from its record, in case the keeper was killed before it could
+        report it.
+        """
         if self.life is not None and self.end is None:
             with suppress(OSError, KeyError, TypeError, ValueError):
                 record = read_life(self.directory)
@@ -193,7 +216,7 @@ class Session(KeeperReports):
                     self.end_life(life_end(aged(record["end"])))
 
     def _last_words(self) -> str:
-        """The last line that the keeper wrote to its log."""
+        """Return the last line of the keeper's log as a suffix for an error message, or ""."""
         try:
             data = read_regular_file(os.path.join(self.directory, KEEPER_LOG), last_bytes=4096)
         except OSError:
@@ -203,14 +226,16 @@ class Session(KeeperReports):
 
 
 def kept_hello(its_terms: bytes) -> bytes:
-    """What attaches a connection to the keeper of a kept session."""
+    """Return the messages that attach to a keeper, set its terms, and request heartbeats."""
     beat = encoded({"t": "beat", "seconds": BEAT_SECONDS})
     return encoded(HELLO) + its_terms + beat
 
 
 def terms(unattended: float, *, finishes: bool) -> bytes:
-    """Tells a keeper what to do when it is alone.  That of an earlier release heeds `hold` only
-    with a time limit, so it gets the same time as `orphan_after`."""
+    """Return the messages that tell a keeper how long to run without a reconciler.
+
+    Keepers of earlier releases obey `hold` only with a time limit, so `orphan_after` repeats it.
+    """
     hold = FOREVER if finishes else 0
     limit = {"t": "orphan_after", "seconds": hold or unattended}
     return encoded(limit) + encoded({"t": "hold", "seconds": hold})

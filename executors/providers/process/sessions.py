@@ -34,9 +34,9 @@ from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionId
 from cluster_reconciler.messages.addresses import group_of
 
 END_SECONDS = 0.5
-"""For a node that has to end at once.  After that it is killed."""
+"""How long a keeper gets to end its node immediately, before the keeper itself is killed."""
 LOOK_SECONDS = 0.1
-"""How soon a stop notices a new limit."""
+"""The interval at which a stop in progress checks for a new time limit."""
 
 DEVICE_LIMITS = (
     "CUDA_VISIBLE_DEVICES",
@@ -54,7 +54,9 @@ DEVICE_LIMITS = (
     "NEURON_RT_VISIBLE_CORES",
     "ASCEND_RT_VISIBLE_DEVICES",
 )
-"""Without them a node would use accelerators that belong to somebody else."""
+"""The variables that restrict access to accelerators.  Nodes inherit them, so that they do not use
+somebody else's devices.
+"""
 
 INHERITED = (
     "PATH",
@@ -68,13 +70,16 @@ INHERITED = (
     "TZ",
     *DEVICE_LIMITS,
 )
-"""Unless it asks for all, a command inherits only these, because others may contain secrets."""
+"""The variables that a command inherits without `inherit_env`.  Others may contain secrets."""
 NEVER_INHERITED = re.compile(r"CLUSTER_RECONCILER_.*|PWD|OLDPWD|SHLVL|_")
-"""They describe the reconciler's own shell, or the node in which it runs."""
+"""The variables that no node inherits, because they describe the reconciler's own shell or node."""
 
 
 class Sessions:
-    """Safe for threads.  Methods raise OSError, RuntimeError (no thread) or ProviderError."""
+    """Starts, attaches to and stops the keepers of one provider.  It is thread-safe.
+
+    Methods raise OSError, ProviderError, or RuntimeError if no thread can be started.
+    """
 
     def __init__(
         self, kind: str, launcher: Launcher, unattended: timedelta, *, finishes_jobs: bool
@@ -84,19 +89,22 @@ class Sessions:
         self._kind, self._launcher, self._unattended = kind, launcher, unattended.total_seconds()
         self._lock = threading.Lock()
         self._telling = threading.Lock()
-        """A keeper gets its first message before any change of its terms."""
+        """The lock which ensures that a keeper gets its first message before any change of its
+        terms.
+        """
         self._latest: dict[AttemptIdentity, Session] = {}
         self._stopping: dict[Session, float] = {}
-        """When each has got TERM."""
+        """The time at which each stopping session was asked to stop."""
         self._reader = Reader()
         self._closed = False
 
     def get(self, identity: AttemptIdentity) -> Session | None:
-        """The latest session of a lease that exists."""
+        """Return the attempt's latest session, or None if it has none."""
         return self._latest.get(identity)
 
     def finish_jobs(self, finishes: bool) -> None:
-        """See `FinishesJobs`."""
+        """Set whether jobs may finish without a reconciler, and notify the keepers of
+        running jobs."""
         with self._telling:
             self.finishes_jobs = finishes
             for identity, session in self._latest.copy().items():
@@ -110,7 +118,7 @@ class Sessions:
         return terms(self._unattended, finishes=self._finishes(identity))
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Its lease is gone, or its life was stopped."""
+        """Discard the attempt's session, once its lease is gone or its life was stopped."""
         with self._lock:
             self._latest.pop(identity, None)
 
@@ -134,7 +142,9 @@ class Sessions:
     def attach(
         self, path: Path, context: BootstrapContext, start: kept.Start, misfit: str | None = None
     ) -> Session | None:
-        """Follow the keeper of an earlier provider.  None: it has never started a command."""
+        """Attach to a keeper that an earlier provider started.  Return None if it never started a
+        command.
+        """
         if (keeper := kept.reach(path, start)) is None:
             return None
         session = Session(keeper, context, str(path), start.order, is_kept=True)
@@ -148,7 +158,9 @@ class Sessions:
         return session
 
     def end(self, session: Session) -> bool:
-        """TERM, the stop time, then KILL.  True if no process is left."""
+        """Stop the node with SIGTERM, and SIGKILL after its stop time.  Return whether no process
+        is left.
+        """
         if not session.ended.is_set():
             self._ask_and_wait(session)
         if not session.ended.is_set():
@@ -180,14 +192,14 @@ class Sessions:
                 self._stopping.pop(session, None)
 
     def end_leftover(self, identity: AttemptIdentity, path: Path) -> bool:
-        """End a node that has no session here.  True if no process is left."""
+        """Stop a node that has no session in this provider.  Return whether no process is left."""
         start = kept.read_start(path)
         if start and start.runs() and (session := self.attach(path, _unheard(identity), start)):
             return self.end(session)
         return kill_lease(str(path), KILL_SECONDS)
 
     def refuse_if_closed(self) -> None:
-        """Raises ProviderError."""
+        """Raise ProviderError if the provider has been closed."""
         if self._closed:
             raise ProviderError(
                 f"the {self._kind} provider is closed: make another one to start nodes"
@@ -214,7 +226,9 @@ class Sessions:
             session.leave()
 
     def _add(self, session: Session, spec: Spec | None = None) -> None:
-        """Follow it, and greet its keeper.  `spec` is for a new one."""
+        """Start reading the session's reports, and send its keeper the hello.  A new keeper also
+        gets `spec`.
+        """
         identity = session.context.identity
         with self._telling if identity in self.jobs else nullcontext():
             with self._lock:
@@ -226,12 +240,16 @@ class Sessions:
 
 
 def _kind_of(identity: AttemptIdentity, spec: Spec) -> Hashable:
-    """What the tasks of one keeper have in common.  Its memory may still have an earlier spec."""
+    """Return the key that tasks must share to reuse one keeper.
+
+    It includes the secrets, because the keeper's memory may still hold an earlier spec.
+    """
     return group_of(identity.node), tuple(spec["secrets"]), spec["open_files"], inheritance()
 
 
 def _unheard(identity: AttemptIdentity) -> BootstrapContext:
-    """For a node that is attached only to be stopped."""
+    """Return a context that discards all reports, for a node that is attached only to be
+    stopped."""
 
     def drop(*_report: object) -> None:
         return
@@ -261,7 +279,10 @@ def _all_ended(sessions: Sequence[Session], seconds: float) -> bool:
 def local_spec(
     spec: Spec, context: BootstrapContext, path: Path, address: str, *, inherits_all: bool
 ) -> Spec:
-    """`path` is the lease's, and `address` is where other nodes reach this machine."""
+    """Complete the spec for a local node with its folder, inherited variables and swarm.
+
+    `path` is the lease's directory, and `address` is where other nodes reach this machine.
+    """
     identity, ticket = context.identity, context.ticket
     inherited = {name: os.environ[name] for name in INHERITED if name in os.environ}
     if os.path.basename(spec.get("shell", [""])[0]) == "bash":  # What `export -f` has exported.

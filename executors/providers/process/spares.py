@@ -13,7 +13,9 @@ from cluster_reconciler.executors.providers.process.spawning import KeeperProces
 
 WAIT_SECONDS = 1.0
 SPARES_MAX, FILES_FOR_ONE = 64, 128
-"""Nobody counts their descriptors, so there is one spare for so many of the limit."""
+"""The limits on idle keepers: at most `SPARES_MAX`, and one for each `FILES_FOR_ONE` of the limit
+on open files, because their descriptors are not budgeted elsewhere.
+"""
 
 
 class _Spare(Struct, frozen=True, eq=False):
@@ -24,7 +26,7 @@ class _Spare(Struct, frozen=True, eq=False):
 
 
 class Spares:
-    """Safe for threads."""
+    """A thread-safe pool of idle keepers that can be reused for further tasks."""
 
     def __init__(self) -> None:
         self._waiting: list[_Spare] = []
@@ -34,18 +36,21 @@ class Spares:
         return bool(self._waiting)
 
     def has_room(self) -> bool:
-        """Whether one more may wait."""
+        """Return whether the pool can take another keeper."""
         files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         return len(self._waiting) < min(SPARES_MAX, files // FILES_FOR_ONE)
 
     def add(self, keeper: KeeperProcess, kind: Hashable, directory: str) -> None:
-        """It has kept a node of this kind in this directory."""
+        """Add an idle keeper whose last task had this `kind` and ran in `directory`."""
         with self._lock:
             self._waiting.append(_Spare(keeper, kind, directory, monotonic()))
 
     def take(self, kind: Hashable) -> KeeperProcess | None:
-        """One that no folder names any more.  Otherwise the next reconciler would take it for the
-        keeper of that folder, and might end it for that."""
+        """Remove and return an idle keeper of this kind, or None if there is none.
+
+        A keeper is skipped while its previous folder still records it.  The next reconciler would
+        otherwise attribute it to that folder, and might stop it.
+        """
         for spare in tuple(self._waiting):
             is_free = spare.kind == kind and not os.path.lexists(f"{spare.directory}/{START_FILE}")
             if is_free and self._remove(spare):
@@ -55,7 +60,8 @@ class Spares:
         return None
 
     def end(self, *, ends_all: bool = False) -> None:
-        """End those that have waited long enough."""
+        """Stop the keepers that have been idle for `WAIT_SECONDS`, or all of them with
+        `ends_all`."""
         for spare in tuple(self._waiting):
             if (ends_all or monotonic() - spare.since >= WAIT_SECONDS) and self._remove(spare):
                 spare.keeper.discard()

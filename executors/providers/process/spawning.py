@@ -56,16 +56,22 @@ class Containment(StrEnum):
 _PIDS = ("--fork", "--pid", "--kill-child")
 _USER = ("--user", "--map-current-user")
 _OWN_PROC = ("--mount-proc", "--propagation", "slave")
-"""As a slave, the node also sees what is mounted later, by an automounter for example."""
+"""The `unshare` options that give a node its own /proc.  With slave propagation, it also sees later
+mounts, such as an automounter's.
+"""
 _FLAGS = {"--pid": NEW_PIDS, "--user": NEW_USERS, "--mount-proc": NEW_MOUNTS}
 _NEVER_FORKS = (errno.ENOSYS, errno.EINVAL, errno.EPERM, errno.EACCES)
-"""Python lacks ctypes, or an emulator or a security policy allows only `unshare` to do this."""
+"""The errors which show that the fork server can never work here: Python lacks ctypes, or an
+emulator or security policy allows only `unshare` to create namespaces.
+"""
 
 
 @cache
 def unshare_command(*, own_proc: bool = True) -> tuple[str, ...] | None:
-    """The command that starts a pid namespace here; None if this machine allows none.  Raises
-    OSError if that cannot be found out now."""
+    """Return the command prefix that creates a pid namespace, or None if this machine allows none.
+
+    Raises OSError if that cannot be checked now.
+    """
     program = shutil.which("unshare")  # A full path: the keeper is started without our PATH.
     if program is None:
         return None
@@ -84,7 +90,10 @@ _connections: WeakSet[socket.socket] = WeakSet()
 
 
 def _close_in_a_fork() -> None:
-    """Without a pidfd, a keeper would live for as long as a fork has its connection."""
+    """Close all keeper connections in a forked child of this process.
+
+    Otherwise a keeper without a pidfd would stay alive for as long as that child.
+    """
     for connection in tuple(_connections):
         connection.close()
 
@@ -98,13 +107,13 @@ class Process(Protocol):
     pid: int
 
     def poll(self) -> int | None:
-        """Its exit code; None while it runs."""
+        """Return the process's exit code, or None while it is running."""
 
     def wait(self) -> int:
-        """Collect it after its end."""
+        """Wait for the process to exit, reap it, and return its exit code."""
 
     def kill(self) -> None:
-        """Send KILL, unless it has ended."""
+        """Send SIGKILL to the process, unless it has exited."""
 
 
 _left: set[Process] = set()
@@ -112,7 +121,7 @@ _left: set[Process] = set()
 
 
 def collect_left() -> None:
-    """Leave no zombies of them."""
+    """Reap exited keepers that had outlived their provider, so that they do not remain zombies."""
     _left.difference_update([one for one in tuple(_left) if one.poll() is not None])
 
 
@@ -127,13 +136,13 @@ class KeeperProcess:
         has_namespace: bool,
     ) -> None:
         self.process = process
-        """The keeper, or its parent, which ends with it."""
+        """The keeper's process, or that of a wrapper which exits together with it."""
         self.connection = connection
         self.owner_pidfd = owner_pidfd
         """The number under which the keeper has a pidfd of this process."""
         self.has_namespace = has_namespace
         self.identity: ProcessIdentity | None = None
-        """Of `process`, once somebody has looked it up."""
+        """The identity of `process`, cached once it has been looked up."""
         self.exited: int | None = None
         """A pidfd, readable once the process has ended; None if there is none."""
         with suppress(OSError):
@@ -151,19 +160,23 @@ class KeeperProcess:
                 self.end()
 
     def end(self) -> None:
-        """End our side of the connection, so the node is unattended.  May be called again."""
+        """Close the sending side of the connection, which leaves the node unattended.  It may be
+        repeated.
+        """
         with suppress(OSError):
             self.connection.shutdown(socket.SHUT_WR)
 
     def release(self) -> None:
-        """Close its descriptors."""
+        """Close the connection to the keeper and its pidfd."""
         self.end()  # This ends a `write` that waits.
         with self._writing:
             self.connection.close()
         self.close_pidfd()
 
     def hand_on(self) -> "KeeperProcess":
-        """The same keeper for another node.  For this one it has ended."""
+        """Return a new handle to this keeper for its next task.  This handle then shows it as
+        exited.
+        """
         with self._writing:
             later, old = copy.copy(self), self.connection
             later.connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM, 0, old.detach())
@@ -174,18 +187,18 @@ class KeeperProcess:
         return later
 
     def leave(self) -> None:
-        """Nobody waits for its end any more."""
+        """Stop waiting for the keeper, and register it to be reaped later."""
         if isinstance(self.process, subprocess.Popen | Fork):
             _left.add(self.process)
 
     def close_pidfd(self) -> None:
-        """From now on only `process.poll` tells of its end."""
+        """Close the keeper's pidfd.  Afterwards, only `process.poll` can detect its exit."""
         if self.exited is not None:
             os.close(self.exited)
             self.exited = None
 
     def discard(self) -> None:
-        """End a keeper that has been sent nothing."""
+        """Kill and reap a keeper that is not running a node."""
         self.release()
         self.process.kill()
         self.process.wait()
@@ -195,7 +208,11 @@ class Launcher:
     """Starts keepers.  Safe for threads."""
 
     def __init__(self, containment: Containment | None) -> None:
-        """`containment`: None is the best that the machine allows.  Raises ProviderError."""
+        """Prepare to start keepers.  A `containment` of None picks the best one that the machine
+        allows.
+
+        Raises ProviderError.
+        """
         if not sys.platform.startswith("linux"):
             raise ProviderError(
                 f"nodes on {THIS_MACHINE} need Linux; give each group a provider of another kind, "
@@ -223,10 +240,10 @@ class Launcher:
         self._may_fork = True
         self._prefix: tuple[str, ...] | None = None
         self._lock = threading.Lock()
-        """One start at a time, because each needs several more descriptors for a moment."""
+        """The lock that serializes starts, because each briefly needs several extra descriptors."""
 
     def describe(self) -> str:
-        """How nodes are contained.  Raises OSError."""
+        """Describe how the processes of nodes are contained on this machine.  Raises OSError."""
         return _described(_prefix_for(self._containment))
 
     def start(self, directory: str) -> KeeperProcess:
@@ -239,13 +256,13 @@ class Launcher:
         return self._fork(directory, prefix) or self._start_anew(directory, prefix)
 
     def close(self) -> None:
-        """End the fork server.  Keepers go on."""
+        """Stop the fork server.  Running keepers are not affected."""
         with self._lock:
             self._may_fork = False
             self._end_server()
 
     def _fork(self, directory: str, prefix: tuple[str, ...]) -> KeeperProcess | None:
-        """None: there is no fork, this time or ever."""
+        """Start a keeper through the fork server, or return None if that is not possible."""
         with ExitStack() as on_failure:
             with self._lock, ExitStack() as handed_down:
                 if not self._may_fork:
@@ -292,7 +309,7 @@ class Launcher:
             self._server = None
 
     def _start_anew(self, directory: str, prefix: tuple[str, ...]) -> KeeperProcess:
-        """With a Python of its own, which takes many times as long."""
+        """Start a keeper as a new Python process, which takes many times as long as a fork."""
         with self._lock, ExitStack() as handed_down, ExitStack() as on_failure:
             ours, theirs, log = _descriptors(directory, handed_down, on_failure)
             owner = _own_pidfd(handed_down)
@@ -327,7 +344,9 @@ class Launcher:
 def _descriptors(
     directory: str, handed_down: ExitStack, on_failure: ExitStack
 ) -> tuple[socket.socket, int, int]:
-    """Our end of a new connection, the keeper's end, and its log."""
+    """Open a new keeper's connection and log.  Return our socket, and the two descriptors for the
+    keeper.
+    """
     ours, theirs = socket.socketpair()
     _connections.add(on_failure.enter_context(ours))
     handed_down.enter_context(theirs).setblocking(True)
@@ -342,7 +361,10 @@ def _own_pidfd(handed_down: ExitStack) -> int | None:
 
 
 def _prefix_for(containment: Containment | None) -> tuple[str, ...]:
-    """A namespace with the machine's /proc misleads `ps` and psutil, so it must be asked for."""
+    """Return the command prefix that gives a keeper this containment, or () for no namespace.
+
+    A namespace without its own /proc misleads `ps` and psutil, so it is used only on request.
+    """
     if containment is Containment.SUBREAPER:
         return ()
     if containment is None:
@@ -361,15 +383,19 @@ def _described(prefix: tuple[str, ...]) -> str:
 
 
 def _loader_settings() -> dict[str, str]:
-    """Without LD_LIBRARY_PATH, some installations of Python do not start.  PyInstaller sets it to
-    its own libraries, and keeps the user's under another name."""
+    """Return the environment that Python needs to start, which is LD_LIBRARY_PATH if it is set.
+
+    PyInstaller points that at its own libraries, and keeps the user's value under another name.
+    """
     name = "LD_LIBRARY_PATH_ORIG" if hasattr(sys, "_MEIPASS") else "LD_LIBRARY_PATH"
     return {"LD_LIBRARY_PATH": os.environ[name]} if name in os.environ else {}
 
 
 def _pidfd(pid: int) -> int | None:
-    """A descriptor that is readable once the process has ended.  None if this build of Python, an
-    old kernel or a container does not allow it."""
+    """Open a descriptor that becomes readable when the process exits.
+
+    Returns None if this build of Python, an old kernel or a container does not allow that.
+    """
     try:
         return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else None
     except OSError as error:

@@ -27,16 +27,16 @@ from cluster_reconciler.executors.text import quoted, some
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
 
 LINK_BYTES_MIN = 1024 * 1024
-"""A smaller output is copied."""
+"""The size from which a local output is hard-linked instead of copied."""
 LINKED_FILE = "linked.list"
-"""The outputs that share their content with a fetched file, each ended by a NUL."""
+"""The file that lists the outputs which are hard-linked to fetched files, each ended by a NUL."""
 
 _SHARED = threading.Lock()
-"""For writing into a `workdir`, which several nodes may have."""
+"""The lock for writing into a `workdir`, which several nodes may share."""
 
 
 class ProcessOptions(Options, frozen=True):
-    """What a local node reads of `shape.options`, beside `GpuOptions`."""
+    """The options in `shape.options` that configure a local node, apart from `GpuOptions`."""
 
     opt_in = OF_PROCESS
 
@@ -47,16 +47,20 @@ class ProcessOptions(Options, frozen=True):
 
 
 class WorkingFolder:
-    """Of one lease.  Methods raise OSError or ProviderError."""
+    """Fills the working folder of one local lease, and fetches its outputs.
+
+    Methods raise OSError or ProviderError.
+    """
 
     def __init__(self, lease: Path, options: ProcessOptions) -> None:
         self._lease, self._copy = str(lease), options.copy
         self.workdir = os.path.expanduser(options.workdir)
-        """The user's own folder, or empty."""
+        """The user's folder in which the command runs, or "" if it runs in the lease's own folder.
+        """
         self.path = self.workdir or f"{lease}/work"
 
     def check(self) -> None:
-        """Refuse options that cannot work."""
+        """Raise ProviderError if `workdir` is invalid, or is combined with `copy`."""
         if self.workdir and self._copy:
             raise ProviderError("shape.options has both workdir and copy; keep one")
         if self.workdir and not os.path.isabs(self.workdir):
@@ -65,13 +69,15 @@ class WorkingFolder:
             raise ProviderError(f"workdir {self.workdir} is no folder; create it")
 
     def gets_files(self, session: BootstrapSessionSpec) -> bool:
-        """Whether `prepare` may have anything to copy."""
+        """Return whether `prepare` may have any files to copy for this session."""
         life = session.life
         of_life = life and (life.code or life.copy or life.has_inputs or life.number > 1)
         return bool(self._copy or of_life)
 
     def prepare(self, session: BootstrapSessionSpec) -> None:
-        """Bring the files of the session's command.  Nothing of the node may run."""
+        """Copy the session's code and inputs into the folder.  No process of the node may be
+        running.
+        """
         life, lifecycle = session.life, session.boot.lifecycle or Lifecycle()
         if life is None:
             self._copy_as_it_is(self._copy, no_code(session.boot))
@@ -94,7 +100,10 @@ class WorkingFolder:
         files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
 
     def bring(self, paths: Sequence[str], transfer: Transfer) -> Sequence[str]:
-        """See `Fetches.poll`.  A large file that goes with the lease is linked, not copied."""
+        """Pass the outputs to `transfer`, and return the patterns that matched nothing.
+
+        A large file that would be deleted with the lease is hard-linked instead of copied.
+        """
         transfer.kept_on = THIS_MACHINE
         return transfer.until_steady(lambda as_it_is: self._copy_out(paths, transfer, as_it_is))
 
@@ -117,8 +126,11 @@ class WorkingFolder:
         return outputs.missing
 
     def _untouched(self, paths: Sequence[str], outputs: files.Outputs) -> list[str]:
-        """Released files may rely on their fetch, so unlike on other machines they only get a
-        warning."""
+        """Return the output patterns whose matching files are all older than the command's start.
+
+        Existing shape files may rely on fetching those, so unlike on remote machines they only
+        cause a warning.
+        """
         with suppress(OSError):
             begun = os.stat(f"{self._lease}/{files.BEGUN}").st_mtime_ns
             found = [one for one in outputs.entries if stat.S_ISREG(one.mode)]
@@ -142,7 +154,10 @@ class WorkingFolder:
         deliver(tree, self._lease, self.path, fingerprint + code.SUFFIX)
 
     def _bring_inputs(self, life: LifeSpec) -> None:
-        """A `workdir` beside the shape file has the fetched outputs already."""
+        """Copy the life's inputs into the folder, except those that are already there.
+
+        A `workdir` beside the shape file already contains the fetched outputs of other jobs.
+        """
         here = os.path.join(self.path, "outputs")
         absent = [
             one
@@ -154,7 +169,9 @@ class WorkingFolder:
             code.until_steady(lambda: deliver(tree(), self._lease, self.path, "all", INPUTS))
 
     def _to_link(self, outputs: files.Outputs) -> set[Entry]:
-        """Only files that nobody else can change later."""
+        """Choose and record the outputs to hard-link: large files that nothing else can change
+        later.
+        """
         if self.workdir or outputs.work != self.path:
             return set()
         large = {
@@ -171,7 +188,11 @@ class WorkingFolder:
         return large
 
     def _unshare(self) -> None:
-        """A life after a fetch, as after the loss of the state file, must not change its result."""
+        """Replace hard-linked outputs with copies, so that another life cannot change a fetched
+        result.
+
+        A life can follow a fetch if the state file was lost.
+        """
         if os.path.exists(f"{self._lease}/{LINKED_FILE}"):
             noted, new = Path(self._lease, LINKED_FILE), os.path.join(self._lease, "unshared.new")
             for name in os.fsdecode(noted.read_bytes()).split("\0")[:-1]:

@@ -1,4 +1,4 @@
-"""Calls the HTTP API of an engine, and turns its failures into two errors."""
+"""Calls the HTTP API of a container engine, and raises `NoAnswer` or `Refused` if a call fails."""
 
 import json
 import re
@@ -21,9 +21,11 @@ from cluster_reconciler.executors.providers.docker.engine.connection import (
 from cluster_reconciler.messages import Disposition
 
 WORK_S = 100.0
-"""For a call that makes, starts or removes a container."""
+"""The timeout for a call that creates, starts or removes a container."""
 LOGINS_MAX = 6
-"""By default sshd drops connections when ten have not logged in yet."""
+"""The limit on concurrent connection attempts.  By default sshd drops connections when ten logins
+are pending.
+"""
 IDLE_MAX, IDLE_S = 8, 60.0
 _UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 
@@ -31,11 +33,13 @@ Json = dict[str, Any]
 
 
 class NoAnswer(ProviderError):
-    """The engine was not reached.  It is ambiguous if a request may have arrived."""
+    """Raised when the engine does not answer.  The outcome is ambiguous if the request may have
+    arrived.
+    """
 
 
 class Refused(ProviderError):
-    """The engine has answered with an error."""
+    """Raised when the engine answers with an HTTP error status."""
 
     def __init__(self, reason: str, status: int) -> None:
         super().__init__(reason)
@@ -43,7 +47,7 @@ class Refused(ProviderError):
 
 
 class Version(Struct, frozen=True):
-    """What an engine says of itself."""
+    """The product, version and platform that an engine reports."""
 
     is_podman: bool
     text: str
@@ -52,7 +56,7 @@ class Version(Struct, frozen=True):
 
     @property
     def numbers(self) -> tuple[int, ...]:
-        """Such as (4, 3, 1)."""
+        """Return the version as a tuple of numbers, such as (4, 3, 1)."""
         return tuple(map(int, re.findall(r"\d+", self.text)[:3]))
 
     def __str__(self) -> str:
@@ -60,10 +64,13 @@ class Version(Struct, frozen=True):
 
 
 class Engine:
-    """Safe for threads.  No request is repeated."""
+    """A thread-safe client for the API of a Docker or Podman engine.  It never retries a
+    request."""
 
     def __init__(self, location: Location, heard: Callable[[str | None], None]) -> None:
-        """`heard` gets None for each answer, and the reason for each call without one."""
+        """Create the client.  `heard` is called with None when the engine answers, and with the
+        reason when it does not.
+        """
         self.location = location
         self._heard = heard
         self._lock = threading.Lock()
@@ -72,10 +79,14 @@ class Engine:
         self._busy: set[Connection] = set()
         self._closed = False
         self._outage: tuple[str, str] | None = None
-        """While it does not answer: what tells one outage from another, and the reason."""
+        """The identifying key and the message of the current outage, or None while the engine
+        answers.
+        """
 
     def call(self, request: str, body: Json | None = None, seconds: float = WORK_S) -> Any:  # noqa: ANN401 - JSON
-        """The answer to "METHOD /path".  Raises NoAnswer or Refused."""
+        """Send a request such as "GET /info", and return its JSON answer.  Raises NoAnswer or
+        Refused.
+        """
         with self.connection(reuse=True) as connection:
             try:
                 with send(connection, request, body, seconds) as response:
@@ -87,7 +98,10 @@ class Engine:
     def stream(
         self, request: str, seconds: float, headers: Mapping[str, str] = {}, *, reuse: bool = False
     ) -> Iterator[HTTPResponse]:
-        """Like `send`, and raises NoAnswer too.  Unlike in `call`, a slow answer is no outage."""
+        """Send a request and yield its unread response.  Raises NoAnswer and the errors of `send`.
+
+        Unlike in `call`, a slow response does not count as an outage.
+        """
         with (
             self.connection(reuse=reuse) as connection,
             send(connection, request, None, seconds, headers) as response,
@@ -95,7 +109,7 @@ class Engine:
             yield response
 
     def inspect(self, container: str) -> Json | None:
-        """None if there is no such container."""
+        """Return the engine's details of the container, or None if it does not exist."""
         try:
             return dict(self.call(f"GET /containers/{container}/json", seconds=2 * ANSWER_S))
         except Refused as refused:
@@ -104,12 +118,16 @@ class Engine:
             raise
 
     def containers(self, labels: Sequence[str], seconds: float = WORK_S) -> list[Json]:
-        """Those with all these labels, each "KEY" or "KEY=VALUE", also if they have stopped."""
+        """List the running and stopped containers that have all these labels ("KEY" or
+        "KEY=VALUE").
+        """
         filters = quote(json.dumps({"label": labels}))
         return list(self.call(f"GET /containers/json?all=1&filters={filters}", seconds=seconds))
 
     def bytes_written(self, containers: Sequence[str]) -> int:
-        """What those with these ids hold beyond their images.  The engine counts it anew."""
+        """Return the total size of these containers' writable layers, which the engine measures
+        anew.
+        """
         filters = quote(json.dumps({"id": containers}))
         request = f"GET /containers/json?all=1&size=1&filters={filters}"
         listed = self.call(request, seconds=WORK_S) if containers else ()
@@ -118,36 +136,40 @@ class Engine:
     def new_exec(
         self, container: str, words: Sequence[str] = ("/bin/sh",), *, has_terminal: bool = False
     ) -> str:
-        """Returns its id, for `start_exec`."""
+        """Create an exec instance in the container, and return its id for `start_exec`."""
         streams = {"AttachStdin": True, "AttachStdout": True, "AttachStderr": True}
         body = streams | {"Cmd": words, "Tty": has_terminal}
         return str(self.call(f"POST /containers/{container}/exec", body, 2 * ANSWER_S)["Id"])
 
     def find(self, path: str) -> Json | None:
-        """What the engine says of an image, a network or a container.  None if it lacks it."""
+        """Return the details of the image, network or container at this API path, or None if it is
+        missing.
+        """
         try:
             return dict(self.call(f"GET {path}", seconds=2 * ANSWER_S))
         except Refused:
             return None
 
     def image(self, name: str) -> Json | None:
-        """See `find`."""
+        """Return the details of the image, or None if the engine does not have it."""
         return self.find(f"/images/{name}/json")
 
     def version(self) -> Version:
-        """It is asked each time, because an engine may be upgraded under a run."""
+        """Query the engine's version.  It is not cached, because an engine may be upgraded during a
+        run.
+        """
         said = self.call("GET /version", seconds=ANSWER_S)
         is_podman = "Podman" in str(said.get("Components"))
         return Version(is_podman, said.get("Version", ""), said.get("Os", ""), said.get("Arch", ""))
 
     def signal(self, container: str, name: str) -> None:
-        """Signal its first process, if that still runs."""
+        """Send a signal to the container's first process, if that is still running."""
         with suppress(Refused):
             self.call(f"POST /containers/{container}/kill?signal={name}", seconds=2 * ANSWER_S)
 
     @contextmanager
     def connection(self, *, reuse: bool = False) -> Iterator[Connection]:
-        """A connection on which the engine has just answered.  Raises NoAnswer."""
+        """Yield a connection on which the engine has just answered a ping.  Raises NoAnswer."""
         connection, keep = self._take(), False
         try:
             yield connection
@@ -189,7 +211,11 @@ class Engine:
         return connection
 
     def _idle_one(self) -> Connection | None:
-        """None after a failure: an engine that shuts down still answers on old connections."""
+        """Return a reusable idle connection, or None.
+
+        None is reused during an outage, because an engine that is shutting down still answers on
+        them.
+        """
         with self._lock:
             while self._idle and self._outage is None:
                 connection, since = self._idle.pop()
@@ -227,7 +253,7 @@ class Engine:
         return NoAnswer(reason, kind)
 
     def close(self) -> None:
-        """End all calls, and refuse later ones."""
+        """Abort all calls in progress, and refuse later ones."""
         with self._lock:
             self._closed = True
             for connection in self._busy:
@@ -243,7 +269,7 @@ def send(
     seconds: float | None,
     headers: Mapping[str, str] = {},
 ) -> HTTPResponse:
-    """The response, still unread.  Raises Refused, OSError or HTTPException."""
+    """Send a request and return its unread response.  Raises Refused, OSError or HTTPException."""
     method, _, path = request.partition(" ")
     data = None if body is None else json.dumps(body).encode()
     connection.socket.settimeout(seconds)
@@ -255,12 +281,15 @@ def send(
 def start_exec(
     connection: Connection, exec_id: str, seconds: float = ANSWER_S, *, has_terminal: bool = False
 ) -> HTTPResponse:
-    """From now on the connection carries its streams.  Raises what `send` does."""
+    """Start an exec instance, whose streams the connection then carries.  Raises the errors of
+    `send`.
+    """
     return send(connection, f"POST /exec/{exec_id}/start", {"Tty": has_terminal}, seconds, _UPGRADE)
 
 
 def answer(connection: Connection) -> HTTPResponse:
-    """Like `send`, for a request that has been sent."""
+    """Return the response to a request that was already sent.  Raises Refused for an error
+    status."""
     response = connection.http.getresponse()
     if response.status < 400:
         return response
@@ -272,13 +301,17 @@ def answer(connection: Connection) -> HTTPResponse:
 
 
 class Frames:
-    """Splits a container's output.  Each frame begins with its stream and its length."""
+    """Splits a container's multiplexed output into frames, whose headers give their stream and
+    length.
+    """
 
     def __init__(self) -> None:
         self._data = bytearray()
 
     def feed(self, data: bytes) -> Iterator[tuple[int, bytes]]:
-        """The frames that are complete now.  Stream 1 is standard output, and 2 standard error."""
+        """Add received bytes, and yield the stream (1 for stdout, 2 for stderr) and data of each
+        complete frame.
+        """
         self._data += data
         while len(self._data) >= (end := 8 + int.from_bytes(self._data[4:8])):
             frame = self._data[0], bytes(self._data[8:end])

@@ -13,11 +13,14 @@ from cluster_reconciler.executors.providers.docker.settings import expected
 
 SYSTEM_SOCKETS = ("/var/run/docker.sock", "/run/podman/podman.sock")
 HELPER_S = 20.0
-"""For a credential helper, which may wait for a passphrase that nobody types."""
+"""The timeout for a credential helper, which may wait for a passphrase that nobody types."""
 
 
 def locate(host: str) -> Location:
-    """Where the engine is.  Connects to nothing.  Raises ProviderError."""
+    """Find the engine's address from `host` or the user's Docker configuration, without connecting.
+
+    Raises ProviderError.
+    """
     docker = import_module("docker")
     try:
         found = docker.utils.kwargs_from_env()
@@ -47,7 +50,7 @@ def _usual_socket() -> str:
 
 
 def proxy_variables(url: str) -> dict[str, str]:
-    """What `docker run` would set for this engine, from `proxies` in config.json."""
+    """Return the proxy variables that `docker run` would set for this engine, from config.json."""
     proxies = import_module("docker.utils.config").load_general_config().get("proxies")
     chosen = proxies.get(url, proxies.get("default")) if isinstance(proxies, dict) else None
     variables: dict[str, str] = {}
@@ -58,8 +61,10 @@ def proxy_variables(url: str) -> dict[str, str]:
 
 
 def login_headers(image: str) -> tuple[dict[str, str], str]:
-    """What `docker login` has stored for the image's registry, and why that cannot be read, if so.
-    That is no error yet, because a public image needs no login."""
+    """Return the authentication headers for the image's registry, and an error message or "".
+
+    An unreadable login does not raise, because a public image needs none.
+    """
     auth = import_module("docker.auth")
     try:
         config, registry = auth.load_config(), auth.resolve_repository_name(image)[0]
@@ -73,7 +78,10 @@ def login_headers(image: str) -> tuple[dict[str, str], str]:
 
 
 def _ask_helper(program: str, server: str) -> dict[str, str] | None:
-    """None if it has no login.  docker-py would wait for it without a limit."""
+    """Get the login for `server` from a credential helper, or None if the helper has none.
+
+    docker-py is not used for this, because it would wait without a timeout.
+    """
     pipe = subprocess.PIPE
     with subprocess.Popen(
         [program, "get"], stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True

@@ -20,7 +20,7 @@ from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.messages.addresses import LOCALHOST
 
 ANSWER_S = 10.0
-"""An engine or container that is silent for so long after a simple question does not answer."""
+"""The timeout for a simple request to an engine or container."""
 LOGIN_S = 20.0
 
 
@@ -32,7 +32,7 @@ class Tls(Struct, frozen=True):
     certificate_and_key: tuple[str, str] | None = None
 
     def context(self) -> ssl.SSLContext:
-        """Raises OSError."""
+        """Build the SSL context from these settings.  Raises OSError."""
         context = ssl.create_default_context(cafile=self.authority)
         # Certificates made by Docker's own guide lack extensions that the strict mode asks for.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
@@ -44,20 +44,22 @@ class Tls(Struct, frozen=True):
 
 
 class Location(Struct, frozen=True):
-    """Where an engine listens."""
+    """The URL and TLS settings of a container engine."""
 
     url: str
     tls: Tls | None = None
 
     def name(self) -> str:
-        """The engine's machine, as the user names it."""
+        """Return the name of the engine's machine, as the user has written it."""
         url = urlsplit(self.url)
         if url.scheme == "unix" or not url.hostname:
             return LOCALHOST
         return url.netloc if url.scheme == "ssh" else url.hostname
 
     def host(self) -> str:
-        """The engine's machine.  A name from ~/.ssh/config is resolved: nodes do not know it."""
+        """Return the address of the engine's machine.  An SSH alias is resolved, since nodes do not
+        know it.
+        """
         url = urlsplit(self.url)
         if url.scheme == "unix" or not url.hostname:
             return "127.0.0.1"
@@ -70,19 +72,23 @@ class Location(Struct, frozen=True):
         return url.hostname
 
     def ssh(self, *options: str) -> list[str]:
-        """The command that logs in."""
+        """Return the `ssh` command that logs in to the engine's machine."""
         target = f"ssh://{urlsplit(self.url).netloc}"
         return ["ssh", "-T", "-oBatchMode=yes", "-oClearAllForwardings=yes", *options, "--", target]
 
 
 class Connection:
-    """One thread uses and closes it.  Any thread may `cut` it."""
+    """One HTTP connection to an engine.  One thread uses and closes it, but any thread may call
+    `cut`.
+    """
 
     def __init__(self, location: Location) -> None:
-        """Raises OSError."""
+        """Connect to the engine at `location`.  Raises OSError."""
         self._ssh: subprocess.Popen[bytes] | None = None
         self.api = ""
-        """Stands before each path, such as "/v1.41".  The engine's first answer tells it."""
+        """The API version prefix for each path, such as "/v1.41".  It comes from the engine's first
+        answer.
+        """
         self.http = HTTPConnection("docker")
         self.http.auto_open = 0
         self.socket = self.http.sock = self._connect(location)
@@ -121,7 +127,7 @@ class Connection:
             return ours.dup()
 
     def complaint(self) -> str:
-        """The last line that ssh has printed, if any."""
+        """Return the last line of `ssh`'s standard error, or "" if there is none."""
         if self._ssh is None or self._ssh.stderr is None:
             return ""
         with suppress(subprocess.TimeoutExpired):
@@ -131,16 +137,16 @@ class Connection:
         return said.decode(errors="replace").strip().rpartition("\n")[2].rstrip(".")
 
     def is_usable(self) -> bool:
-        """Whether an idle connection is still open."""
+        """Return whether this idle connection is still open."""
         return self.socket.fileno() >= 0 and not is_ready(self.socket, selectors.EVENT_READ, 0)
 
     def cut(self) -> None:
-        """End every read and write."""
+        """Shut the socket down, which interrupts any read or write in progress."""
         with suppress(OSError):
             socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """May be called again."""
+        """Close the connection and kill its `ssh` process.  It is safe to call this twice."""
         self.http.close()
         if (ssh := self._ssh) is not None:
             self._ssh = None
@@ -149,7 +155,9 @@ class Connection:
 
 
 def is_ready(connection: socket.socket, event: int, seconds: float) -> bool:
-    """Waits so long for that.  Raises OSError if the socket is closed."""
+    """Return whether the socket becomes ready for `event` within `seconds`.  Raises OSError if
+    closed.
+    """
     with getattr(selectors, "PollSelector", selectors.DefaultSelector)() as waiting:
         try:
             waiting.register(connection, event)

@@ -1,4 +1,4 @@
-"""The devices and mounts of a container, in the words that each engine understands."""
+"""Builds the device and mount settings of a container, in the form that each engine expects."""
 
 import secrets
 from collections.abc import Iterable, Sequence
@@ -10,17 +10,21 @@ from cluster_reconciler.executors.providers.docker.engine.api import Engine, Jso
 from cluster_reconciler.messages import ProviderMount
 
 PODMAN_WITH_CDI = 5, 4
-"""Earlier versions ignore CDI devices in `DeviceRequests`, and misread them in `Devices`."""
+"""The first Podman version whose API supports CDI devices.  Earlier ones ignore them in
+`DeviceRequests`, and misread them in `Devices`.
+"""
 
 
 def gpu_request(gpus: int | Sequence[str]) -> Json:
-    """For `DeviceRequests`: so many GPUs, -1 for all, or those with these indexes or UUIDs."""
+    """Build a `DeviceRequests` entry for a number of GPUs (-1 for all), or for their indexes or
+    UUIDs.
+    """
     which = {"Count": gpus} if isinstance(gpus, int) else {"DeviceIDs": list(gpus)}
     return {**which, "Capabilities": [["gpu"]]}
 
 
 def describe_devices(gpus: str, texts: Sequence[str]) -> Json:
-    """For `HostConfig`, from the settings `gpus` and `devices`."""
+    """Build the device fields of a `HostConfig` from the settings `gpus` and `devices`."""
     named, wanted = [*map(settings.device, texts)], settings.gpus(gpus or "0")
     asked = [gpu_request(wanted)] if wanted else []
     if names := [name for name, inside, _ in named if not inside]:
@@ -34,14 +38,16 @@ def describe_devices(gpus: str, texts: Sequence[str]) -> Json:
 
 
 def with_gpus(request: Json, gpus: int | Sequence[str]) -> Json:
-    """The request for a container, with these GPUs too."""
+    """Return a copy of the container request that also asks for these GPUs."""
     config = request["HostConfig"]
     asked = [*config.get("DeviceRequests", ()), gpu_request(gpus)]
     return request | {"HostConfig": config | {"DeviceRequests": asked}}
 
 
 def for_engine(request: Json, engine: Engine) -> Json:
-    """Podman ignores Docker's request for GPUs without a word.  Raises ProviderError."""
+    """Convert the request's GPUs to CDI names if the engine is Podman, which silently ignores
+    Docker's form.  Raises ProviderError.
+    """
     config = request["HostConfig"]
     if not config.get("DeviceRequests") or not (version := engine.version()).is_podman:
         return request
@@ -64,7 +70,10 @@ def _cdi_names(asked: Json) -> list[str]:
 
 
 def describe_mounts(common: Sequence[str], own: Iterable[ProviderMount]) -> Json:
-    """For `HostConfig`.  Only `Binds` can have options.  Raises ProviderError."""
+    """Build the mount fields of a `HostConfig`.  Raises ProviderError.
+
+    Mounts with options go into `Binds`, because only those can have options.
+    """
     every = (*(ProviderMount(*settings.mount(text)) for text in common), *own)
     plain, binds = [], []
     for one in {one.container_path.rstrip("/"): one for one in every}.values():
@@ -84,17 +93,17 @@ def _mount(source: str, target: str, *, readonly: bool) -> Json:
 
 
 def mounted_paths(config: Json) -> list[str]:
-    """The paths on the engine's machine that a `HostConfig` mounts."""
+    """Return the paths on the engine's machine that a `HostConfig` mounts."""
     named = [one["Source"] for one in config["Mounts"]]
     named += [text.partition(":")[0] for text in config.get("Binds", ())]
     return sorted({source for source in named if "/" in source})
 
 
 def check_sources(request: Json, engine: Engine) -> None:
-    """Raises Refused for one that does not exist, where the engine would make an empty folder.
+    """Raise Refused if a mount's source is missing, where the engine would create an empty folder.
 
-    Docker does that for `Binds`, and Podman for all.  Each has another request that refuses, so a
-    container is made with it, and removed without having run.
+    Docker does that for `Binds`, and Podman for all mounts.  Each has another form of request that
+    fails instead, so a probe container is created with it and removed without having run.
     """
     config = request["HostConfig"]
     if not (paths := mounted_paths(config)):

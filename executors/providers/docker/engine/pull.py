@@ -1,4 +1,4 @@
-"""Pulls one image in a thread, and tells how far it is."""
+"""Pulls one image in a thread, and reports its progress."""
 
 import json
 import re
@@ -13,9 +13,11 @@ from cluster_reconciler.executors.providers.docker.engine.api import Engine, Jso
 from cluster_reconciler.executors.providers.docker.engine.configuration import login_headers
 
 TELL_EVERY_S = 3.0
-"""At first.  Later the pause is a tenth of the time so far."""
+"""The minimum time between progress reports.  In a long pull it grows to a tenth of the time so
+far.
+"""
 SILENCE_S = 1800.0
-"""Podman says nothing while it unpacks."""
+"""The read timeout of a pull.  It is long, because Podman sends nothing while it unpacks."""
 CHECK_THE_NAME = "check its name, and run `docker login` if it is private"
 
 # In this order, because Docker adds words about a login to other causes.
@@ -38,20 +40,22 @@ _ADVICE = {
 
 
 def advice_for(said: str, image: str) -> str:
-    """What to do when an engine says this of an image."""
+    """Return advice for the user that fits the engine's error message about pulling `image`."""
     found = (text for signs, text in _ADVICE.items() if re.search(signs, said, re.IGNORECASE))
     return next(found, f"try `docker pull {image}`")
 
 
 class Pull:
-    """Begins when it is made, and ends at the latest when the engine is closed."""
+    """An image pull that starts in a thread when this object is created.  Closing the engine aborts
+    it.
+    """
 
     def __init__(self, engine: Engine, image: str, progress: Callable[[str], None]) -> None:
         self._engine, self._image, self._progress = engine, image, progress
         self.fault: str | None = None
         self.state = "reading its login"
         self._layers: dict[str, tuple[int, int]] = {}
-        """Bytes that have arrived, and all bytes."""
+        """The downloaded and total bytes of each layer."""
         self.thread = threading.Thread(target=self._run, name="docker-pull", daemon=True)
         self.thread.start()
 

@@ -9,20 +9,27 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker.engine.api import Json
 
 _MAY_DROP = re.compile(r"(\S*/)?(sh|dash|ash)( -[eu]+)*")
-"""A shell that may not pass on a variable such as `a.b`, and that reads no profile."""
+"""Matches shells that read no profile and may drop variables with names such as `a.b`."""
 _WORD = r"""(?>(?:[\w./~:,@%+=-]|\$\w|\$\{\w+\}|'[^']*'|"(?>(?:[^"\\`$]|\$\w|\$\{\w+\})*)")+)"""
 _FIRST_PROGRAM = re.compile(
     rf"[ \t\n]*+(?:cd +(?P<folder>{_WORD}) *(?:&&|;|\n)[ \t\n]*+)?"
     rf"(?>(?:(?a:[A-Za-z_]\w*)=(?:{_WORD})? +)*(?:exec +)?)"
     r"(?P<name>[\w./][\w./+-]*+|'[\w./][^'=]*')(?![^ \t\n;&|])(?![\s\\]*\()"
 )
-"""Nothing before it can have defined a function of that name, and `env` reads it as a name."""
+"""Matches a command line up to its first program, if `env` can safely be inserted there.
+
+Nothing before the program can have defined a function of that name, and `env` does not mistake the
+name for an assignment.
+"""
 _PROBE = """exec 2>/dev/null; cd {folder} >&2
 case $(type {name}) in *" shell "*) exit;; esac
 cr_x='#!'; read -r cr_x <"$(command -v {name})"
 case $cr_x in '#!'*|?ELF*) "$cr_env";; esac"""
-"""Prints what the shell passes on.  Prints nothing for what only a shell is sure to run: a builtin,
-a keyword, or a script without `#!`."""
+"""Shell code that prints the environment which the shell passes to a program.
+
+It prints nothing for commands that only a shell can run: builtins, keywords and scripts without
+`#!`.
+"""
 _PREFIX_IF_NEEDED = """cr_prefix() {
   [ "$cr_env" ] && case $("$cr_env" cr.kept=1 "$1" -c "$2") in
     ""|*cr.kept=1*) ;;
@@ -32,18 +39,19 @@ _PREFIX_IF_NEEDED = """cr_prefix() {
 
 
 def of_image(found: Json) -> dict[str, str]:
-    """The variables of a container that its first process, a shell, may have dropped."""
+    """Return the container's variables with unusual names, which its first shell may have
+    dropped."""
     entries = (entry.partition("=") for entry in found["Config"].get("Env") or ())
     return _odd({name: value for name, _, value in entries if name})
 
 
 def passwords(proxies: Mapping[str, str]) -> list[str]:
-    """Those in the URLs of proxies."""
+    """Return the passwords that the proxy URLs contain."""
     return [one for url in proxies.values() for one in re.findall(r"[^:/]*:([^/]+)@", url)]
 
 
 def prepare(spec: Spec) -> str:
-    """Shell code that sets the node's variables, for `run`.  Raises ProviderError."""
+    """Return shell code that sets the node's variables, to precede `run`.  Raises ProviderError."""
     env, odd = spec["env"], _odd(spec["env"])
     for name in odd:
         if not name or "=" in name:
@@ -59,7 +67,8 @@ def prepare(spec: Spec) -> str:
 
 
 def run(spec: Spec, line: str) -> str:
-    """The words that run a line in the node's shell, after `prepare`.
+    """Return shell code that runs `line` in the node's shell.  The code of `prepare` must precede
+    it.
 
     Dash and ash do not pass on a variable such as `a.b`.  So if the line begins with a program,
     `env` sets them again for that.  The rest stays as it is, as with `docker run sh -c`.
@@ -75,5 +84,5 @@ def run(spec: Spec, line: str) -> str:
 
 
 def _odd(env: Mapping[str, str]) -> dict[str, str]:
-    """Those that no shell can set."""
+    """Return the variables whose names are not valid in a shell, such as `a.b`."""
     return {name: env[name] for name in env if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII)}

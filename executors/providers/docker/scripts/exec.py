@@ -18,15 +18,18 @@ from cluster_reconciler.executors.providers.docker.scripts.first_process import 
 
 NO_PROGRAM = 127
 LEAVES = "leaves"
-"""The reaper's last answer.  The engine tells of its end only after that of a job, which may wait
-for a slow client."""
+"""The answer by which the reaper shell announces its exit.  The engine would report that only after
+the job has ended, which may wait for a slow client.
+"""
 HAS_TAR = "command -v tar >/dev/null && cr_answer=yes"
 HOME = "cr_answer=$HOME"
 HANG_UP = "cr_hang_up"
 UNSTAGE = 'rm -rf "$cr_stage"'
 HAS_ENDED = "cr_started && ! kill -0 $cr_pid && cr_answer=yes"
 SPARE = "cr_hang=HUP"
-"""The job is the user's, so it may outlast a hang-up."""
+"""Shell code that makes a disconnect send SIGHUP instead of SIGKILL, so a user's job can survive
+it.
+"""
 _OF_THE_KERNEL = " is a folder of the kernel; name each file in it"
 
 _REAPER = """
@@ -109,19 +112,24 @@ cr_merge() {
 
 
 def job_file(key: str) -> str:
-    """Where the job of the exec session with this key is."""
+    """Return the path of the exec session's script file in the container."""
     return f"{FOLDER}/visit-{key}"
 
 
 def guard(key: str) -> str:
-    """Makes a `Shell` the reaper."""
+    """Return the code that turns a `Shell` into the reaper, which cleans up after an exec
+    session."""
     leaves = quote(f"{MARK}answer {LEAVES}")
     names = f"cr_mark={EXEC_VARIABLE}={key} cr_leaves={leaves} cr_stopping={FOLDER}/stopping"
     return f"cr_job={job_file(key)} {names}{_REAPER}"
 
 
 def give(key: str, code: str) -> str:
-    """Writes the job.  A hang-up empties it before it reads the pid, so one sees the other."""
+    """Return shell code that writes `code` to the session's script file.
+
+    A hang-up empties the file before it reads the pid, and the script writes its pid before it
+    checks the file, so neither can miss the other.
+    """
     file = job_file(key)
     begin = f"echo $$ >{file}.pid; [ -s {file} ] || exit; export {EXEC_VARIABLE}={key}"
     job = f"{{ {begin}; cr_job={file}\n{code}\n}}"
@@ -129,12 +137,16 @@ def give(key: str, code: str) -> str:
 
 
 def signal(name: str) -> str:
-    """To the job's group, as soon as there is one."""
+    """Return shell code that waits for the session's job to start, and signals its process
+    group."""
     return f"until cr_started || [ ! -s $cr_job ]; do cr_nap; done; kill -{quote(name)} -$cr_pid"
 
 
 def command(run: Run, setting: Setting, host_name: str) -> str:
-    """A job that runs it.  Podman gives an exec no HOSTNAME.  Raises ProviderError."""
+    """Return the script that runs an `exec` command in the node's environment.
+
+    It sets HOSTNAME, which Podman omits for an exec.  Raises ProviderError.
+    """
     env = {"HOSTNAME": host_name, **setting.variables(run)}
     spec, arguments = cast("Spec", {"env": env, "shell": setting.shell}), setting.arguments(run)
     lines = [environment.prepare(spec)]
@@ -145,7 +157,7 @@ def command(run: Run, setting: Setting, host_name: str) -> str:
 
 
 def connect(port: int) -> str:
-    """A job that is a connection to the port, by the first program that the image has."""
+    """Return a script that connects its standard streams to the port, with python3, bash or nc."""
     return f"""cr_has() {{ command -v $1 >/dev/null; }}
 cr_has python3 && exec python3 -I -S -c {quote(_RELAY)} {port}
 cr_has bash && exec bash -c {quote(_RELAY_IN_BASH)} {port}
@@ -154,8 +166,11 @@ nc 127.0.0.1 {port} || nc ::1 {port}"""
 
 
 def pack(path: str, shown: str) -> str:
-    """A job that prints the tar stream.  tar gets no name, in which it would read backslashes.
-    It would also believe the sizes in /proc and /sys, so such a file is copied first."""
+    """Return a script that writes `path` to standard output as a tar stream.
+
+    The name is not passed to tar, which would interpret backslashes in it.  Files in /proc and /sys
+    are copied first, because tar would trust their sizes.
+    """
     return f"""export LC_ALL=C; cr_path={quote(path)}
 case $(readlink -f "$cr_path" 2>/dev/null)/ in /proc/*|/sys/*)
   [ -d "$cr_path" ] && {{ printf %s {quote(shown + _OF_THE_KERNEL)} >&2; exit 2; }}
@@ -168,23 +183,28 @@ printf %s {quote(shown)}"$cr_x" >&2; exit 2"""
 
 
 def is_folder(path: str) -> str:
-    """Answers "yes" if so."""
+    """Return shell code that answers "yes" if the path is a folder."""
     return f"[ -d {quote(path)} ] && cr_answer=yes"
 
 
 def stage(folder: str) -> str:
-    """Makes a folder that goes with the reaper.  Answers why it cannot."""
+    """Return shell code that creates a staging folder, or answers with the error.
+
+    The reaper deletes the folder when it exits.
+    """
     made = 'cr_x=$(mkdir "$cr_stage" 2>&1) || cr_answer=${cr_x##*: }'
     return f"cr_stage={quote(folder)}; {made}"
 
 
 def unpack(folder: str) -> str:
-    """A job that unpacks its input there."""
+    """Return a script that extracts the tar stream on its standard input into `folder`."""
     return f"cd {quote(folder)} && exec tar xpf -"
 
 
 def merge(staged: str, destination: str, *, follows_link: bool) -> str:
-    """Renames what is staged into its destination, and merges folders.  Prints why it cannot."""
+    """Return shell code that moves staged files to their destination, merges folders and prints
+    errors.
+    """
     follow = '[ -h "$cr_place" ] && cr_x=$(readlink -f "$cr_place") && cr_place=$cr_x'
     lines = [_MERGE, f"cr_place={quote(destination)}", *([follow] if follows_link else [])]
     return "\n".join([*lines, f'cr_merge {quote(staged)} "$cr_place"'])

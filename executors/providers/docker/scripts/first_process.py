@@ -6,7 +6,7 @@ for one command.  Whatever may complain runs in a subshell.
 
 FOLDER = "/.cluster-reconciler"
 MARK = "[cluster-reconciler] "
-"""It stands before what the scripts tell the provider."""
+"""The prefix that distinguishes the scripts' messages to the provider from the node's output."""
 
 # An engine tells of a kill for memory only when the container has ended, and not of which life.
 MEMORY = f"""
@@ -176,4 +176,7 @@ cr_say_ended() {{
 cr_short=0.02
 (sleep 0.001) 2>/dev/null || {{ cr_short=1; (sleep 0) 2>/dev/null || cr_short=; }}
 """
-"""`cr_short` is the shortest sleep, and empty in an image without `sleep`."""
+"""The shell functions and variables that both kinds of first process start with.
+
+`cr_short` is the shortest supported sleep, and is empty in an image without `sleep`.
+"""

@@ -34,10 +34,10 @@ from cluster_reconciler.executors.providers.docker.scripts.first_process import 
 from cluster_reconciler.executors.providers.docker.scripts.node import GIVE, KEPT, write_job
 
 NO_SLEEP, NO_RECORD = 97, 98
-"""Exit codes of a first process that cannot work."""
+"""The first process's exit codes if the image lacks `sleep`, or a life cannot be recorded."""
 EMPTY_FILES = {"life": b"\n" * 2048, "fence": b"0\n", "began": b"\n", "owed": b"\n"}
 REASON_MAX = 1500
-"""In bytes, so that a record fits into its file."""
+"""The maximum size of a stop reason in bytes, so that the life's record fits into its file."""
 LISTED_MAX = 3000
 
 # A signal ends the nap, also one that comes between a look at the files and the nap's start.
@@ -124,7 +124,9 @@ done
 
 STATE = f"""read cr_stage <{FOLDER}/stage; read cr_fence <{KEPT}/fence; read -r cr_x <{KEPT}/life
 cr_answer="${{cr_stage:-idle}} ${{cr_fence:-0}} $cr_x\""""
-"""Answers the stage, the fence and the record.  The record is never older than the stage."""
+"""Shell code that answers with the stage, the fence and the life record.  The record is read last,
+so it is never older than the stage.
+"""
 
 # Files come before folders, so that one large folder does not hide them.
 _LIST = f"""
@@ -153,14 +155,21 @@ _FORGET_SHM = f"[ ! -e {FOLDER}/shm ] || rm -f {FOLDER}/shm*"
 
 
 def listing(mounts: Iterable[str]) -> str:
-    """Prints the working folder's first files, each with a NUL.  `mounts` in it are left out."""
+    """Return shell code that lists up to `LISTED_MAX` files of the working folder, each ended by
+    NUL.
+
+    The folders in `mounts` are skipped.
+    """
     return _LIST.replace("|$2", "".join(f"|{quote(f'/{one}/')}" for one in mounts))
 
 
 def start(
     spec: Spec, mounts: Iterable[str], *, is_setup: bool, has_outputs: bool, has_own_shm: bool
 ) -> str:
-    """Gives the life to the first process, unless that is busy.  Raises ProviderError."""
+    """Return shell code that asks the first process to start the life, unless it is running one.
+
+    Raises ProviderError.
+    """
     life, times = spec["life"], (spec["stop_time"], spec.get("time_limit", 0))
     given = [life["number"], life["digest"], *(math.ceil(one * 100) for one in times)]
     # In a session of its own, a command's `kill 0` does not reach the first process.
@@ -184,7 +193,7 @@ def start(
 
 
 def end(cause: str, reason: str = "") -> str:
-    """Has the first process end the life that it has, if any."""
+    """Return shell code that asks the first process to end the current life, if there is one."""
     line = " ".join(f"{cause} {reason}".replace("\0", "").split())
     line = line.encode(errors="replace")[:REASON_MAX].decode(errors="ignore")
     tell = f"printf '%s\\n' {quote(line)} >{FOLDER}/stop; kill -USR1 1"
@@ -192,12 +201,16 @@ def end(cause: str, reason: str = "") -> str:
 
 
 def end_earlier(number: int) -> str:
-    """Like `end`, for a life below this number."""
+    """Return shell code that cancels the current life if its number is below `number`."""
     return f"read cr_x cr_y <{FOLDER}/given; [ $cr_x -ge {number} ] || {{ {end('cancelled')}; }}"
 
 
 def stop(number: int) -> str:
-    """Raises the fence, and ends the life.  Prints "idle" if no process of a life is left."""
+    """Return shell code that ends the current life, and blocks the start of all lives up to
+    `number`.
+
+    The code prints "idle" if no process of a life is left.
+    """
     return f"""read cr_x <{KEPT}/fence
 [ ${{cr_x:-0}} -ge {number} ] || echo {number} 1<>{KEPT}/fence
 if [ -s {FOLDER}/stage ]; then {end("cancelled")}; else printf idle; fi"""

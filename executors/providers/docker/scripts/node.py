@@ -37,7 +37,8 @@ from cluster_reconciler.executors.providers.docker.scripts.first_process import 
 )
 
 KEPT = "/.cluster-reconciler-kept"
-"""Its files are on the container's disk, so they outlast a stop.  None has a secret."""
+"""The folder on the container's disk for state files that must survive a stop.  It has no secrets.
+"""
 
 _RTMAX = 64
 
@@ -98,14 +99,15 @@ USER = """while read cr_x cr_y cr_z; do
   case $cr_x in [UG]id:) cr_answer="$cr_answer $cr_y";; esac
 done </proc/self/status
 [ -w . ] || cr_answer="$cr_answer foreign\""""
-"""Answers the user's and group's number, and "foreign" if the working folder is not writable."""
+"""Shell code that answers with the uid and gid, plus "foreign" if the working folder is read-only.
+"""
 REMOVE = """command -v rm >/dev/null || printf no-rm
 cr_remove() {
   cr_x=${1%/}
   while cr_x=${cr_x%/*}; [ "$cr_x" != . ]; do [ ! -h "$cr_x" ] || return; done
   case $1 in */) rmdir "${1%/}";; *) rm -f "$1";; esac
 }"""
-"""Defines a function that removes "./FILE" or an empty "./FOLDER/"."""
+"""Shell code that defines `cr_remove`, which deletes "./FILE" or an empty "./FOLDER/"."""
 LACKED_MEMORY = "cr_lacked_memory && cr_answer=yes"
 NOTE_READY = f"echo >{FOLDER}/ready"
 GIVE = f"echo given >{FOLDER}/stage; kill -USR1 1"
@@ -113,37 +115,48 @@ END_CHECK = "cr_kill_tree $!; wait"
 
 
 def question(code: str) -> str:
-    """Runs the code and prints `cr_answer`.  Nothing runs if only a part of the text arrives."""
+    """Wrap shell code so that it prints `cr_answer` afterwards, and runs only if all of it
+    arrives."""
     return f'{{ cr_answer=\n{code}\necho "{MARK}answer $cr_answer"; }}\n'
 
 
 def beat(text: str, limit: int, stop_time: float) -> str:
-    """Tells the first process that the provider is there.  The file is never empty meanwhile."""
+    """Return shell code that writes the provider's heartbeat for the first process.
+
+    The file is overwritten in place, so it is never empty.
+    """
     return f"echo {text} {limit} {round(stop_time * 100)} 1<>{FOLDER}/beat"
 
 
 def listens(port: int) -> str:
-    """Answers "yes" if a program listens there."""
+    """Return shell code that answers "yes" if a program listens on the port."""
     return f"cr_listens {port:04X} && cr_answer=yes"
 
 
 def check(command: str, spec: Spec) -> str:
-    """Starts a ready check.  Its exit code follows its output."""
+    """Return shell code that runs a ready check in the background, and prints its output and exit
+    code.
+    """
     run = f"({environment.prepare(spec)}\nexec {environment.run(spec, command)}) </dev/null 2>&1"
     return f'wait; {{ {run}; echo "{MARK}checked $?"; }} &'
 
 
 def start(spec: Spec, digest: str) -> str:
-    """Gives the job to the first process, unless it has one.  Answers "other" if that was made from
-    something else.  Raises ProviderError."""
+    """Return shell code that asks the first process to start the command, unless one has started.
+
+    The code answers "other" if the started command has another digest.  Raises ProviderError.
+    """
     write = f"echo {digest} >{FOLDER}/boot; {write_job(spec)}"
     return f"""[ -s {FOLDER}/stage ] || (umask 77; {write}; {GIVE})
 read cr_x <{FOLDER}/boot && [ "$cr_x" != {digest} ] && cr_answer=other"""
 
 
 def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -> str:
-    """`first` runs before the node's variables are set, and `last` just before its command.
-    Raises ProviderError."""
+    """Return shell code that writes the script with the node's checks and command.
+
+    The lines in `first` run before the node's variables are set, and those in `last` just before
+    its command.  Raises ProviderError.
+    """
     opening = ["trap - INT QUIT", "exec 2>&3", "cr_apart=", *first, environment.prepare(spec)]
     lines = [f": >{FOLDER}/job", *opening]
     if shell := spec.get("shell"):
@@ -180,7 +193,10 @@ def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -
 
 
 def _write_before_stop(spec: Spec, opening: Sequence[str]) -> list[str]:
-    """The first process of an earlier release, whose functions the job has, would ignore it."""
+    """Return the script lines that store the `before_stop` command for the first process.
+
+    They warn if the container comes from an earlier release, whose first process would ignore it.
+    """
     line, seconds = spec["before_stop"]["command"], spec["before_stop"]["seconds"]
     run = f"exec $cr_apart {environment.run(spec, line)} 3>&-"
     script = "\n".join([f"# {round(seconds * 100)}", *opening, run])
@@ -191,7 +207,10 @@ def _write_before_stop(spec: Spec, opening: Sequence[str]) -> list[str]:
 
 
 def linux_signal(text: str) -> tuple[int, str]:
-    """The number and the name for "QUIT", "3" or "RTMIN+3".  Raises ProviderError."""
+    """Return the Linux number and name of a signal such as "QUIT", "3" or "RTMIN+3".
+
+    Raises ProviderError.
+    """
     # Python's own numbers may be those of macOS.
     names = {n: signal_name(n).partition("SIG")[2] for n in range(1, LINUX_SIGRTMIN)}
     if found := re.fullmatch(r"(?:(RTMIN)\+?|(RTMAX)-?)?(\d{0,2})", text):

@@ -32,11 +32,11 @@ from cluster_reconciler.messages import AttemptIdentity
 
 _STOPPED = "its container has stopped"
 _HARMLESS = re.compile(r"changed as we read it|removed before we read it")
-"""GNU tar exits with 1 for these, which are usual in a node that runs."""
+"""The warnings for which GNU tar exits with 1, but which are normal in a running node."""
 
 
 class ExecSessions:
-    """Safe for threads."""
+    """Serves `exec`, `cp` and `port-forward` sessions in containers.  It is thread-safe."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -45,7 +45,8 @@ class ExecSessions:
     def open(
         self, identity: AttemptIdentity, container: str, spec: Spec | None, request: Request
     ) -> socket.socket:
-        """See `OpensNodes`."""
+        """Start a thread that serves the request in the container, and return the client's
+        socket."""
         check(request)
         try:
             ours, theirs = socket.socketpair()
@@ -59,7 +60,9 @@ class ExecSessions:
             ) from error
 
     def end(self, identity: AttemptIdentity) -> None:
-        """Cut the copies that would hold up a stop.  The container ends all else."""
+        """Cancel the node's copies, which would delay a stop.  The container ends the other
+        sessions.
+        """
         for event, other in self._cancelled.copy().items():
             if other == identity:
                 event.set()
@@ -88,7 +91,9 @@ class ExecSessions:
 
 
 class _ExecSession:
-    """Methods raise Ended, ProviderError, OSError or HTTPException."""
+    """Serves one request in a container.  Methods raise Ended, ProviderError, OSError or
+    HTTPException.
+    """
 
     def __init__(
         self, disk: Disk, setting: Setting, client: Client, cancelled: threading.Event
@@ -139,7 +144,8 @@ class _ExecSession:
             raise ProviderError(_cause(said, code))
 
     def _write(self, reaper: Reaper, path: bytes) -> None:
-        """All is unpacked beside its destination, and then renamed."""
+        """Copy the client's tar stream to `path`: unpack it beside the destination, then
+        rename it."""
         top, pieces = _first_of(self._client.input())
         name, target = name_of(top.name), self._full(path, reaper)
         if is_inside := bool(reaper.ask(exec_scripts.is_folder(target))):
@@ -162,8 +168,12 @@ class _ExecSession:
         reaper.ask(exec_scripts.UNSTAGE)
 
     def _read_by_engine(self, path: str, shown: str) -> None:
-        """For a container that has stopped or has no tar.  The engine answers nothing else about a
-        container meanwhile, so a client that stalls is given up."""
+        """Send `path` through the engine's archive API, for a container that has stopped or lacks
+        tar.
+
+        The engine answers nothing else about the container meanwhile, so a stalled client times
+        out.
+        """
         self._client.connection.settimeout(ANSWER_S)
         if (about := self._disk.stat(path)) and about["mode"] & LINK_MODE:
             path = about["linkTarget"]
@@ -184,7 +194,9 @@ class _ExecSession:
     def _write_by_engine(
         self, folder: str, pieces: Iterator[bytes], owner: tuple[int, int]
     ) -> None:
-        """The same for a tar stream that is unpacked there, for this user and group."""
+        """Unpack a tar stream into `folder` through the engine's archive API, owned by this uid and
+        gid.
+        """
         stream = TarStream(pieces)
 
         def fill(tar: tarfile.TarFile) -> None:
@@ -213,13 +225,15 @@ class _ExecSession:
 
 
 def _cause(said: str, code: int) -> str:
-    """tar names the file first, and then only says that something was wrong."""
+    """Return tar's first error message, which names the file.  Its last one is only generic."""
     lines = [line for line in said.strip().split("\ntar: ") if "emoving leading" not in line]
     return lines[0].removeprefix("tar: ") if any(lines) else f"tar exited with code {code}"
 
 
 def _first_of(pieces: Iterator[bytes]) -> tuple[tarfile.TarInfo, Iterator[bytes]]:
-    """The first member of a tar stream, and the whole stream.  Raises ProviderError."""
+    """Return the first member of a tar stream, and the still complete stream.  Raises
+    ProviderError.
+    """
     seen: list[bytes] = []
 
     def noted() -> Iterator[bytes]:

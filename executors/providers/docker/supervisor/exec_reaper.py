@@ -1,4 +1,5 @@
-"""Runs the job of an exec session in a container, between its client and its reaper."""
+"""Runs the command of an exec session in a container, and cleans up after it with a reaper
+shell."""
 
 import math
 import secrets
@@ -37,19 +38,25 @@ ASK_S = 0.5
 """How often the reaper is asked whether the job still runs."""
 SAID_BYTES_MAX = 4096
 REST_BYTES_MAX = 16 * 1024 * 1024
-"""After a job's end, an engine waits for its output to be read, and then drops it.  So that much is
-read ahead of a slow client, which is more than the buffers on the way hold."""
+"""How much output of a finished command is buffered for a slow client.
+
+The engine drops output that is not read soon after the exit.  This size exceeds all buffers on the
+way.
+"""
 _LATER = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
 class Exec:
-    """A program in a container.  One thread reads and another writes; they take turns, which TLS
-    needs.  Methods raise OSError, and what the engine's calls do."""
+    """The streams of a program that runs in a container through the engine's exec API.
+
+    One thread may read while another writes; a lock serializes them, as TLS requires.  Methods
+    raise OSError and the engine's errors.
+    """
 
     def __init__(
         self, engine: Engine, connection: Connection, exec_id: str, *, has_terminal: bool
     ) -> None:
-        """Start it."""
+        """Start the exec instance `exec_id` on this connection."""
         self.has_terminal = has_terminal
         self._engine, self._url, self._socket = engine, f"/exec/{exec_id}", connection.socket
         self._turn, self._early = threading.Lock(), b""
@@ -59,7 +66,9 @@ class Exec:
                 self._early = response.fp.read1(DATA_BYTES_MAX)  # It came with the headers.
 
     def output(self) -> Iterator[tuple[Kind, bytes]]:
-        """Each piece, and an empty one whenever it has been silent for a moment."""
+        """Yield the program's output with its frame type, and an empty piece after each short
+        silence.
+        """
         frames, data = Frames(), self._early or self._receive()
         while data != b"":
             if data is None or self.has_terminal:
@@ -70,7 +79,8 @@ class Exec:
             data = self._receive()
 
     def write(self, data: bytes) -> None:
-        """Blocks until it is taken, or the connection is closed."""
+        """Write to the program's input, blocking until all data is sent or the connection
+        closes."""
         rest = memoryview(data)
         while rest:
             try:
@@ -80,18 +90,19 @@ class Exec:
                 is_ready(self._socket, selectors.EVENT_WRITE, LOOK_S)
 
     def end_input(self) -> None:
-        """On a terminal that is Ctrl-D."""
+        """Close the program's standard input, or send Ctrl-D if it has a terminal."""
         if self.has_terminal:
             self.write(b"\x04")
         else:
-            socket.socket.shutdown(self._socket, socket.SHUT_WR)  # That of TLS would end reading.
+            # The TLS socket's own `shutdown` would also stop reading.
+            socket.socket.shutdown(self._socket, socket.SHUT_WR)
 
     def resize(self, rows: int, columns: int) -> None:
-        """Its terminal."""
+        """Set the size of the program's terminal."""
         self._engine.call(f"POST {self._url}/resize?h={rows}&w={columns}", seconds=ANSWER_S)
 
     def code(self) -> int:
-        """Once its output has ended."""
+        """Return the program's exit code.  Call this after its output has ended."""
         end = monotonic() + ANSWER_S
         while (found := self._engine.call(f"GET {self._url}/json", seconds=ANSWER_S))["Running"]:
             if monotonic() > end:
@@ -113,10 +124,13 @@ class Exec:
 
 
 class Reaper:
-    """For one job.  Methods raise Ended, ProviderError, OSError or HTTPException."""
+    """Runs one exec job in a container, beside a shell that cleans up its processes afterwards.
+
+    Methods raise Ended, ProviderError, OSError or HTTPException.
+    """
 
     def __init__(self, disk: Disk, client: Client, held: ExitStack) -> None:
-        """Closing `held` hangs the job up."""
+        """Start the reaper shell in the container.  Closing the exit stack hangs up the job."""
         self.has_sent = False
         """Whether the job has printed something for the client."""
         self._disk, self._client, self._held = disk, client, held
@@ -134,7 +148,7 @@ class Reaper:
             raise ProviderError("its command is just being stopped", advice="try again") from None
 
     def ask(self, code: str) -> str:
-        """See `Shell.ask`.  For any thread."""
+        """Run code in the reaper shell and return its answer.  Any thread may call this."""
         with self._asking:
             with suppress(ConnectionError):
                 if not self._has_left and (answer := self._shell.ask(code)) != exec_scripts.LEAVES:
@@ -143,12 +157,12 @@ class Reaper:
         raise Ended
 
     def owner(self) -> tuple[int, int]:
-        """The numbers of the container's user and group."""
+        """Return the uid and gid of the container's user."""
         uid, gid, *_ = self.ask(node_scripts.USER).split()
         return int(uid), int(gid)
 
     def run(self, code: str, terminal: Terminal | None) -> int:
-        """Returns the exit code.  All streams are the client's."""
+        """Run the script with all its streams connected to the client, and return its exit code."""
         job = self._start(code, exec_scripts.SPARE, has_terminal=bool(terminal))
         if terminal:
             with suppress(ProviderError):  # It may have ended already.
@@ -156,8 +170,10 @@ class Reaper:
         return self._attend(job, lambda: self._pass_on_frames(job), None)
 
     def run_quietly(self, code: str, pieces: Iterator[bytes] | None = None) -> tuple[int, str]:
-        """Returns the exit code and the start of standard error.  `pieces` are its input, in place
-        of the client's."""
+        """Run the script, and return its exit code and the start of its standard error.
+
+        Its input is `pieces` if given, and otherwise the client's.
+        """
         job, said = self._start(code, has_terminal=False), bytearray()
 
         def feed() -> None:

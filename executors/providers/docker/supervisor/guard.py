@@ -32,7 +32,10 @@ if held:
 
 
 class Guard:
-    """Safe for threads.  Its process starts with the first container."""
+    """Kills the registered containers when this process exits, through a helper process.
+
+    The helper starts with the first container.  This class is thread-safe.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -41,14 +44,14 @@ class Guard:
         self._process: subprocess.Popen[bytes] | None = None
 
     def hold(self, container: str) -> None:
-        """Kill this one too."""
+        """Register the container to be killed when this process exits."""
         with self._lock:
             if container not in self._held:
                 self._process = self._process or self._start()
                 self._toggle(container)
 
     def release(self, container: str) -> None:
-        """It has ended."""
+        """Unregister the container, so that it is not killed when this process exits."""
         with self._lock:
             if container in self._held:
                 self._toggle(container)
@@ -78,7 +81,9 @@ class Guard:
             return None
 
     def close(self, seconds: float) -> None:
-        """Kill the containers.  What is not done after this time is left to the guard's process."""
+        """Kill the registered containers.  Any that remain after `seconds` are left to the helper
+        process.
+        """
         for container in _kill(self._engine, self._held.copy(), seconds):
             self.release(container)
         with self._lock:
@@ -91,7 +96,7 @@ class Guard:
 
 
 def _kill(engine: Engine, containers: Iterable[str], seconds: float) -> list[str]:
-    """Returns those that were killed in time."""
+    """Kill the containers in parallel, and return those that were killed within `seconds`."""
     waiting, killed, end = list(containers), [], monotonic() + seconds
 
     def work() -> None:
@@ -110,7 +115,7 @@ def _kill(engine: Engine, containers: Iterable[str], seconds: float) -> list[str
 
 
 def main(location: str, containers: Iterable[str]) -> None:
-    """Runs in the guard's process."""
+    """Kill the containers.  The helper process calls this after the reconciler has exited."""
     engine = Engine(msgspec.json.decode(location, type=Location), lambda _fault: None)
     _kill(engine, containers, WORK_S)
     engine.close()

@@ -1,4 +1,4 @@
-"""`ready.http` for a container.  This process asks, through an exec session."""
+"""Runs the `ready.http` check for a container, by sending the request through an exec session."""
 
 import socket
 import threading
@@ -17,7 +17,8 @@ LOOK_S = 0.02
 
 
 class Probe:
-    """One check.  It has a thread, because the container must go on hearing from its shell."""
+    """Runs one HTTP readiness check in a thread, so that heartbeats to the container can
+    continue."""
 
     def __init__(self, url: str, open_exec: Callable[[Connect], socket.socket]) -> None:
         self._url, self._open_exec = url, open_exec
@@ -28,7 +29,9 @@ class Probe:
         """Why an exec session has failed.  The request itself sees only a closed connection."""
 
     def fault(self, shell: Shell, seconds: float) -> str | None:
-        """What is wrong.  Raises OSError when the shell ends."""
+        """Run the check, and return why it failed, or None if it passed.  Raises OSError if the
+        shell ends.
+        """
         end = monotonic() + seconds
         try:
             _start(self._ask)

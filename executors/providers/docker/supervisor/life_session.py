@@ -19,7 +19,7 @@ from cluster_reconciler.messages import EndCause, LifeEnd
 from cluster_reconciler.messages.lives import ANY_LIFE
 
 LOG_S = 0.5
-"""The last lines of a life may need so long to reach the engine's log."""
+"""How long to wait for the last lines of a life to reach the engine's log."""
 
 _NOT_BEGUN = {
     lives.NO_SLEEP: CAUSES["no-sleep"],
@@ -28,7 +28,10 @@ _NOT_BEGUN = {
 
 
 class LifeSession:
-    """The container's thread calls it.  `let_go`, `finish` and `end_in` are for a stop."""
+    """Starts or attaches to one life in a container, and reports how it ends.
+
+    It runs in the container's thread.  A stop calls `let_go`, `finish` and `end_in` from outside.
+    """
 
     def __init__(self, session: Session) -> None:
         self.session, self._disk, self._output = session, session.disk, session.output
@@ -38,15 +41,17 @@ class LifeSession:
 
     @property
     def is_over(self) -> bool:
-        """Whether there is nothing more to do for it."""
+        """Return whether the life has ended or has been asked to stop."""
         return self.session.end is not None or self.session.asked_to_end
 
     def let_go(self) -> None:
-        """Start nothing more.  For any thread."""
+        """Cancel any upload, and prevent the command from starting.  Any thread may call this."""
         self.session.asked_to_end = self.session.uploader.is_cancelled = True
 
     def live(self, shell: Shell) -> None:
-        """Raises OSError when the shell ends, as it does with the life."""
+        """Start the life if necessary, and supervise it.  Raises OSError when the shell ends with
+        the life.
+        """
         if not self._begin(shell):
             return
         self._find_output()
@@ -55,7 +60,7 @@ class LifeSession:
             shell.wait(1)
 
     def _begin(self, shell: Shell) -> bool:
-        """Whether the life runs now."""
+        """Start the life unless it has already begun, and return whether it is running now."""
         since, is_given = monotonic(), False
         while not self.is_over:
             stage, fence, line = (shell.ask(lives.STATE) + " ").split(" ", 2)
@@ -86,13 +91,16 @@ class LifeSession:
         return self._number <= (latest.number if latest else ANY_LIFE)
 
     def _find_output(self) -> None:
-        """The engine's log has the lines of all lives."""
+        """Find where this life begins in the engine's log, which has the lines of all lives."""
         if not self._has_output and (began := self._disk.note("began")):
             self._output.start_at(began.changed)
             self._has_output = True
 
     def conclude(self, found: Json | None, *, is_idle: bool = False) -> None:
-        """Report the end, if there is one.  `found` and `is_idle` were read before this call."""
+        """Report the life's end, if it has ended.
+
+        The caller must have read the container's details and `is_idle` before this call.
+        """
         if found is None or found["State"]["Status"] == "removing":
             self.session.fail("its container was removed")
             return
@@ -123,13 +131,15 @@ class LifeSession:
                 self._output.finish()
 
     def finish(self) -> None:
-        """Pass on the rest of its output, once."""
+        """Forward the rest of the life's output, unless that was already done."""
         if self._has_output:
             self._has_output = False
             self._output.finish()
 
     def end_in(self, latest: Record, found: Json, late: float = 0.0) -> LifeEnd:
-        """The recorded end, with this session's words for it."""
+        """Convert the life's record to a `LifeEnd`, with a reason that uses this session's spec and
+        output.
+        """
         end, session = latest.as_end(late), self.session
         if end.cause is EndCause.TIME_LIMIT:
             seconds, is_setup = (

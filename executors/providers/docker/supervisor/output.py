@@ -45,38 +45,49 @@ from cluster_reconciler.executors.providers.docker.scripts.first_process import 
 from cluster_reconciler.executors.providers.docker.supervisor.record import CAUSES
 
 FOLLOWED_COST, BURST_COST = 256 * 1024, 16 * 1024 * 1024
-"""Following handles each line alone, so most of a burst is left to the cheaper catch-ups."""
+"""The burst allowances for following the log live, and for catching up on it in bulk.  Following
+handles each line alone, so most of a burst is left to the cheaper catch-ups.
+"""
 COUNTED_COST = 16
-"""Of a line that a catch-up reads, in addition to the cost of passing it on."""
+"""The rate limit's charge for each line that a catch-up reads, on top of that for forwarding it."""
 TAIL, TAIL_AT_TAKEOVER = 2000, 100
-"""With so many lines reading goes on when the engine no longer has the last line that was read."""
+"""How many lines are read from the end of the log if the previous position is lost: normally, and
+after a takeover.
+"""
 PAUSE_MIN_S, PAUSE_MAX_S = 0.2, 5.0
-"""If earlier catch-ups have overdrawn their allowance by more, only the tail is read."""
+"""The bounds of the pause between reads of the log.  If the rate limit would need a longer pause,
+only the tail is read.
+"""
 FIRST_LINE_S = 0.25
-"""A line so soon after the container's start is the first of its log."""
+"""The time after a container's start within which a line is assumed to be the first of its log."""
 
 _TURN = threading.Lock()
-"""Nodes take turns by the piece.  Threads that compete for each line are several times slower."""
+"""The lock with which nodes forward output one piece at a time.  Threads that compete for each line
+are several times slower.
+"""
 _STREAMS = {1: Stream.STDOUT, 2: Stream.STDERR}
 _WORDS = rb"(verifying|running|killed|out-of-memory|shm-full|before-stop \w+|ended (\S+) (\d+))\n"
 _TOLD = re.compile(re.escape(MARK.encode()) + _WORDS)
 
 
 class Output:
-    """The output of one node.  It is read in a thread of its own."""
+    """Reads one container's log in a thread, and forwards the node's lines to the reconciler."""
 
     def __init__(
         self, engine: Engine, container: Json, spec: Spec, context: BootstrapContext
     ) -> None:
         self._engine, self._container, self._context = engine, container["Id"], context
         self._since = _start_of(container["State"])
-        """What is older is from an earlier session, or was skipped."""
+        """The time from which the log is read.  Older lines belong to an earlier session, or were
+        skipped.
+        """
         self._awaited = spec["ready"]["output"].encode() if spec["ready"] else b""
         self._before_stop_s = spec["before_stop"]["seconds"] if "before_stop" in spec else 0.0
         self.has_printed = not self._awaited
         """Whether the text of `ready.output` was seen."""
         self.end: tuple[str, int] | None = None
-        """The stage or cause, and the exit code."""
+        """The stage or cause of the command's end and its exit code, once the log has shown them.
+        """
         self.ran: float | None = None
         """For how long the command ran, by the log's clock.  Set with `end`."""
         self.has_ended = threading.Event()
@@ -92,24 +103,28 @@ class Output:
         for stream, lines in self._lines.items():
             lines.whole.append(partial(self._keep, stream))
         self._read_to = dict.fromkeys(Stream, (b"", 0))
-        """The time of the last frame, and how many frames had that time."""
+        """For each stream, the timestamp of the last frame read, and how many frames had that
+        timestamp.
+        """
         self._started = _seconds(container["State"]["StartedAt"])
         self._command_began = self._started
         self._recent, self._position = RecentOutput(), 0
         self._allowance, self._catch_ups = Allowance(FOLLOWED_COST), Allowance(BURST_COST)
         self._whole = SPOOL_COST if "life" in spec and spec["life"]["may_end"] else 0
-        """So much more is passed on without an allowance."""
+        """How much more of a job's output is forwarded before the rate limit applies."""
         self._is_behind = False
         self._connection: Connection | None = None
         self._stop, self._finishing = threading.Event(), threading.Lock()
         self._thread = threading.Thread(target=self._run, name="docker-output", daemon=True)
 
     def start_at(self, seconds: float) -> None:
-        """Leave out what is older, by the engine's clock.  Call it before reading begins."""
+        """Skip log lines older than this time on the engine's clock.  Call this before reading
+        begins.
+        """
         self._since = self._started = seconds
 
     def follow(self, *, was_ready: bool) -> None:
-        """Begin, or go on with a new connection."""
+        """Start following the log, or reconnect if it is already being followed."""
         if self._thread.ident is None:
             self._is_behind = was_ready
             self.has_printed |= was_ready
@@ -118,12 +133,12 @@ class Output:
             connection.cut()
 
     def begin(self) -> None:
-        """Begin, unless that was done."""
+        """Start following the log, unless that has already begun."""
         if self._thread.ident is None:
             self.follow(was_ready=False)
 
     def stop(self, seconds: float = ANSWER_S) -> None:
-        """Read no more.  Waits so long for the thread."""
+        """Stop reading the log, and wait up to `seconds` for the thread to exit."""
         self._stop.set()
         if connection := self._connection:
             connection.cut()
@@ -131,7 +146,7 @@ class Output:
             self._thread.join(seconds)
 
     def finish(self) -> None:
-        """Read what is there now, and stop."""
+        """Stop following the log, and forward the lines that it has now."""
         self.stop()
         with self._finishing:
             if not self._thread.is_alive():
@@ -161,8 +176,10 @@ class Output:
         self._read(follow=False, tail=TAIL if self._latest() else TAIL_AT_TAKEOVER)
 
     def _read(self, *, follow: bool, tail: int = 0) -> bool:
-        """Read until the connection or the allowance ends.  False: the log has lost unread lines,
-        and nothing was read."""
+        """Read the log until the connection ends or the rate limit is reached.
+
+        Returns False, without reading, if the engine has dropped lines that were still unread.
+        """
         count = 0
         with (
             suppress(ProviderError, OSError, HTTPException, ValueError),
@@ -200,7 +217,7 @@ class Output:
         return max(self._read_to.values())[0]
 
     def _connects(self, first_frame: bytes) -> bool:
-        """Whether nothing is missing between what was read and this frame."""
+        """Return whether no lines are missing between those already read and this frame."""
         stamp = first_frame.partition(b" ")[0]
         if latest := self._latest():
             return stamp <= latest
@@ -275,7 +292,11 @@ class Output:
         self._recent.add(stream, lines)
 
     def _pass_on_if_allowed(self) -> bool:
-        """By the log's clock, so that a burst counts as one also if it is read slowly."""
+        """Forward the new lines if the rate limit allows, and return whether it did.
+
+        The limit uses the log's timestamps, so that a burst counts as one even if it is read
+        slowly.
+        """
         now = _seconds(latest.decode()) if (latest := self._latest()) else 0.0
         if is_allowed := self._allowance.free_at <= now:
             self._allowance.spend(self._pass_on(), now)
@@ -298,7 +319,8 @@ class Output:
 
 
 def has_exited(engine: Engine, container: str) -> bool:
-    """Whether the end of its log says that its job has exited by itself.  Raises NoAnswer."""
+    """Return whether the container's log shows that its command exited by itself.  Raises
+    NoAnswer."""
     request = f"GET /containers/{container}/logs?stdout=1&tail={TAIL_AT_TAKEOVER}"
     with suppress(Refused, OSError, HTTPException), engine.stream(request, ANSWER_S) as response:
         ends = [told[2] for told in _TOLD.finditer(response.read()) if told[2]]
@@ -307,7 +329,9 @@ def has_exited(engine: Engine, container: str) -> bool:
 
 
 def _before_stop_fault(word: str, limit: float) -> str:
-    """For what the container has said of it: "unknown", "late" or an exit code."""
+    """Return the warning for a `before_stop` whose outcome `word` is "unknown", "late" or an exit
+    code.
+    """
     if word == "unknown":
         return (
             "`before_stop` will not run, because an earlier release has made its container; "
@@ -323,6 +347,10 @@ def _seconds(stamp: str) -> float:
 
 
 def _start_of(state: Json) -> float:
-    """Zero unless the container was started again: its first lines may be older than its start."""
+    """Return the time from which to read the log: the start time of a restarted container, or else
+    0.
+
+    A container's first lines may be older than its reported start.
+    """
     started = _seconds(state["StartedAt"])
     return started if 0 < _seconds(state["FinishedAt"]) < started and state["Running"] else 0.0

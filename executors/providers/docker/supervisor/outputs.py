@@ -28,9 +28,11 @@ from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, N
 
 LISTING_S = 5.0
 SINGLY_MAX = 32
-"""Each request takes a while.  With more matches in a folder, it is read whole and filtered."""
+"""The most matches in one folder that are requested one by one.  Requests are slow, so with more
+the whole folder is read and filtered.
+"""
 LINK_MODE = 1 << 27
-"""In Go's file modes."""
+"""The bit that marks a symbolic link in the file modes of Go, which the engine reports."""
 
 # The arguments are a path and the rest of a glob.  Each ends with a slash.
 _MATCH = """IFS=
@@ -52,18 +54,20 @@ cr_match() {
 
 
 def is_glob(pattern: str) -> bool:
-    """Whether only a running container can tell what it matches."""
+    """Return whether the pattern has wildcards, which only a running container can expand."""
     return bool(set(pattern) & set("*?["))
 
 
 class Outputs:
-    """The fetches of one provider.  Calls for one attempt must not overlap."""
+    """Tracks the output fetches of one Docker provider.  Calls for one attempt must not overlap."""
 
     def __init__(self) -> None:
         self._fetches = Fetches()
         self._disks: dict[AttemptIdentity, Disk] = {}
         self.missing: dict[AttemptIdentity, Sequence[str] | None] = {}
-        """The entries of `outputs` that the latest fetch has not found.  None: it is incomplete."""
+        """The output patterns that matched nothing in each attempt's latest fetch, or None if that
+        fetch has not completed.
+        """
 
     def poll(
         self,
@@ -72,8 +76,11 @@ class Outputs:
         folder: str,
         find: Callable[[], Disk | None],
     ) -> FetchAnswer:
-        """See `FetchesOutputs`.  `find` is called only when a fetch begins, because an engine
-        answers nothing about a container while it sends files from it."""
+        """Start or continue fetching the attempt's outputs, and return the progress or result.
+
+        `find` is called only when a fetch begins, because an engine answers nothing about a
+        container while it sends files from it.
+        """
         self.missing[identity] = None
         if (disk := self._disks.pop(identity, None) or find()) is None:
             return NotFetched("its container was removed")
@@ -88,7 +95,8 @@ class Outputs:
         return answer
 
     def are_owed(self, identity: AttemptIdentity, disk: Disk) -> bool:
-        """Whether removing the container may lose outputs.  Raises ProviderError."""
+        """Return whether removing the container may lose unfetched outputs.  Raises
+        ProviderError."""
         if identity in self.missing:
             return self.missing[identity] is None
         return (note := disk.note("owed")) is not None and note.data.startswith((b"yes", b"sum"))
@@ -99,7 +107,9 @@ class Outputs:
         self._disks.pop(identity, None)
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Its container is gone, or gets another life."""
+        """Discard the attempt's fetch state, because its container is gone or is starting another
+        life.
+        """
         self.cancel(identity)
         self.missing.pop(identity, None)
 
@@ -109,30 +119,35 @@ class Outputs:
 
 
 class _Part(Struct, frozen=True):
-    """What one request brings."""
+    """A file or folder that is fetched with one request to the engine."""
 
     name: str
-    """Its path in the working folder."""
+    """The part's path relative to the working folder."""
     source: str
-    """Its path in the container, which differs behind a link."""
+    """The part's absolute path in the container.  Behind a link, it need not end in `name`."""
     above: tuple[str, ...]
-    """The folders that links have led through."""
+    """The folders of the links that were followed to get here, for detecting cycles."""
     is_filtered: bool = False
 
 
 class Fetch:
-    """One fetch.  A link into the outputs stays one, and becomes relative.  Any other link is
-    replaced by what it points to."""
+    """Fetches outputs from one container.
+
+    A symbolic link into the outputs stays a link, and becomes relative.  Any other link is replaced
+    by its target.
+    """
 
     def __init__(self, disk: Disk, transfer: Transfer) -> None:
         self._disk, self._transfer = disk, transfer
         self._tops: set[str] = set()
         self._waiting: list[_Part] = []
         self._behind_links: Counter[str] = Counter()
-        """By path: the bytes that a link has brought."""
+        """The number of bytes fetched through each symbolic link, by its path."""
 
     def bring(self, patterns: Sequence[str]) -> list[str]:
-        """Returns the patterns that match nothing.  Raises ProviderError."""
+        """Fetch all files that match, and return the patterns that match nothing.  Raises
+        ProviderError.
+        """
         if "inputs" in uploaded(self._disk) and record.read(self._disk) is None:
             return list(patterns)  # No command has begun; see `files.outputs_to_fetch`.
         found = {one: self._match(one) for one in patterns}
@@ -163,7 +178,7 @@ class Fetch:
         return posixpath.join(self._disk.folder, name).rstrip("/")
 
     def _real(self, path: str) -> str | None:
-        """The path, or what it links to.  None if that does not exist."""
+        """Return the path, or its target if it is a link, or None if that does not exist."""
         try:
             about = self._disk.stat(path)
             if about and about["mode"] & LINK_MODE:
@@ -219,7 +234,9 @@ class Fetch:
         return name
 
     def _link_within(self, name: str, target: str) -> str:
-        """The relative form of an absolute target among the outputs; else empty."""
+        """Return a relative form of the link's absolute target if that is among the outputs, or
+        else "".
+        """
         top = posixpath.join(self._disk.folder, "")
         if ".." in parts_of(target) or not f"{target}/".startswith(top):
             return ""
@@ -232,12 +249,17 @@ class Fetch:
 
 
 def declares_nothing(disk: Disk) -> bool:
-    """Whether it is of a job without `outputs`, except a summary.  Raises ProviderError."""
+    """Return whether the container ran a job with no `outputs` but a summary.  Raises
+    ProviderError.
+    """
     return (note := disk.note("owed")) is not None and note.data.startswith((b"job", b"sum"))
 
 
 def _is_summary(disk: Disk, path: str) -> bool:
-    """Of a job's only output.  The others may have been removed while it ran."""
+    """Return whether a job's only output path is its summary.
+
+    The job may have started with other outputs, which the user has since removed from the shape.
+    """
     if declares_nothing(disk):
         return True
     note = disk.note("results")
@@ -245,7 +267,9 @@ def _is_summary(disk: Disk, path: str) -> bool:
 
 
 def left_behind(disk: Disk) -> list[str]:
-    """Files that the command has made and no fetch covers, as far as that is easy to tell."""
+    """Return the files that the command created and that no fetch covered.  The list may be
+    incomplete.
+    """
     with suppress(ProviderError):
         if not runs(disk.container) or not (before := disk.note("before")) or not before.data:
             return []

@@ -15,7 +15,7 @@ CAUSES = {
     "raise lost_after",
     "no-sleep": "the image has no `sleep`; use one that has it",
 }
-"""Why a first process ends its container."""
+"""The message for each cause for which a first process stops its own container."""
 
 _ENDS = {
     "": (EndCause.LOST, "its container was killed, or its engine has restarted"),
@@ -33,27 +33,31 @@ _EXITS = {
 
 
 class Record(Struct, frozen=True):
-    """One line, as the first process writes it."""
+    """The record of a container's latest life, parsed from the line that its first process
+    writes."""
 
     number: int
     digest: str
     stop_time: float
     end: str
-    """Empty if none was recorded.  Otherwise the stage in which the job exited, or a cause."""
+    """The stage in which the command exited, or why it was stopped, or "" if no end is recorded."""
     code: int
     ran: float | None
     reason: str
-    """Only if the provider has ended the life."""
+    """The reason that the provider gave if it ended the life, and otherwise ""."""
     age: float = 0.0
-    """The time since it was written."""
+    """The seconds since the record was written."""
 
     @property
     def is_exit(self) -> bool:
-        """Whether the job has exited by itself, in whatever stage."""
+        """Return whether the command or one of its preparations exited by itself."""
         return self.end not in _ENDS
 
     def as_end(self, late: float = 0.0) -> LifeEnd:
-        """Once no process of the life is left, or `end` is set.  It was read `late` seconds ago."""
+        """Convert the record, which was read `late` seconds ago, to a `LifeEnd`.
+
+        Call this only if `end` is set or no process of the life is left.
+        """
         code = None
         if self.end == "running":
             cause, reason, code = EndCause.EXIT, how_it_ended(self.code), self.code
@@ -68,7 +72,7 @@ class Record(Struct, frozen=True):
 
 
 def parse(line: str, age: float = 0.0) -> Record | None:
-    """None: no life has begun."""
+    """Parse the line of a life record, or return None if no life has begun."""
     try:
         number, digest, grace, end, code, ran, *reason = line.strip().split(" ", 6)
         seconds = int(ran) / 100 if int(ran) >= 0 else None
@@ -81,7 +85,9 @@ def parse(line: str, age: float = 0.0) -> Record | None:
 
 
 def read(disk: Disk) -> Record | None:
-    """Also from a container that has stopped.  Raises ProviderError."""
+    """Read the record of the container's latest life, even if it has stopped.  Raises
+    ProviderError.
+    """
     if (note := disk.note("life")) is None:
         return None
     return parse(note.data.partition(b"\n")[0].decode(errors="replace"), note.age)

@@ -40,24 +40,29 @@ from cluster_reconciler.messages.boot import signal_name
 from cluster_reconciler.messages.uncoded import split_reason
 
 _NEEDS_FIRST = re.compile(r"(?i)\b(pid|process) ?1\b|telinit|to run as user manager")
-"""What s6, init and systemd print when they are not the first process."""
+"""Matches the errors that s6, init and systemd print when they are not process 1."""
 _BUS_ERROR = 128 + 7
-"""By the number that SIGBUS has on Linux."""
+"""The shell's exit code for a process that SIGBUS has killed on Linux."""
 _NOT_FOUND = re.compile(r"(?i)not found|no such file|no module named|cannot find module")
 _LACKS_SHM = re.compile(
     r"(?i)bus error|sigbus|creating shared memory segment"
     r"|^(?=.*no space left).*(?:/dev/shm|</torch_)"
 )
-"""What PyTorch and NCCL print.  They remove their segments, so /dev/shm is not full afterwards."""
+"""Matches the errors of PyTorch and NCCL when /dev/shm is too small.  They delete their segments,
+so it is no longer full afterwards.
+"""
 
 
 class Session(Reporter):
-    """The container's thread calls it.  Any thread may call `repeat`."""
+    """Starts a node's command in its container, checks its readiness, and explains its end.
+
+    It runs in the container's thread.  Any thread may call `repeat`.
+    """
 
     def __init__(
         self, disk: Disk, spec: Spec, context: BootstrapContext, uploader: Uploader, script: str
     ) -> None:
-        """`script` starts the command."""
+        """Prepare the session.  `script` is the shell code that starts the command."""
         super().__init__(context, life=spec["life"]["number"] if "life" in spec else None)
         self.spec, self.uploader = spec, uploader
         self.output = Output(disk.engine, disk.container, spec, context)
@@ -65,10 +70,14 @@ class Session(Reporter):
         self._mask = Mask(spec["secrets"])
         self._has_warned = False
         self.replaced: Sequence[str] = ()
-        """The image's entrypoint, if the command runs in its place."""
+        """The image's entrypoint if the node's command replaces it, and otherwise empty."""
 
     def run(self, shell: Shell) -> str:
-        """Returns why the node has to end.  Raises OSError when the shell ends."""
+        """Upload the files, start the command and supervise it.  Return why the node has to be
+        stopped.
+
+        Raises OSError when the shell ends.
+        """
         if self.uploader.is_wanted and shell.ask(node_scripts.STAGE) == "idle":
             if fault := self.uploader.bring(shell, self.copying):
                 return fault
@@ -79,12 +88,13 @@ class Session(Reporter):
         return self.supervise(shell)
 
     def supervise(self, shell: Shell) -> str:
-        """Check a command that was started, until it fails.  Returns why."""
+        """Run the checks of a started command until one fails, and return the reason."""
         fault = self._until_faulty(shell)
         return self.for_memory(fault) if shell.ask(node_scripts.LACKED_MEMORY) else fault
 
     def for_memory(self, reason: str) -> str:
-        """The reason, for a node in which a process has run out of memory."""
+        """Return the reason with a note added that one of the node's processes ran out of
+        memory."""
         cause, details = split_reason(reason)
         advice = _memory_advice(self.disk.container)
         return f"{cause}; one of its processes ran out of memory{advice}{details}"
@@ -142,7 +152,7 @@ class Session(Reporter):
                 return self.with_details(reasons.check_failed(failures, fault))
 
     def _check(self, shell: Shell, ready: Ready, seconds: float) -> str | None:
-        """Check once.  Returns what is wrong."""
+        """Run the ready check once.  Return why it failed, or None if it passed."""
         if url := ready.get("http"):
             fault = self._request(shell, url, ready["port"] or 0, seconds)
             return fault and f"`ready.http`: {fault}"
@@ -177,7 +187,7 @@ class Session(Reporter):
         return fault
 
     def why_ended(self, found: Json | None) -> End:
-        """The reason, from the log and from what the engine says of the container."""
+        """Work out why the node has ended, from its log and the container's state."""
         if found is None or found["State"]["Status"] == "removing":
             return End("its container was removed")
         stage, code = self.output.end or ("running", found["State"]["ExitCode"])
@@ -186,7 +196,9 @@ class Session(Reporter):
         return self.why_exited(found, stage, code, self.output.ran or 0.0)
 
     def why_exited(self, found: Json, stage: str, code: int, ran: float) -> End:
-        """For a job that has exited by itself in this stage, after `ran` seconds."""
+        """Explain why the command exited by itself with `code`, in this stage and after `ran`
+        seconds.
+        """
         if stage == "shell":
             name = self.spec["shell"][0]
             return End(f"the image has no shell `{name}`; use one that has it, or change shell")
@@ -239,7 +251,7 @@ class Session(Reporter):
         return self._quoted(reasons.last_words_in(lines, self._command(stage)))
 
     def with_details(self, cause: str, stage: str = "running") -> str:
-        """The cause, then the command of this stage and its last output."""
+        """Return `cause`, followed by the command of this stage and its last output."""
         command, lines = self._shown(self._command(stage)), map(self._shown, self._last_lines())
         return reasons.with_details(cause, command, lines)
 
@@ -258,7 +270,10 @@ def session_for(
     host: str,
     notices: Notices,
 ) -> Session:
-    """`host` is where other nodes reach the container.  Raises ProviderError."""
+    """Build the session that runs a node's command in this container.  Raises ProviderError.
+
+    `host` is the address at which other nodes reach the container.
+    """
     labels, life = disk.container["Config"]["Labels"], start.life
     lifecycle = start.boot.lifecycle or Lifecycle()
     join_after = timedelta(seconds=float(labels[containers.JOIN_AFTER]))
@@ -290,15 +305,19 @@ def session_for(
 
 
 def _memory_advice(found: Json) -> str:
-    """It follows the words "out of memory"."""
+    """Return the text that follows "out of memory" in a message, with the container's limit
+    if any."""
     if limit := found["HostConfig"].get("Memory"):
         return f" (the limit is {limit / 2**20:.0f} MiB); raise memory"
     return " on the engine's machine"
 
 
 def _image_advice(replaced: Iterable[str], code: int, ran: float, lines: Iterable[str]) -> str:
-    """For a command that has failed at once, perhaps because of how we start it.  `replaced` is
-    the image's entrypoint if the group's command runs in its place."""
+    """Return a hint if a command failed at once because it needs process 1 or the image's
+    entrypoint.
+
+    `replaced` is the entrypoint that the group's command has replaced, if any.
+    """
     said, entrypoint = "\n".join(lines), join(replaced)
     if ran >= reasons.SOON_S:
         return ""

@@ -1,4 +1,4 @@
-"""Talks to a shell in a container.  Each question also tells it that the provider is there."""
+"""Sends commands to a shell in a container.  Each one also carries the provider's heartbeat."""
 
 import os
 from collections.abc import Callable
@@ -12,12 +12,20 @@ from cluster_reconciler.executors.providers.docker.scripts.first_process import 
 
 
 class Shell:
-    """For one thread.  All methods raise OSError when the shell has ended or does not answer."""
+    """A connection to a shell that runs the provider's scripts in a container.  It is not
+    thread-safe.
+
+    All methods raise OSError when the shell has ended or does not answer.
+    """
 
     def __init__(
         self, connection: Connection, exec_id: str, beat: Callable[[], str], every: float
     ) -> None:
-        """The code from `beat` runs at least every so many seconds.  Raises what `send` does."""
+        """Start the shell.  The heartbeat code from `beat` is run at intervals of at most `every`
+        seconds.
+
+        Raises the errors of `api.send`.
+        """
         start_exec(connection, exec_id).close()
         self._socket, self._beat, self._every = connection.socket, beat, every
         self._frames = Frames()
@@ -28,7 +36,7 @@ class Shell:
         self.ask(node_scripts.SECOND_SHELL)
 
     def ask(self, code: str = "") -> str:
-        """Run code that ends at once, and return its answer."""
+        """Run a short piece of shell code, and return the value that it leaves in `cr_answer`."""
         self._asked_at = monotonic()
         self._socket.settimeout(ANSWER_S)
         self._socket.sendall(os.fsencode(node_scripts.question(f"{self._beat()}\n{code}")))
@@ -37,12 +45,14 @@ class Shell:
         return self._told.pop("answer")
 
     def keep_alive(self) -> None:
-        """Call it often during other work."""
+        """Send a heartbeat if one is due.  Call this often during other work."""
         if monotonic() - self._asked_at > self._every:
             self.ask()
 
     def wait(self, seconds: float, word: str = "") -> bool:
-        """Wait so long, or until the shell says this word."""
+        """Wait up to `seconds` while sending heartbeats, and return whether the shell has reported
+        `word`.
+        """
         end = monotonic() + seconds
         while not self._read_until(word, min(end - monotonic(), self._every)):
             if monotonic() >= end:
@@ -51,7 +61,9 @@ class Shell:
         return True
 
     def check(self, code: str, seconds: float) -> tuple[int, str] | None:
-        """The exit code and last line of a `node_scripts.check`; None if it took too long."""
+        """Run the code of a ready check.  Return its exit code and last line, or None if it timed
+        out.
+        """
         self._told.clear()
         self._last_line = ""
         self.ask(code)

@@ -1,4 +1,4 @@
-"""Brings a node's code and inputs into its container's working folder.
+"""Uploads a node's code and inputs into its container's working folder.
 
 The note `supplied` in the container says which trees it has, which paths they have brought, and a
 hash of each file's entry, so that the next tree leaves equal files alone.
@@ -34,31 +34,33 @@ from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpe
 NOTE = "supplied"
 PATHS_AT_ONCE, REPORT_S = 500, 0.5
 RECENT_S = 2
-"""A container tells only whole seconds, so a change of a file that is so new may not show."""
+"""The age below which a file is never assumed to be unchanged later, because a container reports
+mtimes only in whole seconds.
+"""
 
 T = TypeVar("T")
 
 
 class Uploader:
-    """What one session needs.  Its container's thread uses it."""
+    """Uploads the code and inputs that one session needs.  It runs in the container's thread."""
 
     def __init__(
         self, disk: Disk, start: BootstrapSessionSpec, waits: Callable[[Wait | None], None]
     ) -> None:
-        """`waits` shows a long copy in the node's status."""
+        """Prepare the upload.  `waits` is called to show a long copy in the node's status."""
         life, lifecycle = start.life, start.boot.lifecycle or Lifecycle()
         self._disk, self._waits = disk, waits
         self._folder = life.copy if life else disk.container["Config"]["Labels"].get(COPY_OF, "")
         self._snapshot = life.code if life else ""
-        """It is used in place of the folder."""
+        """The saved snapshot of the code, if any, which is uploaded instead of the live folder."""
         self._life = life or LifeSpec(0)
         results = (*lifecycle.outputs, lifecycle.outputs_to) if lifecycle.outputs else ()
         self._left_out = (*results, *no_code(start.boot))
         self.is_wanted = bool(self._folder or self._snapshot or self._life.has_inputs)
         self.is_cancelled = False
-        """Any thread may set it."""
+        """Whether the upload must stop.  Any thread may set this."""
         self.fingerprint = ""
-        """Of the code that the container has."""
+        """The fingerprint of the code that is in the container, or "" if there is none."""
         self._has: Json = {}
         self._owner = 0, 0
         self._shell: Shell | None = None
@@ -67,13 +69,16 @@ class Uploader:
         self._title, self._done = "", Progress()
 
     def recall(self) -> None:
-        """Find out what the container has."""
+        """Read the container's record of which code and inputs it already has."""
         self._has = uploaded(self._disk)
         self.fingerprint = self._has.get("code", {}).get("name", "")
 
     def bring(self, shell: Shell, progress: Callable[[], None]) -> str | None:
-        """Returns why that is impossible.  Raises NoAnswer or OSError if it may work later.
-        `progress` is called now and then during a long copy."""
+        """Upload the missing code and inputs.  Return None, or the reason if that is impossible.
+
+        Raises NoAnswer or OSError if a later try may work.  `progress` is called periodically
+        during a long copy.
+        """
         self._progress, self._reported_at = progress, time.monotonic()
         uid, gid, *is_foreign = shell.ask(node_scripts.USER).split()
         self._owner, self._shell = (int(uid), int(gid)), shell
@@ -93,7 +98,8 @@ class Uploader:
         return None
 
     def _hand_over_folder(self) -> None:
-        """An engine makes a working folder for root, whoever runs the command."""
+        """Give the working folder to the container's user, because the engine creates it
+        for root."""
         disk = self._disk
         is_ours = self.is_wanted or disk.folder == OWN_FOLDER
         if is_ours and not any(_is_in(disk.folder, mount) for mount in disk.mounts()):
@@ -120,7 +126,9 @@ class Uploader:
         self.fingerprint = self._has["code"]["name"]
 
     def _bring_inputs(self) -> None:
-        """Only once: a second copy would replace the command's newer checkpoints."""
+        """Upload the inputs, but only once: a second copy would replace the command's newer
+        checkpoints.
+        """
         if self._life.has_inputs and not self._has.get("inputs", {}).get("name"):
             self._refuse_mounted()
             self._title, self._done = "inputs", Progress()
@@ -128,7 +136,10 @@ class Uploader:
             code.until_steady(lambda: self._put("inputs", "all", tree()))
 
     def _refuse_mounted(self) -> None:
-        """The command would read the mount, or the input would overwrite files of the host."""
+        """Raise ProviderError if an input overlaps with a mount.
+
+        The mount would hide the input, or the input would overwrite files of the host.
+        """
         for name in self._life.named_inputs:
             place = posixpath.join(self._disk.folder, name)
             for mount, kind in self._disk.mounts().items():
@@ -138,7 +149,10 @@ class Uploader:
                     raise ProviderError(cause, advice="keep one of them, or move the mount")
 
     def _put(self, kind: str, name: str, tree: Tree) -> None:
-        """The note is right at each step, so a copy that was cut off is only done again."""
+        """Upload the tree's changed files, and delete those that it no longer has.
+
+        The container's record stays correct at each step, so an interrupted upload can be repeated.
+        """
         mounts, had = self._disk.mounts_in_folder(), self._has.get(kind, {})
         entries = [one for one in tree.entries if not any(_is_in(one.path, m) for m in mounts)]
         paths = {f"{one.path}/" if stat.S_ISDIR(one.mode) else one.path for one in entries}
@@ -163,7 +177,9 @@ class Uploader:
         self._note(kind, name, paths, files)
 
     def _untouched(self, files: Sequence[Entry]) -> set[str]:
-        """The paths of those that no command has changed.  None in an image without `stat`."""
+        """Return the paths of the files that are unchanged in the container.  The set is empty if
+        the image lacks `stat`.
+        """
         lines = {_line_of(one): one.path for one in files}
         words, said = [quote(f"./{one.path}") for one in files], list[str]()
         for start in range(0, len(words), PATHS_AT_ONCE):
@@ -175,7 +191,8 @@ class Uploader:
         return {lines[line] for line in said if line in lines}
 
     def _take_back(self, paths: set[str]) -> None:
-        """A folder stays while it has other files.  Nothing is removed through a link."""
+        """Delete these paths in the container, except non-empty folders and anything behind
+        a link."""
         lines = [f"cr_remove {quote(f'./{path}')}" for path in sorted(paths, reverse=True)]
         for start in range(0, len(lines), PATHS_AT_ONCE):
             self._go_on()
@@ -196,7 +213,10 @@ class Uploader:
         return member
 
     def _waiting_for(self, work: Callable[[Event], T]) -> T:
-        """Reading a large folder takes longer than the container waits for a word from us."""
+        """Run `work` in a thread and return its result, while sending heartbeats to the container.
+
+        Reading a large folder can take longer than the container waits for a heartbeat.
+        """
         stop, pool = Event(), ThreadPoolExecutor(1, "reading of files")
         try:
             result = pool.submit(work, stop)
@@ -208,7 +228,9 @@ class Uploader:
             pool.shutdown(wait=False)
 
     def _go_on(self) -> None:
-        """The container must hear us during a long copy."""
+        """Send a heartbeat and report progress if they are due.  Raise NoAnswer if the upload is
+        cancelled.
+        """
         if self.is_cancelled or self._shell is None:
             raise NoAnswer("the copy was cancelled")
         try:
@@ -222,7 +244,10 @@ class Uploader:
 
 
 def uploaded(disk: Disk) -> Json:
-    """For "code" and "inputs": the `name` of the latest complete tree, `paths` and `files`."""
+    """Read the container's record of its uploads.
+
+    For "code" and "inputs", it has the `name` of the latest complete tree, `paths` and `files`.
+    """
     if note := disk.note(NOTE):
         with suppress(ValueError, TypeError):
             return dict(json.loads(note.data))
@@ -230,7 +255,7 @@ def uploaded(disk: Disk) -> Json:
 
 
 def _line_of(file: Entry) -> str:
-    """What `stat` prints for it in a container."""
+    """Return the line that `stat` prints in the container if this file is unchanged."""
     mode, seconds = stat.S_IFREG | file.mode & 0o777, file.mtime_ns // 10**9
     return f"{mode:x} {file.size} {seconds} 1 ./{file.path}"
 

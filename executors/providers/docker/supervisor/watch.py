@@ -24,7 +24,9 @@ from cluster_reconciler.executors.providers.docker.supervisor.shell import Shell
 BEAT_S = 5.0
 RETRY_S = 1.0
 RETRY_MIN_S = 0.1
-"""The shell ends with each life, and a new one is needed soon."""
+"""The shortest pause before reconnecting to a container.  Its shell ends with each life, and the
+next life needs a new one soon.
+"""
 
 
 class Contact:
@@ -38,21 +40,23 @@ class Contact:
         alone_max: float,
         waits: Callable[[Wait | None], None],
     ) -> None:
-        """The container stops by itself when it has not heard us for `alone_max` seconds."""
+        """Prepare the contact.  The container stops itself after `alone_max` seconds without a
+        heartbeat.
+        """
         self.container: str = found["Id"]
         self.found = found
-        """The container as it was when the watch began."""
+        """The container's details at the time when the watch began."""
         self.session: Session | None = None
         self.engine, self.waits = engine, waits
         self.every = min(BEAT_S, lost_after / 4)
         self.wake, self.stopped = threading.Event(), threading.Event()
         self._lost_after, self.alone_max = lost_after, alone_max
         self.silent_since: float | None = None
-        """Since when the engine answers and the container does not."""
+        """The time since which the container has not answered although its engine does, or None."""
         self._connection: Connection | None = None
 
     def stop(self) -> None:
-        """Report nothing more.  The output is still read."""
+        """Stop watching the container, and cancel any upload.  Its output is still read."""
         self.stopped.set()
         self.wake.set()
         if session := self.session:
@@ -60,15 +64,18 @@ class Contact:
         self.cut()
 
     def cut(self) -> None:
-        """End the present connection."""
+        """Interrupt the current connection to the container's shell."""
         if connection := self._connection:
             connection.cut()
 
     def attend(
         self, serve: Callable[[Shell], End | None], look: Callable[[str], End | None]
     ) -> End | None:
-        """`serve` one connection; if it breaks, `look` finds out why.  Returns why the node has
-        ended, if it has."""
+        """Open a shell and pass it to `serve`.  Return why the node has ended, or None if it has
+        not.
+
+        If the connection breaks, `look` is called with the error to find the cause.
+        """
         try:
             return self._talk(serve)
         except (ProviderError, OSError, HTTPException) as error:
@@ -99,7 +106,9 @@ class Contact:
         return node_scripts.beat(secrets.token_hex(4), math.ceil(self.alone_max), stop_time)
 
     def silence(self, found: Json, fault: str) -> End | None:
-        """The engine answers and the container does not.  After `lost_after` that is its end."""
+        """Record that the container does not answer, and return an `End` once that lasts
+        `lost_after`.
+        """
         if self.silent_since is None:
             self.silent_since = monotonic()
             return None
@@ -111,7 +120,7 @@ class Contact:
 
 
 class NodeWatch:
-    """For a container that ends with its command.  Has a thread."""
+    """Supervises, in its own thread, a container that stops when its command ends."""
 
     def __init__(self, contact: Contact) -> None:
         self.contact = contact
@@ -124,7 +133,7 @@ class NodeWatch:
         self.contact.wake.set()
 
     def finish(self) -> None:
-        """Pass on the rest of its output."""
+        """Forward the rest of the node's output."""
         if session := self.contact.session:
             session.output.finish()
 
@@ -170,7 +179,7 @@ class NodeWatch:
 
 
 class LifeWatch:
-    """For a container that has lives, also between them.  Has a thread."""
+    """Supervises, in its own thread, a container that is kept between commands."""
 
     def __init__(self, contact: Contact) -> None:
         self.contact = contact
@@ -181,20 +190,20 @@ class LifeWatch:
         self.thread.start()
 
     def begin(self, session: Session) -> None:
-        """Start the life, or attach to it.  An earlier one is let go."""
+        """Start the session's life or attach to it, and stop supervising any earlier life."""
         self.let_go()
         self.contact.session, self.life = session, LifeSession(session)
         self.contact.wake.set()
 
     def let_go(self) -> None:
-        """Start and check nothing more for the life."""
+        """Stop supervising the current life: cancel its upload, start and checks."""
         if life := self.life:
             life.let_go()
             if self._served is life:
                 self.contact.cut()
 
     def finish(self) -> None:
-        """Pass on the rest of the life's output."""
+        """Forward the rest of the current life's output."""
         if life := self.life:
             life.finish()
 

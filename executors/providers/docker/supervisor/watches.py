@@ -39,12 +39,14 @@ from cluster_reconciler.messages import AttemptIdentity
 
 CLOSE_S = 1.5
 OVERDUE_S = 2.0
-"""The first process keeps the stop time itself.  It is killed when it is so much too late."""
+"""How long after the stop time a container is killed, if its first process has not enforced it."""
 KILL_S = 10.0
 
 
 class Watches:
-    """Safe for threads."""
+    """Tracks the containers that a provider supervises, and stops their commands.  It is
+    thread-safe.
+    """
 
     def __init__(
         self, engine: Engine, lost_after: float, unattended: float, notices: Callable[[], Notices]
@@ -52,7 +54,7 @@ class Watches:
         self._engine, self._notices = engine, notices
         self._lost_after, self.is_guarded = lost_after, not unattended
         self.alone_max = max(lost_after, unattended)
-        """A container that has not heard us for so long stops."""
+        """The seconds without a heartbeat after which a container stops itself."""
         self.finishes_jobs = False
         self.jobs: set[AttemptIdentity] = set()
         self.limits, self._guard = StopLimits(), Guard(engine)
@@ -64,7 +66,9 @@ class Watches:
         return identity in self._watches
 
     def watch(self, identity: AttemptIdentity, found: Json) -> Watch:
-        """Its watch, which begins now if there is none.  Raises NoAnswer."""
+        """Return the container's watch, and start one if it has none.  Raises NoAnswer after
+        `close`.
+        """
 
         def waits(wait: Wait | None) -> None:
             self._notices().waits(identity, wait)
@@ -79,7 +83,9 @@ class Watches:
             return self._watches[identity]
 
     def finish_jobs(self, finishes: bool) -> None:
-        """See `FinishesJobs`.  A container hears of it with its next heartbeat."""
+        """Set whether jobs may finish without a reconciler.  The next heartbeat tells each
+        container.
+        """
         with self._lock:
             self.finishes_jobs = finishes
             for identity, watch in self._watches.copy().items():
@@ -93,21 +99,21 @@ class Watches:
         (self._guard.hold if is_guarded else self._guard.release)(contact.container)
 
     def session(self, identity: AttemptIdentity) -> Session | None:
-        """The latest that this process has begun."""
+        """Return the latest session that this process has begun for the attempt, if any."""
         watch = self._watches.get(identity)
         return watch.contact.session if watch else None
 
     def life(self, identity: AttemptIdentity) -> LifeSession | None:
-        """The same, if the container has lives."""
+        """Return the attempt's latest `LifeSession`, if its container is kept between commands."""
         watch = self._watches.get(identity)
         return watch.life if isinstance(watch, LifeWatch) else None
 
     def containers(self, identities: Iterable[AttemptIdentity]) -> dict[AttemptIdentity, Json]:
-        """Of those that are watched."""
+        """Return the container details of those attempts that are being watched."""
         return {one: watch.contact.found for one in identities if (watch := self._watches.get(one))}
 
     def describe(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Its image, and the code of a node without lives."""
+        """Return the node's image id for display, and its code fingerprint if it has no lives."""
         if (watch := self._watches.get(identity)) is None:
             return {}
         session = watch.contact.session
@@ -117,12 +123,14 @@ class Watches:
         return described
 
     def let_go(self, identity: AttemptIdentity) -> None:
-        """Start, copy and check nothing more for its life."""
+        """Stop supervising the attempt's current life: cancel its upload, start and checks."""
         if isinstance(watch := self._watches.get(identity), LifeWatch):
             watch.let_go()
 
     def halt(self, identity: AttemptIdentity, disk: Disk, fence: int) -> None:
-        """Return when no process of a life is left, and none up to `fence` can begin."""
+        """Stop the current life, wait for its processes, and block the start of all lives up to
+        `fence`.
+        """
 
         def is_idle() -> bool:
             try:
@@ -145,7 +153,7 @@ class Watches:
             _warn_if_killed(life.session)
 
     def stop(self, identity: AttemptIdentity, name: str) -> None:
-        """End its watch, and the container of this name."""
+        """End the attempt's watch, and stop the container called `name`."""
         watch, session = self._watches.get(identity), self.session(identity)
         if watch:
             watch.contact.stop()
@@ -169,7 +177,10 @@ class Watches:
     def _until_idle(
         self, node: str, found: Json, is_idle: Callable[[], bool], stop_time: Callable[[], float]
     ) -> bool:
-        """KILL follows the stop time.  False: the container has ended.  Raises ProviderError."""
+        """Poll `is_idle` until it is true, and kill the container if its stop time passes first.
+
+        Returns False if the container has stopped.  Raises ProviderError.
+        """
         began, stop_time, is_killed = 0.0, cache(stop_time), False
         if found["State"].get("Paused"):
             with suppress(Refused):  # An earlier TERM may have done it.
@@ -192,7 +203,7 @@ class Watches:
         return True
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """After `stop`."""
+        """Discard the attempt's watch.  Call this after `stop`."""
         self._watches.pop(identity, None)
 
     def close(self) -> None:
@@ -204,7 +215,7 @@ class Watches:
         self._guard.close(CLOSE_S)
 
     def join(self, end: float) -> None:
-        """After `close`: wait for the threads, at most until this time."""
+        """Wait for the watch and output threads until the time `end`.  Call this after `close`."""
         watches = self._watches.copy().values()
         for watch in watches:
             watch.thread.join(max(0.0, end - monotonic()))
