@@ -372,7 +372,7 @@ class QueuePoller:
         notices = self._links.notices
         report_end = self.report_end and partial(self.report_end, record)
         is_unreported = is_news and not record.exit.lose(
-            reason, answers=record.answers, tell=report_end
+            reason, answers=record.answers, report_end=report_end
         )
         # Before the first login, the next look-up reports the loss.
         if is_unreported and record.has_had_login and isinstance(notices, HearsLosses):
