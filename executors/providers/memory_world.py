@@ -1,6 +1,6 @@
-"""What really exists in a `MemoryProvider`, and which calls it got, whatever it has answered.
+"""Records a `MemoryProvider`'s true state and the calls it got, whatever it has answered.
 
-Tests compare with it.  Safe for threads; its answers are copies.
+Tests compare the reconciler's view with this state.  It is thread-safe, and returns copies.
 """
 
 import threading

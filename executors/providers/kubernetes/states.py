@@ -1,4 +1,4 @@
-"""What a pod's status means for its node: why it waits, for how long it may, and why it ends."""
+"""Interprets a pod's status: why the pod waits, how long it may wait, and why it has ended."""
 
 import json
 import math
@@ -359,8 +359,7 @@ class Starts:
         self._kubectl, self._timeout, self._delete = kubectl, timeout, delete
         self._lock = threading.Lock()
         self._since: dict[str, tuple[bool, float]] = {}
-        """For each starting pod's uid: whether it is known to be unable to start, and since when.
-        """
+        """Maps each starting pod's uid to whether it is known to be stuck, and since when."""
         self._given_up: dict[str, Machine] = {}
         self._failed: dict[tuple[str, str], set[str]] = {}
         """The uids of each node's pods whose init containers have failed since its last good start.

@@ -1,4 +1,4 @@
-"""What a group asks of a machine at Vast.ai.  `validate` reads this too."""
+"""Converts a group's keys into requirements for Vast.ai's offers.  `validate` uses this too."""
 
 import math
 import re
