@@ -106,8 +106,8 @@ def _handler_for(collector: MetricsCollector) -> type[BaseRequestHandler]:
     from prometheus_client import CollectorRegistry, MetricsHandler  # noqa: PLC0415 - an extra
 
     class Handler(MetricsHandler):
-        registry = own = CollectorRegistry()
-        own.register(collector)
+        registry = collectors = CollectorRegistry()
+        collectors.register(collector)
 
         def do_GET(self) -> None:  # noqa: N802 - the name in http.server
             if self.path.partition("?")[0] == "/metrics":

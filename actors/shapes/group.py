@@ -71,7 +71,7 @@ def _checked_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupSpec:
     if not isinstance(name, str):
         raise TypeError(f"the first argument of Group is its name, found {name!r}")
     document = Document("Group", folder_name="the current folder")
-    document.tree = _as_written({"groups": {name: keys}}, (), document.places)
+    document.tree = _as_written({"groups": {name: keys}}, (), document.positions)
     document, checked = with_chosen_kinds(document, _judge, lambda _: ())
     judge_output_folders(document, checked, refuses=False, is_stored=lambda: False)
     judge_inputs(document, checked, takes_over=lambda: False)

@@ -18,11 +18,11 @@ from cluster_reconciler.actors.swarm.connections import ConnectionLoop, Refusal
 from cluster_reconciler.actors.swarm.frames import Hello, Welcome
 from cluster_reconciler.actors.swarm.members import (
     ConnectionId,
-    Doubted,
     Joined,
     Lost,
     Members,
     NotAdmitted,
+    Suspected,
 )
 from cluster_reconciler.actors.system.clock import Clock, SystemClock
 from cluster_reconciler.actors.system.log import traceback_text
@@ -141,7 +141,7 @@ class SwarmListener:
         self._judge_at = self._clock.now()
         self._lock = threading.Lock()
         """Guards the members and the two queues below."""
-        self._events: list[Joined | Lost | Doubted] = []
+        self._events: list[Joined | Lost | Suspected] = []
         """The membership changes that the loop's thread has yet to report."""
         self._to_drop: list[ConnectionId] = []
         """Connections of retired attempts."""
@@ -177,7 +177,7 @@ class SwarmListener:
     def warnings(self) -> tuple[str, ...]:
         """Return a warning that names the silent members, whose nodes still count as ready."""
         with self._lock:
-            nodes = [identity.node for identity in self._members.in_doubt()]
+            nodes = [identity.node for identity in self._members.suspected()]
             is_outage = self._members.is_outage()
         patience = f"{self._timeout.total_seconds():g} s"
         then = f"a node that stays away for {patience} beyond its grace is restarted"
@@ -311,7 +311,7 @@ class _Gate:
                 listener._loop.drop(event.connection, f"lost: {event.reason}")
             self._report(event)
 
-    def _report(self, event: Joined | Lost | Doubted) -> None:
+    def _report(self, event: Joined | Lost | Suspected) -> None:
         listener = self._listener
         if listener._closed or listener._joined is None or listener._lost is None:
             return

@@ -56,7 +56,7 @@ class Lost(Struct, frozen=True):
     """The member's open connection, if any, which the caller must close."""
 
 
-class Doubted(Struct, frozen=True):
+class Suspected(Struct, frozen=True):
     """The event that a member has been silent beyond its grace period, but may still be healthy."""
 
     identity: AttemptIdentity
@@ -88,13 +88,13 @@ class _Member(Struct):
     """The time of the member's hello, or of the heartbeat that ended a suspicion."""
     disconnected_at: datetime | None = None
     """The time at which the connection ended, or None while the member is connected."""
-    doubted_at: datetime | None = None
+    suspected_at: datetime | None = None
     cut_off: bool = False
     """Whether most members were silent at the same time as this one, which suggests an outage."""
 
     @property
-    def in_doubt(self) -> bool:
-        return self.doubted_at is not None
+    def is_suspected(self) -> bool:
+        return self.suspected_at is not None
 
 
 class _Ended(Struct, frozen=True):
@@ -150,11 +150,11 @@ class Members:
 
     def is_alive(self, identity: AttemptIdentity) -> bool:
         """Return whether the attempt is an unsuspected member, connected or not."""
-        return identity in self._members and not self._members[identity].in_doubt
+        return identity in self._members and not self._members[identity].is_suspected
 
-    def in_doubt(self) -> list[AttemptIdentity]:
+    def suspected(self) -> list[AttemptIdentity]:
         """Return the members that are suspected because they have been silent."""
-        return sorted(identity for identity, member in self._members.items() if member.in_doubt)
+        return sorted(identity for identity, member in self._members.items() if member.is_suspected)
 
     def is_outage(self) -> bool:
         """Return whether an apparent network outage may keep members beyond their timeout."""
@@ -208,8 +208,8 @@ class Members:
         if identity is not None:
             member = self._members[identity]
             member.heard_at = now
-            if member.in_doubt:
-                member.arrived_at, member.doubted_at, member.cut_off = now, None, False
+            if member.is_suspected:
+                member.arrived_at, member.suspected_at, member.cut_off = now, None, False
                 self._open_since = self._open_since or now
 
     def left(self, connection: ConnectionId, reason: str) -> Lost | None:
@@ -237,7 +237,7 @@ class Members:
             if member.disconnected_at is not None:
                 member.disconnected_at = now
 
-    def judge(self, now: datetime) -> list[Lost | Doubted]:
+    def judge(self, now: datetime) -> list[Lost | Suspected]:
         """Suspect or remove the members that have timed out, and return the events in order."""
         reasons = {
             identity: reason
@@ -249,19 +249,19 @@ class Members:
             return []
         silence_is_conclusive = self._local and not self._most_are_silent(now)
         proven_at = self._way_proven_at()
-        events: list[Lost | Doubted] = []
+        events: list[Lost | Suspected] = []
         for identity, reason in sorted(reasons.items()):
             member = self._members[identity]
             hangs = silence_is_conclusive and member.connection is not None
             if member.cut_off:
                 if self._gives_up(member, proven_at, now):
                     events.append(self._lose(identity, reason))
-            elif hangs or member.in_doubt or not self.timeout:
+            elif hangs or member.is_suspected or not self.timeout:
                 events.append(self._lose(identity, reason))
             else:
-                member.doubted_at = now
-                events.append(Doubted(identity, reason))
-        suspected = [member for member in self._members.values() if member.in_doubt]
+                member.suspected_at = now
+                events.append(Suspected(identity, reason))
+        suspected = [member for member in self._members.values() if member.is_suspected]
         if len(suspected) > len(self._members) // 2:
             for member in suspected:
                 member.cut_off = True
@@ -271,7 +271,7 @@ class Members:
         """Return when the network last provably worked: the latest arrival of a member that then
         stayed in contact for the whole timeout.
         """
-        present = (member for member in self._members.values() if not member.in_doubt)
+        present = (member for member in self._members.values() if not member.is_suspected)
         stayed = (m.arrived_at for m in present if m.heard_at - m.arrived_at >= self.timeout)
         return max(stayed, default=None)
 
@@ -281,7 +281,7 @@ class Members:
         Without proof that the network works, only one member is given up, so that its replacement
         tests the network.
         """
-        if proven_at and member.doubted_at and proven_at >= member.doubted_at:
+        if proven_at and member.suspected_at and proven_at >= member.suspected_at:
             return True
         if self._open_since is None or now - self._open_since < self.timeout:
             return False
@@ -303,7 +303,7 @@ class Members:
 
         The comparisons subtract, because adding to a grace period could overflow.
         """
-        more = self.timeout if member.in_doubt else _NO_TIME
+        more = self.timeout if member.is_suspected else _NO_TIME
         if member.disconnected_at is not None:
             if now - member.disconnected_at - more >= self._reconnect_grace:
                 seconds = (self._reconnect_grace + more).total_seconds()

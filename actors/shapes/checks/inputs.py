@@ -8,8 +8,8 @@ from contextlib import suppress
 from cluster_reconciler.actors.shapes.checks.jobs import (
     SEARCH_S,
     folder_of,
+    key_path_of,
     output_entries,
-    place_of,
 )
 from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.syntax.document import Document
@@ -65,7 +65,7 @@ def judge_inputs(document: Document, checked: Checked, *, takes_over: Callable[[
 def _env_file_problems(document: Document, checked: Checked, path: Path) -> Iterator[_Problem]:
     group, known = checked.groups[path], dict[str, str]()
     files = group.short.get("env_file") or group.boot.env_file
-    for key_path, file in entries(document, place_of(document, path, "env_file"), files):
+    for key_path, file in entries(document, key_path_of(document, path, "env_file"), files):
         try:
             full = os.path.normpath(full_path(document.file, file))
             known |= read_env_file(full, known, shown=full)
@@ -83,7 +83,7 @@ def _usable(document: Document, checked: Checked, path: Path) -> Iterator[tuple[
     """Yield the key path, name and source of each valid input, and report the invalid ones."""
     group, names = checked.groups[path], list[str]()
     for written, source in group.of_lifecycle("inputs").items():
-        key_path, name = (*place_of(document, path, "inputs"), written), tidy_name(written)
+        key_path, name = (*key_path_of(document, path, "inputs"), written), tidy_name(written)
         if why := why_no_input(HOME.sub("~/", name), names):
             hint = f'{why}; write the name on the node first, as in data = "~/sets/cifar"'
             hint = why if document.is_from_options else hint

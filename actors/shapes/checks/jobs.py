@@ -68,14 +68,14 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
         if group.of_lifecycle("reuse"):
             _judge_reuse(document, path, group, checked.providers[group.provider].kind)
         for key, cause, remedy in _ineffective_keys(document, path, group) if is_clear else ():
-            document.conflict(place_of(document, path, key), cause, remedy)
+            document.conflict(key_path_of(document, path, key), cause, remedy)
         _judge_step_in_workdir(document, checked, path)
     _judge_shared_outputs(document, checked)
     paths = {group.group_id: path for path, group in checked.groups.items()}
     groups = [_as_it_runs(document.file, group) for group in checked.groups.values()]
     for conflict in conflicts_in(groups) if is_clear else ():
         path = paths[conflict.group]
-        group, key_path = checked.groups[path], place_of(document, path, conflict.key)
+        group, key_path = checked.groups[path], key_path_of(document, path, conflict.key)
         if conflict.key == "after":
             is_own = is_whole or group.group_id in group.after
             # A circle of addresses has its fault already, as has an entry that is no text.
@@ -97,7 +97,7 @@ def judge_output_folders(
     """
     for path, group in checked.groups.items():
         _judge_moved_workdir(document, checked, path, is_stored)
-        key_path = place_of(document, path, "outputs_to")
+        key_path = key_path_of(document, path, "outputs_to")
         if not group.all_outputs or document.has_fault(key_path):
             continue
         given = group.of_lifecycle("outputs_to") or OUTPUTS_TO
@@ -199,7 +199,7 @@ def _judge_shared_outputs(document: Document, checked: Checked) -> None:
                 cause = f"the group {other} runs in the same folder and has {quoted(output)} too"
                 remedy = f"{OWN_FOLDERS}, or give each a file of its own"
                 text = f"{cause}, so they overwrite each other; {remedy}"
-                document.notice(place_of(document, path, "outputs"), text)
+                document.notice(key_path_of(document, path, "outputs"), text)
                 break
 
 
@@ -251,10 +251,10 @@ def _as_it_runs(file: str, group: GroupTable) -> GroupTable:
     return replace(group, boot=boot)
 
 
-def place_of(document: Document, path: Path, key: str) -> Path:
+def key_path_of(document: Document, path: Path, key: str) -> Path:
     """Return the key path at which a group's key is written, in its short or long form."""
     long = (*path, *GROUP_KEYS[key].destination)
-    return long if long in document.places else (*path, key)
+    return long if long in document.positions else (*path, key)
 
 
 def _meant(conflict: Conflict, group: GroupTable, checked: Checked) -> str | None:
@@ -269,23 +269,23 @@ def _meant(conflict: Conflict, group: GroupTable, checked: Checked) -> str | Non
 def output_entries(document: Document, path: Path, group: GroupTable) -> Iterator[tuple[Path, str]]:
     """Yield the key path and text of each entry of `outputs`, `checkpoints` and `summary`."""
     for key in ("outputs", "checkpoints"):
-        yield from entries(document, place_of(document, path, key), group.of_lifecycle(key))
+        yield from entries(document, key_path_of(document, path, key), group.of_lifecycle(key))
     if summary := group.of_lifecycle("summary"):
-        yield place_of(document, path, "summary"), summary
+        yield key_path_of(document, path, "summary"), summary
 
 
 def _judge_group(document: Document, checked: Checked, path: Path) -> None:
-    group, of_outputs = checked.groups[path], place_of(document, path, "outputs")
+    group, of_outputs = checked.groups[path], key_path_of(document, path, "outputs")
     outputs, is_gang = group.all_outputs, group.of_lifecycle("together")
     for key_path, text in output_entries(document, path, group):
         if why := why_no_output(HOME.sub("~/", text)):
             hint = f'{why}; give a relative path such as "model.pt" or "runs/*.json"'
             document.fault(key_path, "a path in the node's working folder", quoted(text), hint=hint)
-    summary, of_summary = group.of_lifecycle("summary"), place_of(document, path, "summary")
+    summary, of_summary = group.of_lifecycle("summary"), key_path_of(document, path, "summary")
     if summary and _NO_FILE.search(summary) and not document.has_fault(of_summary):
         hint = 'name one file without wildcards, such as "metrics.json"'
         document.fault(of_summary, "the path of a JSON file", quoted(summary), hint=hint)
-    if is_gang and (*path, "repair_share") in document.places:
+    if is_gang and (*path, "repair_share") in document.positions:
         text = "this has no effect on a gang, which restarts as one; remove it"
         document.caution((*path, "repair_share"), text)
     # In a gang, usually only one member writes the results.
@@ -311,15 +311,15 @@ def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -
     if name := next((name for name in used if name in names), None):
         cause = f"with reuse, one setup serves many tasks, so it gets no ${name} from matrix"
         remedy = "move that step into the command, or remove reuse"
-        document.conflict(place_of(document, path, "setup"), cause, remedy)
+        document.conflict(key_path_of(document, path, "setup"), cause, remedy)
     if kind in OWN_MACHINES:
         text = f"reuse has no effect on kind {kind}: each task gets its own folder and setup"
-        document.notice(place_of(document, path, "reuse"), text)
+        document.notice(key_path_of(document, path, "reuse"), text)
     is_limited = group.parallel or document.was_tried("parallel", path)
     if kind not in {*OWN_MACHINES, "ssh"} and group.count > 1 and not is_limited:
         cause = f"without parallel, each of the {group.count} tasks gets its own machine and setup"
         remedy = "set parallel to the number of machines that they are to share"
-        document.notice(place_of(document, path, "reuse"), f"{cause}; {remedy}")
+        document.notice(key_path_of(document, path, "reuse"), f"{cause}; {remedy}")
 
 
 def _ineffective_keys(
@@ -331,8 +331,8 @@ def _ineffective_keys(
     """
 
     def is_written(key: str) -> bool:
-        key_path = place_of(document, path, key)
-        return key_path in document.places and not document.has_fault(key_path)
+        key_path = key_path_of(document, path, key)
+        return key_path in document.positions and not document.has_fault(key_path)
 
     restart = group.of_lifecycle("restart")
     if restart != "on-failure" and is_written("retries"):
@@ -362,9 +362,9 @@ def judge_missing_outputs(document: Document, checked: Checked) -> None:
     how = "with --outputs" if document.is_from_options else "in outputs, or write outputs = []"
     for path, group in checked.groups.items():
         is_job = group.count and group.of_lifecycle("restart") != "always"
-        is_declared = place_of(document, path, "outputs") in document.places
+        is_declared = key_path_of(document, path, "outputs") in document.positions
         is_spot = as_text(group.option("spot", checked.providers[group.provider].settings) or "")
-        has_key = place_of(document, path, "checkpoints") in document.places
+        has_key = key_path_of(document, path, "checkpoints") in document.positions
         if is_job and is_spot == "true" and not has_key:
             cause = "a spot machine can be taken away at any time, with all that the job has saved"
             remedy = 'name its checkpoints, as in checkpoints = ["ckpt"], or write checkpoints = []'
@@ -397,7 +397,7 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
             )
             inputs[folder] = inputs.get(folder, {*lifecycle.inputs}) & {*lifecycle.inputs}
             keys = filter(group.of_lifecycle, ("outputs", "checkpoints", "summary"))
-            written = [place_of(document, path, key) for key in keys]
+            written = [key_path_of(document, path, key) for key in keys]
             if lifecycle.outputs and not any(map(document.has_fault, written)):
                 outputs.setdefault(folder, {}).setdefault(tuple(lifecycle.outputs), written[0])
     for folder, key_path in copy_keys.items():

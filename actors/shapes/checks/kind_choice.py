@@ -29,7 +29,7 @@ def with_chosen_kinds(
     def judged(plug_ins: set[str]) -> tuple[Document, Checked]:
         document = replace(
             unchecked,
-            places={**unchecked.places},
+            positions={**unchecked.positions},
             faults=[*unchecked.faults],
             cautions=[*unchecked.cautions],
         )

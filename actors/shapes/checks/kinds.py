@@ -71,7 +71,7 @@ def _judge_known(document: Document, checked: Checked) -> None:
         known = offered if is_kind else {*offered, *file.providers}
         wanted, near = f"a known provider ({', '.join(sorted(known))})", nearest(name, known)
         hint = _OWN_KIND if is_kind and not near else None
-        if hint and path not in document.places:
+        if hint and path not in document.positions:
             hint = f'this table has no kind; add one, such as kind = "{kinds.EXAMPLE}"'
         if ":" in name and not is_kind:
             hint = "write it as the kind of a table [providers.NAME], and NAME here"

@@ -36,12 +36,12 @@ def judge_notify(document: Document, written: Written) -> None:
             if name not in EVENTS:
                 expected = f"one of {', '.join(EVENTS)}"
                 document.fault(key_path, expected, quoted(name), nearest=nearest(name, EVENTS))
-        if (*path, "on") in document.places and not (target.on or document.has_fault(path)):
+        if (*path, "on") in document.positions and not (target.on or document.has_fault(path)):
             document.fault((*path, "on"), "an event", "none", hint="leave it out for all events")
 
 
 def _judge_address(document: Document, path: Path, target: NotifyTarget) -> None:
-    key_path = (*path, "url") if (*path, "url") in document.places else path
+    key_path = (*path, "url") if (*path, "url") in document.positions else path
     if target.url and target.command:
         document.conflict(path, "a target has url or command", "write [[notify]] for each")
     elif not (target.url or target.command.strip()):

@@ -25,7 +25,7 @@ def judge_readiness(document: Document, checked: Checked) -> None:
     for path, group in checked.groups.items():
         ready = group.short.get("ready") or group.boot.ready
         key_path = (*path, "ready") if "ready" in group.short else (*path, "boot", "ready")
-        if ready is None or key_path not in document.places:  # A misspelt table has its fault.
+        if ready is None or key_path not in document.positions:  # A misspelt table has its fault.
             continue
         _judge_keys(document, key_path, ready)
         if "join_after" in group.shape.options:
@@ -89,10 +89,10 @@ def _judge_keys(document: Document, key_path: Path, ready: ReadyCheck) -> None:
         )
     if not is_whole:
         return
-    if ready.every is None and (*key_path, "failures") in document.places:
+    if ready.every is None and (*key_path, "failures") in document.positions:
         advice = "remove it" if ready.output else 'add every = "10s" to go on checking a ready node'
         document.caution((*key_path, "failures"), f"this has no effect without every; {advice}")
-    if not (ready.command or ready.http) and (*key_path, "check_time") in document.places:
+    if not (ready.command or ready.http) and (*key_path, "check_time") in document.positions:
         text = "this has no effect without ready.command or ready.http; remove it, or use timeout"
         document.caution((*key_path, "check_time"), text)
     if ready.every is not None and ready.every < _EVERY_LEAST:

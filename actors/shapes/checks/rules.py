@@ -95,7 +95,7 @@ def _judge_short_forms(document: Document, path: Path, group: GroupTable) -> Non
     for name, value in group.short.items():
         if (key := GROUP_KEYS.get(name)) is None or value in EMPTY:
             continue
-        long, is_written = long_form(group, key), (*path, *key.destination) in document.places
+        long, is_written = long_form(group, key), (*path, *key.destination) in document.positions
         if long not in EMPTY and (is_written or long != long_form(_UNSET, key)):
             document.fault((*path, name), f"it here or as {key.to}", "both")
         elif key.check:
@@ -143,8 +143,8 @@ def _has_odd_characters(document: Document, path: Path, text: str) -> bool:
     if ("boot" in path and path[-2] != "ready") or SHORT_FORMS.keys().isdisjoint(path):
         return False
     if not text.isprintable() and (odd := re.search(ODD_SPACE, text)):
-        at = document.places.get(path, 0)
-        document.places[path] = max(at, document.text.find(odd[0], at))
+        at = document.positions.get(path, 0)
+        document.positions[path] = max(at, document.text.find(odd[0], at))
         document.caution(path, f"there is a {name_of(odd[0])} in it")
         return True
     is_entry = path[-2:-1] in {("outputs",), ("after",)} and isinstance(path[-1], int)

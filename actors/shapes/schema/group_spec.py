@@ -108,8 +108,8 @@ def _kind_keys(group: GroupTable, provider: ProviderEntry) -> Keys:
     Other long-form options belong to a plug-in, and stay as written.
     """
     kind = kinds.kind_of(provider.kind)
-    own = {*group.short, *kind.provider_keys()} - group.ignored.keys()
-    keys = {name: key for name, key in kind.group_keys.items() if name in own}
+    used = {*group.short, *kind.provider_keys()} - group.ignored.keys()
+    keys = {name: key for name, key in kind.group_keys.items() if name in used}
     if not provider.local_address() and (group.shape.options or group.boot.mounts):
         of_docker = kinds.kind_of("docker").group_keys
         return {name: of_docker[name] for name in _READ_ALIKE} | keys

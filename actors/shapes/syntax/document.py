@@ -38,7 +38,7 @@ class Document(Struct, dict=True):
     file: str
     text: str = ""
     tree: object = None
-    places: dict[Path, int] = {}
+    positions: dict[Path, int] = {}
     """The position of each key and entry in the text."""
     unread: set[int] = set()
     """The lines with a syntax error.  Nothing else is reported there."""
@@ -60,7 +60,7 @@ class Document(Struct, dict=True):
         at = self._position(path) or 0
         odd = re.compile(ODD_SPACE).search(self.text, at, at + 200)
         if odd and quoted(odd[0])[1:-1] in found:
-            self.places[path] = odd.start()
+            self.positions[path] = odd.start()
             more["hint"] = f"there is a {name_of(odd[0])} in it"
         where, (line, column) = format_path(path), self._line_and_column(path)
         # A file with a thousand faults is probably no shape file.
@@ -118,7 +118,7 @@ class Document(Struct, dict=True):
 
     def twice(self, path: Path, first: int, at: int) -> None:
         """Add a fault for a key that is in its table twice.  `first` and `at` are its positions."""
-        self.places[path] = at
+        self.positions[path] = at
         found = f"it again, first on line {bisect_right(self.starts, first)}"
         hint = "write [[groups]] for one more group" if path == ("groups",) else "remove one"
         self.fault(path, "each key only once", found, hint=hint)
@@ -164,7 +164,7 @@ class Document(Struct, dict=True):
 
     def _position(self, path: Path) -> int | None:
         around = (path[:n] for n in range(len(path), -1, -1))
-        return next((self.places[prefix] for prefix in around if prefix in self.places), None)
+        return next((self.positions[prefix] for prefix in around if prefix in self.positions), None)
 
     def _line_and_column(self, path: Path) -> tuple[int | None, int | None]:
         """Return the line and column, which start at 1."""

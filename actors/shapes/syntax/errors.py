@@ -127,9 +127,9 @@ def _report(document: Document, reason: str, at: int) -> None:
     )
     plain = re.sub("^(?:Expect\\w+|(?:did not find )?expected) ", "", reason)
     expected, hint = split_cause(next(words, plain))
-    path = [(), *(path for path, offset in document.places.items() if line <= offset <= at)][-1]
+    path = [(), *(path for path, offset in document.positions.items() if line <= offset <= at)][-1]
     if odd := _ODD.search(text, line, at + len(rest)):
         at, found, hint = odd.start(), f"a {name_of(odd[0])}", "write a plain one"
-    saved_positions, document.places = document.places, {path: at}
+    saved_positions, document.positions = document.positions, {path: at}
     document.fault(path, expected, "a tab" if rest[:1] == "\t" else found, hint=hint or None)
-    document.places = saved_positions
+    document.positions = saved_positions

@@ -42,7 +42,7 @@ def read_document(file: str) -> Document:
         return document
     document.text = _text(document)
     if long := _TOO_LONG.search(document.text):
-        document.places[()] = long.start()
+        document.positions[()] = long.start()
         document.fault((), "a shorter key or number", quoted(long[0]))
         return document
     try:
@@ -83,7 +83,7 @@ def _text(document: Document) -> str:
         found = f"nothing there{how}"
     except UnicodeDecodeError as error:
         document.text = error.object[: error.start].decode(errors="replace")
-        document.places[()] = len(document.text)
+        document.positions[()] = len(document.text)
         found = f"the byte 0x{error.object[error.start]:02x}; save the file as UTF-8"
         expected = "a text in UTF-8"
     except (OSError, ValueError) as error:
@@ -111,7 +111,7 @@ def _read_toml(document: Document, text: str) -> Broken | None:
         elif reason.startswith("Unterminated") and text.count('"""') % 2:
             at = text.rindex('"""')
         return reason, at
-    document.places = Positions(text, _toml_string).found
+    document.positions = Positions(text, _toml_string).found
     return None
 
 
@@ -137,7 +137,7 @@ def _read_json(document: Document, text: str) -> Broken | None:
             return "Illegal trailing comma", len(before) - 1
         return error.msg, error.pos
     positions = Positions(text, json.loads)
-    document.places = {(): 0, **positions.found}
+    document.positions = {(): 0, **positions.found}
     for again in positions.again:
         document.twice(*again)
     return None

@@ -39,18 +39,18 @@ def read_yaml(document: Document, text: str) -> Broken | None:
     # The parser may stumble lines later.  They are the cause if it gets further without them.
     without = _read(document, _ODD_BREAK.sub(" ", text))
     if without is None or without[1] > broken[1]:
-        positions = document.places
+        positions = document.positions
         for odd in _ODD_BREAK.finditer(text):
-            document.places = {(): odd.start()}
+            document.positions = {(): odd.start()}
             found, hint = f"a {name_of(odd[0])}", "YAML ends the line there, so replace it"
             document.fault((), "a space or a plain line break", found, hint=hint)
-        document.places = positions
+        document.positions = positions
         return without
     return broken
 
 
 def _read(document: Document, text: str) -> Broken | None:
-    document.places = {}
+    document.positions = {}
     try:
         # `compose` returns syntax nodes and creates no objects.
         root = yaml.compose(text, _PLAIN)
@@ -87,7 +87,7 @@ class _Walk(Struct):
     known: dict[yaml.Node, dict[str, tuple[int, yaml.Node]]] = {}
 
     def value(self, node: yaml.Node, path: Path) -> object:
-        positions = self.document.places
+        positions = self.document.positions
         positions.setdefault(path, node.start_mark.index)
         if len(positions) > _POSITIONS_MAX:
             raise RecursionError

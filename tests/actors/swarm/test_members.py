@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 
 from cluster_reconciler.actors.swarm.members import (
     Admitted,
-    Doubted,
     Joined,
     Lost,
     Members,
     NotAdmitted,
+    Suspected,
 )
 from cluster_reconciler.messages import AttemptIdentity
 
@@ -229,13 +229,13 @@ def patient(count, *, local):
 
 def test_silence_behind_a_network_is_a_doubt_until_a_heartbeat_or_the_end_of_the_patience():
     members, back = patient(1, local=False), START + PATIENCE
-    assert members.judge(START + GRACE) == [Doubted(NODE, SILENT)]
+    assert members.judge(START + GRACE) == [Suspected(NODE, SILENT)]
     assert (members.judge(back), members.is_alive(NODE)) == ([], False)
 
     members.heard(0, back)
     assert members.is_alive(NODE)
 
-    assert members.judge(back + GRACE) == [Doubted(NODE, SILENT)]
+    assert members.judge(back + GRACE) == [Suspected(NODE, SILENT)]
     assert members.judge(back + GRACE + PATIENCE - MOMENT) == []
     assert members.judge(back + GRACE + PATIENCE) == [Lost(NODE, "no heartbeat for 30 s", 0)]
 
@@ -251,8 +251,8 @@ def test_one_local_member_that_is_silent_hangs(count):
 def test_local_members_that_fall_silent_together_are_only_doubted():
     members = patient(2, local=True)
     members.heard(1, START + timedelta(seconds=1))
-    assert members.judge(START + GRACE) == [Doubted(NODE, SILENT)]
-    assert members.judge(START + 2 * GRACE) == [Doubted(attempt(1, "worker-1"), SILENT)]
+    assert members.judge(START + GRACE) == [Suspected(NODE, SILENT)]
+    assert members.judge(START + 2 * GRACE) == [Suspected(attempt(1, "worker-1"), SILENT)]
 
 
 @pytest.mark.parametrize("seed", range(100))
