@@ -186,7 +186,8 @@ class Driver:
                 return self._outputs
             self.touched.clear()
             self.amended.clear()
-            span, self._handled_at = standstill(self._handled_at, self._wake, now), now
+            span = standstill(self._handled_at, self._wake, now)
+            self._handled_at = now
             if span:
                 for node_id, node in self.state.nodes.items():
                     self._put(node_id, after_standstill(node, span))
@@ -457,7 +458,8 @@ class Driver:
         for kind, text in self.hosts.judge(self.state, self.desired):
             self._report(kind, text)
         for node, text in self.hosts.revisions(self.state, self.desired):
-            self._put(node_id := node.record.logical_node_id, node)
+            node_id = node.record.logical_node_id
+            self._put(node_id, node)
             self._report(EventKind.PROGRESS, text, node_id, node.attempt)
 
     def _keep_total(self) -> None:

@@ -45,7 +45,8 @@ class Gangs:
         names = self._gangs | gatherings.keys() if self._is_new else self._gangs & groups.changed
         self._is_new = False
         while (moment := self.wake_at()) is not None and moment <= now:
-            names.add(name := heapq.heappop(self._moments)[1])
+            _, name = heapq.heappop(self._moments)
+            names.add(name)
             del self._due[name]
         for name in sorted(names):
             old = gatherings.get(name, ASKS)

@@ -95,7 +95,8 @@ def _ways_on(job: NodeGroupId, groups: Groups, desired: ExpandedShape) -> str:
     if not holding:
         return f"{cause}; `start` {them}, and `restart --failed` runs {them} again"
     ways = f"{cause}; `restart --failed` runs {them} again, and then the later steps"
-    is_gang = (lifecycle := desired.lives[job].boot.lifecycle) and lifecycle.together
+    lifecycle = desired.lives[job].boot.lifecycle
+    is_gang = lifecycle and lifecycle.together
     if len(failed) == len(members) or is_gang:
         return ways
     stop = f"`stop {' '.join(holding)}`"
@@ -210,8 +211,9 @@ def _nodes_called(name: str, desired: ExpandedShape) -> set[LogicalNodeId]:
     if name in desired.members:
         return {*desired.members[NodeGroupId(name)]}
     known = f"the groups are: {listed(list(desired.members)) or 'none'}"
+    group = group_of(name)
     if name in desired.removed:
         known = "its row was taken out of the matrix"
-    elif members := desired.members.get(group := group_of(name)):
+    elif members := desired.members.get(group):
         known = f"the last node of {group} is {members[-1]}"
     raise ShapeError(f"there is no node or group {name!r}; {known}")

@@ -74,7 +74,7 @@ class Lives:
         """Return the values of the node's lifecycle fields in `NodeStatus`, such as `result`."""
         node, spec = self._state.nodes.get(node_id), self._desired.lives.get(group)
         lifecycle = lifecycle_of(node) if node and node.life else spec and spec.boot.lifecycle
-        life = (node and node.life) or Life()
+        life = node.life if node and node.life else Life()
         conditions = self.groups.members[group].get(node_id, frozenset())
         fields: dict[str, Any] = {"is_job": bool(lifecycle and lifecycle.is_job)}
         if lifecycle and lifecycle.reuse and served_by(group) != group:
@@ -133,10 +133,8 @@ class Lives:
         """Return what the node's lifecycle makes it wait for, or None if the general rules
         apply.
         """
-        node, conditions = (
-            self._state.nodes.get(node_id),
-            self.groups.members[group].get(node_id, frozenset()),
-        )
+        node = self._state.nodes.get(node_id)
+        conditions = self.groups.members[group].get(node_id, frozenset())
         if self._is_skipped(group, conditions):
             return NO_WAIT
         if Condition.NEEDS_MACHINE in conditions and (queue := self._queue(group)):
@@ -168,8 +166,8 @@ class Lives:
             return Wait(f"the end of the machine of {life.place.node}")
         if is_pooled(spec) and life.place is None and is_live(node):
             machines = self._desired.members.get(pool_of(group), ())
-            way_out = f"; `start {pool_of(group)}` allows more"
-            way_out *= any(machine in self._desired.stopped for machine in machines)
+            has_stopped = any(machine in self._desired.stopped for machine in machines)
+            way_out = f"; `start {pool_of(group)}` allows more" if has_stopped else ""
             return Wait(f"a machine of {pool_of(group)}{way_out}", None, WaitKind.POOL)
         if not is_pool(spec):
             return None

@@ -37,10 +37,8 @@ class Versions:
         if group := self._desired.lives.get(spec.group_id):
             code = _fingerprint(self._desired.shape.code.get(spec.group_id, "")) or version.code
             fields["has_old_code"] = version.code not in {"", code}
-            fields["has_old_command"] = version.command not in {
-                "",
-                self._digest(group.boot, group.shape.image),
-            }
+            current = self._digest(group.boot, group.shape.image)
+            fields["has_old_command"] = version.command not in {"", current}
         return fields
 
     def _digest(self, boot: BootSpec, image: str) -> str:

@@ -72,7 +72,8 @@ def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> da
     if pending is None or pending.kind not in _STOPS or not boot.start_swactor_command:
         return None
     was_cancelled = facts is None or facts.last_stage is BootstrapStage.CANCELLED
-    if was_cancelled if node.life is None else not node.life.may_run:
+    has_stopped = was_cancelled if node.life is None else not node.life.may_run
+    if has_stopped:
         return None
     end_of = partial(_end, pending.deadline, retry.operation_timeout, stop_allowance(node))
     return end_of(boot.stop_time, now) or end_of(boot.stop_time + KILL_TIME, now)

@@ -347,7 +347,9 @@ class Assembly:
 
     def _send_amendment(self, node: ManagedNode) -> None:
         record, lifecycle = node.record, lifecycle_of(node)
-        if (provider := self._hear_amendments.get(kind := record.desired.provider)) is not None:
+        kind = record.desired.provider
+        provider = self._hear_amendments.get(kind)
+        if provider is not None:
             identity = identity_in(record.run_id, record.logical_node_id, node.attempt)
             try:
                 provider.amend_lifecycle(identity, lifecycle)
@@ -391,7 +393,10 @@ class Assembly:
 
     def _exit_code(self, identity: AttemptIdentity) -> int | None:
         node = self.driver.state.nodes.get(identity.node)
-        if node is None or (kind := node.record.desired.provider) not in self._know_exit_codes:
+        if node is None:
+            return None
+        kind = node.record.desired.provider
+        if kind not in self._know_exit_codes:
             return None
         try:
             code = self._know_exit_codes[kind].exit_code_of(identity)

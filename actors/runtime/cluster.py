@@ -232,7 +232,8 @@ class Cluster:
         store: RunStore | Path | None,
         shape: ClusterShape,
     ) -> Self:
-        shape, file = replace(shape, code={}), None if store is None else checked_store(store)
+        shape = replace(shape, code={})
+        file = None if store is None else checked_store(store)
         if file is None:
             takeover = take_over(providers, shape.run_id, reclaim=settings.reclaim_leftovers)
         else:
@@ -382,7 +383,8 @@ class Cluster:
 
     def _order_with_code(self, order: OrderNodes) -> None:
         with self._snapshots.lock:
-            shape, groups = self._driver.desired.shape, {*order.names, *map(group_of, order.names)}
+            shape = self._driver.desired.shape
+            groups = {*order.names, *map(group_of, order.names)}
             if self._driver.desired.followers or self._driver.desired.references:
                 groups = with_later_steps(groups, shape, self.status(details=False).nodes)
             code = self._snapshots.take(shape, groups)

@@ -93,8 +93,9 @@ class Draining:
 
         Raises DrainIncomplete if machines may remain.
         """
-        while not (in_time := self._calls.wait_converged(generation, min(LOOK_S, deadline.left()))):
-            if deadline.left() <= 0:
+        while True:
+            in_time = self._calls.wait_converged(generation, min(LOOK_S, deadline.left()))
+            if in_time or deadline.left() <= 0:
                 break
         self._assembly.list_once_more(deadline.left())
         left = self._possibly_left()

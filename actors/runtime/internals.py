@@ -71,10 +71,8 @@ class ClusterInternals:
 
     def providers_that_avoid(self, host: str) -> list[str]:
         """Return the providers of the groups that avoid this host because jobs failed there."""
-        groups, avoiding = (
-            self._driver.desired.shape.groups,
-            self._driver.hosts.groups_that_avoid(host),
-        )
+        groups = self._driver.desired.shape.groups
+        avoiding = self._driver.hosts.groups_that_avoid(host)
         return sorted({group.provider for group in groups if group.group_id in avoiding})
 
     def moment(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:

@@ -154,8 +154,9 @@ class Provenance:
         """
         for folder in self._copies_of(node)[-1:]:
             home, name = os.path.split(folder)
+            kept = f"{home}/{origins.EARLIER}-{name}"
             with suppress(OSError):
-                os.rename(folder, kept := f"{home}/{origins.EARLIER}-{name}")
+                os.rename(folder, kept)
                 self._remove_copies(node, ())
                 text = "{}: it starts from scratch, and the last run's checkpoints stay in {}"
                 logger.warning(text, node.record.logical_node_id, kept)
@@ -165,7 +166,10 @@ class Provenance:
 
         Complete copies are deleted too once the job has succeeded and its outputs are fetched.
         """
-        if not lifecycle_of(node).outputs or not os.path.isdir(home := copies_folder(node)):
+        if not lifecycle_of(node).outputs:
+            return
+        home = copies_folder(node)
+        if not os.path.isdir(home):
             return
         is_done = life.result is JobResult.SUCCEEDED and type(life.fetch) is Fetched
         if is_done and not life.saved_to:
@@ -195,16 +199,15 @@ class Provenance:
         A missing input fails only the first start on a machine.  Later, the machine already has its
         files, and its command may be running.
         """
-        name, workdir = (
-            node.record.logical_node_id,
-            node.record.desired.shape.options.get("workdir"),
-        )
+        name = node.record.logical_node_id
+        workdir = node.record.desired.shape.options.get("workdir")
         is_first = self._supplied.get(name) != node.attempt and self._is_ours(life)
         inputs, ids = [], {}
         for folder in asked.inputs:
             maker = LogicalNodeId(unquote(os.path.basename(folder)))
-            made = producer.life if (producer := self._state().nodes.get(maker)) else None
-            current_path = self._locate(folder, maker, fetch := made.origin if made else "", node)
+            producer = self._state().nodes.get(maker)
+            fetch = producer.life.origin if producer and producer.life else ""
+            current_path = self._locate(folder, maker, fetch, node)
             is_there = workdir and _is_same(folder, f"{workdir}/outputs/{os.path.basename(folder)}")
             if current_path == folder:
                 inputs.append(folder)
@@ -215,7 +218,8 @@ class Provenance:
                 raise CallFailed(EffectError(_why_no_input(maker, folder, current_path)))
         resumes = asked.resumes
         if resumes and resumes == life.saved_to and not workdir and not os.path.lexists(resumes):
-            resumes = ["", *self._copies_of(node)][-1]
+            copies = self._copies_of(node)
+            resumes = copies[-1] if copies else ""
             if is_first:
                 then = f"continues from {resumes}" if resumes else "starts from scratch"
                 logger.warning(
@@ -256,7 +260,8 @@ class Provenance:
         may have lost the id of a later one.  With `is_named`, a run without a name or file never
         matches, because such runs cannot be distinguished.
         """
-        if (origin := origins.read(folder)) is None or (is_named and not (self._run or self._file)):
+        origin = origins.read(folder)
+        if origin is None or (is_named and not (self._run or self._file)):
             return ""
         record = node.record
         this_job = (

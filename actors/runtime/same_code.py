@@ -70,10 +70,9 @@ class SameCode:
             if latest in {old, record.successors.get(old)}:
                 return True
             # A file was edited before it became a shape file.
-            real, changed = os.path.realpath(folder), self.changed_between(old, latest)
-            if changed and {os.path.join(real, path) for path in changed} <= {
-                *(record.shape_files or ())
-            }:
+            real = os.path.realpath(folder)
+            changed = {os.path.join(real, path) for path in self.changed_between(old, latest)}
+            if changed and changed.issubset(record.shape_files or ()):
                 self._keep(record, [(old, latest)])
                 return True
             return False

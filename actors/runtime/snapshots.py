@@ -147,11 +147,8 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
 def _copies_in(folder: str | None, shape: ClusterShape) -> Iterator[str]:
     """Yield patterns for the checkpoint copies of the groups whose `outputs_to` is `folder`."""
     for group in shape.groups:
-        if (
-            (lifecycle := group.boot.lifecycle)
-            and lifecycle.checkpoints
-            and lifecycle.outputs_to == folder
-        ):
+        lifecycle = group.boot.lifecycle
+        if lifecycle and lifecycle.checkpoints and lifecycle.outputs_to == folder:
             yield f"{CHECKPOINTS}/{glob.escape(folder_name(group.group_id))}-[0-9]*"
 
 
@@ -195,9 +192,8 @@ def edits(
     now, statuses = state(), nodes()
     by_group = _edited(shape, now, statuses, same_code)
     done = {name for name, node in now.nodes.items() if node.life and node.life.is_done}
-    for group, rebuilt in images.rebuilt(
-        latest, (n for n in statuses if n.node not in done)
-    ).items():
+    unfinished = (status for status in statuses if status.node not in done)
+    for group, rebuilt in images.rebuilt(latest, unfinished).items():
         edit = by_group.get(group, Edit([], False))
         old = dict.fromkeys([*edit.nodes, *rebuilt.nodes])
         by_group[group] = replace(edit, nodes=[*old], image=rebuilt.image.name)
@@ -236,7 +232,8 @@ def _edited(
         if is_old(group, code.fingerprint_in(path))
     }
     for status in nodes:
-        life = node.life if (node := state.nodes.get(status.node)) else None
+        node = state.nodes.get(status.node)
+        life = node.life if node else None
         fingerprint = code.fingerprint_in(life.code) if life else status.details.get("code", "")
         is_done = life is not None and life.is_done
         if status.desired and fingerprint and not is_done and is_old(status.group, fingerprint):

@@ -191,7 +191,9 @@ def succession_faults(old: LoadedShape, new: LoadedShape) -> tuple[Fault, ...]:
         return (Fault(new.file, f"{expected}, as in the run", found, "owner", hint=hint),)
     if shape.run_id != was.run_id:
         by_name = old.name != new.name
-        runs, wanted = ((by_name and file.name) or file.shape.run_id for file in (old, new))
+        runs, wanted = (
+            file.name if by_name and file.name else file.shape.run_id for file in (old, new)
+        )
         key = "name" if by_name and new.name else "run_id"
         hint = "a run cannot change its name or number: start another `up` for the new run"
         expected = f"run {runs}, which runs now"
@@ -224,10 +226,12 @@ def _groups(
             effect = SpecChange.NEW_MACHINE
         both: NodeChange = "replaced" if effect is SpecChange.NEW_MACHINE else "kept"
         restarted = stay if effect is SpecChange.NEW_LIFE else 0
-        fates: dict[str, NodeChange] = {
-            node: both if node in staying else "added" if node in has else "removed"
-            for node in sorted(had | has, key=lambda node: int(node.rpartition("-")[2]))
-        }
+        fates: dict[str, NodeChange] = {}
+        for node in sorted(had | has, key=lambda node: int(node.rpartition("-")[2])):
+            if node in staying:
+                fates[node] = both
+            else:
+                fates[node] = "added" if node in has else "removed"
         counts = was.count if name in before else None, becomes.count if name in after else None
         others = removed if name not in before else ()
         same = (other.group_id for other in others if replace(other, group_id=name) == becomes)
@@ -278,7 +282,10 @@ def _keeps_successes(old: RunNodeGroupSpec, new: RunNodeGroupSpec) -> bool:
 def _with_keys(group: GroupPlan, file: LoadedShape) -> GroupPlan:
     """Return the group's plan with each change labelled by its provider kind's short key."""
     providers = (g.provider for g in file.shape.groups if g.group_id == group.group_id)
-    if not (group.changes and file.is_short and (entry := file.providers.get(next(providers)))):
+    if not (group.changes and file.is_short):
+        return group
+    entry = file.providers.get(next(providers))
+    if not entry:
         return group
     kind_keys = kind_of(entry.kind).group_keys.items()
     keys = {format_path(key.destination): name for name, key in kind_keys if key.to}
@@ -399,16 +406,12 @@ def _with_named_nodes(
     named = {node for referenced in names.values() for node in referenced}
     while more := {n for n in named - moving if moving.intersection(names.get(group_of(n), ()))}:
         moving |= more
-    return tuple(
-        replace(
-            group,
-            waits_for=(awaited := tuple(names.get(group.group_id, ()))),
-            may_restart_with=tuple(
-                node for node in awaited if node in moving and group.counts.kept
-            ),
-        )
-        for group in groups
-    )
+    completed = []
+    for plan in groups:
+        awaited = tuple(names.get(plan.group_id, ()))
+        may_move = tuple(node for node in awaited if node in moving and plan.counts.kept)
+        completed.append(replace(plan, waits_for=awaited, may_restart_with=may_move))
+    return tuple(completed)
 
 
 def _create_waves(groups: Sequence[GroupPlan], nodes: Sequence[NodePlan]) -> dict[str, int]:

@@ -393,9 +393,8 @@ def _fits(machine: ListedLease, spec: LogicalNodeSpec) -> bool:
     A digest of an unknown format counts as a match.  The provider compares the command when it
     attaches.
     """
-    return not machine.digest.startswith((VERSION, OF_THE_MACHINE)) or machine.digest == digest_of(
-        spec
-    )
+    is_comparable = machine.digest.startswith((VERSION, OF_THE_MACHINE))
+    return not is_comparable or machine.digest == digest_of(spec)
 
 
 def _joined(
@@ -420,7 +419,8 @@ def _joined(
     ending = entry.ending or (is_dead and entry.life is None) or unattended is None
     runs = entry.ready or (entry.life is not None and entry.life.runs)
     time = min(unattended, ATTACH_MAX) if runs and unattended is not None else None
-    if runs and listing and listing.finishes_jobs and (job := spec.boot.lifecycle) and job.is_job:
+    is_job = spec.boot.lifecycle is not None and spec.boot.lifecycle.is_job
+    if runs and listing and listing.finishes_jobs and is_job:
         time = ATTACH_TO_JOB
     node = InheritedNode(
         identity.attempt,

@@ -51,7 +51,8 @@ def continued(
     specs: dict[int, LogicalNodeSpec] = {}
     resting: list[StoredAttempt] = []
     for node_id, spec in (desired.nodes | _removed(desired)).items():
-        job, lifecycle = None if is_pool(spec) else jobs.get(node_id), spec.boot.lifecycle
+        job = None if is_pool(spec) else jobs.get(node_id)
+        lifecycle = spec.boot.lifecycle
         if job is None or job.values != spec.values or lifecycle is None or not lifecycle.is_job:
             continue
         life = Life(1, fetch=Fetched(), fetched_to=job.outputs, origin=job.origin)

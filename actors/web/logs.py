@@ -86,7 +86,8 @@ def _fitting(lines: list[LogLine], most: int) -> list[LogLine]:
     """Return the newest lines that fit the count and size limits, in time order."""
     latest, size = [], 0
     for index in heapq.nlargest(most, range(len(lines)), key=lambda n: (lines[n].at, n)):
-        if (size := size + len(lines[index].text)) > TEXT_MAX:
+        size += len(lines[index].text)
+        if size > TEXT_MAX:
             break
         latest.append(lines[index])
     return latest[::-1]

@@ -140,7 +140,8 @@ class Watched:
         """Return the run's status, or a cached or stored one if the reconciler is slow."""
         had_answered = self._is_fresh(STALE_S)
         await self._seen.refresh(TIMEOUT_S)
-        if not (seen := self._seen.value) or not self._is_fresh(STALE_S):
+        seen = self._seen.value
+        if not seen or not self._is_fresh(STALE_S):
             return await self._for_files.run(lambda: Seen.of(self._stored(_SLOW)))
         if had_answered and seen.status.run.state == "running":  # The first page comes first.
             await self._detailed.refresh(0)
@@ -267,12 +268,13 @@ def _with_details(status: RunStatus, detailed: RunStatus | None) -> RunStatus:
     if _shape_of(detailed) != _shape_of(status):
         return status
     known = {(n.node, n.attempt): n for n in detailed.nodes if n.details or n.has_old_code}
-    nodes = (
-        replace(node, details=old.details, has_old_code=node.has_old_code or old.has_old_code)
-        if (old := known.get((node.node, node.attempt)))
-        else node
-        for node in status.nodes
-    )
+    nodes = []
+    for node in status.nodes:
+        if old := known.get((node.node, node.attempt)):
+            has_old_code = node.has_old_code or old.has_old_code
+            nodes.append(replace(node, details=old.details, has_old_code=has_old_code))
+        else:
+            nodes.append(node)
     return replace(status, nodes=tuple(nodes), differences=detailed.differences)
 
 

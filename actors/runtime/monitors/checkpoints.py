@@ -58,11 +58,13 @@ class RunCheckpoints:
         begins.
         """
         for name in touched if self._providers else ():
-            start = self._start_of(node) if (node := self._driver.state.nodes.get(name)) else None
+            node = self._driver.state.nodes.get(name)
+            start = self._start_of(node) if node else None
             if name in self._running and self._running[name][0] != start:
                 self._running.pop(name)[1].set()
             if node and start and name not in self._running and not self._is_closed:
-                self._running[name] = start, (cancelled := threading.Event())
+                cancelled = threading.Event()
+                self._running[name] = start, cancelled
                 work = partial(self._follow, node, start, cancelled)
                 threading.Thread(target=work, name=f"checkpoints-{name}", daemon=True).start()
 
@@ -81,8 +83,10 @@ class RunCheckpoints:
 
     def _follow(self, node: ManagedNode, start: _Start, cancelled: threading.Event) -> None:
         """Copy one command's new checkpoints whenever they are due, until `cancelled` is set."""
-        (identity, life), provider = start, self._providers[node.record.desired.provider]
-        last, topic = node.life.saved_to if node.life else "", f"checkpoints of {identity}/{life}"
+        identity, life = start
+        provider = self._providers[node.record.desired.provider]
+        last = node.life.saved_to if node.life else ""
+        topic = f"checkpoints of {identity}/{life}"
         written_at = failed_at = -math.inf
         pause, failures, failing_since = PROBE_S_MIN, 0, math.inf
         while not cancelled.wait(pause):
@@ -106,7 +110,8 @@ class RunCheckpoints:
             except Exception as error:  # noqa: BLE001 - the next round may work, and costs no try
                 self._provenance.make_room(node, error, last)
                 failed_at, failures = time.monotonic(), failures + 1
-                pause, failing_since = max(pause, min(every, QUIET_S)), min(failing_since, now)
+                pause = max(pause, min(every, QUIET_S))
+                failing_since = min(failing_since, now)
                 is_long = failed_at - failing_since >= min(WARN_PERIODS * every, WARN_S_MAX)
                 if is_long and not cancelled.is_set():
                     why = one_line(cause_of(error))

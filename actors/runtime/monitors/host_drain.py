@@ -96,7 +96,8 @@ class HostDrain:
             for topic in sorted(self.warnings | warnings):
                 self._warn(f"silence of {topic}", warnings.get(topic))
             self.warnings = warnings
-            before, self.staying = self.staying, {} if self._driver.draining else self._move_nodes()
+            before = self.staying
+            self.staying = {} if self._driver.draining else self._move_nodes()
             for host in sorted(before | self.staying):
                 self._warn(f"drain of {host}", self._why_staying(host))
 
@@ -135,8 +136,8 @@ class HostDrain:
 
     def _evict(self, hosts: Collection[HostKey], goes: Callable[[ManagedNode], bool]) -> None:
         nodes = self._nodes_on(hosts, self._state()) if hosts else {}
-        going = (name for name, node in nodes.items() if goes(node))
-        if (names := tuple(sorted(going))) and not self._driver.draining:
+        names = tuple(sorted(name for name, node in nodes.items() if goes(node)))
+        if names and not self._driver.draining:
             self._ask(OrderNodes("evict", names))
 
     def _nodes_on(
@@ -239,7 +240,8 @@ class HostDrain:
                     provider.give_up(identity)
                 else:
                     waiting[silence.host].append(identity.node)
-                    finishing |= {silence.host} if silence.may_finish else set()
+                    if silence.may_finish:
+                        finishing.add(silence.host)
         self._silent = silent | self._unblock(self._silent - silent)
         return self._warnings(waiting, finishing)
 

@@ -77,13 +77,15 @@ class Images:
 
     def latest(self, groups: Collection[str] | None = None) -> dict[NodeGroupId, Image]:
         """Return the image that each group's tag points to now, where that is known."""
-        images = (
-            (group.group_id, provider.image_of(group))
-            for group in self._shape().groups
-            if group.count and (groups is None or group.group_id in groups)
-            if (provider := self._providers.get(group.provider))
-        )
-        return {group: image for group, image in images if image}
+        images = {}
+        for group in self._shape().groups:
+            if not group.count or (groups is not None and group.group_id not in groups):
+                continue
+            provider = self._providers.get(group.provider)
+            image = provider.image_of(group) if provider else None
+            if image:
+                images[group.group_id] = image
+        return images
 
     def rebuilt(
         self, latest: dict[NodeGroupId, Image], nodes: Iterable[NodeStatus]

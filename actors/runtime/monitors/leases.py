@@ -390,11 +390,11 @@ class LeaseCheck:
         late = [lease for lease in _unknown_in(leases, known) if lease.identity in ended_at]
         self._warn_late(late)  # Before the looks, which may hang.
         for lease in late:
-            if (
-                self._has_stayed(lease, ended_at[lease.identity], deadline)
-                if _key(lease) in ended
-                else lease.identity in ended_too and self._finds(lease)
-            ):
+            if _key(lease) in ended:
+                still_exists = self._has_stayed(lease, ended_at[lease.identity], deadline)
+            else:
+                still_exists = lease.identity in ended_too and self._finds(lease)
+            if still_exists:
                 with self._lock:
                     self._show(self._unknown.name([lease]))
         self._warn_late(late)

@@ -133,7 +133,8 @@ class Sampler:
 
         `heard_at` is the time of the node's last output.
         """
-        sample = self._samples.get(start) if (start := _start_of(node)) else None
+        start = _start_of(node)
+        sample = self._samples.get(start) if start else None
         is_stale = self._is_asking and self._now() > self._asked_at + STALE_S
         if sample is None or sample.usage is None or is_stale:
             return status

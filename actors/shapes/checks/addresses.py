@@ -86,11 +86,9 @@ def _judge_text(
     """Warn about a value that looks like a node's address but stays plain text, such as
     `address:scheduler` or `tcp://address:scheduler-0:8786`.
     """
-    match = (
-        PREFIX in value
-        and not value.startswith(LITERAL)
-        and re.search(rf"\b{PREFIX} ?([^\s/:,]{{1,220}})(:[1-9]\d{{0,4}}$)?", value)
-    )
+    if PREFIX not in value or value.startswith(LITERAL):
+        return
+    match = re.search(rf"\b{PREFIX} ?([^\s/:,]{{1,220}})(:[1-9]\d{{0,4}}$)?", value)
     if not match:
         return
     meant = PREFIX + match[1] + ("-0" if match[1] in counts else "")

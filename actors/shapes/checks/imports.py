@@ -105,11 +105,12 @@ def _roots_in(site: str) -> Iterator[str]:
         has_finder |= "editable" in name and any(line.startswith("import") for line in lines)
     for name in (name for name in names if has_finder and name.endswith(".dist-info")):
         record = _text(os.path.join(site, name, "direct_url.json"))
-        if re.search(r'"editable":\s*true', record) and (
-            url := re.search('"file://(/.*?)"', record)
-        ):
+        if not re.search(r'"editable":\s*true', record):
+            continue
+        if url := re.search('"file://(/.*?)"', record):
             project = unquote(url[1]).replace("\0", "")
-            yield source if os.path.isdir(source := os.path.join(project, "src")) else project
+            source = os.path.join(project, "src")
+            yield source if os.path.isdir(source) else project
 
 
 def _text(path: str) -> str:

@@ -130,12 +130,13 @@ def _name_clashes(
 
     wanted = "a name that is free"
     copy, workdir = (folder_of(key, checked, path)[1] for key in ("copy", "workdir"))
-    if workdir and (
-        taken := named_inputs.in_the_way(full_path(document.file, workdir), name, source)
-    ):
-        yield key_path, wanted, printable(taken), "remove that, or choose another name"
+    if workdir:
+        taken = named_inputs.in_the_way(full_path(document.file, workdir), name, source)
+        if taken:
+            yield key_path, wanted, printable(taken), "remove that, or choose another name"
     with suppress(OSError, ProviderError):  # The copy itself reports what cannot be read.
-        if copy and (files := _hidden(full_path(document.file, copy), name, source)):
+        files = _hidden(full_path(document.file, copy), name, source) if copy else []
+        if files:
             found = f"{some([*map(quoted, files)], 3)} in the folder of copy"
             yield key_path, wanted, found, "choose another name, or move that away"
 

@@ -134,8 +134,12 @@ def _judge_moved_workdir(
     Old copies of checkpoints are deleted, so a `workdir` in such a copy is refused.  A later step
     may run in the folders of the jobs that it waits for, because it starts after their fetch.
     """
-    group, (key_path, workdir) = checked.groups[path], folder_of("workdir", checked, path)
-    if not (workdir and os.path.isdir(full := full_path(document.file, workdir))):
+    group = checked.groups[path]
+    key_path, workdir = folder_of("workdir", checked, path)
+    if not workdir:
+        return
+    full = full_path(document.file, workdir)
+    if not os.path.isdir(full):
         return
     real = os.path.realpath(full)
     waits = {job.group_id: job.after for job in checked.groups.values()}
@@ -215,10 +219,8 @@ def _judge_step_in_workdir(document: Document, checked: Checked, path: Path) -> 
         is_fetched_there = os.path.normpath(
             target
         ) == outputs_in_workdir and not provider.settings.get("login")
-        is_beside = (job.provider, folder_of("workdir", checked, at)[1]) == (
-            group.provider,
-            workdir,
-        )
+        _, job_workdir = folder_of("workdir", checked, at)
+        is_beside = job.provider == group.provider and job_workdir == workdir
         if job.group_id in group.after and job.all_outputs and not (is_fetched_there or is_beside):
             cause = f"nothing is copied into its workdir, so it lacks the outputs of {job.group_id}"
             document.notice((*path, "after"), f"{cause}; if it needs them, {OWN_FOLDERS}")
@@ -392,9 +394,8 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
             fetched_to.add(lifecycle.outputs_to)
         key_path, given = folder_of("copy", checked, path)
         if given and not document.has_fault(key_path):
-            copy_keys.setdefault(
-                folder := os.path.normpath(full_path(document.file, given)), key_path
-            )
+            folder = os.path.normpath(full_path(document.file, given))
+            copy_keys.setdefault(folder, key_path)
             inputs[folder] = inputs.get(folder, {*lifecycle.inputs}) & {*lifecycle.inputs}
             keys = filter(group.of_lifecycle, ("outputs", "checkpoints", "summary"))
             written = [key_path_of(document, path, key) for key in keys]

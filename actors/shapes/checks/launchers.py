@@ -55,7 +55,7 @@ def judge_launcher(document: Document, path: Path, group: GroupTable) -> None:
     if any(advice):
         long = (*path, "boot", "start_swactor_command")
         key_path = (*path, "command") if "command" in group.short else long
-        hint = ", inside `sh -c '...'`" * (document.is_from_options and "$" in advice[0])
+        hint = ", inside `sh -c '...'`" if document.is_from_options and "$" in advice[0] else ""
         document.caution(
             key_path, f"{advice[0]}{hint} (see docs/guides/frameworks.md)", LoggedNotice
         )
@@ -90,9 +90,13 @@ def _torchrun_advice(words: list[str]) -> str:
     for word in takewhile(lambda argument: argument.startswith("-"), rest):
         is_whole = "=" in word or _option(word, "")[0] in _FLAGS
         options.update([_option(word, "" if is_whole else next(rest, ""))])
-    wrong = ["--standalone"] * ("--standalone" in options)
-    wrong += ["--nnodes"] * (options.get("--nnodes") in {"1", "1:1"})
-    wrong += ["--node-rank"] * _has_fixed_rank(options, "--node_rank")
+    wrong = []
+    if "--standalone" in options:
+        wrong.append("--standalone")
+    if options.get("--nnodes") in {"1", "1:1"}:
+        wrong.append("--nnodes")
+    if _has_fixed_rank(options, "--node_rank"):
+        wrong.append("--node-rank")
     if not wrong:
         return ""
     cause = "torchrun does not join the members of the gang, which then train alone or wait in vain"

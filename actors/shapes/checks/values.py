@@ -294,16 +294,20 @@ def _has_keys(key: Key, value: object) -> bool:
 
 def _form(key: Key, value: object) -> tuple[type, Key]:
     """Return the class that the value must have and, for a list or dict, the key of its entries."""
-    wanted = key.types[key.name == "groups" and type(value) is list]
+    is_group_list = key.name == "groups" and type(value) is list
+    wanted = key.types[1 if is_group_list else 0]
     if key.name == "notify" and isinstance(value, str | dict):  # One target needs no list.
-        wanted = key.types[1 + isinstance(value, dict)]
+        wanted = key.types[2 if isinstance(value, dict) else 1]
     if get_origin(wanted) is UnionType:  # An entry of a list that is a text or a table.
-        wanted = get_args(wanted)[isinstance(value, dict)]
+        wanted = get_args(wanted)[1 if isinstance(value, dict) else 0]
         key = replace(key, types=(wanted,))
     form: Any = get_origin(wanted) or getattr(wanted, "__supertype__", wanted)
     if form is tuple and NumbersToo in key.types:
         return form, Key(types=(str, int))
-    return form, Key(types=(get_args(wanted)[form is dict],)) if form in {tuple, dict} else key
+    if form not in {tuple, dict}:
+        return form, key
+    entry_type = get_args(wanted)[1 if form is dict else 0]
+    return form, Key(types=(entry_type,))
 
 
 def _plain(form: type, value: Any, key: Key) -> Any:  # noqa: ANN401

@@ -57,8 +57,10 @@ def judge_variables(document: Document, checked: Checked) -> None:
         # A file for other machines says what they get, while `run` reads like a plain command.
         is_judged = (is_local and not checked.file.controller) or document.is_from_options
         if is_judged and group.count and group.option("inherit_env", provider.settings) is None:
-            known = sorted(filter(os.environ.get, _SETTINGS + _FOLDER_VARIABLES * is_local))
-            if names := known and _not_given(known, document.file, group):
+            relevant = _SETTINGS + _FOLDER_VARIABLES if is_local else _SETTINGS
+            known = sorted(filter(os.environ.get, relevant))
+            names = _not_given(known, document.file, group) if known else ()
+            if names:
                 lacking.setdefault(names, []).append(path)
     for names, paths in lacking.items():
         nodes = f"the nodes of {some([checked.groups[path].group_id for path in paths])}"
@@ -66,7 +68,8 @@ def judge_variables(document: Document, checked: Checked) -> None:
         if document.is_from_options:
             nodes, remedy = "the nodes", "pass each on with -e NAME or --secret NAME"
             is_local = checked.providers[checked.groups[paths[0]].provider].kind == "process"
-            remedy += ", or all with --inherit-env" * is_local
+            if is_local:
+                remedy += ", or all with --inherit-env"
         text = f"{nodes} do not get your variables {', '.join(names)}; {remedy}"
         document.caution(paths[0], text, LoggedNotice)
 

@@ -84,7 +84,9 @@ def spec_of(
     may_be_ignored = {*kind.opt_in} if knows_kind else {*kind.opt_in, COPY}
     names = {*group.short, *defaults} & may_be_ignored & spec.shape.options.keys()
     # A life brings its own code on every kind, and its machine outlasts a change of `copy`.
-    if names := names - {COPY} if lifecycle else names:
+    if lifecycle:
+        names.discard(COPY)
+    if names:
         names.update(spec.shape.options.get(ENABLE, "").split())
         spec = _with(spec, ("shape", "options", ENABLE), " ".join(sorted(names)))
     boot, join = spec.boot, spec.swarm_join

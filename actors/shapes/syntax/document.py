@@ -109,12 +109,13 @@ class Document(Struct, dict=True):
         value or misspelt the key or its table.
         """
         inside = tuple(f"{format_path(table)}." for table in tables)
-        return any(
-            fault.nearest in {key, "shape"} or fault.path.endswith(f".{key}")
-            if fault.path.startswith(inside)
-            else fault.nearest == "providers"
-            for fault in self.faults
-        )
+        for fault in self.faults:
+            if fault.path.startswith(inside):
+                if fault.nearest in {key, "shape"} or fault.path.endswith(f".{key}"):
+                    return True
+            elif fault.nearest == "providers":
+                return True
+        return False
 
     def twice(self, path: Path, first: int, at: int) -> None:
         """Add a fault for a key that is in its table twice.  `first` and `at` are its positions."""
