@@ -36,7 +36,7 @@ class Wanted(Struct, frozen=True):
     quick: bool = False
     """Use fewer repeats, for rough figures."""
     profile: bool = False
-    """Also profile one event in the largest cluster."""
+    """Whether to profile one event in the largest cluster."""
 
 
 def measure(wanted: Wanted, progress: Progress) -> Iterator[Value | ProfileLine]:

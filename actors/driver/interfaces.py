@@ -57,11 +57,11 @@ class DriverHost(Executor, Protocol):
 
 
 class StatusQuery(Struct, frozen=True, gc=False, tag=True):
-    """Asks for a ClusterStatus."""
+    """A request for the cluster's current status."""
 
 
 class UpdateRetry(Struct, frozen=True, gc=False, tag=True):
-    """Use another retry policy from the next message on.  Deadlines that are set stay."""
+    """A request to switch to another retry policy.  Existing deadlines stay as they are."""
 
     policy: RetryPolicy
 

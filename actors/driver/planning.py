@@ -67,7 +67,7 @@ class Planning(IncrementalReconciler):
         return None if self.latest is None else self._with_names(self.latest)
 
     def compare_next(self) -> None:
-        """Compare the next pass's answers with the full reconciler's."""
+        """Check the next pass's incremental plan against a plan made from all nodes."""
         self._compare = True
 
     def decide(self, state: ClusterState, desired: ExpandedShape, now: datetime) -> ReconcilePlan:

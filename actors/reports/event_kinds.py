@@ -40,8 +40,9 @@ class EventKind(StrEnum):
     FINISHED = auto()
     """Every job has ended or is skipped."""
     BLOCKED = auto()
-    """A node gets no machine until somebody acts, as with a wrong key or no credit.  It is tried
-    again all the same."""
+    """A node cannot get a machine until the user fixes a cause such as a wrong key or no credit.
+    Retries continue.
+    """
     BUDGET_SPENT = auto()
     """The budget's `total` is nearly reached, so the cluster drains."""
 

@@ -112,7 +112,7 @@ class NodeStatus(Struct, frozen=True, gc=False):
     last_error: str | None
     """The current error, which is set only while the node is failing."""
     last_failure: FailureNote | None
-    """The latest failure of this node, also if it is over."""
+    """The node's latest failure, which is kept after the node has recovered."""
     last_error_attempt: NodeAttemptId | None = None
     """The attempt that `last_error` is about, which may be an earlier one."""
     details: dict[str, str] = {}
@@ -211,7 +211,7 @@ class ClusterStatus(Struct, frozen=True, gc=False):
     run_id: RunId
     generation: int
     observed_generation: int
-    """The latest generation that a pass has looked at.  This does not say that it is ready."""
+    """The latest shape generation that was planned for.  Its nodes may not be ready yet."""
     converged: bool
     counts: StatusCounts
     nodes: tuple[NodeStatus, ...]

@@ -338,7 +338,7 @@ class Cluster:
         self._calls.ask(OrderNodes("start", _names(nodes)))
 
     def resume_hosts(self, hosts: str | Iterable[str]) -> None:
-        """Use these hosts again, which are avoided because jobs have failed there."""
+        """Allow jobs again on these hosts, which were avoided after failures."""
         self._calls.ask(OrderNodes("resume", _names(hosts)))
 
     def rerun_failed(self, nodes: str | Iterable[str] | None = None) -> None:

@@ -21,7 +21,7 @@ SPARE_TIME = timedelta(minutes=1)
 """The time that a drain gets beyond the stop times, for calls, retries and the last listing."""
 
 TIME_AFTER_KILL = timedelta(seconds=1)
-"""How long before a timeout a node is killed, so that its end is known in time."""
+"""The margin between killing a node and a timeout, which lets its exit be reported in time."""
 
 LOOK_S = 1.0
 

@@ -79,7 +79,7 @@ class DriverActor(ContainedActor):
                 self._handled(message)
 
     def on_contained(self, message: object, error: Exception) -> None:
-        """Put the failure into the node's story, and keep a broken invariant for tests."""
+        """Record an internal error in the node's history, and keep a broken invariant for tests."""
         node, attempt, _ = correlate(message)
         text = f"failed: {error!r}"
         self.note(ClusterEvent(self._driver.now, EventKind.WARNING, node, attempt, text))

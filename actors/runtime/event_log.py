@@ -130,7 +130,7 @@ class LogFolding:
         return history
 
     def _forget(self, node: LogicalNodeId) -> None:
-        """Log the node's next failure as a first one."""
+        """Clear the node's log history, so that its next failure is logged in full."""
         seen = self._nodes.pop(node, None)
         for key in seen.failures if seen is not None else ():
             self._repeats.forget(key)

@@ -1,4 +1,4 @@
-"""What the service and the metrics need of a `Cluster` beyond the methods that programs use."""
+"""Exposes the internals of a `Cluster` that the service and the metrics need."""
 
 from collections.abc import Callable, Sequence
 

@@ -67,7 +67,7 @@ class Provenance:
         self._secrets: dict[LogicalNodeId, Callable[[], frozenset[str]]] = {}
         self._stamps: dict[NodeAttemptId, Stamp] = {}
         self._supplied: dict[LogicalNodeId, NodeAttemptId] = {}
-        """The latest attempt of each node that was given its folders."""
+        """The latest attempt of each node that has received its input and checkpoint folders."""
         self._links: tempfile.TemporaryDirectory[str] | None = None
         self._lock = threading.Lock()
 

@@ -415,8 +415,11 @@ def _with_named_nodes(
 
 
 def _create_waves(groups: Sequence[GroupPlan], nodes: Sequence[NodePlan]) -> dict[str, int]:
-    """Return the wave, from 0, in which each new machine is made or a command is restarted: after
-    the node's old machine is gone, after the nodes that it names, and after the jobs in `after`."""
+    """Return the wave of the plan, counted from 0, in which each new or restarted node starts.
+
+    A node starts after its old machine is gone, after the nodes whose addresses it uses, and after
+    the jobs in `after`.
+    """
     starting = [node for node in nodes if node.change in _NEW or node.restarted]
     waves = {node.node: int(node.change == "replaced") for node in starting}
     by_id = {group.group_id: group for group in groups}

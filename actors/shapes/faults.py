@@ -61,7 +61,7 @@ class Unresolved(Caution, frozen=True, gc=False):
 
 
 class Notice(Caution, frozen=True, gc=False):
-    """A warning about something that may well be meant.  It does not fail `--strict`."""
+    """A warning about something that may be intentional.  It does not fail `--strict`."""
 
     is_notice: bool = True
     """Always true.  This field distinguishes notices from warnings in JSON output."""

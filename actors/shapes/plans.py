@@ -141,4 +141,4 @@ class PlanWithMoves(PlanReport, frozen=True):
 
     moved: int = 0
     moves: tuple[str, ...] = ()
-    """Lines about the nodes of removed hosts, which `nodes` leaves out."""
+    """Text lines that describe the nodes moving off removed hosts, which `nodes` leaves out."""

@@ -59,7 +59,7 @@ class _Envelope(Struct, frozen=True):
 
 
 class _Latch:
-    """A `threading.Event` that is set once, by one thread at a time, for a tenth of the cost."""
+    """A one-shot `threading.Event` that is ten times cheaper.  Calls to `set` must not overlap."""
 
     __slots__ = ("_gate", "_is_set")
 

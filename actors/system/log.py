@@ -92,8 +92,10 @@ class FoldedLog:
         self._filter = RepeatedFailureFilter()
 
     def write(self, level: str, key: Hashable, text: str, **bound: object) -> int | None:
-        """Log `text` if it is due, from the second time on with the count.  Texts of the same `key`
-        count as the same failure.  Returns the count if it was logged."""
+        """Log `text` unless it is a suppressed repeat, and return its count if it was logged.
+
+        Texts with the same `key` count as the same failure.  A logged repeat shows the count.
+        """
         count = self._filter.count(key, self._clock.now())
         if count is not None:
             repeated = f" (occurrence {count})" if count > 1 else ""

@@ -90,7 +90,9 @@ class SteppingSpawner:
         self._system = system
         self._order = order
         self._turns: deque[_SteppedActor] = deque()
-        """The receiver of each waiting message or stop.  Some may have ended."""
+        """The receiving actor of each queued message, in order.  Some of these actors may have
+        ended.
+        """
         self._handling: set[_SteppedActor] = set()
 
     def spawn(self, name: str, behaviour: Behaviour, died: Callable[[str], None]) -> ActorHandle:

@@ -20,8 +20,9 @@ LONGEST_WAIT = timedelta(hours=1)
 """The longest single sleep of the timer thread, since platforms limit the length of a wait."""
 
 FIRST_WAIT = timedelta(seconds=1)
-"""The longest wait after a callback.  Most callbacks lead to a new timer, and the thread need not
-be woken for one that is further away than this."""
+"""The timer thread's longest sleep right after a callback.  Most callbacks lead to a new timer, and
+one that is due after this sleep need not wake the thread.
+"""
 
 
 class Timers(Protocol):

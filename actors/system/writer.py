@@ -6,7 +6,7 @@ from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.backlog import Backlog
 
 LINES_MAX = 10_000
-"""How many lines are kept for a reader that does not read."""
+"""The most lines that are buffered while the output is blocked."""
 
 
 def missing(lines: int) -> str:
@@ -44,8 +44,10 @@ class Writer:
         self._lines.start()
 
     def write(self, line: str, *, is_bulk: bool = False) -> None:
-        """Write the line soon.  It is dropped, and counted, if too many wait already.  Bulk, such
-        as the nodes' output, takes no room from other lines."""
+        """Queue a line, or drop and count it if the queue is full.
+
+        Bulk lines, such as the nodes' output, never displace other lines.
+        """
         if not self._has_ended:
             self._lines.put(line.removesuffix("\n"), is_bulk=is_bulk)
 

@@ -58,7 +58,9 @@ class _Planned(Struct, frozen=True):
 
 
 class _WayOut:
-    """The driver's executor, which calls the world's `submit`, and otherwise its `executors`."""
+    """Routes the driver's effects through the world's `submit`, and other calls to its
+    executors.
+    """
 
     def __init__(self, world: "SteppingWorld") -> None:
         self._world = world
@@ -174,8 +176,7 @@ class SteppingWorld:
         raise AssertionError(f"no rest after {ROUNDS_MAX} rounds: {self.cluster.events[-20:]}")
 
     def run(self, seconds: float | timedelta) -> None:
-        """Let this much time pass, and settle at each moment at which something is due and at the
-        end."""
+        """Advance the simulated time, letting the cluster handle everything that becomes due."""
         wait = duration("seconds", seconds, least=None)
         end = later(self.now, wait)
         self.settle()

@@ -36,7 +36,7 @@ BEGINS = b'{"type":"header"'
 """The first bytes of every trace."""
 
 ENDED = b'"the disk was too slow, or hung"'
-"""The last bytes of a trace that ended before its run, without a newline."""
+"""The marker, without a newline, that ends a trace which was cut off by a slow disk."""
 
 _Aware = Annotated[datetime, msgspec.Meta(tz=True)]
 

@@ -246,7 +246,7 @@ class _ReplayHost:
         """The time to which the driver set its timer while replaying the current line."""
 
     def begin(self, line: TraceLine) -> None:
-        """Forget the line before and take the answers of the next one."""
+        """Reset the recorded calls and events, and load the executor's answers from this line."""
         self.at = line.at
         self._answers = deque(line.answers)
         self.calls, self.events, self.effects, self.woken_at = [], [], [], None

@@ -83,7 +83,7 @@ def trouble_of(status: RunStatus) -> Trouble:
 
 
 class Seen(Struct, frozen=True):
-    """A status, encoded once for all requests."""
+    """A run's status with its JSON and gzip encodings, which all requests share."""
 
     status: RunStatus
     json: bytes

@@ -38,7 +38,7 @@ from cluster_reconciler.messages.pools import is_pool
 LOOK_S = 0.5
 ANSWER_S = 30.0
 CAPACITY_S = 2.0
-"""How often the hosts are asked whether they have capacity for the same nodes."""
+"""The number of seconds for which the hosts' answer about free capacity is cached."""
 
 HostKey = tuple[str, str]
 """A provider, and one of its hosts."""

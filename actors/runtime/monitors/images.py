@@ -26,7 +26,7 @@ from cluster_reconciler.messages.spec_changes import command_of
 class _Pin(Struct, frozen=True):
     image: ImageId
     command: str
-    """The digest of the group's command.  Another command gets the latest image."""
+    """The digest of the group's command when the image was pinned.  A change ends the pin."""
 
 
 class Rebuilt(Struct, frozen=True):

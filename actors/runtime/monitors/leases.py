@@ -63,8 +63,9 @@ EMPTY_LISTING_INTERVAL = timedelta(seconds=5)
 """The shorter interval between listings while a suspicious empty listing is being verified."""
 
 LAG_MAX = timedelta(minutes=1)
-"""How long beyond the settle time the last listing may show a lease whose end is confirmed.  The
-settle time alone won't do: providers promise it only for new leases."""
+"""The extra time, beyond the provider's settle time, for which a destroyed lease may still be
+listed.  Providers promise the settle time only for new leases.
+"""
 
 GOING = timedelta(seconds=1)
 """The time that a destroyed machine gets to disappear before a drain looks it up again."""
@@ -273,7 +274,7 @@ class LeaseCheck:
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop after the present listing.  One that hangs does not keep the process alive."""
+        """Stop the periodic checks, without waiting for a listing in progress."""
         if any(thread.is_alive() for thread in self._awaited.copy()):
             self._warn_unchecked("the cluster was closed before the answer")
         self._stop.set()
@@ -329,8 +330,10 @@ class LeaseCheck:
                 self._ended.popleft()
 
     def begin_last(self, seconds: float) -> Callable[[], None]:
-        """Begin the listing after a drain, and return the function that waits for it: until these
-        seconds have passed, or until `stop`.  It has its own thread, since it may hang."""
+        """Start the final listing of machines after a drain, in a thread because it may hang.
+
+        Return a function that waits for it, for about `seconds` or until `stop` is called.
+        """
         if self._stop.is_set():
             self._warn_unchecked("the cluster was closed before the answer")
             return lambda: None

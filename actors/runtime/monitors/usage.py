@@ -37,7 +37,7 @@ Nodes = Callable[[], Mapping[LogicalNodeId, ManagedNode]]
 
 
 class _Start(Struct, frozen=True, gc=False):
-    """One start of a node's command or setup.  Figures never pass from one to the next."""
+    """Identifies one start of a node's command or setup, so that usage is measured per start."""
 
     identity: AttemptIdentity
     life: int

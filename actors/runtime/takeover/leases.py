@@ -56,12 +56,14 @@ class Resumed(Struct, frozen=True):
 
 
 class Takeover(Struct, frozen=True):
-    """The leases of an earlier process, and the locks of this one."""
+    """The result of taking over a run: the leases left by an earlier process, and the run's
+    locks.
+    """
 
     first_attempt: NodeAttemptId
     """The first attempt number to use, which is above all that providers list for this run."""
     leftovers: tuple[ListedLease, ...]
-    """All leases that were found."""
+    """All leases of this run that the providers listed at the start."""
     remaining: tuple[ListedLease, ...]
     """The leftover leases that were not destroyed."""
     locks: ExitStack

@@ -89,7 +89,7 @@ def _judge_value(document: Document, key_path: Path, key: Key, value: object) ->
 def judge_kind_keys(
     document: Document, path: Path, group: GroupTable, provider: ProviderEntry
 ) -> None:
-    """Check the short and the long form of each key that a kind adds to a group."""
+    """Check the group's provider-specific keys, such as `gpu`, in their short and long forms."""
     kind = kinds.kind_of(provider.kind)
     for name in group.short:
         if name not in GROUP_KEYS and name not in kind.group_keys:

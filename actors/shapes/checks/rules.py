@@ -244,7 +244,7 @@ def _judge_settings(document: Document, file: keys.ShapeFile) -> None:
 
 
 def judge_budget(document: Document, checked: Checked) -> None:
-    """Add the faults of the budget, or a notice if machines are rented without one."""
+    """Check the `budget` table, or add a notice if machines are rented without a budget."""
     budget, key_path = checked.file.budget, ("budget",)
     if document.has_fault(key_path):
         return
