@@ -51,14 +51,14 @@ def is_log(path: str) -> bool:
     return re.search(_LOG, os.path.basename(path)) is not None
 
 
-class Look:
+class CheckpointScan:
     """A listing of a command's checkpoint files at one moment."""
 
     def __init__(self, work: str, paths: Sequence[str], folder: str = "") -> None:
         self.at = time.time()
         self.outputs = outputs = own_outputs(folder, work, paths)
-        others = (one for one in outputs.entries if not stat.S_ISDIR(one.mode))
-        self.entries = [one for one in others if not is_log(one.path)]
+        files = (entry for entry in outputs.entries if not stat.S_ISDIR(entry.mode))
+        self.entries = [entry for entry in files if not is_log(entry.path)]
         self.mark = name_of(self.entries)[:12]
         """A fingerprint that changes whenever any checkpoint file changes."""
         self.written, self.newest = 0.0, ""
@@ -67,13 +67,13 @@ class Look:
         """
         self._paths: dict[str, str] = {}
         self._times: list[float] = []
-        for one in (one for one in self.entries if stat.S_ISREG(one.mode)):
-            source = outputs.sources.get(one.key)
-            full = source.path if source else os.path.realpath(f"{outputs.work}/{one.path}")
-            self._paths[full] = one.path
+        for entry in (entry for entry in self.entries if stat.S_ISREG(entry.mode)):
+            source = outputs.sources.get(entry.key)
+            full = source.path if source else os.path.realpath(f"{outputs.work}/{entry.path}")
+            self._paths[full] = entry.path
             with suppress(FileNotFoundError):
                 at = (source.version[-1] if source else os.stat(full).st_ctime_ns) / 1e9
-                self.written, self.newest = max((self.written, self.newest), (at, one.path))
+                self.written, self.newest = max((self.written, self.newest), (at, entry.path))
                 self._times.append(at)
 
     def empty_save(self) -> str:
@@ -82,12 +82,14 @@ class Look:
         A resuming program would try to load such a folder.
         """
         entries = self.outputs.entries
-        latest = max((one.mtime_ns for one in self.entries), default=0)
-        for one in (one for one in entries if stat.S_ISDIR(one.mode) and one.mtime_ns >= latest):
+        latest = max((entry.mtime_ns for entry in self.entries), default=0)
+        for entry in (
+            entry for entry in entries if stat.S_ISDIR(entry.mode) and entry.mtime_ns >= latest
+        ):
             files = (other for other in entries if not stat.S_ISDIR(other.mode))
-            inside = (other for other in files if other.path.startswith(f"{one.path}/"))
-            if re.fullmatch(NUMBERED, one.path) and not any(inside):
-                return one.path
+            inside = (other for other in files if other.path.startswith(f"{entry.path}/"))
+            if re.fullmatch(NUMBERED, entry.path) and not any(inside):
+                return entry.path
         return ""
 
     def has_save_since(self, folder: str, begun: float) -> bool:
@@ -98,7 +100,7 @@ class Look:
         """
         with suppress(FileNotFoundError):
             first = _time_of(folder, BEGUN)
-            begun += START_S * any(first < one < begun for one in self._times)
+            begun += START_S * any(first < changed_at < begun for changed_at in self._times)
         return self.written > begun
 
     def is_disk_full(self) -> bool:
@@ -112,7 +114,7 @@ class Look:
         """Return a checkpoint file that /proc shows to be open for writing, or "" if there
         is none."""
         for pid in filter(str.isdigit, _names_in("/proc")):
-            for link in (f"/proc/{pid}/fd/{one}" for one in _names_in(f"/proc/{pid}/fd")):
+            for link in (f"/proc/{pid}/fd/{fd}" for fd in _names_in(f"/proc/{pid}/fd")):
                 with suppress(OSError):
                     path = self._paths.get(os.readlink(link))
                     if path and os.lstat(link).st_mode & stat.S_IWUSR:
@@ -144,13 +146,13 @@ def probe(folder: str, work: str, paths: Sequence[str], number: int) -> str:
     """
     if not runs(folder, number):
         return ""
-    look = Look(work, paths, folder)
-    is_own = look.has_save_since(folder, _time_of(folder, LIFE_FILE))
-    record = {"paths": list(paths), "open": look.mark if is_own and look.open_file() else ""}
+    scan = CheckpointScan(work, paths, folder)
+    has_saved = scan.has_save_since(folder, _time_of(folder, LIFE_FILE))
+    record = {"paths": list(paths), "open": scan.mark if has_saved and scan.open_file() else ""}
     if record != read_record(folder, RECORD_FILE) and runs(folder, number):
         with suppress(OSError):  # The disk may be full or over quota.
             write_anew(os.path.join(folder, RECORD_FILE), encoded(record))
-    return look.mark if is_own else ""
+    return scan.mark if has_saved else ""
 
 
 def at_rest(
@@ -160,7 +162,7 @@ def at_rest(
     quiet: float,
     check: Callable[[], None],
     folder: str = "",
-) -> Look:
+) -> CheckpointScan:
     """Wait until the checkpoint files are closed and have stopped changing, and return their
     listing.
 
@@ -171,20 +173,20 @@ def at_rest(
     since = pause = longest = 0.0
     versions: dict[str, set[float]] = {}
     while True:
-        now, look = time.monotonic(), Look(work, paths, folder)
-        busy = look.open_file()
+        now, scan = time.monotonic(), CheckpointScan(work, paths, folder)
+        busy = scan.open_file()
         check()
-        if busy or look.mark != mark or not look.written:
-            since, mark, longest = time.monotonic(), "" if busy else look.mark, max(longest, pause)
+        if busy or scan.mark != mark or not scan.written:
+            since, mark, longest = time.monotonic(), "" if busy else scan.mark, max(longest, pause)
         else:
-            versions.setdefault(re.sub(_STEP, "", look.newest), set()).add(look.written)
+            versions.setdefault(re.sub(_STEP, "", scan.newest), set()).add(scan.written)
             has_rhythm, pause = max(map(len, versions.values())) >= SAVES_MIN, now - since
             if pause >= (min(quiet, SHARE_OF_PAUSE * longest) if has_rhythm else quiet):
-                return look
+                return scan
         if now > until + quiet:
             how = "is open for writing" if busy else "keeps changing"
             advice = "if it is no checkpoint, name `checkpoints` more narrowly"
-            raise OSError(f"{(busy or look.newest or paths[0])[:200]!r} {how}; {advice}")
+            raise OSError(f"{(busy or scan.newest or paths[0])[:200]!r} {how}; {advice}")
         time.sleep(max(POLL_S, 2 * (time.monotonic() - now)))
 
 
@@ -198,12 +200,12 @@ def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
     life = read_life(folder)
     if life is None or (end := life["end"]) is None:
         return True
-    look, ended = Look(work, record["paths"], folder), _time_of(folder, LIFE_FILE)
-    if not look.has_save_since(folder, life["begun"]):
+    scan, ended = CheckpointScan(work, record["paths"], folder), _time_of(folder, LIFE_FILE)
+    if not scan.has_save_since(folder, life["begun"]):
         return True  # An earlier life may have left them incomplete.
-    if end["code"] == 0 or look.mark == record["open"] or look.is_disk_full() or look.empty_save():
+    if end["code"] == 0 or scan.mark == record["open"] or scan.is_disk_full() or scan.empty_save():
         return end["code"] != 0
-    if end["cause"] != "exit" and look.written > ended + HANDLER_S:
+    if end["cause"] != "exit" and scan.written > ended + HANDLER_S:
         is_over = read_record(folder, STATE_FILE).get("stage") == "ended"
         return not is_over or _time_of(folder, STATE_FILE) > ended + stop_time - HANDLER_S
-    return look.written > ended - 2 * QUIET_S  # A longer stall is seen by a `probe`.
+    return scan.written > ended - 2 * QUIET_S  # A longer stall is seen by a `probe`.

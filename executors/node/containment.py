@@ -61,8 +61,8 @@ class Processes:
     def living(self) -> set[int]:
         """Return the pids of the processes that are still alive.  This is fast if there are
         none."""
-        found = () if self.have_ended() else self._all()
-        return {pid for pid in found if stat(pid)[:1] not in ([], [b"Z"])}
+        pids = () if self.have_ended() else self._all()
+        return {pid for pid in pids if stat(pid)[:1] not in ([], [b"Z"])}
 
     def send(self, number: int, but: Collection[int] = ()) -> None:
         """Send signal `number` once to each process, except those in `but`."""
@@ -81,10 +81,10 @@ class Processes:
         return True
 
     def _all(self) -> set[int]:
-        found = {*self._ends, *descendants(os.getpid())}
+        pids = {*self._ends, *descendants(os.getpid())}
         if not self.adopts:
-            found.update(marked([self._folder]).get(self._folder, ()))
-        return found - {os.getpid()}
+            pids.update(marked([self._folder]).get(self._folder, ()))
+        return pids - {os.getpid()}
 
 
 def _group_of(pid: int) -> int:

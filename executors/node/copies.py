@@ -51,14 +51,14 @@ class Packed:
 
     def __iter__(self) -> Iterator[bytes]:
         """Yield the tar stream in pieces that each fill one frame."""
-        held = bytearray()
+        buffer = bytearray()
         for piece in self._pieces():
-            held += piece
-            while len(held) >= PIECE_BYTES:
-                yield bytes(held[:PIECE_BYTES])
-                del held[:PIECE_BYTES]
-        if held:
-            yield bytes(held)
+            buffer += piece
+            while len(buffer) >= PIECE_BYTES:
+                yield bytes(buffer[:PIECE_BYTES])
+                del buffer[:PIECE_BYTES]
+        if buffer:
+            yield bytes(buffer)
 
     def _full(self, entry: Entry) -> str:
         return self._path + entry.path[len(self._name) :]
@@ -83,12 +83,12 @@ class Packed:
         """Yield the tar member for an open file.  The metadata is read from the descriptor, because
         a running node may replace the file at any time.
         """
-        about = os.fstat(file.fileno())
-        size = about.st_size
-        if not about.st_blocks and size <= PAGE_BYTES_MAX:
+        info = os.fstat(file.fileno())
+        size = info.st_size
+        if not info.st_blocks and size <= PAGE_BYTES_MAX:
             whole = to_its_end(file)
             file, size = io.BytesIO(whole), len(whole)
-        entry = Entry(name, about.st_mode, size, about.st_mtime_ns)
+        entry = Entry(name, info.st_mode, size, info.st_mtime_ns)
         yield from member_of(entry, self._content(entry, file))
         self.files += 1
 

@@ -40,7 +40,7 @@ from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from cluster_reconciler.executors.node.keeper.logs import encoded, write_anew
 from cluster_reconciler.executors.node.machine import is_locked, marked, read_record, send_signal
-from cluster_reconciler.executors.node.places import end_turn, machine_of, place_in
+from cluster_reconciler.executors.node.places import current_task_in, end_turn, machine_of
 from cluster_reconciler.executors.node.trees.delivery import is_folder
 
 TYPE_CHECKING = False
@@ -93,8 +93,8 @@ class NodeDirectories:
         """Return the name of the current task's directory on a reused machine, or else `name`
         itself.
         """
-        place = place_in(self.folder(name))
-        return name if place is None else f"{name}/{place}"
+        task_directory = current_task_in(self.folder(name))
+        return name if task_directory is None else f"{name}/{task_directory}"
 
     def has_lived(self, name: str) -> bool:
         """Return whether a life has ever begun in the node directory."""
@@ -128,9 +128,9 @@ class NodeDirectories:
         """Return the tags, slot and status of each node directory, by its name."""
         if not os.path.isdir(self.root):
             return {}
-        with ExitStack() as held:
+        with ExitStack() as stack:
             with suppress(OSError):  # Without the lock, a dead directory may show as alive.
-                held.enter_context(self._locked())
+                stack.enter_context(self._locked())
             return self._listing()
 
     def claim(
@@ -145,14 +145,18 @@ class NodeDirectories:
         """
         os.makedirs(self.root, 0o700, exist_ok=True)
         with self._locked():
-            own = self._entry(name)
+            existing = self._entry(name)
             earlier = takes if takes and self._entry(takes) else name
-            slot = own["slot"] if own and own["taken"] else self._free_slot(slots, earlier)
+            slot = (
+                existing["slot"]
+                if existing and existing["taken"]
+                else self._free_slot(slots, earlier)
+            )
             if slot is None:
                 return None
-            if not (own and own["taken"]):
+            if not (existing and existing["taken"]):
                 os.makedirs(self.folder(name), 0o700, exist_ok=True)
-                tags = {**own["tags"], **tags} if own else tags
+                tags = {**existing["tags"], **tags} if existing else tags
                 record = {"tags": tags, "slot": slot, "counts": slots is not None}
                 self.write(name, RECORD_FILE, record)
             self.hold(name)
@@ -173,7 +177,7 @@ class NodeDirectories:
         """
         entries = self._listing()
         before = entries.pop(earlier, None)
-        used = {one["slot"]: one["counts"] for one in entries.values() if one["taken"]}
+        used = {entry["slot"]: entry["counts"] for entry in entries.values() if entry["taken"]}
         has_capacity = slots is None or sum(used.values()) < slots
         if before and before["slot"] not in used:
             is_within = slots is not None and before["counts"] and before["slot"] < slots
@@ -183,9 +187,9 @@ class NodeDirectories:
 
     def hold(self, name: str) -> None:
         """Lock the node directory, so that it counts as alive for as long as this process runs."""
-        held = _lock(os.path.join(self.root, name, "held"), fcntl.LOCK_SH)
+        lock = _lock(os.path.join(self.root, name, "held"), fcntl.LOCK_SH)
         self.release(name)
-        self._held[name] = held
+        self._held[name] = lock
         if name.startswith(NEXT) and _lingers(self.folder(name)):
             self.write(name, UNTIL_FILE, {"at": time.time() + HANDOVER_S})
         else:
@@ -270,7 +274,7 @@ class NodeDirectories:
             self._sweep()
         return answer
 
-    def remove_place(self, name: str, *, keep: bool) -> dict[str, Any]:
+    def remove_task_directory(self, name: str, *, keep: bool) -> dict[str, Any]:
         """Remove the directory of a stopped task on a reused machine.
 
         This works like `remove`, but deletes or keeps only the task's own files.
@@ -307,7 +311,7 @@ class NodeDirectories:
         state = self.read(name, STATE_FILE)
         if state.get("reason") and state.get("end", {}).get("code") != 0:
             os.makedirs(ended, 0o700, exist_ok=True)
-            for log in (one for one in os.listdir(folder) if one.endswith(".log")):
+            for log in (file for file in os.listdir(folder) if file.endswith(".log")):
                 os.replace(os.path.join(folder, log), os.path.join(ended, log))
 
     def _keep(self, name: str, make: Callable[[str], None]) -> str:
@@ -337,16 +341,18 @@ class NodeDirectories:
 
     def _sweep(self) -> None:
         """Remove expired node directories, and the oldest logs of failed nodes."""
-        old = time.time() - KEPT_S
-        others = (one for one in os.scandir(self.root) if one.name not in {ENDED, KEPT})
-        if any(one.is_dir() and one.stat().st_mtime < old for one in others):
+        cutoff = time.time() - KEPT_S
+        others = (child for child in os.scandir(self.root) if child.name not in {ENDED, KEPT})
+        if any(child.is_dir() and child.stat().st_mtime < cutoff for child in others):
             for name, entry in self.listing().items():
-                is_old = not entry["taken"] and os.stat(self.folder(name)).st_mtime < old
+                is_old = not entry["taken"] and os.stat(self.folder(name)).st_mtime < cutoff
                 if is_old and not has_unfetched(self.folder(name), self.work(name)):
                     _remove_tree(self.folder(name))
-        ended = sorted((one.stat().st_mtime, one.path) for one in os.scandir(self.folder(ENDED)))
+        ended = sorted(
+            (child.stat().st_mtime, child.path) for child in os.scandir(self.folder(ENDED))
+        )
         for index, (changed, path) in enumerate(reversed(ended)):
-            if index >= ENDED_MAX or changed < old:
+            if index >= ENDED_MAX or changed < cutoff:
                 _remove_tree(path)
 
     @contextmanager
@@ -394,8 +400,8 @@ class NodeDirectories:
         path = os.path.join(self.root, name, "held")
         mode = "r+b" if os.access(path, os.W_OK) else "rb"  # NFS locks only what may be written.
         try:
-            with suppress(FileNotFoundError), open(path, mode) as held:
-                fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            with suppress(FileNotFoundError), open(path, mode) as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             keeper = self.connect(name)
         except OSError:  # It is held, or nobody can tell.
             return True

@@ -174,7 +174,9 @@ class Outputs(NamedTuple):
         size.
         """
         if as_it_is:
-            return Tree(self.entries, {key: Source(one.path) for key, one in self.sources.items()})
+            return Tree(
+                self.entries, {key: Source(source.path) for key, source in self.sources.items()}
+            )
         return Tree(self.entries, self.sources)
 
 
@@ -184,14 +186,14 @@ def match_outputs(work: str, patterns: Sequence[str]) -> Outputs:
     Plug-ins may send any entry in their own way.  So unlike `list_outputs`, this lists a hard link
     as a separate file, and raises OSError for a path that cannot be listed.
     """
-    found = list_outputs(work, patterns)
-    for path, why in found.unreadable.items():
+    outputs = list_outputs(work, patterns)
+    for path, why in outputs.unreadable.items():
         raise OSError(f"{path}: {why}")
-    by_path = {one.path: one for one in found.entries}
-    for index, one in enumerate(found.entries):
-        if one.link and stat.S_ISREG(one.mode):
-            found.entries[index] = by_path[one.link]._replace(path=one.path)
-    return found
+    by_path = {entry.path: entry for entry in outputs.entries}
+    for index, entry in enumerate(outputs.entries):
+        if entry.link and stat.S_ISREG(entry.mode):
+            outputs.entries[index] = by_path[entry.link]._replace(path=entry.path)
+    return outputs
 
 
 def list_outputs(
@@ -203,13 +205,18 @@ def list_outputs(
     by its target, which would otherwise be lost.  Sockets, pipes and devices are skipped.
     """
     scan = _Scan(work := os.path.realpath(work), left_out)
-    found = {one: list(_expand(work, "", parts_of(one), scan.failed)) for one in patterns}
-    scan.add_all({path for paths in found.values() for path in paths})
-    missing, (entries, sources) = [one for one in found if not found[one]], scan.lister.tree
+    matches = {
+        pattern: list(_expand(work, "", parts_of(pattern), scan.failed)) for pattern in patterns
+    }
+    scan.add_all({path for paths in matches.values() for path in paths})
+    missing, (entries, sources) = (
+        [pattern for pattern in matches if not matches[pattern]],
+        scan.lister.tree,
+    )
     first_names: dict[str, str] = {}
-    for index, one in enumerate(entries):  # A file that several links lead to travels once.
-        if one.size and (first := first_names.setdefault(one.key, one.path)) != one.path:
-            entries[index] = one._replace(size=0, holes=0, link=first, key="")
+    for index, entry in enumerate(entries):  # A file that several links lead to travels once.
+        if entry.size and (first := first_names.setdefault(entry.key, entry.path)) != entry.path:
+            entries[index] = entry._replace(size=0, holes=0, link=first, key="")
     return Outputs(work, entries, missing, sources, scan.unreadable, scan.large_links)
 
 
@@ -230,10 +237,12 @@ class _Scan:
 
     def add_all(self, tops: set[str]) -> None:
         self._tops, folders = tops, {""}
-        outermost = [one for one in sorted(tops) if not (one and self._is_sent(_above(one)))]
+        outermost = [top for top in sorted(tops) if not (top and self._is_sent(_above(top)))]
         reals = {above: self._real(above) for above in set(map(_above, outermost))}
-        places = {one: os.path.join(reals[_above(one)], os.path.basename(one)) for one in outermost}
-        self._paths = {place.rstrip("/"): one for one, place in places.items()}
+        full_paths = {
+            top: os.path.join(reals[_above(top)], os.path.basename(top)) for top in outermost
+        }
+        self._paths = {full.rstrip("/"): top for top, full in full_paths.items()}
         for top in outermost:
             if self._left_out(top):
                 continue
@@ -242,7 +251,7 @@ class _Scan:
                 if above not in folders:
                     folders.add(above)
                     self.lister.add(above, real := self._real(above), os.stat(real))
-            self._add(top, places[top].rstrip("/"), (self._work,))
+            self._add(top, full_paths[top].rstrip("/"), (self._work,))
 
     def _real(self, path: str) -> str:
         return os.path.realpath(os.path.join(self._work, path))
@@ -257,13 +266,13 @@ class _Scan:
         try:
             if why := why_too_long(os.fsencode(path)):
                 raise OSError(f"it {why}")
-            about = os.lstat(full)
-            if stat.S_ISLNK(about.st_mode):
-                self._add_link(path, full, about, above)
+            info = os.lstat(full)
+            if stat.S_ISLNK(info.st_mode):
+                self._add_link(path, full, info, above)
                 return
             if path:
-                self.lister.add(path, full, about)
-            if stat.S_ISDIR(about.st_mode):
+                self.lister.add(path, full, info)
+            if stat.S_ISDIR(info.st_mode):
                 inside, above = path and f"{path}/", (*above, full)
                 for name in sorted(os.listdir(full)):
                     if not self._left_out(inside + name):
@@ -271,16 +280,14 @@ class _Scan:
         except OSError as error:
             self.failed(path, error)
 
-    def _add_link(
-        self, path: str, full: str, about: os.stat_result, above: tuple[str, ...]
-    ) -> None:
+    def _add_link(self, path: str, full: str, info: os.stat_result, above: tuple[str, ...]) -> None:
         entries = self.lister.tree.entries
         if link := self._link_within(path, full):
-            self.lister.add(path, full, about)
+            self.lister.add(path, full, info)
             entries[-1] = entries[-1]._replace(link=link)
             return
         real, count = os.path.realpath(full), len(entries)
-        is_circle = any(f"{one}/".startswith(os.path.join(real, "")) for one in above)
+        is_circle = any(f"{parent}/".startswith(os.path.join(real, "")) for parent in above)
         if is_circle or os.path.islink(real):
             return
         is_new = real not in self._paths
@@ -288,7 +295,7 @@ class _Scan:
         self._add(path, real, above)
         if is_new:
             del self._paths[real]
-        if (size := sum(one.size - one.holes for one in entries[count:])) >= LARGE_BYTES:
+        if (size := sum(entry.size - entry.holes for entry in entries[count:])) >= LARGE_BYTES:
             self.large_links[path] = size
 
     def _link_within(self, path: str, full: str) -> str:
@@ -297,15 +304,15 @@ class _Scan:
         """
         link = os.readlink(full)
         folder, name = os.path.split(os.path.join(os.path.dirname(full), link).rstrip("/") or "/")
-        place = top = os.path.normpath(os.path.join(os.path.realpath(folder), name))
+        real_target = top = os.path.normpath(os.path.join(os.path.realpath(folder), name))
         while top not in self._paths:
             if top == (top := os.path.dirname(top)):
                 return ""
-        target = os.path.normpath(os.path.join(self._paths[top], os.path.relpath(place, top)))
-        said = os.path.normpath(os.path.join(_above(path), link))
+        target = os.path.normpath(os.path.join(self._paths[top], os.path.relpath(real_target, top)))
+        literal_target = os.path.normpath(os.path.join(_above(path), link))
         is_plain = parts_of(link) == parts_of(os.path.normpath(link)) and not os.path.isabs(link)
-        is_direct = full == os.path.join(self._work, path) and said.split("/")[0] != ".."
-        if is_plain and (said == target or (is_direct and self._is_sent(said))):
+        is_direct = full == os.path.join(self._work, path) and literal_target.split("/")[0] != ".."
+        if is_plain and (literal_target == target or (is_direct and self._is_sent(literal_target))):
             return link
         return os.path.relpath(f"/{target}", f"/{_above(path)}")
 
@@ -326,7 +333,9 @@ def outputs_to_fetch(
     part, and must not replace the complete checkpoint that they were copied from.
     """
     if not any(_is_there(os.path.join(folder, name)) for name in (BEGUN, LIFE_FILE)):
-        return Outputs(work, [], [one for one in paths if not one.startswith(ALL_MADE)], {}, {}, {})
+        return Outputs(
+            work, [], [path for path in paths if not path.startswith(ALL_MADE)], {}, {}, {}
+        )
     with suppress(OSError):  # The group's `outputs` may have changed since the start.
         note_unfetched(folder, paths)
     return own_outputs(folder, work, with_made(folder, work, paths), left_out)
@@ -345,15 +354,19 @@ def own_outputs(
     """
     if not (workdir := folder and workdir_of(folder)):
         return list_outputs(work, paths, left_out)
-    if not (found := read_record(folder, FOUND_FILE)):
+    if not (baseline := read_record(folder, FOUND_FILE)):
         raise OSError(f"{folder}/{FOUND_FILE} is lost; take the outputs from {workdir} by hand")
     os.close(os.open(workdir, os.O_RDONLY))  # Else a disk that is away would look like no result.
-    versions, is_fetched, unchanged = found["versions"], re.compile(found["fetched"]).search, []
+    versions, is_fetched, unchanged = (
+        baseline["versions"],
+        re.compile(baseline["fetched"]).search,
+        [],
+    )
 
     began = os.stat(os.path.join(folder, FOUND_FILE)).st_mtime_ns
 
     def is_unchanged(path: str, full: str) -> bool:
-        if any(covers(glob, path) for glob in found["outputs"]) or os.path.isdir(full):
+        if any(covers(glob, path) for glob in baseline["outputs"]) or os.path.isdir(full):
             return path in versions and versions[path] == version_of(full)
         return version_of(full)[-1] < began  # This output was declared after the start.
 
@@ -366,17 +379,19 @@ def own_outputs(
 
     outputs = list_outputs(workdir, paths, is_foreign)
     holders = {above for path in unchanged for above in _all_above(path)}
-    for one in (one for one in outputs.entries if not stat.S_ISDIR(one.mode)):
-        holders.difference_update(_all_above(one.path))
-    entries = [one for one in outputs.entries if holders.isdisjoint(_all_above(f"{one.path}/"))]
-    missing = [glob for glob in paths if not any(covers(glob, one.path) for one in entries)]
+    for entry in (entry for entry in outputs.entries if not stat.S_ISDIR(entry.mode)):
+        holders.difference_update(_all_above(entry.path))
+    entries = [
+        entry for entry in outputs.entries if holders.isdisjoint(_all_above(f"{entry.path}/"))
+    ]
+    missing = [glob for glob in paths if not any(covers(glob, entry.path) for entry in entries)]
     return outputs._replace(entries=entries, missing=missing, unchanged=unchanged)
 
 
 def version_of(path: str) -> list[int]:
     """Return the file's inode, size, mtime and ctime, to detect changes.  Links are followed."""
-    about = os.stat(path) if os.path.exists(path) else os.lstat(path)
-    return [about.st_ino, about.st_size, about.st_mtime_ns, about.st_ctime_ns]
+    info = os.stat(path) if os.path.exists(path) else os.lstat(path)
+    return [info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns]
 
 
 def _all_above(path: str) -> Iterator[str]:
@@ -532,8 +547,10 @@ def has_new_outputs(folder: str, work: str, paths: Sequence[str]) -> bool:
     """Return whether a command has written any of these outputs.  Uploaded copies do not count."""
     with suppress(OSError):
         begun = os.stat(os.path.join(folder, BEGUN)).st_mtime_ns
-        found = own_outputs(folder, work, paths)
-        return any(one.mtime_ns >= begun and stat.S_ISREG(one.mode) for one in found.entries)
+        outputs = own_outputs(folder, work, paths)
+        return any(
+            entry.mtime_ns >= begun and stat.S_ISREG(entry.mode) for entry in outputs.entries
+        )
     return False
 
 
@@ -541,16 +558,16 @@ def strays(folder: str, work: str) -> list[tuple[str, int]]:
     """Return the path and size of each file that a successful command created and that the user may
     have forgotten or mistyped in `outputs`.
     """
-    missing, found = _unmatched(work, _declared(folder)["paths"]), []
+    missing, files = _unmatched(work, _declared(folder)["paths"]), []
     is_suspect = (may_be_mistyped(missing) and _has_succeeded(folder)) or _declares_nothing(folder)
     for path in left_behind(folder, work, STRAYS_MAX) if is_suspect else ():
         with suppress(OSError):
-            found.append((path, os.lstat(os.path.join(work, path)).st_size))
-    return found
+            files.append((path, os.lstat(os.path.join(work, path)).st_size))
+    return files
 
 
 def _unmatched(work: str, paths: Sequence[str]) -> list[str]:
-    return [one for one in paths if next(_expand(work, "", parts_of(one)), None) is None]
+    return [glob for glob in paths if next(_expand(work, "", parts_of(glob)), None) is None]
 
 
 def _has_succeeded(folder: str) -> bool:
@@ -563,7 +580,7 @@ def may_be_mistyped(missing: Sequence[str]) -> bool:
 
     A glob is allowed to match nothing.
     """
-    return any(not set(one) & set("*?[") for one in missing)
+    return any(not set(pattern) & set("*?[") for pattern in missing)
 
 
 def left_behind(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:
@@ -583,24 +600,34 @@ def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
 
     Files restored from an earlier attempt count too, since they may be checkpoints.
     """
-    found, others, room = [one for one in paths if not one.startswith(ALL_MADE)], [], CARRIED_MAX
-    inputs = tuple(f"{one.partition('/')[2]}/" for one in paths if one.startswith(f"{ALL_MADE}/"))
+    outputs, others, room = (
+        [path for path in paths if not path.startswith(ALL_MADE)],
+        [],
+        CARRIED_MAX,
+    )
+    inputs = tuple(
+        f"{path.partition('/')[2]}/" for path in paths if path.startswith(f"{ALL_MADE}/")
+    )
     if ALL_MADE in paths:
-        put_back = (p for p in brought(folder, "inputs") if not any(covers(o, p) for o in found))
+        put_back = (
+            path
+            for path in brought(folder, "inputs")
+            if not any(covers(glob, path) for glob in outputs)
+        )
         made = {*put_back, *_made(folder, work, 100_000, ())}
-        for path in (one for one in made if not f"{one}/".startswith(inputs)):
+        for path in (path for path in made if not f"{path}/".startswith(inputs)):
             with suppress(OSError):
-                if stat.S_ISREG((about := os.lstat(os.path.join(work, path))).st_mode):
-                    others.append((-about.st_mtime, path, about.st_size))
+                if stat.S_ISREG((info := os.lstat(os.path.join(work, path))).st_mode):
+                    others.append((-info.st_mtime, path, info.st_size))
     for _, path, size in sorted(others)[:STRAYS_MAX]:
         if size <= room:
-            found.append(path)
+            outputs.append(path)
             room -= size
-    return found
+    return outputs
 
 
 def _made(folder: str, work: str, most: int, safe: Sequence[str]) -> list[str]:
-    found: list[str] = []
+    created: list[str] = []
     with suppress(OSError):
         begun, patterns = os.stat(os.path.join(folder, BEGUN)).st_mtime, _declared(folder)["paths"]
         known = {*brought(folder, "code"), *brought(folder, "inputs"), *safe}
@@ -608,11 +635,11 @@ def _made(folder: str, work: str, most: int, safe: Sequence[str]) -> list[str]:
         for _, entry in zip(range(100_000), _own_files(work)):
             path = os.path.relpath(entry.path, work)
             is_new = path not in known and entry.stat().st_mtime >= begun
-            if is_new and not any(covers(one, path) for one in patterns):
-                found.append(path)
-                if len(found) == most:
+            if is_new and not any(covers(pattern, path) for pattern in patterns):
+                created.append(path)
+                if len(created) == most:
                     break
-    return found
+    return created
 
 
 def _own_files(path: str) -> Iterator[os.DirEntry[str]]:

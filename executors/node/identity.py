@@ -40,24 +40,24 @@ def host_folder(base: str, alias: str = "", names: Collection[str] = ()) -> str:
     If the folder cannot be created, its first use fails.  `alias` is the name by which the caller
     reached this host, and `names` are node directories that the caller knows to be on it.
     """
-    own = _facts(alias)
-    named = os.path.join(base, PREFIX + own["name"])
+    facts = _facts(alias)
+    named = os.path.join(base, PREFIX + facts["name"])
     with suppress(OSError):
-        if _agreement(record := read_record(named, HOST_FILE), own) == _SAME_BOOT:
-            return _updated(named, record, own)
+        if _agreement(record := read_record(named, HOST_FILE), facts) == _SAME_BOOT:
+            return _updated(named, record, facts)
         os.makedirs(base, 0o700, exist_ok=True)
-        folders = (os.path.join(base, one) for one in os.listdir(base) if one.startswith(PREFIX))
+        folders = (os.path.join(base, name) for name in os.listdir(base) if name.startswith(PREFIX))
         records = {folder: read_record(folder, HOST_FILE) for folder in sorted(folders)}
-        best = max(records, key=lambda one: _agreement(records[one], own), default=None)
-        if best is not None and _agreement(records[best], own):
-            return _updated(best, records[best], own)
+        best = max(records, key=lambda folder: _agreement(records[folder], facts), default=None)
+        if best is not None and _agreement(records[best], facts):
+            return _updated(best, records[best], facts)
         for folder, record in records.items():
-            if _runs_here(folder, own) or (not record and _was_here(folder, named, own, names)):
-                _take(folder, own)  # Two hosts of one name may both have nodes in it.
+            if _runs_here(folder, facts) or (not record and _was_here(folder, named, facts, names)):
+                _take(folder, facts)  # Two hosts of one name may both have nodes in it.
                 return os.path.realpath(folder)
         for folder in itertools.chain([named], (f"{named}-{n}" for n in itertools.count(2))):
             is_another_hosts = folder != named and records.get(folder) == {}
-            if not is_another_hosts and _take(folder, own):
+            if not is_another_hosts and _take(folder, facts):
                 return os.path.realpath(folder)
     return os.path.realpath(named)
 
@@ -80,27 +80,27 @@ def _facts(alias: str) -> Facts:
     }
 
 
-def _agreement(record: Facts, own: Facts) -> int:
+def _agreement(record: Facts, facts: Facts) -> int:
     """Rate how likely the record describes this host, from 0 (another host) to `_SAME_BOOT`."""
-    same = {key for key in own if record.get(key) == own[key]}
-    has_other_hardware = own["hardware"] and record.get("hardware") and "hardware" not in same
+    same = {key for key in facts if record.get(key) == facts[key]}
+    has_other_hardware = facts["hardware"] and record.get("hardware") and "hardware" not in same
     # The kernel gives the number of a network namespace that has ended to the next.
-    if own["boot"] and same >= {"boot", "network"} and ("name" in same or not has_other_hardware):
+    if facts["boot"] and same >= {"boot", "network"} and ("name" in same or not has_other_hardware):
         return _SAME_BOOT
-    if own["hardware"] and "hardware" in same and same & {"machine", "name"}:
+    if facts["hardware"] and "hardware" in same and same & {"machine", "name"}:
         return 2
-    is_reached_alike = any(alias in record.get("aliases", ()) for alias in own["aliases"])
-    cannot_differ = not own["aliases"] and not has_other_hardware
+    is_reached_alike = any(alias in record.get("aliases", ()) for alias in facts["aliases"])
+    cannot_differ = not facts["aliases"] and not has_other_hardware
     return int(same >= {"machine", "name"} and (is_reached_alike or cannot_differ))
 
 
-def _runs_here(folder: str, own: Facts) -> bool:
+def _runs_here(folder: str, facts: Facts) -> bool:
     """Return whether a process on this host belongs to a node directory in the folder."""
-    paths = _started_in(os.path.realpath(folder), own)
+    paths = _started_in(os.path.realpath(folder), facts)
     return bool(paths and marked(paths))
 
 
-def _was_here(folder: str, named: str, own: Facts, names: Collection[str]) -> bool:
+def _was_here(folder: str, named: str, facts: Facts, names: Collection[str]) -> bool:
     """Return whether a folder without a host record belongs to this host.
 
     Earlier releases wrote no record, and only named the folder after the host.
@@ -108,27 +108,29 @@ def _was_here(folder: str, named: str, own: Facts, names: Collection[str]) -> bo
     if any(os.path.isdir(os.path.join(folder, name)) for name in names):
         return True
     # A keeper that has its lock runs elsewhere, since this host does not see it.
-    locks = (os.path.join(path, "lock") for path in _started_in(folder, own))
+    locks = (os.path.join(path, "lock") for path in _started_in(folder, facts))
     return not os.path.isdir(named) and not all(map(is_locked, locks))
 
 
-def _started_in(folder: str, own: Facts) -> list[str]:
+def _started_in(folder: str, facts: Facts) -> list[str]:
     """Return the node directories in the folder whose commands started since this kernel booted."""
     paths = [os.path.join(folder, name) for name in names_in(folder)]
-    return [one for one in paths if read_record(one, "start.json").get("boot") == own["boot"] != ""]
+    return [
+        path for path in paths if read_record(path, "start.json").get("boot") == facts["boot"] != ""
+    ]
 
 
-def _take(folder: str, own: Facts) -> bool:
+def _take(folder: str, facts: Facts) -> bool:
     """Claim the folder for this host, and return False if another host has it.  Hosts may race."""
     with suppress(OSError):
         os.makedirs(folder, 0o700, exist_ok=True)
         path = os.path.join(folder, HOST_FILE)
-        draft = _draft(path, own)
+        draft = _draft(path, facts)
         try:
             os.link(draft, path)
         except FileExistsError:
             if record := read_record(folder, HOST_FILE):
-                return bool(_agreement(record, own))
+                return bool(_agreement(record, facts))
             os.replace(draft, path)  # It is damaged.
         except OSError:  # Some file systems have no hard links.
             os.replace(draft, path)
@@ -138,9 +140,9 @@ def _take(folder: str, own: Facts) -> bool:
     return True
 
 
-def _updated(folder: str, record: Facts, own: Facts) -> str:
-    aliases = [*dict.fromkeys([*record.get("aliases", ()), *own["aliases"]])][-ALIASES_MAX:]
-    if (new := {**own, "aliases": aliases}) != record:
+def _updated(folder: str, record: Facts, facts: Facts) -> str:
+    aliases = [*dict.fromkeys([*record.get("aliases", ()), *facts["aliases"]])][-ALIASES_MAX:]
+    if (new := {**facts, "aliases": aliases}) != record:
         with suppress(OSError):
             path = os.path.join(folder, HOST_FILE)
             os.replace(_draft(path, new), path)

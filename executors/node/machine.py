@@ -45,15 +45,15 @@ from a private IP address, and QEMU's default.
 
 def inherited_variables() -> dict[str, str]:
     """Return the environment variables of this process that a node inherits."""
-    found = {key: text for key, text in os.environ.items() if not key.startswith(_OF_THE_LOGIN)}
+    variables = {key: text for key, text in os.environ.items() if not key.startswith(_OF_THE_LOGIN)}
     if packed := os.environ.get(FUNCTIONS_VARIABLE):
         from binascii import a2b_base64  # noqa: PLC0415
 
         with suppress(ValueError):  # The last one may have been cut off.
-            for one in os.fsdecode(a2b_base64(packed)).split("\0")[:-1]:
-                name, _, text = one.partition("=")
-                found[name] = text
-    return found
+            for definition in os.fsdecode(a2b_base64(packed)).split("\0")[:-1]:
+                name, _, text = definition.partition("=")
+                variables[name] = text
+    return variables
 
 
 def boot_id() -> str:
@@ -104,8 +104,8 @@ def read_text(path: str) -> str:
 def read_record(folder: str, name: str) -> dict[str, Any]:
     """Read a JSON object from a file.  Return an empty dict if the file is missing or damaged."""
     with suppress(ValueError):
-        found = json.loads(read_file(os.path.join(folder, name)))
-        return found if isinstance(found, dict) else {}
+        record = json.loads(read_file(os.path.join(folder, name)))
+        return record if isinstance(record, dict) else {}
     return {}
 
 
@@ -181,26 +181,28 @@ def children(pid: int) -> list[int]:
     if not _lists_children():
         return [other for other in _numbers_in("/proc") if stat(other)[1:2] == [b"%d" % pid]]
     threads = _numbers_in(f"/proc/{pid}/task")
-    return [int(word) for one in threads for word in read(pid, f"task/{one}/children").split()]
+    return [
+        int(word) for thread in threads for word in read(pid, f"task/{thread}/children").split()
+    ]
 
 
 def descendants(pid: int) -> list[int]:
     """Return the pids of all descendants of the process, in breadth-first order."""
-    found = children(pid)
-    for child in found:
-        found.extend(children(child))
-    return found
+    pids = children(pid)
+    for child in pids:
+        pids.extend(children(child))
+    return pids
 
 
 def marked(folders: Collection[str], variable: str = LEASE_VARIABLE) -> dict[str, list[int]]:
     """Return, for each folder, the pids of the processes whose environment sets `variable`
     to it."""
     marks = {os.fsencode(f"{variable}={folder}"): folder for folder in folders}
-    found: dict[str, list[int]] = {}
+    pids_by_folder: dict[str, list[int]] = {}
     for pid in _numbers_in("/proc"):
         for mark in marks.keys() & read(pid, "environ").split(b"\0"):
-            found.setdefault(marks[mark], []).append(pid)
-    return found
+            pids_by_folder.setdefault(marks[mark], []).append(pid)
+    return pids_by_folder
 
 
 def exit_code(status: int) -> int:
@@ -249,27 +251,31 @@ def interface_of(host: str) -> str | None:
     only this machine resolves to loopback, as Debian does with its own.
     """
     with suppress(OSError, UnicodeError):
-        found = [str(one[4][0]) for one in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
-        outer = [one for one in found if not one.startswith("127.") and one != "::1"]
+        addresses = [
+            str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        ]
+        external = [
+            address for address in addresses if not address.startswith("127.") and address != "::1"
+        ]
         interfaces = _interfaces()
-        if not outer and host in ("localhost", *found):
+        if not external and host in ("localhost", *addresses):
             return interfaces.get("127.0.0.1")
         default = next((row[0] for row in _table("route") if row[1] == row[7] == "00000000"), None)
-        return next((interfaces[one] for one in outer if one in interfaces), default)
+        return next((interfaces[address] for address in external if address in interfaces), default)
     return None
 
 
 def _interfaces() -> dict[str, str]:
     """Return the names of this machine's network interfaces, by IP address."""
-    found = {}
+    names = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             with suppress(OSError):  # It has no IPv4 address.
                 answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()))
-                found[socket.inet_ntoa(answer[20:24])] = name
+                names[socket.inet_ntoa(answer[20:24])] = name
     for fields in _table("if_inet6"):
-        found[socket.inet_ntop(socket.AF_INET6, bytes.fromhex(fields[0]))] = fields[-1]
-    return found
+        names[socket.inet_ntop(socket.AF_INET6, bytes.fromhex(fields[0]))] = fields[-1]
+    return names
 
 
 def _table(name: str) -> list[list[str]]:

@@ -41,10 +41,10 @@ def machine_of(name: str) -> str:
     return name.partition("/")[0]
 
 
-def place_in(folder: str) -> str | None:
+def current_task_in(folder: str) -> str | None:
     """Return the name of the task directory that is currently using this node directory, if any."""
-    places = (name for name in names_in(folder) if name.startswith(PLACE))
-    return next((name for name in places if os.path.islink(f"{folder}/{name}/work")), None)
+    tasks = (name for name in names_in(folder) if name.startswith(PLACE))
+    return next((name for name in tasks if os.path.islink(f"{folder}/{name}/work")), None)
 
 
 def begin_turn(folder: str) -> None:
@@ -53,7 +53,7 @@ def begin_turn(folder: str) -> None:
     Raises OSError if another task is using the machine.
     """
     machine, name = os.path.split(folder)
-    if (other := place_in(machine)) is not None:
+    if (other := current_task_in(machine)) is not None:
         if other != name:
             raise OSError(f"another task has its files in {machine}")
         return
@@ -84,18 +84,18 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
         raise OSError("the list of the setup's files is lost")
     listed, modes = left_by_setup["files"], left_by_setup["modes"]
     seen: set[str] = set()
-    own = []
-    for path, about in _walk(work, code, seen.__contains__):
-        if listed.get(path) == _signature(about) or (
-            path in code and _is_as(code[path], about, work)
+    task_files = []
+    for path, info in _walk(work, code, seen.__contains__):
+        if listed.get(path) == _signature(info) or (
+            path in code and _is_as(code[path], info, work)
         ):
             seen.add(path)
-            if stat.S_ISDIR(about.st_mode) and modes.get(path, about.st_mode) != about.st_mode:
+            if stat.S_ISDIR(info.st_mode) and modes.get(path, info.st_mode) != info.st_mode:
                 os.chmod(f"{work}/{path}", stat.S_IMODE(modes[path]))
         elif listed.get(path):
             raise OSError(f"the task has changed {path}, which is the setup's")
         else:
-            own.append(path)
+            task_files.append(path)
     removed = sorted(path for path, left in listed.items() if left and path not in seen)
     if files := [path for path in removed if listed[path] != _FOLDER]:
         raise OSError(f"the task has removed {files[0]}, which is the setup's")
@@ -105,9 +105,15 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
             raise OSError(f"the task has changed {lacking[0]}, and the setup other files of `copy`")
         write_anew(f"{folder}/{CODE}.name", b"")
     # Python would run the bytecode for the next task's module of the same size and second.
-    caches = {os.path.join(os.path.dirname(one), _BYTECODE) for one in own if one.endswith(".py")}
-    own += (one for one in caches - seen - {*own} if os.path.lexists(f"{work}/{one}"))
-    take(own)
+    caches = {
+        os.path.join(os.path.dirname(path), _BYTECODE)
+        for path in task_files
+        if path.endswith(".py")
+    }
+    task_files += (
+        cache for cache in caches - seen - {*task_files} if os.path.lexists(f"{work}/{cache}")
+    )
+    take(task_files)
     for path in removed:
         os.makedirs(f"{work}/{path}", exist_ok=True)
     _copy_records(folder, machine)
@@ -123,11 +129,11 @@ def _left_by_setup(machine: str) -> dict[str, object]:
     work, code = f"{machine}/work", _code_in(machine)
     listed: dict[str, list[int] | None] = dict.fromkeys(code)
     modes = {}
-    for path, about in _walk(work, code, bool):
-        listed[path] = _signature(about)
-        if stat.S_ISDIR(about.st_mode):
-            modes[path] = about.st_mode
-        elif path in code and _is_as(code[path], about, work):
+    for path, info in _walk(work, code, bool):
+        listed[path] = _signature(info)
+        if stat.S_ISDIR(info.st_mode):
+            modes[path] = info.st_mode
+        elif path in code and _is_as(code[path], info, work):
             del listed[path]
     return {"files": listed, "modes": modes}
 
@@ -144,34 +150,34 @@ def _walk(
     for name in os.listdir(f"{work}/{above}"):
         if name == _BYTECODE and above and above[:-1] not in code:
             continue
-        yield (path := above + name), (about := os.lstat(f"{work}/{path}"))
-        if stat.S_ISDIR(about.st_mode) and enters(path):
+        yield (path := above + name), (info := os.lstat(f"{work}/{path}"))
+        if stat.S_ISDIR(info.st_mode) and enters(path):
             yield from _walk(work, code, enters, f"{path}/")
 
 
-def _signature(about: os.stat_result) -> list[int]:
+def _signature(info: os.stat_result) -> list[int]:
     """Return the file's mode, size and mtime, to detect changes.
 
     The mtime of an empty file is ignored, because tools touch their lock files.
     """
-    if stat.S_ISDIR(about.st_mode):
+    if stat.S_ISDIR(info.st_mode):
         return _FOLDER
-    return [about.st_mode, about.st_size, about.st_size and about.st_mtime_ns]
+    return [info.st_mode, info.st_size, info.st_size and info.st_mtime_ns]
 
 
-def _is_as(entry: Entry, about: os.stat_result, work: str) -> bool:
+def _is_as(entry: Entry, info: os.stat_result, work: str) -> bool:
     """Return whether the file is unchanged since it was delivered as `entry`."""
-    if stat.S_IFMT(entry.mode) != stat.S_IFMT(about.st_mode):
+    if stat.S_IFMT(entry.mode) != stat.S_IFMT(info.st_mode):
         return False
     if stat.S_ISLNK(entry.mode):
         return os.readlink(f"{work}/{entry.path}") == entry.link
-    size = about.st_size if entry.link else entry.size  # A hard link is listed without its size.
-    return _signature(about) in (_FOLDER, [entry.mode, size, size and entry.mtime_ns])
+    size = info.st_size if entry.link else entry.size  # A hard link is listed without its size.
+    return _signature(info) in (_FOLDER, [entry.mode, size, size and entry.mtime_ns])
 
 
 def _code_in(folder: str) -> dict[str, Entry]:
     with suppress(BadStream):
-        return {one.path: one for one in unpacked([read_file(f"{folder}/{CODE}.entries")])}
+        return {entry.path: entry for entry in unpacked([read_file(f"{folder}/{CODE}.entries")])}
     return {}
 
 

@@ -135,7 +135,7 @@ class End(_EndOptions):
     """The seconds between the end of the life and this report."""
 
 
-class Record(TypedDict):
+class LifeRecord(TypedDict):
     """The record of a machine's latest life, as stored in `life.json`."""
 
     number: int

@@ -50,8 +50,8 @@ def with_details(cause: str, command: str, last_lines: Iterable[str]) -> str:
     """Return `cause`, followed by the command and its last output.  The caller masks the
     secrets."""
     output = " | ".join(map(shortened, last_lines))
-    said = f"its last output: {output}" if output else NO_OUTPUT
-    return f"{cause}{DETAILS}{shortened(command)!r}; {said}"
+    quoted = f"its last output: {output}" if output else NO_OUTPUT
+    return f"{cause}{DETAILS}{shortened(command)!r}; {quoted}"
 
 
 def may_be_cause(line: str) -> bool:
@@ -85,7 +85,7 @@ def left_running(commands: list[str], seconds: float) -> str:
 
     The caller masks the secrets.
     """
-    named = ", ".join(f"`{shortened(one, QUOTED_MAX)}`" for one in commands[:NAMED_MAX])
+    named = ", ".join(f"`{shortened(command, QUOTED_MAX)}`" for command in commands[:NAMED_MAX])
     more = f" and {len(commands) - NAMED_MAX} more" if len(commands) > NAMED_MAX else ""
     return (
         f"killed what still ran {seconds:g} s after its command's exit: {named}{more}; files may "

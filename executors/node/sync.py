@@ -100,7 +100,7 @@ def serve(
     path: str,
     order: dict[str, Any],
     pieces: Iterable[bytes],
-    say: Callable[[Iterable[bytes]], None],
+    reply: Callable[[Iterable[bytes]], None],
 ) -> None:
     """Send or receive files as the node's side of an `inside.Sync` request.
 
@@ -108,9 +108,9 @@ def serve(
     """
     try:
         if order["name"]:
-            Copy().receive(path, os.fsdecode(bytes.fromhex(order["name"])), pieces, say)
+            Copy().receive(path, os.fsdecode(bytes.fromhex(order["name"])), pieces, reply)
         else:
-            Copy().send(Sender(path, is_lenient=order["is_lenient"]), pieces, say)
+            Copy().send(Sender(path, is_lenient=order["is_lenient"]), pieces, reply)
     except BadStream as error:
         raise OSError(str(error)) from error
     except OSError as error:
@@ -123,16 +123,16 @@ def listed(path: str, top: str) -> Tree:
     The list is completed before anything is sent, because the copy may be made inside this folder.
     Sockets, pipes, devices and unfinished copies in a folder are skipped.
     """
-    about = os.stat(path)
-    if not (stat.S_ISDIR(about.st_mode) or stat.S_ISREG(about.st_mode)):
+    info = os.stat(path)
+    if not (stat.S_ISDIR(info.st_mode) or stat.S_ISREG(info.st_mode)):
         raise OSError(f"{path} is neither a file nor a folder")
-    lister, waiting = Lister(), [(top, path, about)]
+    lister, waiting = Lister(), [(top, path, info)]
     while waiting:  # Depth first, because tar gives a folder its time when it leaves it.
-        name, full, about = waiting.pop()
+        name, full, info = waiting.pop()
         inside: Sequence[str] = ()
         with suppress(FileNotFoundError):
-            lister.add(name, full, about)
-            inside = os.listdir(full) if stat.S_ISDIR(about.st_mode) else ()
+            lister.add(name, full, info)
+            inside = os.listdir(full) if stat.S_ISDIR(info.st_mode) else ()
         for inner in sorted(inside, reverse=True):
             with suppress(FileNotFoundError):
                 if not _is_partial(inner):
@@ -170,7 +170,7 @@ class Sender:
     def __init__(self, path: str, *, is_lenient: bool) -> None:
         self.tree, self._is_lenient = listed(path, TOP), is_lenient
         self.failed: list[OSError] = []
-        self._held: dict[str, bytes] = {}
+        self._buffered: dict[str, bytes] = {}
         self._errors: dict[str, OSError] = {}
         room, now = UNSIZED_BYTES_MAX if is_lenient else 0, time.time()
         for index, entry in enumerate(self.tree.entries):
@@ -185,25 +185,25 @@ class Sender:
                     continue
                 # Give the file a size, so that it is requested and only its own transfer fails.
                 except OSError as error:
-                    self._hold(index, b"?", full, is_unsized=True)
+                    self._buffer(index, b"?", full, is_unsized=True)
                     self._errors[self.tree.entries[index].key] = error
                     continue
                 if len(data) != entry.size or (data and is_busy):
-                    self._hold(index, data, full, is_unsized=is_unsized)
+                    self._buffer(index, data, full, is_unsized=is_unsized)
                 room = max(0, room - len(data))
 
-    def _hold(self, index: int, data: bytes, full: str, *, is_unsized: bool) -> None:
+    def _buffer(self, index: int, data: bytes, full: str, *, is_unsized: bool) -> None:
         entry, key = self.tree.entries[index], os.urandom(16).hex() if data else ""
         # The kernel's files keep their time, and would pass for unchanged.
         mtime_ns = time.time_ns() if is_unsized else entry.mtime_ns
         self.tree.entries[index] = Entry(entry.path, entry.mode, len(data), mtime_ns, key=key)
-        self.tree.sources[key], self._held[key] = Source(full), data
+        self.tree.sources[key], self._buffered[key] = Source(full), data
 
     def read(self, entry: Entry, source: Source, start: int) -> Iterator[tuple[int, bytes]]:
         """Yield the file's content from offset `start`, as pairs of offset and data."""
         if error := self._errors.get(entry.key):
             raise error
-        if data := self._held.get(entry.key):
+        if data := self._buffered.get(entry.key):
             for offset in range(start, len(data), PIECE_BYTES):
                 yield offset, data[offset : offset + PIECE_BYTES]
             return
@@ -226,7 +226,7 @@ class Sender:
 class Copy:
     """Runs the sending or receiving side of a `cp`, and keeps its progress across retries.
 
-    The methods' `say` callback sends one turn of the exchange.  They raise OSError and BadStream,
+    The methods' `reply` callback sends one turn of the exchange.  They raise OSError and BadStream,
     and return the errors of single files, which may be `Changed`.
     """
 
@@ -245,22 +245,23 @@ class Copy:
         """
 
     def send(
-        self, sender: Sender, pieces: Iterable[bytes], say: Callable[[Iterable[bytes]], None]
+        self, sender: Sender, pieces: Iterable[bytes], reply: Callable[[Iterable[bytes]], None]
     ) -> list[OSError]:
         """Send the files, wait until the receiver has finished, and return the errors of single
         files.
         """
         reader, entries, self.is_sent = Reader(pieces), sender.tree.entries, False
         marked = (
-            e._replace(key=_SETTLED + e.key) if e.key in self._settled else e for e in entries
+            entry._replace(key=_SETTLED + entry.key) if entry.key in self._settled else entry
+            for entry in entries
         )
-        say(section(packed(marked)))
+        reply(section(packed(marked)))
         alike = wanted_in(reader.section(), entries)
         self._expect(sum(entries[index].size for index in alike) // READ_PER_SENT)
-        say(digests(sender.tree, alike, sender.read))
+        reply(digests(sender.tree, alike, sender.read))
         wanted = wanted_in(reader.section(), entries)
         self._count(entries, wanted)
-        say(content(sender.tree, wanted, self.progress, sender.read_or_fail))
+        reply(content(sender.tree, wanted, self.progress, sender.read_or_fail))
         self.is_sent = True
         for _ in reader.section():
             pass
@@ -268,7 +269,11 @@ class Copy:
         return sender.failed
 
     def receive(
-        self, path: str, name: str, pieces: Iterable[bytes], say: Callable[[Iterable[bytes]], None]
+        self,
+        path: str,
+        name: str,
+        pieces: Iterable[bytes],
+        reply: Callable[[Iterable[bytes]], None],
     ) -> list[OSError]:
         """Receive the files, and return the errors of those that the sender could not read.
 
@@ -284,28 +289,28 @@ class Copy:
                     del alike[index]
                     yield index
             self._expect(sum(entries[index].size for index in alike) // READ_PER_SENT)
-            say(naming(alike))
+            reply(naming(alike))
             ours = ((n, digest_of(content_of(entries[n], alike[n]))) for n in alike)
-            for own, theirs in zip_longest(ours, reader.section()):  # Both sides read at once.
-                if own is None or theirs is None:
+            for local, remote in zip_longest(ours, reader.section()):  # Both sides read at once.
+                if local is None or remote is None:
                     raise BadStream("the digests are not those that were asked for")
-                if own[1] == theirs:
-                    yield own[0]
+                if local[1] == remote:
+                    yield local[0]
 
         with target.staging(equal) as staged:
             receiver = Receiver(target.stage, staged, self.progress)
             self._count(entries, receiver.wanted)
             with writing(target.destination):
-                say(receiver.request())
+                reply(receiver.request())
                 receiver.receive(reader.section())
             target.finish(receiver.failed)
-        say([END])
+        reply([END])
         self._settle(entries, failed := [*receiver.failed.values()])
         return failed
 
     def _settle(self, entries: Sequence[Entry], failed: list[OSError]) -> None:
         # Changed files get new keys in the next listing, so they do not count as settled.
-        if failed and all(isinstance(one, Changed) for one in failed):
+        if failed and all(isinstance(error, Changed) for error in failed):
             self._settled = {entry.key for entry in entries if entry.size}
 
     def _count(self, entries: Sequence[Entry], wanted: dict[int, int]) -> None:
@@ -346,8 +351,10 @@ class _Target:
         self.destination = os.path.join(path, ".")
         if not (of_folder and is_folder(mark)):
             self.destination = destination_of(path, name, of_folder=of_folder)
-        above, own = os.path.split(self.destination)
-        beside = os.path.join(self.destination if of_folder else above, PARTIAL + _hashed(own)[:12])
+        above, base_name = os.path.split(self.destination)
+        beside = os.path.join(
+            self.destination if of_folder else above, PARTIAL + _hashed(base_name)[:12]
+        )
         self.stage = mark if self._is_new else beside
         self._entries, self._is_contents = entries, name == CONTENTS
         self._due: dict[int, str] = {}
@@ -366,8 +373,10 @@ class _Target:
         try:
             self._prepare(equal)
             yield [
-                one._replace(path=self._due[n]) if n in self._due else Entry(one.path, one.mode)
-                for n, one in enumerate(entries)
+                entry._replace(path=self._due[index])
+                if index in self._due
+                else Entry(entry.path, entry.mode)
+                for index, entry in enumerate(entries)
             ]
         finally:
             with suppress(OSError):
@@ -383,7 +392,9 @@ class _Target:
 
     def _prepare(self, equal: Equal) -> None:
         boot = boot_id() or os.urandom(8).hex()  # After a crash, a part may have gaps.
-        absent = sum(not os.path.lexists(self._full(e.path)) for e in self._entries if not e.size)
+        absent = sum(
+            not os.path.lexists(self._full(entry.path)) for entry in self._entries if not entry.size
+        )
         check_room(self.stage, 4096 * absent, absent)
         alike = {}
         for index, entry in enumerate(self._entries):
@@ -414,14 +425,14 @@ class _Target:
 
         That is no proof of equal content: files that one script writes often agree in both.
         """
-        about = _replaceable(self._full(entry.path))
-        if about is None or entry.link or not stat.S_ISREG(about.st_mode):
+        info = _replaceable(self._full(entry.path))
+        if info is None or entry.link or not stat.S_ISREG(info.st_mode):
             return False
         times = (entry.mtime_ns - entry.mtime_ns % step for step in (1, 100, 10**3, 10**7, 10**9))
-        if about.st_size != entry.size or about.st_mtime_ns not in times:  # Disks round them.
+        if info.st_size != entry.size or info.st_mtime_ns not in times:  # Disks round them.
             return False
         # Changing the mode must not affect other hard links to the file.
-        return about.st_mode == entry.mode or about.st_nlink == 1
+        return info.st_mode == entry.mode or info.st_nlink == 1
 
     def finish(self, failed: dict[int, OSError]) -> None:
         """Move the received files from the staging folder to their destinations, except the failed
@@ -434,11 +445,11 @@ class _Target:
                 with suppress(FileNotFoundError):
                     os.unlink(staged)
             elif not (stat.S_ISREG(entry.mode) and entry.link in lacking):
-                self._place(entry, staged)
+                self._install(entry, staged)
         self._is_contents &= not self._is_new
         self._is_new &= any(isinstance(error, Changed) for error in failed.values())
 
-    def _place(self, entry: Entry, staged: str) -> None:
+    def _install(self, entry: Entry, staged: str) -> None:
         full, first = self._full(entry.path), self._full(entry.link)
         # On a disk that ignores case, a symbolic link may have replaced the link's target.
         if entry.link and stat.S_ISREG(entry.mode) and os.path.islink(first):
@@ -472,9 +483,9 @@ def _lock(stage: str) -> int:
         with suppress(FileExistsError):
             os.mkdir(stage, 0o700)
         with suppress(FileNotFoundError):  # The other copy has removed it.
-            about, above = os.lstat(stage), os.stat(os.path.dirname(stage) or ".")
-            is_foreign = above.st_mode & stat.S_ISVTX and about.st_uid != os.geteuid()
-            if is_foreign or not stat.S_ISDIR(about.st_mode):
+            info, above = os.lstat(stage), os.stat(os.path.dirname(stage) or ".")
+            is_foreign = above.st_mode & stat.S_ISVTX and info.st_uid != os.geteuid()
+            if is_foreign or not stat.S_ISDIR(info.st_mode):
                 raise OSError(f"{stage} is in the way; remove it, or copy elsewhere")
             with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "rb") as lock:
                 with suppress(OSError):  # Some network disks have no locks.
@@ -485,8 +496,8 @@ def _lock(stage: str) -> int:
 
 def _replaceable(full: str) -> os.stat_result | None:
     with suppress(FileNotFoundError):
-        if stat.S_IFMT((about := os.lstat(full)).st_mode) in {stat.S_IFREG, stat.S_IFLNK}:
-            return about
+        if stat.S_IFMT((info := os.lstat(full)).st_mode) in {stat.S_IFREG, stat.S_IFLNK}:
+            return info
         raise OSError(f"{full} is in the way of a file; remove it, or copy elsewhere")
     return None
 

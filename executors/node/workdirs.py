@@ -41,17 +41,17 @@ def use_workdir(folder: str, workdir: str, in_place: InPlace) -> None:
     if workdir_of(folder):
         return
     # Versions are compared, and not times: the clock of that disk may differ from all others.
-    found, marks = {}, in_place["own"]
-    own = {marks[at : at + MARK] for at in range(0, len(marks), MARK)}
+    versions, marks = {}, in_place["own"]
+    own_marks = {marks[at : at + MARK] for at in range(0, len(marks), MARK)}
     is_fetched = re.compile(in_place["fetched"]).search
     for entry in list_outputs(
         workdir, in_place["outputs"], lambda at: is_fetched(f"/{at}/")
     ).entries:
         if not os.path.isdir(full := os.path.join(workdir, entry.path)):
             with suppress(OSError):
-                if not (own and mark_of(entry.path) in own):
-                    found[entry.path] = version_of(full)
-    record = {"versions": found, "fetched": in_place["fetched"], "outputs": in_place["outputs"]}
+                if not (own_marks and mark_of(entry.path) in own_marks):
+                    versions[entry.path] = version_of(full)
+    record = {"versions": versions, "fetched": in_place["fetched"], "outputs": in_place["outputs"]}
     write_anew(os.path.join(folder, FOUND_FILE), encoded(record), sync=True)
     write_anew(os.path.join(folder, WORKDIR_FILE), os.fsencode(workdir), sync=True)
 

@@ -9,7 +9,7 @@ import pytest
 
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.node import checkpoints
-from cluster_reconciler.executors.node.agent.send_checkpoints import _Held
+from cluster_reconciler.executors.node.agent.send_checkpoints import _OpenCheckpoints
 from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.trees.listing import content_of
 from cluster_reconciler.messages import LifeSpec
@@ -105,9 +105,9 @@ def test_an_empty_folder_may_be_the_beginning_of_a_save(tmp_path, name, is_cut):
 
 def test_a_copy_lets_go_of_removed_files_when_room_is_short(tmp_path, monkeypatch):
     monkeypatch.setattr("resource.setrlimit", lambda *_: None)
-    monkeypatch.setattr(f"{_Held.__module__}.free_bytes", lambda _: 100)
+    monkeypatch.setattr(f"{_OpenCheckpoints.__module__}.free_bytes", lambda _: 100)
     write(old := tmp_path / "ckpt/a", "x" * 10_000)
-    held = _Held(str(tmp_path), checkpoints.Look(str(tmp_path), PATHS).outputs)
+    held = _OpenCheckpoints(str(tmp_path), checkpoints.CheckpointScan(str(tmp_path), PATHS).outputs)
 
     old.unlink()
 
@@ -124,7 +124,7 @@ def test_a_fifo_a_missing_path_and_links_that_lead_away_hold_up_no_copy(tmp_path
         (ckpt / name).symlink_to(target)
 
     look = checkpoints.at_rest(f"{tmp_path}/work", [*PATHS, "missing"], 60, 0, lambda: None)
-    tree = _Held(str(tmp_path), look.outputs).tree
+    tree = _OpenCheckpoints(str(tmp_path), look.outputs).tree
 
     files = {
         one.path: [*content_of(one, tree.sources[one.key])] for one in tree.entries if one.size
@@ -143,7 +143,7 @@ def test_files_may_be_removed_and_overwritten_during_their_transfer(tmp_path, mo
     monkeypatch.setattr("resource.setrlimit", lambda *_: None)
     write(removed := tmp_path / "ckpt/a", "first")
     write(overwritten := tmp_path / "ckpt/b", "second")
-    held = _Held(str(tmp_path), checkpoints.Look(str(tmp_path), PATHS).outputs)
+    held = _OpenCheckpoints(str(tmp_path), checkpoints.CheckpointScan(str(tmp_path), PATHS).outputs)
 
     removed.unlink()
     held.freeze([1, 2])

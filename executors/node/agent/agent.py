@@ -155,7 +155,7 @@ class Agent:
         has_hung_up = not (self._reconciler.is_open or self._reconciler.was_silent)
         if has_hung_up and self._after_hang_up is not None:
             limit = {"t": "orphan_after", "seconds": self._after_hang_up}
-            self._tell_keepers(limit, but=self._finishing)
+            self._send_to_keepers(limit, but=self._finishing)
         self._directories.leave(self._directories_stay)
         if self._has_left:
             self._caches.leave(self._directories)
@@ -171,12 +171,14 @@ class Agent:
         if request.get("shares_disk"):
             self._directories = shared = SharedDirectories(request["state_dir"])
             self._loop.ticks.append(shared.tick)
-        found = self._directories.root  # The search also brings the host's record up to date.
-        self._directories.root = request["root"] or found
+        default_root = (
+            self._directories.root
+        )  # The search also brings the host's record up to date.
+        self._directories.root = request["root"] or default_root
         self._reconciler.silence = request["silence"]
         self._after_hang_up = self._directories_stay = request["after_hang_up"]
         if "patience" in request:
-            self._presence.reconciler_has_come(
+            self._presence.announce_reconciler(
                 self._loop, request["patience"], lambda: self._answer({}, {"t": "ending"})
             )
         address = "".join(os.environ.get("SSH_CONNECTION", "").split()[2:3])
@@ -264,8 +266,8 @@ class Agent:
 
         def in_child() -> Message:
             folders = map(self._directories.folder, request["names"])
-            pids = {one: read_record(one, STATE_FILE).get("pids", {}) for one in folders}
-            keepers = {folder: its.get("keeper") for folder, its in pids.items()}
+            pids = {folder: read_record(folder, STATE_FILE).get("pids", {}) for folder in folders}
+            keepers = {folder: node_pids.get("keeper") for folder, node_pids in pids.items()}
             return measure(keepers, request["gpu_seconds"], is_alone=request["is_alone"])
 
         self._in_child(request, in_child)
@@ -307,8 +309,8 @@ class Agent:
             fits = start.get("digest") in {None, request["digest"]}
             if life is not None:
                 fence(folder, request["fence"])
-                found = decide(folder, life["number"], life["digest"], runs=keeper is not None)
-                verdict = "wait" if is_busy and keeper is None else found
+                decision = decide(folder, life["number"], life["digest"], runs=keeper is not None)
+                verdict = "wait" if is_busy and keeper is None else decision
                 fits = verdict == "attach"
                 if isinstance(verdict, dict) and verdict["cause"] != "outdated":
                     record = read_life(folder)
@@ -458,7 +460,7 @@ class Agent:
         """Remove shared code that is no longer needed from the login host's disk."""
 
         def in_child() -> None:
-            runs = {run_of(one["tags"]) for one in survey(self._directories).values()}
+            runs = {run_of(directory["tags"]) for directory in survey(self._directories).values()}
             drop(self._directories.root, request["run"], runs)
 
         self._in_child(request, in_child)
@@ -569,7 +571,7 @@ class Agent:
 
         def in_child() -> Message:
             entries = own_outputs(folder, work, request["outputs"]).entries
-            return {"bytes": sum(one.size - one.holes for one in entries)}
+            return {"bytes": sum(entry.size - entry.holes for entry in entries)}
 
         self._in_child(request, in_child)
 
@@ -619,7 +621,7 @@ class Agent:
         def work(peer: Peer) -> None:
             os.chdir(workdir_of(os.path.dirname(request["work"])) or request["work"])
             path = in_node(bytes.fromhex(request["path"]), request["home"])
-            serve(path, request, peer.pieces(), peer.say)
+            serve(path, request, peer.pieces(), peer.send_section)
 
         serve_bulk({"silence": request["silence"] / (4 if request["name"] else 1)}, work)
 
@@ -655,7 +657,7 @@ class Agent:
                 note_fetched(directories.folder(directories.user_of(name)), request["fetched"])
             if name == machine_of(name):
                 return directories.remove(name, keep=stays)
-            answer = directories.remove_place(name, keep=stays)
+            answer = directories.remove_task_directory(name, keep=stays)
             owe(None)
             return answer
         except OSError as error:
@@ -686,7 +688,7 @@ class Agent:
     def _carry_out(self, _connection: Connection, request: Message) -> None:
         if time.monotonic() > self._pinged_at + self._reconciler.silence / 10:
             self._pinged_at = time.monotonic()
-            self._tell_keepers({"t": "ping"})
+            self._send_to_keepers({"t": "ping"})
         try:
             answer = getattr(self, f"on_{request['t']}")(request)
         except (OSError, ImportError) as error:
@@ -698,7 +700,7 @@ class Agent:
         if request is not None:
             self._reconciler.send(encoded({"id": request.get("id"), **answer}))
 
-    def _tell_keepers(self, message: Message, but: Container[str] = ()) -> None:
+    def _send_to_keepers(self, message: Message, but: Container[str] = ()) -> None:
         for name, keeper in self._keepers.items():
             if name not in but:
                 keeper.send(encoded(message))
@@ -744,8 +746,8 @@ class Agent:
         def work() -> None:
             close_inherited()
             with open(0, "rb") as lines:
-                for asked in map(json.loads, lines):
-                    os.write(1, encoded(getattr(self, f"do_{asked['t']}")(asked)))
+                for next_request in map(json.loads, lines):
+                    os.write(1, encoded(getattr(self, f"do_{next_request['t']}")(next_request)))
 
         def done(worker: Connection, answer: Message) -> None:
             self._answer(self._awaited.pop(worker, None), answer)
@@ -764,7 +766,7 @@ class Agent:
         with suppress(ChildProcessError):
             while pid := os.waitpid(-1, os.WNOHANG)[0]:
                 self._tunnels.collected(pid)
-        for ended in [one for one in self._awaited if not one.is_open]:
+        for ended in [connection for connection in self._awaited if not connection.is_open]:
             self._answer(self._awaited.pop(ended), {"error": "a process ended without an answer"})
         for name, keeper in list(self._keepers.items()):
             if keeper.is_open:

@@ -63,7 +63,7 @@ class Peer:
                 with suppress(BlockingIOError):
                     rest = rest[os.write(1, rest) :]
 
-    def say(self, blocks: Iterable[bytes]) -> None:
+    def send_section(self, blocks: Iterable[bytes]) -> None:
         """Send the blocks as one section, so that a relay can find their end without
         parsing them."""
         for block in blocks:

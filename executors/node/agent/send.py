@@ -70,7 +70,10 @@ def small_outputs(folder: str, work: str, request: dict[str, Any]) -> dict[str, 
         outputs = outputs_to_fetch(folder, work, request["paths"], count)
     except TooLarge:
         return {}
-    if sum(one.size + len(one.path + one.link) for one in outputs.entries) > SMALL_BYTES_MAX:
+    if (
+        sum(entry.size + len(entry.path + entry.link) for entry in outputs.entries)
+        > SMALL_BYTES_MAX
+    ):
         return {}
     tree = outputs.tree(as_it_is=request["as_it_is"])
     head = _head(_about(folder, work, request, outputs), outputs, listed_at)
@@ -140,5 +143,5 @@ def _recent(tree: Tree, listed_ns: int) -> Iterator[int]:
 
 
 def _some(by_path: dict[str, Any]) -> dict[str, Any]:
-    some = list(by_path.items())[: NAMED_MAX + 1]
-    return {os.fsencode(path).decode("utf-8", "replace"): fact for path, fact in some}
+    first_items = list(by_path.items())[: NAMED_MAX + 1]
+    return {os.fsencode(path).decode("utf-8", "replace"): fact for path, fact in first_items}

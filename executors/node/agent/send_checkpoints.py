@@ -40,27 +40,36 @@ def send_checkpoints(
         if not runs():
             raise OSError("its command has ended")
 
-    look = at_rest(work, request["paths"], request["patience"], request["quiet"], check, folder)
-    for path, why in look.outputs.unreadable.items():
+    scan = at_rest(work, request["paths"], request["patience"], request["quiet"], check, folder)
+    for path, why in scan.outputs.unreadable.items():
         raise OSError(f"{path[:200]!r} cannot be read: {why}")
-    if look.is_disk_full():
+    if scan.is_disk_full():
         raise OSError(
-            f"its disk is full, so {look.newest[:200]!r} may be cut short; make room there"
+            f"its disk is full, so {scan.newest[:200]!r} may be cut short; make room there"
         )
-    outputs = look.outputs
-    if empty := look.empty_save():
-        others = (one for one in outputs.entries if not f"{one.path}/".startswith(f"{empty}/"))
+    outputs = scan.outputs
+    if empty := scan.empty_save():
+        others = (
+            entry for entry in outputs.entries if not f"{entry.path}/".startswith(f"{empty}/")
+        )
         outputs = outputs._replace(entries=list(others))
-    held = _Held(folder, outputs)
-    about = {"mark": look.mark, "ago": max(0.0, time.time() - look.written)}
+    open_files = _OpenCheckpoints(folder, outputs)
+    about = {"mark": scan.mark, "ago": max(0.0, time.time() - scan.written)}
     send_tree(
-        peer, request, about, outputs, look.at, held.tree, prepare=held.freeze, go_on=held.make_way
+        peer,
+        request,
+        about,
+        outputs,
+        scan.at,
+        open_files.tree,
+        prepare=open_files.freeze,
+        go_on=open_files.make_way,
     )
     check()
-    peer.say([WHOLE])
+    peer.send_section([WHOLE])
 
 
-class _Held:
+class _OpenCheckpoints:
     """Keeps checkpoint files open during a transfer, so that the command may rename or delete them.
 
     Files beyond the limit on open files are read by path.
@@ -70,15 +79,15 @@ class _Held:
         self._folder, self.tree = folder, Tree(outputs.entries, {})
         self._descriptors: dict[str, int] = {}
         self._look_at = 0.0
-        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         with suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-        most = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - SPARE_DESCRIPTORS
-        for entry in (one for one in outputs.entries if one.size):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (open_files_max, open_files_max))
+        open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - SPARE_DESCRIPTORS
+        for entry in (entry for entry in outputs.entries if entry.size):
             path, version = outputs.sources[entry.key]
             # A rename or a removal changes the ctime.
             self.tree.sources[entry.key] = Source(path, () if is_log(entry.path) else version[:-1])
-            if len(self._descriptors) < most and os.path.exists("/proc/self/fd"):
+            if len(self._descriptors) < open_files_max and os.path.exists("/proc/self/fd"):
                 self._hold(entry.key, os.open(path, os.O_RDONLY), self.tree.sources[entry.key])
 
     def _hold(self, key: str, descriptor: int, source: Source) -> None:
@@ -92,9 +101,9 @@ class _Held:
         """
         if (now := time.monotonic()) < self._look_at:
             return
-        found = map(os.fstat, self._descriptors.values())
-        kept = sum(512 * one.st_blocks for one in found if not one.st_nlink)
-        if kept and kept > free_bytes(self._folder):
+        stats = map(os.fstat, self._descriptors.values())
+        deleted_bytes = sum(512 * info.st_blocks for info in stats if not info.st_nlink)
+        if deleted_bytes and deleted_bytes > free_bytes(self._folder):
             raise OSError("its disk has no room for a save beside this copy; give it a larger one")
         self._look_at = now + max(ROOM_S, 10 * (time.monotonic() - now))
 
@@ -109,7 +118,7 @@ class _Held:
             os.close(self._descriptors.pop(key))
         if free_bytes(self._folder) < 3 * room_for(entries):
             return
-        for entry in (one for one in entries if one.key in self._descriptors):
+        for entry in (entry for entry in entries if entry.key in self._descriptors):
             path = os.path.join(self._folder, f"checkpoint.{os.getpid()}")
             copy = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
             os.unlink(path)

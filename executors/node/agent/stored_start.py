@@ -27,7 +27,7 @@ from cluster_reconciler.executors.node.directories import (
     NodeDirectories,
 )
 from cluster_reconciler.executors.node.files import has_unfetched, note_start
-from cluster_reconciler.executors.node.keeper.gang import place
+from cluster_reconciler.executors.node.keeper.gang import add_gang_hosts
 from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.keeper.life import (
     LIFE_FILE,
@@ -76,7 +76,7 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
     login = inherited_variables()
     folder = directories.folder(name)
     spec.update(folder=folder, env={**login, **spec["env"]}, is_setup=is_setup)
-    place(spec)
+    add_gang_hosts(spec)
     directories.write(name, START_FILE, request["start"])
     logs = [path for paths in spec["sources"].values() for path in paths]
     note = partial(note_start, folder, request["outputs"], logs=logs)
@@ -109,7 +109,7 @@ def store(folder: str, data: bytes) -> None:
 
 def has_begun(folder: str) -> bool:
     """Return whether the node's machine has used this folder, or may have."""
-    return any(os.path.lexists(os.path.join(folder, one)) for one in (TAKEN, BYPASSED, LIFE_FILE))
+    return any(os.path.lexists(os.path.join(folder, name)) for name in (TAKEN, BYPASSED, LIFE_FILE))
 
 
 def _unlink(folder: str) -> bool:
@@ -132,9 +132,9 @@ def withdraw(folder: str, life: int) -> dict[str, Any]:
     except OSError as error:
         fault = f"{folder} cannot be written: {error.strerror}"
     record = read_life(folder)
-    found = {"life": record["number"], "digest": record["digest"]} if record else {}
+    latest_life = {"life": record["number"], "digest": record["digest"]} if record else {}
     is_claimed = os.path.exists(os.path.join(folder, RECORD_FILE))
-    return {"is_unused": is_claimed and not has_begun(folder), "fault": fault, **found}
+    return {"is_unused": is_claimed and not has_begun(folder), "fault": fault, **latest_life}
 
 
 def bypass(folder: str) -> bool:
@@ -207,9 +207,9 @@ def main() -> NoReturn:
     spec.update(env={**address, **spec["env"], **private["env"]}, secrets=private["secrets"])
     request["start"]["boot"] = boot_id()
     Presence.address = os.environ.pop(VARIABLE, "")
-    nobody = os.open(os.devnull, os.O_RDWR)
+    devnull = os.open(os.devnull, os.O_RDWR)
     for stream in (0, 1):
-        os.dup2(nobody, stream)
+        os.dup2(devnull, stream)
     try:
         if "workdir" in spec:
             use_workdir(folder, spec["workdir"], spec["in_place"])

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.trees.stream import Receiver
 
 CACHES, INCOMING, HELD = "cache", "incoming", "held"
-NEWS_S = 0.5
+PROGRESS_S = 0.5
 
 
 class Upload:
@@ -62,7 +62,7 @@ class Upload:
     def take_from(self, peer: Peer) -> None:
         """Receive the upload from `peer`, and send progress reports until all files are
         delivered."""
-        start_new_thread(self._tell_news, (peer,))
+        start_new_thread(self._report_progress, (peer,))
         self._take(peer.pieces(), peer.write)
         self._is_receiving = False
         peer.write(END)
@@ -70,14 +70,16 @@ class Upload:
     def _take(self, pieces: Iterable[bytes], write: Callable[[bytes], None]) -> None:
         name, kind, shared = (self._request[key] for key in ("name", "kind", "cache"))
         folder, work = self._directories.folder(name), self._directories.work(name)
-        at = cache_of(self._directories, shared) if shared else os.path.join(folder, INCOMING)
+        cache_folder = (
+            cache_of(self._directories, shared) if shared else os.path.join(folder, INCOMING)
+        )
         reader = Reader(pieces)
         entries = unpacked(reader.section())
-        with self._directories.in_use(name), locked(at):
+        with self._directories.in_use(name), locked(cache_folder):
             run = self._request.get("shared_code")
             code = SharedCode(self._directories.root, run, entries) if run else None
             present = in_place(folder, work, kind).union(code.present if code else ())
-            files = Cache(at, entries, present, is_shared=bool(shared))
+            files = Cache(cache_folder, entries, present, is_shared=bool(shared))
             self._receive(files.receiver(self._progress), reader, write)
 
             def make(entry: Entry, source: Source, full: str) -> None:
@@ -93,7 +95,7 @@ class Upload:
             else:
                 deliver(files.tree, folder, work, self._request["version"], kind, make=make)
             if not shared:
-                empty(at)
+                empty(cache_folder)
 
     def _receive(self, receiver: Receiver, reader: Reader, write: Callable[[bytes], None]) -> None:
         """Request the missing files and receive them.
@@ -107,22 +109,22 @@ class Upload:
         for error in receiver.failed.values():
             raise error
 
-    def _tell_news(self, peer: Peer) -> None:
+    def _report_progress(self, peer: Peer) -> None:
         """Send a block to `peer` whenever the upload has made progress.
 
         Heartbeats cannot show progress, because they continue while a disk hangs.
         """
-        told: object = None
+        reported: object = None
         with suppress(OSError):
             while True:
-                time.sleep(NEWS_S)
-                made = 0
+                time.sleep(PROGRESS_S)
+                written_bytes = 0
                 with suppress(OSError):
-                    made = os.lstat(self._making).st_size
-                now = self._progress.size, self._making, made
-                if self._is_receiving and now != told:
+                    written_bytes = os.lstat(self._making).st_size
+                progress = self._progress.size, self._making, written_bytes
+                if self._is_receiving and progress != reported:
                     peer.write(plain(b"."))
-                    told = now
+                    reported = progress
 
 
 def cache_of(directories: NodeDirectories, run: str) -> str:
@@ -155,7 +157,9 @@ class Caches:
             os.close(descriptor)
         with suppress(OSError):
             runs = os.listdir(directories.folder(CACHES))
-            used = {run_of(one["tags"]) for one in directories.listing().values() if one["taken"]}
+            used = {
+                run_of(entry["tags"]) for entry in directories.listing().values() if entry["taken"]
+            }
             for folder in (cache_of(directories, run) for run in runs if run not in used):
                 with suppress(OSError), locked(folder, waits=False):
                     if not is_locked(os.path.join(folder, HELD), even_shared=True):

@@ -63,12 +63,12 @@ def measure(keepers: Mapping[str, int | None], gpu_seconds: float, *, is_alone: 
         node["uuids"] = uuids_in(folder) or (None if is_alone and limit != "" else [])
     if gpu_seconds and any(node["uuids"] != [] for node in nodes.values()):
         try:
-            found = loads(partial(ask_here, seconds=gpu_seconds))
+            gpu_loads = loads(partial(ask_here, seconds=gpu_seconds))
         except TimeoutError:
             return {**answer, "hangs": True}
-        found = [one for one in found if not is_alone or _is_within(limit, *one[:2])]
-        if found or not (limit or _may_have_gpus()):
-            answer["loads"] = found
+        gpu_loads = [load for load in gpu_loads if not is_alone or _is_within(limit, *load[:2])]
+        if gpu_loads or not (limit or _may_have_gpus()):
+            answer["loads"] = gpu_loads
     return answer
 
 
@@ -90,40 +90,44 @@ def _of_processes(keepers: Mapping[str, int | None]) -> dict[str, Message]:
     A node's processes are its keeper's descendants and all processes that have its marker variable,
     such as commands of `exec`.
     """
-    every = _all_processes()
-    below: dict[int, list[int]] = {}
-    for pid, process in every.items():
-        below.setdefault(process.parent, []).append(pid)
-    alive = {f: pid for f, pid in keepers.items() if pid and pid in every and _is_in(pid, f)}
+    processes = _all_processes()
+    children: dict[int, list[int]] = {}
+    for pid, process in processes.items():
+        children.setdefault(process.parent, []).append(pid)
+    alive = {
+        folder: pid
+        for folder, pid in keepers.items()
+        if pid and pid in processes and _is_in(pid, folder)
+    }
     members = {
-        folder: _with_descendants(below.get(pid, ()), below) for folder, pid in alive.items()
+        folder: _with_descendants(children.get(pid, ()), children) for folder, pid in alive.items()
     }
     known = {pid for pids in members.values() for pid in pids}
     for pid in alive.values():  # A keeper and its parents may have the mark too.
-        while pid in every and pid not in known:
+        while pid in processes and pid not in known:
             known.add(pid)
-            pid = every[pid].parent  # noqa: PLW2901
+            pid = processes[pid].parent  # noqa: PLW2901
     marks = {os.fsencode(f"{LEASE_VARIABLE}={folder}"): folder for folder in keepers}
-    for pid in (pid for pid in every.keys() - known if every[pid].resident):
+    for pid in (pid for pid in processes.keys() - known if processes[pid].resident):
         for mark in marks.keys() & read(pid, "environ").split(b"\0"):
-            members.setdefault(marks[mark], set()).update(_with_descendants([pid], below))
-    found, tick = {}, os.sysconf("SC_CLK_TCK")
+            members.setdefault(marks[mark], set()).update(_with_descendants([pid], children))
+    usage, tick = {}, os.sysconf("SC_CLK_TCK")
     for folder, pids in members.items():
-        ticks = sum(every[pid].ticks + every[pid].ticks_of_ended for pid in pids)
+        ticks = sum(processes[pid].ticks + processes[pid].ticks_of_ended for pid in pids)
         age = None
         if folder in alive:
-            keeper = every[alive[folder]]
+            keeper = processes[alive[folder]]
             ticks += keeper.ticks_of_ended
             age = max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - keeper.started / tick)
-        memory = _memory({pid: every[pid].resident for pid in pids if every[pid].resident})
-        seconds = None if any(every[pid].loses_children for pid in pids) else ticks / tick
-        runs = any(every[pid].is_running for pid in pids)
-        found[folder] = {"cpu_seconds": seconds, "memory": memory, "age": age, "computes": runs}
-    return found
+        memory = _memory({pid: processes[pid].resident for pid in pids if processes[pid].resident})
+        seconds = None if any(processes[pid].loses_children for pid in pids) else ticks / tick
+        runs = any(processes[pid].is_running for pid in pids)
+        usage[folder] = {"cpu_seconds": seconds, "memory": memory, "age": age, "computes": runs}
+    return usage
 
 
 def _all_processes() -> dict[int, _Process]:
-    found, page = {}, os.sysconf("SC_PAGE_SIZE")
+    processes, page = {}, os.sysconf("SC_PAGE_SIZE")
     for name in filter(str.isdecimal, os.listdir("/proc") if os.path.isdir("/proc") else ()):
         with suppress(OSError, IndexError):  # It has just ended.
             file = os.open(f"/proc/{name}/stat", os.O_RDONLY)  # `open` takes twice as long.
@@ -131,11 +135,13 @@ def _all_processes() -> dict[int, _Process]:
                 fields = os.read(file, 1024).rpartition(b")")[2].split(None, 31)
             finally:
                 os.close(file)
-            own, ended = int(fields[11]) + int(fields[12]), int(fields[13]) + int(fields[14])
+            ticks, ended = int(fields[11]) + int(fields[12]), int(fields[13]) + int(fields[14])
             resident, started = int(fields[21]) * page, int(fields[19])
             runs, loses = fields[0] == b"R", bool(int(fields[30]) >> (signal.SIGCHLD - 1) & 1)
-            found[int(name)] = _Process(int(fields[1]), own, ended, resident, started, runs, loses)
-    return found
+            processes[int(name)] = _Process(
+                int(fields[1]), ticks, ended, resident, started, runs, loses
+            )
+    return processes
 
 
 def _is_in(pid: int, folder: str) -> bool:
@@ -148,13 +154,13 @@ def _is_in(pid: int, folder: str) -> bool:
     return False
 
 
-def _with_descendants(pids: Iterable[int], below: Mapping[int, list[int]]) -> set[int]:
-    found, waiting = set(), list(pids)
+def _with_descendants(pids: Iterable[int], children: Mapping[int, list[int]]) -> set[int]:
+    visited, waiting = set(), list(pids)
     while waiting:
-        if (pid := waiting.pop()) not in found:
-            found.add(pid)
-            waiting += below.get(pid, ())
-    return found
+        if (pid := waiting.pop()) not in visited:
+            visited.add(pid)
+            waiting += children.get(pid, ())
+    return visited
 
 
 def _memory(resident: Mapping[int, int]) -> int:
@@ -170,7 +176,7 @@ def _memory(resident: Mapping[int, int]) -> int:
         size = resident[pid]
         if rank < 2 or walked + size <= WALKED_BYTES_MAX:
             walked += size
-            if found := re.search(_PSS, read(pid, "smaps_rollup")):
-                share = int(found[1]) * 1024 / size
+            if match := re.search(_PSS, read(pid, "smaps_rollup")):
+                share = int(match[1]) * 1024 / size
         total += size * min(share, 1.0)
     return round(total)

@@ -64,7 +64,7 @@ class FirstProcess:
         self.first = self.most = timeout
         self.idle_at, self.more, self.words, self.code = self.left_at, 0.0, b"", UNATTENDED
         self.awaited: list[bytes] = []
-        self.told: set[int] = set()
+        self.notified: set[int] = set()
         self.is_ending, self.result = False, 0
 
     def serve(self) -> int:
@@ -106,8 +106,8 @@ class FirstProcess:
 
         If the machine is shutting down, first notify the connected keepers and agents.
         """
-        for peer in self.roles.keys() - self.told if self.is_ending else ():
-            self.told.add(peer)
+        for peer in self.roles.keys() - self.notified if self.is_ending else ():
+            self.notified.add(peer)
             self.send(peer, b"e")
         if self.roles:
             return 60
@@ -131,7 +131,7 @@ class FirstProcess:
     def read(self, peer: int) -> None:
         """Read one packet from `peer` and act on it."""
         data, extra, _, _ = self.peers[peer].recvmsg(1 << 18, 64, _socket.MSG_CMSG_CLOEXEC)
-        streams = [one for _, _, packed in extra for one in memoryview(packed).cast("i")]
+        streams = [fd for _, _, packed in extra for fd in memoryview(packed).cast("i")]
         try:
             if not data:
                 self.drop(peer)
@@ -194,7 +194,7 @@ class FirstProcess:
         """
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             pid, status = ended
-            for peer in [one for one in self.commands if self.commands[one] == pid]:
+            for peer in [peer for peer in self.commands if self.commands[peer] == pid]:
                 del self.commands[peer]
                 self.send(peer, b"%d" % (128 + status % 128 if status % 128 else status >> 8))
 
@@ -209,7 +209,7 @@ class FirstProcess:
     def drop(self, peer: int) -> None:
         """Close the connection to `peer`, and send SIGHUP to the command that it started,
         if any."""
-        self.told.discard(peer)
+        self.notified.discard(peer)
         if self.roles.pop(peer, None) == b"r":
             self.left_at = time.monotonic()
         if peer in self.commands:

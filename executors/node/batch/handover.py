@@ -22,12 +22,12 @@ def connect(name: str) -> "_socket.socket | None":
     start = b"/".join([b"@cluster-reconciler", job, name.encode(), b""])
     with open("/proc/net/unix", "rb") as table:
         addresses = {line.split()[-1] for line in table if start in line}
-    for address in (one for one in addresses if one.startswith(start)):
+    for address in (address for address in addresses if address.startswith(start)):
         first = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
         first.setblocking(False)
         if not first.connect_ex(b"\0" + address[1:]):
-            facts = first.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, 12)
-            if memoryview(facts).cast("I")[1] == posix.geteuid():
+            credentials = first.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, 12)
+            if memoryview(credentials).cast("I")[1] == posix.geteuid():
                 first.setblocking(True)
                 return first
         first.close()

@@ -264,6 +264,6 @@ class Relay:
             self._up.write(framed(number, Frame.START))
 
     def _collect(self) -> None:
-        for program in [one for one in self._running if one.process.poll() is not None]:
+        for program in [program for program in self._running if program.process.poll() is not None]:
             self._running.remove(program)
             program.report_end()

@@ -25,7 +25,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Callable, NoReturn
 
 from cluster_reconciler.executors.node.containment import Processes
-from cluster_reconciler.executors.node.exec.records import EXEC_VARIABLE, Record
+from cluster_reconciler.executors.node.exec.records import EXEC_VARIABLE, ExecLock
 from cluster_reconciler.executors.node.frames import DATA_BYTES_MAX, LOOK_S, NODE_ENDED, SIZE, Kind
 from cluster_reconciler.executors.node.loop import Loop
 from cluster_reconciler.executors.node.machine import (
@@ -52,10 +52,10 @@ def run(order: Order, client: Client) -> int:
     if order["terminal"]:
         master, slave = _new_terminal()
         _resize(master, order["terminal"])
-        stdin, outputs, theirs = master, {master: Kind.DATA}, [slave] * 3
+        stdin, outputs, child_streams = master, {master: Kind.DATA}, [slave] * 3
     else:
-        (reads, stdin), (out, writes), (err, complains) = os.pipe(), os.pipe(), os.pipe()
-        outputs, theirs = {out: Kind.DATA, err: Kind.STDERR}, [reads, writes, complains]
+        (reads, stdin), (out, writes), (err, writes_errors) = os.pipe(), os.pipe(), os.pipe()
+        outputs, child_streams = {out: Kind.DATA, err: Kind.STDERR}, [reads, writes, writes_errors]
     reaper, exec_process = socket.socketpair()
 
     # A terminal must close with the exec process.
@@ -67,15 +67,15 @@ def run(order: Order, client: Client) -> int:
             os.close(descriptor)
         if keeper := order.get("keeper"):
             _enter_namespaces(keeper)
-        guard = _fork(lambda: _Reaper(order, theirs, pipes, exec_process).guard())
-        for descriptor in {*theirs, *pipes, exec_process.detach()}:
+        guard = _fork(lambda: _Reaper(order, child_streams, pipes, exec_process).guard())
+        for descriptor in {*child_streams, *pipes, exec_process.detach()}:
             os.close(descriptor)
         os.waitpid(guard, 0)  # The namespace cannot end while it has a zombie.
 
     if note := order.get("note"):
         client.send(Kind.STDERR, note.encode())
     _fork(carry)
-    for descriptor in {*theirs, exec_process.detach()}:
+    for descriptor in {*child_streams, exec_process.detach()}:
         os.close(descriptor)
     threading.Thread(target=_pass_on_input, args=(client, stdin, reaper), daemon=True).start()
     _pass_on_output(client, outputs, reaper)
@@ -149,15 +149,15 @@ def _enter_namespaces(keeper: int) -> None:
     the keeper has just exited, the command runs outside, as it does between two lives.
     """
     with suppress(OSError, ImportError):
-        theirs = {
+        namespaces = {
             kind: os.open(f"/proc/{keeper}/ns/{kind}", os.O_RDONLY)
             for kind in ("user", "pid", "mnt")
             if not os.path.samefile(f"/proc/{keeper}/ns/{kind}", f"/proc/self/ns/{kind}")
         }
-        if "mnt" in theirs:
+        if "mnt" in namespaces:
             import ctypes  # noqa: PLC0415 - some builds of Python lack it
 
-            for descriptor in theirs.values():
+            for descriptor in namespaces.values():
                 if ctypes.CDLL(None).setns(descriptor, 0):
                     return
 
@@ -167,11 +167,11 @@ class _Reaper:
         self, order: Order, streams: list[int], pipes: list[int], exec_process: socket.socket
     ) -> None:
         """Start the command with these streams.  `pipes` are the read ends of its output pipes."""
-        self._loop, self._record = Loop(), Record(order["folder"])
+        self._loop, self._lock = Loop(), ExecLock(order["folder"])
         self._processes = Processes("")  # The node's marker would match all its processes.
         self._pipes, self._exec_process, self._runs = pipes, exec_process, True
         has_begun, begins = os.pipe()
-        self._pid = _fork(lambda: _become(order, streams, self._record.key))
+        self._pid = _fork(lambda: _become(order, streams, self._lock.key))
         for descriptor in {begins, *streams}:
             os.close(descriptor)
         os.read(has_begun, 1)  # Before its exec, a signal would be lost.
@@ -183,14 +183,14 @@ class _Reaper:
         processes.on_end(self._pid, self._report)
         loop.watch(self._exec_process.fileno(), self._take_signal)
         while not loop.run_until(lambda: not processes.collect() or loop.stop_signal, LOOK_S):
-            if self._record.is_over():
+            if self._lock.is_over():
                 break
         processes.on_end(self._pid, lambda _code: None)  # It would pass for the command's result.
         for number in (signal.SIGHUP, signal.SIGTERM, signal.SIGCONT):
             processes.send(number)
         loop.run_until(processes.have_ended, KILL_AFTER_S)
         if processes.kill() and processes.adopts:  # Otherwise only the mark finds them all.
-            self._record.remove()
+            self._lock.remove()
 
     def _report(self, code: int) -> None:
         self._runs = False

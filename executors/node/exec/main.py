@@ -162,13 +162,18 @@ def _serve(order: Order, client: Client) -> int:
         return run(order, client)
     from cluster_reconciler.executors.node.sync import in_node, serve, why  # noqa: PLC0415
 
-    def say(blocks: Iterable[bytes]) -> None:
+    def send_blocks(blocks: Iterable[bytes]) -> None:
         for block in blocks:
             client.send(Kind.DATA, block)
 
     path = in_node(order["path"], order["env"].get("HOME"))
     if order["t"] == "sync":
-        serve(path, {**order}, (data for turn in iter(client.input, None) for data in turn), say)
+        serve(
+            path,
+            {**order},
+            (data for turn in iter(client.input, None) for data in turn),
+            send_blocks,
+        )
         return 0
     from cluster_reconciler.executors.node.copies import Packed, unpack  # noqa: PLC0415
 
@@ -176,7 +181,7 @@ def _serve(order: Order, client: Client) -> int:
         if order["t"] == "write":
             unpack(client.input(), path)
         else:
-            say(Packed(path))
+            send_blocks(Packed(path))
     except OSError as error:
         raise OSError(why(error)) from error
     return 0

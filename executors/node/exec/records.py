@@ -28,7 +28,7 @@ here because the keeper's module is not shipped with an exec process.
 """
 
 
-class Record:
+class ExecLock:
     """The lock file that registers a running `exec` command.  Deleting it stops the command."""
 
     def __init__(self, folder: str) -> None:
@@ -67,23 +67,23 @@ def end_commands(*folders: str, is_removed: bool) -> None:
     users want to investigate after a crash.
     """
     locks = {}
-    with ExitStack() as held:
+    with ExitStack() as stack:
         for folder in folders:
             keys = names_in(records := os.path.join(folder, _RECORDS))
             if keys and not is_removed and _ends_by_itself(read_record(folder, _STATE_FILE)):
                 continue
             for key in keys:
                 with suppress(OSError):
-                    locks[key] = held.enter_context(open(os.path.join(records, key), "r+b"))
+                    locks[key] = stack.enter_context(open(os.path.join(records, key), "r+b"))
                     os.unlink(os.path.join(records, key))
         deadline = time.monotonic() + END_S
         killed = [key for key in locks if _is_free(locks[key].fileno(), 0.0)]
         stuck = [key for key in locks if not _is_free(locks[key].fileno(), deadline)]
     deadline = time.monotonic() + END_S
     while (killed or stuck) and time.monotonic() < deadline:
-        if not (found := marked([*killed, *stuck], EXEC_VARIABLE)):
+        if not (survivors := marked([*killed, *stuck], EXEC_VARIABLE)):
             return
-        for pid in (pid for pids in found.values() for pid in pids):
+        for pid in (pid for pids in survivors.values() for pid in pids):
             send_signal(pid, signal.SIGKILL)
         time.sleep(0.005)
 

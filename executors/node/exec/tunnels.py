@@ -95,7 +95,7 @@ class Tunnels:
 
     def end(self, name: str) -> list[int]:
         """Send SIGTERM to the node's exec processes, and return their pids for `await_ends`."""
-        pids = [pid for pid, its in self._exec_processes.items() if its == name]
+        pids = [pid for pid, node in self._exec_processes.items() if node == name]
         for pid in pids:
             os.kill(pid, signal.SIGTERM)
         return pids

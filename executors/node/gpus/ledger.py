@@ -63,12 +63,12 @@ class Ledger:
 
         Pass `ask` to query the devices of another machine.
         """
-        found, ledger = read(ask or ask_here), _ledger()
-        found["limit"] = None if ask else os.environ.get(VISIBLE)
-        for device in found["devices"]:
+        survey, ledger = read(ask or ask_here), _ledger()
+        survey["limit"] = None if ask else os.environ.get(VISIBLE)
+        for device in survey["devices"]:
             device["holder"] = _holder(ledger, device["uuid"])
             device["turn"] = _reservation(ledger, device["uuid"])
-        return found
+        return survey
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
         """Claim all these GPUs or none, and return whether it succeeded.  A node may reclaim its
@@ -98,8 +98,10 @@ class Ledger:
         """
         ledger = _ledger()
         with _locked(ledger, uuids):
-            found = {uuid: _reservation(ledger, uuid) or reservation for uuid in uuids}
-            later = [uuid for uuid, one in found.items() if not is_before(one, reservation)]
+            reservations = {uuid: _reservation(ledger, uuid) or reservation for uuid in uuids}
+            later = [
+                uuid for uuid, other in reservations.items() if not is_before(other, reservation)
+            ]
             self._hold(reservation, [os.path.join(ledger, f"{uuid}.next") for uuid in later])
 
     def _hold(self, entry: Claim | Reservation, paths: Sequence[str]) -> None:
@@ -107,7 +109,7 @@ class Ledger:
 
         A file that already has the entry is not rewritten, so that case works on a full disk.
         """
-        end, held = time.monotonic() + LOCK_S, []
+        deadline, locks = time.monotonic() + LOCK_S, []
         self.let_go(entry["key"])
         with ExitStack() as undo:
             for path in paths:
@@ -115,11 +117,11 @@ class Ledger:
                 file = path if is_written else f"{path}.new"
                 if not is_written:
                     write_file(file, encoded(entry), os.O_TRUNC)
-                held.append(lock_within(file, end - time.monotonic()))
-                undo.callback(os.close, held[-1])
+                locks.append(lock_within(file, deadline - time.monotonic()))
+                undo.callback(os.close, locks[-1])
                 os.replace(file, path)
             undo.pop_all()
-        self._held[entry["key"]] = held
+        self._held[entry["key"]] = locks
 
     def lend(self, key: str, uuids: Sequence[str]) -> None:
         """Withdraw an idle node's claims on these GPUs.  It must claim them again before it
@@ -135,7 +137,7 @@ class Ledger:
         """Withdraw all claims of a node that is gone."""
         ledger = _ledger()
         claims = {name: _claim_on(ledger, name) for name in os.listdir(ledger) if "." not in name}
-        self.lend(key, [uuid for uuid, one in claims.items() if one and one["key"] == key])
+        self.lend(key, [uuid for uuid, claim in claims.items() if claim and claim["key"] == key])
 
     def let_go(self, key: str) -> None:
         """Release this process's locks for `key`.  A claim then counts only while its node
@@ -155,16 +157,16 @@ def is_open_to(holder: Holder | None, claim: Claim) -> bool:
     )
 
 
-def is_before(one: Reservation, other: Reservation) -> bool:
+def is_before(reservation: Reservation, other: Reservation) -> bool:
     """Return whether the first reservation belongs to another group and is older than `other`."""
-    is_earlier = (one["since"], one["key"]) < (other["since"], other["key"])
-    return is_earlier and one["key"] != other["key"]
+    is_earlier = (reservation["since"], reservation["key"]) < (other["since"], other["key"])
+    return is_earlier and reservation["key"] != other["key"]
 
 
 def uuids_in(folder: str) -> list[str]:
     """Return the UUIDs of the GPUs that were assigned to the node in this folder."""
-    found = _json_in(os.path.join(folder, GPUS_FILE))
-    return [one for one in found if _is_name(one)] if isinstance(found, list) else []
+    stored = _json_in(os.path.join(folder, GPUS_FILE))
+    return [uuid for uuid in stored if _is_name(uuid)] if isinstance(stored, list) else []
 
 
 def uuids_of(labels: dict[str, str], *, runs: bool) -> list[str]:
@@ -199,16 +201,16 @@ def _note_in_folder(claim: Claim, uuids: Sequence[str]) -> None:
 
 
 def _claim_on(ledger: str, uuid: str) -> Claim | None:
-    found = _json_in(os.path.join(ledger, uuid))
-    is_whole = isinstance(found, dict) and found.keys() >= {"key", "title", "home", "engine"}
-    return found if is_whole else None
+    claim = _json_in(os.path.join(ledger, uuid))
+    is_whole = isinstance(claim, dict) and claim.keys() >= {"key", "title", "home", "engine"}
+    return claim if is_whole else None
 
 
 def _reservation(ledger: str, uuid: str) -> Reservation | None:
     path = os.path.join(ledger, f"{uuid}.next")
-    found = _json_in(path) if is_locked(path) else None
-    is_whole = isinstance(found, dict) and found.keys() >= {"key", "title", "since"}
-    return found if is_whole else None
+    reservation = _json_in(path) if is_locked(path) else None
+    is_whole = isinstance(reservation, dict) and reservation.keys() >= {"key", "title", "since"}
+    return reservation if is_whole else None
 
 
 def _holder(ledger: str, uuid: str, asking: Claim | None = None) -> Holder | None:
@@ -286,8 +288,8 @@ def _is_in_engine(engine: str, container: str, uuid: str) -> bool | None:
                 head, _, body = answer.read().partition(b"\r\n\r\n")
         if head.split()[1] == b"404":
             return False
-        found = json.loads(body)
-        return uuid in uuids_of(found["Config"]["Labels"] or {}, runs=found["State"]["Running"])
+        details = json.loads(body)
+        return uuid in uuids_of(details["Config"]["Labels"] or {}, runs=details["State"]["Running"])
     except (OSError, ValueError, LookupError):
         return None
 

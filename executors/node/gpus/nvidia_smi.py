@@ -71,8 +71,8 @@ def read(ask: Ask) -> Survey:
         rows = {row[0]: row for row in _rows(listed, 8) if re.fullmatch(_NUMBER, row[1])}
         devices = [_device(*row) for row in rows.values()]
         if not devices:
-            said = " ".join(listed.split())[:200] or "it prints nothing"
-            return failed(f"nvidia-smi lists no GPU: {said}")
+            message = " ".join(listed.split())[:200] or "it prints nothing"
+            return failed(f"nvidia-smi lists no GPU: {message}")
         processes = _rows(ask(_PROCESSES), 4)
     except TimeoutError:
         return failed(f"nvidia-smi gave no answer within {ANSWER_S:.0f}s", lasts=False)

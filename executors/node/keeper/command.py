@@ -107,8 +107,8 @@ class Command:
 
     def _note_error(self, text: str) -> None:
         lines = reversed(text.rstrip().rsplit("\n", LAST_LINES)[-LAST_LINES:])
-        said = (line for line in lines if may_be_cause(re.sub(ESCAPE, "", line)))
-        self._last_error = next(said, self._last_error)
+        causes = (line for line in lines if may_be_cause(re.sub(ESCAPE, "", line)))
+        self._last_error = next(causes, self._last_error)
 
     def _note_end(self, code: int) -> None:
         self.code, self._ended = code, time.monotonic()

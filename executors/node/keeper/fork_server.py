@@ -58,16 +58,16 @@ def main() -> NoReturn:
     The arguments are the flags of the namespaces, and a pidfd of the reconciler or -1.
     """
     namespaces, owner = map(int, sys.argv[1:3])
-    requests, news = socket.socket(fileno=0), select.poll()
+    requests, poller = socket.socket(fileno=0), select.poll()
     for descriptor in {0, owner} - {-1}:
-        news.register(descriptor, select.POLLIN)
+        poller.register(descriptor, select.POLLIN)
     wake_on_input(0)
     try:
         forks = _Forks(namespaces)
     except (ImportError, AttributeError, LookupError, OSError):
         forks = None
     warm_up()
-    while owner not in dict(news.poll()):
+    while owner not in dict(poller.poll()):
         folder, passed, _, _ = requests.recvmsg(ROOM_BYTES, socket.CMSG_LEN(DESCRIPTORS.size))
         if not folder:
             break
@@ -151,7 +151,7 @@ class _Forks:
         slave`.
         """
         if self._namespaces & NEW_USERS:
-            user, group = (b"%d %d 1" % (one, one) for one in self._ids)
+            user, group = (b"%d %d 1" % (number, number) for number in self._ids)
             for name, text in (("uid_map", user), ("setgroups", b"deny"), ("gid_map", group)):
                 with opened(f"/proc/self/{name}", os.O_WRONLY) as file:
                     os.write(file, text)

@@ -28,7 +28,7 @@ LOOK_S = 1.0
 _ADDRESS, _PEERS = "CLUSTER_RECONCILER_ADDRESS", "CLUSTER_RECONCILER_PEERS"
 
 
-def place(spec: Spec) -> None:
+def add_gang_hosts(spec: Spec) -> None:
     """Fill in the gang's host addresses in the spec, which are known only once its job runs.
 
     The reconciler leaves empty entries for the hosts that it did not know.
@@ -37,8 +37,8 @@ def place(spec: Spec) -> None:
     folders, hosts = env.pop(FOLDERS, "").split(), env.pop(HOSTS, "").split()
     if not ("life" in spec and spec["life"]["in_gang"]):  # The job may outlast `together`.
         return
-    if (own := os.path.basename(spec["folder"])) in folders:
-        spec["gang"], env[_ADDRESS] = folders, hosts[folders.index(own)]
+    if (own_folder := os.path.basename(spec["folder"])) in folders:
+        spec["gang"], env[_ADDRESS] = folders, hosts[folders.index(own_folder)]
     elif env.get(_PEERS) == "":  # A gang of one.
         hosts = [env[_ADDRESS]]
     else:
@@ -53,7 +53,7 @@ class Gang:
     """
 
     def __init__(self, folder: str, names: list[str], life: int) -> None:
-        self.has_failed = self._has_told = False
+        self.has_failed = self._has_announced = False
         self._folder, self._life, self._look_at = folder, life, 0.0
         self._late = [os.path.join(os.path.dirname(folder), name) for name in names]
 
@@ -67,7 +67,9 @@ class Gang:
     def may_start(self) -> bool:
         """Mark this member as set up, and return whether all members of the gang are."""
         mark = f"{AT_START}.{self._life}"
-        self._has_told = self._has_told or replace_file(os.path.join(self._folder, mark), b"")
+        self._has_announced = self._has_announced or replace_file(
+            os.path.join(self._folder, mark), b""
+        )
         while self._late and _has(self._late[-1], mark):
             self._late.pop()
         return not self._late or _has(self._folder, f"{ALL_AT_START}.{self._life}")

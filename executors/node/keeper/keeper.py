@@ -273,12 +273,12 @@ class Keeper:
     def _start(self) -> None:
         if self._readiness is not None and (obstacle := self._readiness.obstacle()):
             raise Over("check", obstacle)
-        most = SPOOL_COST if self._may_end else DRAINED_MAX
+        limit = SPOOL_COST if self._may_end else DRAINED_MAX
         for stream, names in self._spec["sources"].items():
             for name in names:
                 path = os.path.join(self._shell.directory, self._at_home(name))
                 lines = self._logs.source(stream)
-                tail = Tail(self._loop, path, lines, from_end=not self._is_first, drained_max=most)
+                tail = Tail(self._loop, path, lines, from_end=not self._is_first, drained_max=limit)
                 self._outputs.append(tail)
                 self._awaited(lines)  # Only now: an earlier life's text makes no node ready.
         if line := self._spec["command"]:
@@ -325,7 +325,8 @@ class Keeper:
         if pids := sorted(rest()):
             lines = (read(pid, "cmdline").replace(b"\0", b" ") for pid in pids)
             commands = [
-                " ".join(self._shell.mask(one).decode("utf-8", "replace").split()) for one in lines
+                " ".join(self._shell.mask(line).decode("utf-8", "replace").split())
+                for line in lines
             ]
             self._complain(left_running(commands, min(GRACE_S, round(time.monotonic() - began, 1))))
 

@@ -1,6 +1,6 @@
 """Records the latest life (start of a command) on a machine, so that no life runs twice.
 
-    FOLDER/life.json      the `Record`; only a keeper writes it, while it holds the folder's lock
+    FOLDER/life.json      the `LifeRecord`; only a keeper writes it, under the folder's lock
     FOLDER/life.json.new  room for the record with its end, which a full disk cannot take away
     FOLDER/fence          a link to a number; no life up to it may begin
     FOLDER/unread         the last output of a life that has ended with nobody attached
@@ -34,7 +34,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Iterator, Literal
 
-    from cluster_reconciler.executors.node.protocol import Cause, End, Life, Record
+    from cluster_reconciler.executors.node.protocol import Cause, End, Life, LifeRecord
 
 LIFE_FILE, FENCE_FILE, UNREAD_FILE = "life.json", "fence", "unread"
 ROOM_BYTES = 4096
@@ -48,20 +48,20 @@ RECORD_BYTES_MAX = 1024 * 1024
 UNREAD_BYTES_MAX = 16 * 1024 * 1024
 
 
-def read_life(folder: str) -> Record | None:
+def read_life(folder: str) -> LifeRecord | None:
     """Read the record of the node's latest life.  Return None if it is missing or damaged.
 
     Raises OSError if the record exists but cannot be read now.
     """
     try:
         with opened(os.path.join(folder, LIFE_FILE)) as file:
-            found = json.loads(os.read(file, min(os.fstat(file).st_size, RECORD_BYTES_MAX)))
-        is_whole = isinstance(found["number"], int) and {"digest", "boot", "end"} <= found.keys()
+            record = json.loads(os.read(file, min(os.fstat(file).st_size, RECORD_BYTES_MAX)))
+        is_whole = isinstance(record["number"], int) and {"digest", "boot", "end"} <= record.keys()
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
         return None
     except (ValueError, LookupError, TypeError, RecursionError):
         return None
-    return found if is_whole else None
+    return record if is_whole else None
 
 
 def decide(
@@ -104,8 +104,8 @@ def unread_output(folder: str, position: int = 0) -> Iterator[dict[str, Any]]:
     while True:
         while last and last[0].end <= position:
             last.popleft()
-        found = spool.next_piece(position), last[0].after(position) if last else None
-        if (piece := min(filter(None, found), default=None)) is None:
+        candidates = spool.next_piece(position), last[0].after(position) if last else None
+        if (piece := min(filter(None, candidates), default=None)) is None:
             return
         yield {**report_of(piece)}
         position = piece.end
@@ -173,7 +173,7 @@ def begin(folder: str, life: Life) -> End | None:
         verdict = decide(folder, number, life["digest"], runs=False)
         if not isinstance(verdict, str):
             return verdict
-        record: Record = {
+        record: LifeRecord = {
             "number": number,
             "digest": life["digest"],
             "begun": time.time(),
@@ -213,14 +213,14 @@ def finish(folder: str, end: End) -> bool:
     return False
 
 
-def _end_in(record: Record) -> End:
+def _end_in(record: LifeRecord) -> End:
     if record["end"] is not None:
         return aged(record["end"])
     reason = keeper_gone(has_booted=record["boot"] != boot_id())
     return new_end(record["number"], "lost", reason)
 
 
-def _write(folder: str, record: Record) -> None:
+def _write(folder: str, record: LifeRecord) -> None:
     path = os.path.join(folder, LIFE_FILE)
     _overwrite(f"{path}.new", encoded(record), sync=True)
     os.replace(f"{path}.new", path)

@@ -63,29 +63,31 @@ class Presence:
         run.
         """
 
-    def reconciler_has_come(self, loop: Loop, timeout: float, tell: Callable[[], object]) -> None:
+    def announce_reconciler(
+        self, loop: Loop, timeout: float, on_shutdown: Callable[[], object]
+    ) -> None:
         """Tell the first process that a reconciler is connected through this agent.
 
-        `tell` is called when the machine begins to shut down.
+        `on_shutdown` is called when the machine begins to shut down.
         """
         # Commands must not inherit it: a reconciler among them has other machines.
         Presence.address = os.environ.pop(VARIABLE, self.address)
         self.wait_for_next(timeout)
-        self._on_end(loop, tell)
+        self._on_end(loop, on_shutdown)
 
     def wait_for_next(self, timeout: float) -> None:
         """Make the machine wait `timeout` seconds for another reconciler after this agent exits."""
-        self._say(b"r%f" % timeout)
+        self._send(b"r%f" % timeout)
 
     def keeper_runs(self, loop: Loop) -> None:
         """Keep the machine up until this keeper exits.  A shutdown stops the loop as
         SIGTERM does."""
-        self._say(b"k")
+        self._send(b"k")
         self._on_end(loop, lambda: setattr(loop, "stop_signal", loop.stop_signal or signal.SIGTERM))
 
     def keep_outputs(self, seconds: float) -> None:
         """Make the machine wait `seconds` longer for a reconciler, because it holds outputs."""
-        self._say(b"h%f" % seconds)
+        self._send(b"h%f" % seconds)
 
     def keeper_ends(
         self, spec: Spec, end: End | None, *, was_asked: bool, hold: float = 0.0
@@ -98,20 +100,24 @@ class Presence:
         if not self.address:
             return
         is_shared = os.path.exists(os.path.join(spec["folder"], SHARED_FILE))
-        holds = not is_shared and self.has_outputs()
+        holds_outputs = not is_shared and self.has_outputs()
         if end is not None and (end["cause"] == "orphaned" or end["code"] == 0):
             # Other reasons quote the command's output, and others may read a pod's status.
-            told = {**end, "reason": how_it_ended(0)} if end["code"] == 0 else end
-            words = {**told, "holds": holds, "folder": os.path.basename(spec["folder"])}
-            self._say(f"w{LAST_WORDS}{json.dumps(words)}\n".encode())
+            public_end = {**end, "reason": how_it_ended(0)} if end["code"] == 0 else end
+            summary = {
+                **public_end,
+                "holds": holds_outputs,
+                "folder": os.path.basename(spec["folder"]),
+            }
+            self._send(f"w{LAST_WORDS}{json.dumps(summary)}\n".encode())
         if hold == FOREVER and not (is_shared or was_asked or spec.get("is_setup")):
             self.keep_outputs(FOREVER)
             return
-        if holds:
+        if holds_outputs:
             return
         self.keep_outputs(0)
         if was_asked or spec.get("is_setup"):  # Its next command is about to start.
-            self._say(b"i")
+            self._send(b"i")
         elif is_shared and "give_back" in spec:
             self._give_back(spec["folder"], spec["give_back"], end)
 
@@ -125,7 +131,9 @@ class Presence:
         if end is not None and terms["gang"]:
             root, mark = os.path.dirname(folder), f"ended.{end['life']}"
             replace_file(os.path.join(folder, mark), b"")
-            paths = [os.path.join(root, one, mark) for one in terms["gang"] if end["code"] == 0]
+            paths = [
+                os.path.join(root, member, mark) for member in terms["gang"] if end["code"] == 0
+            ]
         is_task = os.path.basename(folder).startswith(PLACE)  # A task shares its machine.
         self.give_back(terms["seconds"], 0 if is_task else machine_code(end), paths)
 
@@ -133,15 +141,15 @@ class Presence:
         """Make the machine exit with `code`, `seconds` after all `awaited` paths exist and no
         keeper or reconciler is connected.
         """
-        self._say(b"z%d" % code)  # First, because it may end at once.
-        self._say(b"\0".join([b"i%f" % seconds, *map(os.fsencode, awaited)]))
+        self._send(b"z%d" % code)  # First, because it may end at once.
+        self._send(b"\0".join([b"i%f" % seconds, *map(os.fsencode, awaited)]))
 
     def why_stopped(self, number: int) -> str:
         """Return the reason to report after the keeper has received the stop signal `number`."""
         if self._first is not None:
-            news = select.poll()
-            news.register(self._first, select.POLLIN)
-            if news.poll(NOTICE_S * 1000):
+            poller = select.poll()
+            poller.register(self._first, select.POLLIN)
+            if poller.poll(NOTICE_S * 1000):
                 return MACHINE_ENDS
         return f"its keeper {how_it_ended(-number)}"
 
@@ -149,7 +157,7 @@ class Presence:
         if self._first is not None:
             loop.once(self._first.fileno(), call)
 
-    def _say(self, packet: bytes) -> None:
+    def _send(self, packet: bytes) -> None:
         if not self.address:
             return
         with suppress(OSError):  # It has ended.  The socket is readable then.

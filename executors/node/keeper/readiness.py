@@ -31,7 +31,7 @@ COLOURS_BYTES = 256
 """The extra bytes kept between reads, so that awaited text that spans two reads is found even if it
 contains colour codes.
 """
-TELL_AFTER_S = 10.0
+REPORT_AFTER_S = 10.0
 NOT_RUN = (126, 127)
 """The shell's exit codes for a program that it cannot run or find."""
 PAUSE_MIN_S, PAUSE_MAX_S = 0.05, 2.0
@@ -69,8 +69,8 @@ def _neighbour_with(sign: str) -> str | None:
     """Return the name of a running node on this machine that has claimed the same port file, if
     any.
     """
-    own, name = os.path.split(sign)
-    above = os.path.dirname(own)
+    own_folder, name = os.path.split(sign)
+    above = os.path.dirname(own_folder)
     for folder in names_in(above):
         if is_locked(path := os.path.join(above, folder, name)):
             return read_file(path)[:200].decode(errors="replace")
@@ -99,11 +99,11 @@ class Readiness:
         if port is None:
             return None
         sign = os.path.join(env[LEASE_VARIABLE], f"port-{port}")
-        own, group, run = (
-            env.get(f"CLUSTER_RECONCILER_{x}") for x in ("NODE", "GROUP", "RUN_NAME")
+        own_name, group, run = (
+            env.get(f"CLUSTER_RECONCILER_{name}") for name in ("NODE", "GROUP", "RUN_NAME")
         )
         if not accepts(port):
-            _post_name(sign, f"{own} of run {run}")
+            _post_name(sign, f"{own_name} of run {run}")
             return None
         if (node := _neighbour_with(sign)) is None:
             return f"port {port} is taken by another program; end that, or choose another port"
@@ -131,7 +131,7 @@ class Readiness:
         A continuing failure is logged once, as a warning if the check's command seems mistyped.
         """
         timeout, begun = self._ready["timeout"], time.monotonic()
-        fault, told = None, False
+        fault, is_reported = None, False
         while (left := begun + timeout - time.monotonic()) > 0 or fault is None:
             latest = self._check(max(left, 0.0))
             if latest is None:
@@ -139,9 +139,9 @@ class Readiness:
             # A check that the time limit has cut short says less than the one before.
             fault = latest if time.monotonic() < begun + timeout else fault or latest
             age, mistyped = time.monotonic() - begun, self._code in NOT_RUN
-            if not told and (mistyped or age >= TELL_AFTER_S):
+            if not is_reported and (mistyped or age >= REPORT_AFTER_S):
                 (warn if mistyped else note)(f"not ready yet: {fault}")
-                told = True
+                is_reported = True
             self._wait(lambda: False, min(pause_after(age), timeout - age))
         return not_ready(timeout, fault)
 

@@ -107,12 +107,12 @@ class RecentOutput:
 
     def next_piece(self, position: int) -> Piece | None:
         """Return the oldest buffered lines at or after `position`, or None if there are none."""
-        found = []
+        candidates = []
         for pieces in self._pieces.values():
             if pieces[-1].end > position:
                 index = max(0, bisect(pieces, (position + 1,)) - 1)
-                found.append(pieces[index + (pieces[index].end <= position)])
-        return min(found).after(position) if found else None
+                candidates.append(pieces[index + (pieces[index].end <= position)])
+        return min(candidates).after(position) if candidates else None
 
 
 class Allowance:

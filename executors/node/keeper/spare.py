@@ -36,10 +36,10 @@ def keep_in_turn(mark: Callable[[bytes], None]) -> NoReturn:
         _leave_node(connection, owner := spec["owner_pidfd"])
         mark(b"")
         os.write(1, encoded({"t": "spare"}))
-        news = select.poll()
+        poller = select.poll()
         for descriptor in (0,) if owner is None else (0, owner):
-            news.register(descriptor, select.POLLIN)
-        if owner in dict(news.poll()):
+            poller.register(descriptor, select.POLLIN)
+        if owner in dict(poller.poll()):
             break
         spec, rest = read_spec()
         mark(os.fsencode(spec["folder"]))

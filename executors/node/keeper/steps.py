@@ -75,7 +75,7 @@ def signal_process(pid: int, number: int) -> None:
 
 def _signal(sruns: list[int], number: int) -> None:
     # The command may have changed PATH to find Slurm.
-    pairs = (one.partition(b"=") for one in read(sruns[0], "environ").split(b"\0"))
+    pairs = (entry.partition(b"=") for entry in read(sruns[0], "environ").split(b"\0"))
     env = {name: value for name, _, value in pairs if name and not name.startswith(b"SCANCEL_")}
 
     def run(*words: str) -> str:
@@ -84,9 +84,9 @@ def _signal(sruns: list[int], number: int) -> None:
 
     with suppress(OSError):
         shown = run("scontrol", "--oneliner", "show", "step", os.environ["SLURM_JOB_ID"])
-        found = re.findall(r"(?m)^StepId=(\S+) .*\bSrunHost:Pid=([^.:\s]+)\S*:(\d+)", shown)
+        rows = re.findall(r"(?m)^StepId=(\S+) .*\bSrunHost:Pid=([^.:\s]+)\S*:(\d+)", shown)
         here = socket.gethostname().partition(".")[0]
-        steps = {int(pid): step for step, host, pid in found if host == here and int(pid) in sruns}
+        steps = {int(pid): step for step, host, pid in rows if host == here and int(pid) in sruns}
         if steps:
             run("scancel", f"--signal={number:d}", *steps.values())
         for pid in (

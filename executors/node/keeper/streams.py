@@ -77,8 +77,10 @@ class Mask:
                 at = data.find(secret[0], at + 1)
             cut = cut if at < 0 else min(cut, at)
         if cut < len(data):  # The cut must not go through a secret that is complete.
-            found = re.finditer(b"|".join(map(re.escape, self._secrets)), data)
-            cut = next((one.start() for one in found if one.start() < cut < one.end()), cut)
+            matches = re.finditer(b"|".join(map(re.escape, self._secrets)), data)
+            cut = next(
+                (match.start() for match in matches if match.start() < cut < match.end()), cut
+            )
         return self(data[:cut]), data[cut:]
 
 
@@ -95,21 +97,21 @@ class Lines:
         self.is_redrawn = False
         """Whether the line last passed to the `whole` callbacks is a progress bar update."""
         self._mask = mask
-        self._held = self._unfinished = self._shown = b""
+        self._withheld = self._unfinished = self._shown = b""
         self._show_at = NEVER
 
     def feed(self, data: bytes) -> None:
         """Process the next chunk of output."""
         for call in self.raw:
             call(data)
-        masked, self._held = self._mask.split(self._held + data)
+        masked, self._withheld = self._mask.split(self._withheld + data)
         self._take(masked)
 
     def end(self) -> None:
         """Flush the last line at the end of the output, even if it has no newline."""
-        held, self._held = self._held, b""
-        if held or self._unfinished:
-            self._take(self._mask(held) + b"\n")
+        withheld, self._withheld = self._withheld, b""
+        if withheld or self._unfinished:
+            self._take(self._mask(withheld) + b"\n")
 
     def tick(self, now: float) -> float:
         """Show an unfinished line that has waited long enough.  Return the seconds until one is
@@ -122,7 +124,7 @@ class Lines:
     def show_unfinished(self, *, may_change: bool = False) -> None:
         """Show the unfinished line now, unless it has not changed since it was last shown."""
         if self._unfinished != self._shown:
-            self._tell(self._unfinished, is_redrawn=may_change and b"\r" in self._unfinished)
+            self._emit(self._unfinished, is_redrawn=may_change and b"\r" in self._unfinished)
         self._show_at, self._shown = NEVER, self._unfinished
 
     def _take(self, masked: bytes) -> None:
@@ -137,7 +139,7 @@ class Lines:
             self._show_at, self._shown = NEVER, b""
         lines, end, self._unfinished = data.rpartition(b"\n")
         if end:
-            self._tell(lines)
+            self._emit(lines)
         if self._unfinished != self._shown:
             self._show_at = min(self._show_at, time.monotonic() + UNFINISHED_S)
 
@@ -149,10 +151,10 @@ class Lines:
             shown = self._as_shown(data[:end].decode("utf-8", "replace")).encode()
             if len(shown) < end // 2:
                 return shown + data[end:]
-        self._tell(data[:LINE_BYTES_MAX])
+        self._emit(data[:LINE_BYTES_MAX])
         return data[LINE_BYTES_MAX:]
 
-    def _tell(self, lines: bytes, *, is_redrawn: bool = False) -> None:
+    def _emit(self, lines: bytes, *, is_redrawn: bool = False) -> None:
         self.is_redrawn = is_redrawn
         text = lines.replace(b"\r\n", b"\n").rstrip(b"\r").decode("utf-8", "replace")
         if "\r" in text or "\b" in text or "\x1b" in text:

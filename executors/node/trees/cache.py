@@ -76,8 +76,8 @@ class Cache:
         receiver = Receiver(self._files, self._needed, progress, _stored)
         copies, free = room_for(self._needed), free_bytes(self._files)
         if receiver.wanted or copies > free:
-            others, held = self._others()
-            capacity = free + held + sum(size for _, size, _ in others)
+            others, cached_bytes = self._others()
+            capacity = free + cached_bytes + sum(size for _, size, _ in others)
             bound = min(BYTES_MAX, capacity // 2)
             self._keeps &= copies <= bound
             allowed = bound - copies if self._keeps else min(bound, capacity - copies)
@@ -90,16 +90,14 @@ class Cache:
         """Return the cached files that this upload does not need, most recently used first, and the
         total size of those that it does need.
         """
-        others, held = [], 0
-        for found in os.scandir(self._files):
-            about = found.stat(follow_symlinks=False)
-            if found.name in self._uses:
-                held += 512 * about.st_blocks
+        others, cached_bytes = [], 0
+        for file in os.scandir(self._files):
+            info = file.stat(follow_symlinks=False)
+            if file.name in self._uses:
+                cached_bytes += 512 * info.st_blocks
             else:
-                others.append(
-                    (max(about.st_atime, about.st_ctime), 512 * about.st_blocks, found.path)
-                )
-        return sorted(others, reverse=True), held
+                others.append((max(info.st_atime, info.st_ctime), 512 * info.st_blocks, file.path))
+        return sorted(others, reverse=True), cached_bytes
 
     def make(self, entry: Entry, source: Source, full: str) -> None:
         """Create the file `full` from the cache: by a copy, or by a move if the cache no longer
@@ -122,8 +120,8 @@ class Cache:
 def is_stored(path: str, entry: Entry) -> bool:
     """Return whether the cached file is complete and has not been modified since."""
     with suppress(OSError):
-        about = os.lstat(path)
-        return (about.st_size, about.st_mtime_ns) == (entry.size, _TIME_NS)
+        info = os.lstat(path)
+        return (info.st_size, info.st_mtime_ns) == (entry.size, _TIME_NS)
     return False
 
 
@@ -135,8 +133,10 @@ def _stored(entry: Entry) -> Entry:
 def _boot_without_proc() -> str:
     """Return the boot id on macOS, or else a random id, so that each process assumes a new boot."""
     with suppress(OSError, subprocess.SubprocessError):
-        said = subprocess.run(_BOOT_OF_MACOS, input=b"", capture_output=True, check=True, timeout=5)
-        if boot := said.stdout.strip():
+        result = subprocess.run(
+            _BOOT_OF_MACOS, input=b"", capture_output=True, check=True, timeout=5
+        )
+        if boot := result.stdout.strip():
             return boot.hex()
     return os.urandom(16).hex()
 
@@ -159,7 +159,7 @@ def empty(folder: str) -> None:
     """Remove all files of a cache.  The caller holds `locked`."""
     for boot in os.scandir(folder):
         if boot.is_dir(follow_symlinks=False):
-            for found in os.scandir(boot.path):
-                os.unlink(found.path)
+            for file in os.scandir(boot.path):
+                os.unlink(file.path)
             with suppress(OSError):
                 os.rmdir(boot.path)

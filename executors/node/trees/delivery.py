@@ -56,19 +56,19 @@ def brought(folder: str, kind: str) -> list[str]:
 
 def in_place(folder: str, work: str, kind: str) -> set[Entry]:
     """Return the entries of the latest delivery whose files in `work` are still unchanged."""
-    found, folders = set(), {""}
+    unchanged, folders = set(), {""}
     with suppress(BadStream):
         for entry in unpacked([read_file(os.path.join(folder, f"{kind}.entries"))]):
             if os.path.dirname(entry.path) not in folders:
                 continue  # What lies behind a link goes when a folder takes that link's place.
             with suppress(OSError):
-                about = os.lstat(os.path.join(work, entry.path))
-                is_same = entry[1:4] == (about.st_mode, about.st_size, about.st_mtime_ns)
-                if stat.S_ISDIR(about.st_mode):
+                info = os.lstat(os.path.join(work, entry.path))
+                is_same = entry[1:4] == (info.st_mode, info.st_size, info.st_mtime_ns)
+                if stat.S_ISDIR(info.st_mode):
                     folders.add(entry.path)
-                elif is_same and entry.size and about.st_nlink == 1:
-                    found.add(entry)
-    return found
+                elif is_same and entry.size and info.st_nlink == 1:
+                    unchanged.add(entry)
+    return unchanged
 
 
 def copy_file(entry: Entry, source: Source, full: str) -> None:

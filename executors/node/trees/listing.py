@@ -109,9 +109,9 @@ def _shared(mode: int) -> int:
     return mode
 
 
-def version_of(about: os.stat_result) -> tuple[int, ...]:
+def version_of(info: os.stat_result) -> tuple[int, ...]:
     """Return the file's inode, size, mtime and ctime, which together reveal a change of content."""
-    return about.st_ino, about.st_size, about.st_mtime_ns, about.st_ctime_ns
+    return info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns
 
 
 class Lister:
@@ -126,24 +126,24 @@ class Lister:
         self.tree, self._hash, self._checks_ctime = Tree([], {}), sha256, checks_ctime
         self._first_names: dict[tuple[int, int], str] = {}
 
-    def add(self, path: str, full: str, about: os.stat_result) -> None:
+    def add(self, path: str, full: str, info: os.stat_result) -> None:
         """Add the file `full` to the tree as `path`.  Pass its `stat` instead of `lstat` to follow
         a link.
         """
-        kind, size, holes, link, key = stat.S_IFMT(about.st_mode), 0, 0, "", ""
+        kind, size, holes, link, key = stat.S_IFMT(info.st_mode), 0, 0, "", ""
         if kind == stat.S_IFREG:
-            if about.st_nlink > 1:
-                first = self._first_names.setdefault((about.st_dev, about.st_ino), path)
+            if info.st_nlink > 1:
+                first = self._first_names.setdefault((info.st_dev, info.st_ino), path)
                 link = "" if first == path else first
-            if about.st_size and not link:
-                size, key = about.st_size, self._key(full, version_of(about))
-                holes = max(0, size - 512 * about.st_blocks)
+            if info.st_size and not link:
+                size, key = info.st_size, self._key(full, version_of(info))
+                holes = max(0, size - 512 * info.st_blocks)
         elif kind == stat.S_IFLNK:
             link = os.readlink(full)
         elif kind != stat.S_IFDIR:
             return
-        mode = _shared(kind | about.st_mode & PERMISSIONS)
-        mtime_ns = max(-_TIME_MAX, min(about.st_mtime_ns, _TIME_MAX))
+        mode = _shared(kind | info.st_mode & PERMISSIONS)
+        mtime_ns = max(-_TIME_MAX, min(info.st_mtime_ns, _TIME_MAX))
         self.tree.entries.append(Entry(path, mode, size, mtime_ns, holes, link, key))
 
     def _key(self, full: str, version: tuple[int, ...]) -> str:

@@ -51,10 +51,12 @@ class SharedCode:
         self.is_used = run in names_in(os.path.dirname(self.folder))
         names = set(names_in(self.folder))
         self.present = {
-            one for one in entries if one.key in names and is_stored(self.path_of(one), one)
+            entry
+            for entry in entries
+            if entry.key in names and is_stored(self.path_of(entry), entry)
         }
-        self._keys = {one.key for one in self.present}
-        if self.is_used and (lacking := [one for one in entries if one not in self.present]):
+        self._keys = {entry.key for entry in self.present}
+        if self.is_used and (lacking := [entry for entry in entries if entry not in self.present]):
             self.is_used = room_for(lacking) + room_for(entries) <= free_bytes(self.folder) // 2
 
     def path_of(self, entry: Entry) -> str:
@@ -77,7 +79,7 @@ class SharedCode:
 
         A long queue then takes no disk space for each of its jobs.
         """
-        for entry in (one for one in tree.entries if one.size):
+        for entry in (entry for entry in tree.entries if entry.size):
             self.take(entry, tree.sources[entry.key].path)
         head = os.fsencode(f"{self.folder}\0{version}\0")
         write_anew(os.path.join(folder, DUE_FILE), b"".join([head, *packed(tree.entries)]))
@@ -92,8 +94,10 @@ def deliver_deferred(folder: str, work: str) -> None:
         except (ValueError, BadStream) as error:
             raise OSError(f"{path} cannot be read") from error
         inputs = set(brought(folder, INPUTS))  # They win, as if they had come after the code.
-        entries = [one for one in entries if stat.S_ISDIR(one.mode) or one.path not in inputs]
-        sources = {one.key: Source(f"{os.fsdecode(files)}/{one.key}") for one in entries}
+        entries = [
+            entry for entry in entries if stat.S_ISDIR(entry.mode) or entry.path not in inputs
+        ]
+        sources = {entry.key: Source(f"{os.fsdecode(files)}/{entry.key}") for entry in entries}
         deliver(Tree(entries, sources), folder, work, os.fsdecode(version))
 
 

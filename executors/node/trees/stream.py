@@ -63,14 +63,14 @@ def section(records: Iterable[bytes]) -> Iterator[bytes]:
 
     Write each block before requesting the next, because that time decides whether to compress.
     """
-    compressor, held, size = _Compressor(), [], 0
+    compressor, batch, size = _Compressor(), [], 0
     for record in records:
-        held.append(record)
+        batch.append(record)
         if (size := size + len(record)) >= PIECE_BYTES:
-            yield from compressor.block(held)
-            held, size = [], 0
-    if held:
-        yield from compressor.block(held)
+            yield from compressor.block(batch)
+            batch, size = [], 0
+    if batch:
+        yield from compressor.block(batch)
     yield END
 
 
@@ -234,7 +234,7 @@ def content(
 
 def _records_of(
     tree: Tree, wanted: dict[int, int], progress: Progress, read: Read
-) -> Iterator[_Record]:
+) -> Iterator[_ContentRecord]:
     for index, position in wanted.items():
         entry, kind, reason, at = tree.entries[index], _DATA, b"", position
         try:
@@ -301,7 +301,7 @@ class Receiver:
         room for it.
         """
         check_room(self._folder, self.needs, len(self.wanted))
-        return section(_WANT.pack(*one) for one in self.wanted.items())
+        return section(_WANT.pack(*item) for item in self.wanted.items())
 
     def receive(self, blocks: Iterable[bytes]) -> None:
         """Write the content in the blocks to disk.  Afterwards each file is complete or in
@@ -314,14 +314,14 @@ class Receiver:
         abort.
         """
 
-        def records() -> Iterator[_Record]:
+        def records() -> Iterator[_ContentRecord]:
             for record in _records_of(tree, self.wanted, Progress(), content_of):
                 go_on()
                 yield record
 
         self._take(records())
 
-    def _take(self, records: Iterator[_Record]) -> None:
+    def _take(self, records: Iterator[_ContentRecord]) -> None:
         for index in self.wanted:
             entry = self._stored(self._entries[index])
             path = self._folder + entry.path
@@ -336,23 +336,25 @@ class Receiver:
 
     def _present(self, entry: Entry) -> int:
         try:
-            about = os.lstat(self._folder + entry.path)
+            info = os.lstat(self._folder + entry.path)
         except FileNotFoundError:
             return 0
-        is_stamped = abs(about.st_mtime_ns - entry.mtime_ns) <= 2 * 10**9  # FAT is that coarse.
-        is_begun = about.st_size < entry.size and about.st_mode & 0o200
-        if is_begun or (about.st_size == entry.size and is_stamped):
-            return about.st_size
+        is_stamped = abs(info.st_mtime_ns - entry.mtime_ns) <= 2 * 10**9  # FAT is that coarse.
+        is_begun = info.st_size < entry.size and info.st_mode & 0o200
+        if is_begun or (info.st_size == entry.size and is_stamped):
+            return info.st_size
         os.unlink(self._folder + entry.path)
         return 0
 
-    def _fill(self, descriptor: int, index: int, entry: Entry, records: Iterator[_Record]) -> None:
+    def _fill(
+        self, descriptor: int, index: int, entry: Entry, records: Iterator[_ContentRecord]
+    ) -> None:
         position = self.wanted[index]
         if position and os.fstat(descriptor).st_size < position:  # It would become a hole.
             raise OSError("the part that had arrived was removed; try again")
-        for kind, its_index, offset, data in records:
+        for kind, record_index, offset, data in records:
             size = len(data) if kind == _DATA else 0
-            if its_index != index or not position <= offset <= entry.size - size:
+            if record_index != index or not position <= offset <= entry.size - size:
                 raise BadStream(f"the stream has what was not asked for in {entry.path[:200]!r}")
             self._progress.size += offset + size - position
             position = offset + size
@@ -382,11 +384,11 @@ class Receiver:
 
 
 if TYPE_CHECKING:
-    _Record = tuple[int, int, int, bytes | memoryview]
+    _ContentRecord = tuple[int, int, int, bytes | memoryview]
 
 
-def _records(blocks: Iterable[bytes]) -> Iterator[_Record]:
-    for block in (memoryview(one) for one in blocks):
+def _records(blocks: Iterable[bytes]) -> Iterator[_ContentRecord]:
+    for block in (memoryview(data) for data in blocks):
         at = 0
         while at < len(block):
             if (start := at + _RECORD.size) > len(block):

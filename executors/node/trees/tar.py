@@ -56,7 +56,7 @@ def member_of(entry: Entry, pieces: Iterable[tuple[int, bytes]] = ()) -> Iterato
 
 
 def _header(entry: Entry, kind: bytes, seconds: int) -> bytes:
-    name, link = (one.encode("utf-8", "surrogateescape") for one in (entry.path, entry.link))
+    name, link = (text.encode("utf-8", "surrogateescape") for text in (entry.path, entry.link))
     mode, size = entry.mode & PERMISSIONS, entry.size
     if max(len(name), len(link)) < _NAME_BYTES_MAX and size in _NUMBERS and seconds in _NUMBERS:
         numbers = b"%07o" % mode, _OWNERS, b"%011o" % size, b"%011o" % seconds
@@ -78,7 +78,7 @@ def _member_in(block: bytes) -> tarfile.TarInfo:
             member = tarfile.TarInfo(_text(name))
             member.type, member.linkname = kind, _text(link)
             member.mode, member.size, member.mtime = (
-                int(one.rstrip(b"\0 "), 8) for one in (mode, size, seconds)
+                int(field.rstrip(b"\0 "), 8) for field in (mode, size, seconds)
             )
             return member
     return tarfile.TarInfo.frombuf(block, "utf-8", "surrogateescape")
@@ -185,7 +185,7 @@ class TarStream:
         data = self._joined(member.size + -member.size % BLOCK)[: member.size]
         if member.type in _LONG:
             return {_LONG[member.type]: data.rstrip(b"\0").decode("utf-8", "surrogateescape")}
-        found, start = {}, 0
+        fields, start = {}, 0
         while start < len(data) and member.type == tarfile.XHDTYPE:
             blank = data.index(b" ", start)
             if (end := start + int(data[start:blank])) <= blank:
@@ -194,9 +194,9 @@ class TarStream:
                 data[blank + 1 : end - 1].decode("utf-8", "surrogateescape").partition("=")
             )
             if key in {"path", "linkpath", "size", "mtime"}:
-                found[key] = value
+                fields[key] = value
             start = end
-        return found
+        return fields
 
     def _joined(self, size: int) -> bytes:
         if size > len(self._rest):

@@ -41,21 +41,21 @@ class Abandoned(set[str]):
         The name of a removed directory may be in use again.  `machine` has the facts that the host
         has reported about itself, if any.
         """
-        self.difference_update(one.name for one in self._stored)
-        self._stored = [one for one in given_up() if self._is_here(one, machine)]
-        self.update(one.name for one in self._stored)
+        self.difference_update(directory.name for directory in self._stored)
+        self._stored = [directory for directory in given_up() if self._is_here(directory, machine)]
+        self.update(directory.name for directory in self._stored)
 
     def _is_here(self, directory: GivenUp, machine: Mapping[str, Any]) -> bool:
         """Return whether the abandoned directory is on this host.
 
         The host may have been renamed since, or its name may now lead to another machine.
         """
-        old, own = directory.login, self._login
-        if old.host != own.host and old.host not in machine.get("aliases", ()):
+        old, current = directory.login, self._login
+        if old.host != current.host and old.host not in machine.get("aliases", ()):
             return False
         if directory.root and machine:
             return bool(directory.root == machine["root"])
-        return (old.ssh_config, old.state_dir) == (own.ssh_config, own.state_dir)
+        return (old.ssh_config, old.state_dir) == (current.ssh_config, current.state_dir)
 
     def store(self, name: str, tags: Mapping[str, str], root: str) -> None:
         """Save an abandoned directory to disk, so that later processes can clean it up."""
@@ -69,18 +69,24 @@ class Abandoned(set[str]):
         """Forget a directory that has been removed from its host."""
         super().remove(name)
         with suppress(OSError):
-            forget(one for one in self._stored if one.name == name)
-        self._stored = [one for one in self._stored if one.name != name]
+            forget(directory for directory in self._stored if directory.name == name)
+        self._stored = [directory for directory in self._stored if directory.name != name]
 
 
 def given_up(run_id: int | None = None) -> list[GivenUp]:
     """Return the abandoned directories of the run `run_id`, or of all runs if that is None."""
-    found = []
+    directories = []
     with suppress(OSError, ProviderError):
-        for name in sorted(one for one in os.listdir(_folder()) if one.endswith(".json")):
+        for name in sorted(file for file in os.listdir(_folder()) if file.endswith(".json")):
             with suppress(OSError, msgspec.DecodeError):
-                found.append(msgspec.json.decode((_folder() / name).read_bytes(), type=GivenUp))
-    return [one for one in found if run_id is None or one.tags.get(RUN) == str(run_id)]
+                directories.append(
+                    msgspec.json.decode((_folder() / name).read_bytes(), type=GivenUp)
+                )
+    return [
+        directory
+        for directory in directories
+        if run_id is None or directory.tags.get(RUN) == str(run_id)
+    ]
 
 
 def forget(directories: Iterable[GivenUp]) -> None:
@@ -106,7 +112,10 @@ def what_next(host: str) -> str:
 def may_still_run(directories: Iterable[GivenUp]) -> list[str]:
     """Return one warning for each host on which abandoned nodes may still be running."""
     hosts = nodes_by_host(directories).items()
-    return [f"{one} was given up, and may still run {its}; {what_next(one)}" for one, its in hosts]
+    return [
+        f"{host} was given up, and may still run {nodes}; {what_next(host)}"
+        for host, nodes in hosts
+    ]
 
 
 def _folder() -> Path:

@@ -56,14 +56,14 @@ def base_of(folder: str, entries: Iterable[Entry], *, links: bool) -> Base:
     """Describe a folder that has just received `entries`, so that the next transfer can
     reuse them."""
     known = {}
-    for entry in (one for one in entries if one.size):
+    for entry in (entry for entry in entries if entry.size):
         with suppress(OSError):
-            if _is_like(entry, about := os.lstat(f"{folder}/{entry.path}")):
-                known[entry.key] = version_of(about)
+            if _is_like(entry, info := os.lstat(f"{folder}/{entry.path}")):
+                known[entry.key] = version_of(info)
     return Base(folder, links, known)
 
 
-class Taking:
+class FileReuse:
     """Stages those files of a listing that a local base folder already has.  The sender sends the
     rest.
     """
@@ -85,16 +85,22 @@ class Taking:
             sender.keep_waiting()
 
         entries, known, new = self._entries, self._base.known, f"{self._content}/.new"
-        found = dict(self._candidates(go_on))
-        asked = [n for n, about in found.items() if known.get(entries[n].key) != version_of(about)]
-        answers = [one[:64] for one in itertools.islice(sender.digests(asked), len(asked) + 1)]
+        candidates = dict(self._candidates(go_on))
+        asked = [
+            index
+            for index, info in candidates.items()
+            if known.get(entries[index].key) != version_of(info)
+        ]
+        answers = [
+            digest[:64] for digest in itertools.islice(sender.digests(asked), len(asked) + 1)
+        ]
         if len(answers) != len(asked):
             raise BadStream("the digests are not those that were asked for")
         digests = dict(zip(asked, answers, strict=True))
-        for index, about in found.items():
+        for index, info in candidates.items():
             entry = entries[index]
             with suppress(OSError):
-                if self._make(entry, about, new, digests.get(index), go_on):
+                if self._make(entry, info, new, digests.get(index), go_on):
                     os.rename(new, f"{self._content}/{entry.key}")
                     continue
             with suppress(FileNotFoundError):
@@ -113,15 +119,15 @@ class Taking:
             path = f"{self._top}/{entry.path}"
             if entry.size and entry.key not in staged and is_direct(os.path.dirname(path)):
                 with suppress(OSError):
-                    about = os.lstat(path)
-                    is_near = abs(about.st_mtime_ns - entry.mtime_ns) <= COARSE_NS
-                    if stat.S_ISREG(about.st_mode) and about.st_size == entry.size and is_near:
-                        yield index, about
+                    info = os.lstat(path)
+                    is_near = abs(info.st_mtime_ns - entry.mtime_ns) <= COARSE_NS
+                    if stat.S_ISREG(info.st_mode) and info.st_size == entry.size and is_near:
+                        yield index, info
 
     def _make(
         self,
         entry: Entry,
-        about: os.stat_result,
+        info: os.stat_result,
         new: str,
         theirs: bytes | None,
         go_on: Callable[[int], None],
@@ -139,20 +145,20 @@ class Taking:
                 yield offset, piece
 
         go_on(0)
-        if theirs is None and version_of(os.lstat(path)) != version_of(about):
+        if theirs is None and version_of(os.lstat(path)) != version_of(info):
             return False
         # A link shares its mode and time, and must not join two files that the sender has apart.
-        may_link = self._base.links and _is_like(entry, about) and about.st_ino not in self._linked
+        may_link = self._base.links and _is_like(entry, info) and info.st_ino not in self._linked
         if may_link and hard_link(path, new):
-            self._linked.add(about.st_ino)
+            self._linked.add(info.st_ino)
             if theirs is not None:
                 deque(pieces(Source(new, version_of(os.lstat(new)))), maxlen=0)
         else:
             self._room.take(new, entry.size - entry.holes)
-            write_file(entry, pieces(Source(path, () if theirs else version_of(about))), new)
+            write_file(entry, pieces(Source(path, () if theirs else version_of(info))), new)
         return theirs is None or theirs == ours.value()
 
 
-def _is_like(entry: Entry, about: os.stat_result) -> bool:
-    facts = about.st_mode, about.st_size, about.st_mtime_ns
+def _is_like(entry: Entry, info: os.stat_result) -> bool:
+    facts = info.st_mode, info.st_size, info.st_mtime_ns
     return facts == (entry.mode, entry.size, entry.mtime_ns)

@@ -60,9 +60,9 @@ def end_in(last_words: str, folder: str | None = None) -> tuple[LifeEnd, bool] |
     node directory.
     """
     with suppress(ValueError, LookupError, TypeError, OverflowError):
-        told = json.loads(last_words.partition(LAST_WORDS)[2].partition("\n")[0])
-        if folder is None or told["folder"] == folder:
-            return life_end(aged(told)), bool(told["holds"])
+        end = json.loads(last_words.partition(LAST_WORDS)[2].partition("\n")[0])
+        if folder is None or end["folder"] == folder:
+            return life_end(aged(end)), bool(end["holds"])
     return None
 
 

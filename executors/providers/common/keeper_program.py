@@ -171,8 +171,10 @@ def exec_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
 
     A remote exec process is a child of the agent, so the modules that it inherits are left out.
     """
-    shared, own = _EXEC_NEEDS.get(order, ((), ()))
-    return _packed((*(shared if is_local else ()), "frames", *own, "exec.main"), compiled=compiled)
+    shared, extra = _EXEC_NEEDS.get(order, ((), ()))
+    return _packed(
+        (*(shared if is_local else ()), "frames", *extra, "exec.main"), compiled=compiled
+    )
 
 
 @cache
@@ -187,7 +189,9 @@ def program_with_trees(*modules: ModuleType) -> bytes:
     """
     trees = (*_UP_TO_LOGS, "trees.listing", "trees.stream", "trees.delivery", "trees.cache")
     sources = [(f"{PACKAGE}.{name}", source_of(name)) for name in trees]
-    sources += [(one.__name__, Path(str(one.__file__)).read_text("utf-8")) for one in modules]
+    sources += [
+        (module.__name__, Path(str(module.__file__)).read_text("utf-8")) for module in modules
+    ]
     return _with_loader(marshal.dumps(sources, 4))
 
 

@@ -23,7 +23,9 @@ def countries(places: Iterable[str]) -> frozenset[str]:
     Raises ValueError with a description of the valid values.
     """
     known = " ".join(CONTINENTS.values()).split()
-    found = {code for one in places for code in CONTINENTS.get(one.lower(), one.upper()).split(" ")}
-    if not found.issubset(known):
+    codes = {
+        code for place in places for code in CONTINENTS.get(place.lower(), place.upper()).split(" ")
+    }
+    if not codes.issubset(known):
         raise ValueError(EXPECTED)
-    return frozenset(found)
+    return frozenset(codes)

@@ -203,17 +203,17 @@ def _ends_in_comment(command: str, parser: str) -> bool:
     return not subprocess.run([parser, "-n"], input=text, capture_output=True, check=False).stderr
 
 
-def join_after_of(found: str | None, default: timedelta = JOIN_AFTER) -> timedelta:
+def join_after_of(text: str | None, default: timedelta = JOIN_AFTER) -> timedelta:
     """Parse the `join_after` option: how long a command must run before its node joins the swarm.
 
     Raises ProviderError.
     """
-    if found is None:
+    if text is None:
         return default
     with suppress(ValueError):
-        if (span := parse_text(found)) < timedelta(days=1):
+        if (span := parse_text(text)) < timedelta(days=1):
             return span
     raise ProviderError(
         'shape.options.join_after must be a time below a day, such as "500ms", "2s" or '
-        f'"1.5" (seconds), found {found!r}'
+        f'"1.5" (seconds), found {text!r}'
     )

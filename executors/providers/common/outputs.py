@@ -49,7 +49,12 @@ from cluster_reconciler.executors.node.trees.stream import (
 from cluster_reconciler.executors.node.trees.tar import TarStream, entry_of
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common import staging
-from cluster_reconciler.executors.providers.common.base_folder import Base, Sender, Taking, base_of
+from cluster_reconciler.executors.providers.common.base_folder import (
+    Base,
+    FileReuse,
+    Sender,
+    base_of,
+)
 from cluster_reconciler.executors.providers.common.staging import (
     Staging,
     are_same,
@@ -114,7 +119,7 @@ class Transfer:
         """
         self._refused: list[str] = []
         self._large_links: set[str] = set()
-        self._held, self._stamp = ExitStack(), origins.STAMP.get()
+        self._stack, self._stamp = ExitStack(), origins.STAMP.get()
 
     @property
     def done(self) -> int:
@@ -143,15 +148,15 @@ class Transfer:
         """Return an output's path inside `staged`.  It differs from `path` if the file was renamed
         after a clash, as on a disk that ignores case.
         """
-        return self._staging.place_of(path) if self._staging else path
+        return self._staging.staged_path(path) if self._staging else path
 
     def own_base(self) -> Base | None:
         """Return this job's previously fetched folder as a source of reusable files, if it has one.
 
         Its files are copied and not linked, because a user may edit them.
         """
-        own = next(self._stamp.own(self.folder), None) if self._stamp else None
-        return Base(own) if own else None
+        previous = next(self._stamp.own(self.folder), None) if self._stamp else None
+        return Base(previous) if previous else None
 
     def as_base(self, *, links: bool) -> Base:
         """Return this completed transfer's folder as a source of reusable files for the next one.
@@ -159,7 +164,7 @@ class Transfer:
         Both transfers must have the same sender.  Remove older folders first: a file that loses a
         hard link counts as changed, and has to be read.
         """
-        steady = (one for index, one in enumerate(self._listed) if index not in self.recent)
+        steady = (entry for index, entry in enumerate(self._listed) if index not in self.recent)
         return base_of(self.folder, steady, links=links)
 
     def receive(
@@ -227,7 +232,7 @@ class Transfer:
                     os.link(path, f"{content}/{key}")
             if self.base and sender:
                 self.done = 0
-                Taking(self.base, entries, content).take(sender, self._count)
+                FileReuse(self.base, entries, content).take(sender, self._count)
             receiver = Receiver(content, entries, self.progress, _under_its_key)
             check_room(content, receiver.needs, len(entries) - self.progress.files)
             self._receiver = receiver
@@ -274,7 +279,7 @@ class Transfer:
         After an error, data received through `listed` is kept for the next fetch, unless `discard`
         was called.
         """
-        with self._held:
+        with self._stack:
             try:
                 missing = self._bring(bring)
                 with self._writing():
@@ -322,7 +327,7 @@ class Transfer:
             self.raise_if_cancelled()
 
     def _stage_in(self) -> Staging:
-        self._staging = self._staging or Staging(self.folder, self._held)
+        self._staging = self._staging or Staging(self.folder, self._stack)
         self.staged = self._staging.tree
         return self._staging
 
@@ -488,8 +493,10 @@ class Fetches:
         if fetch.is_alive():
             if (trouble := fetch.transfer.trouble) and not fetch.transfer.cancelled.is_set():
                 raise ProviderError(trouble)
-            now = fetch.transfer.progress
-            return Fetching(now.size, now.size_total, now.files, now.files_total)
+            progress = fetch.transfer.progress
+            return Fetching(
+                progress.size, progress.size_total, progress.files, progress.files_total
+            )
         self._running.pop(key, None)
         if isinstance(fetch.result, Exception):
             self._staged[key] = fetch.transfer.leftover or self._staged.get(key, "")
@@ -552,14 +559,14 @@ class LostFiles:
 
         Any thread may call this.  The names come from `executors.node.files.left_behind`.
         """
-        group, mine = identity.node.rpartition("-")[0], object()
-        if names and self._first.setdefault((identity.run_id, group), mine) is mine:
-            some = ", ".join(names[:3]) + (" and more" if len(names) > 3 else "")
+        group, token = identity.node.rpartition("-")[0], object()
+        if names and self._first.setdefault((identity.run_id, group), token) is token:
+            examples = ", ".join(names[:3]) + (" and more" if len(names) > 3 else "")
             logger.warning(
                 "{}: files that its command made were removed with its working folder ({}); "
                 "to keep such files, name them in `outputs`",
                 identity.node,
-                some,
+                examples,
             )
 
 
@@ -598,13 +605,13 @@ def _unprotected(folder: str) -> Iterator[None]:
 
     Otherwise it could neither move to `earlier` nor get a new record.
     """
-    with ExitStack() as held:
+    with ExitStack() as stack:
         with suppress(OSError):  # What follows meets the same error, and reports it.
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-            held.callback(os.close, descriptor)
+            stack.callback(os.close, descriptor)
             if not (mode := stat.S_IMODE(os.fstat(descriptor).st_mode)) & stat.S_IWUSR:
                 os.fchmod(descriptor, mode | stat.S_IWUSR)
-                held.callback(os.fchmod, descriptor, mode)
+                stack.callback(os.fchmod, descriptor, mode)
         yield
 
 
@@ -625,8 +632,8 @@ def _put_in_place(tree: str, folder: str) -> str:
         _sync(os.path.dirname(above))  # The folder of all outputs may be new too.
     if full_sync := getattr(fcntl, "F_FULLFSYNC", None):
         # On macOS, fsync leaves all in the disk's cache, and the machine is destroyed next.
-        with ExitStack() as held, suppress(OSError):
-            held.callback(os.close, descriptor := os.open(above, os.O_RDONLY))
+        with ExitStack() as stack, suppress(OSError):
+            stack.callback(os.close, descriptor := os.open(above, os.O_RDONLY))
             fcntl.fcntl(descriptor, full_sync)
     return earlier
 

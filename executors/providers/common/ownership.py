@@ -49,8 +49,8 @@ class Ownership:
 
     def tags(self, identity: AttemptIdentity) -> dict[str, str]:
         """Return the tags that together identify the machine of this attempt."""
-        own = {NODE: str(identity.node), ATTEMPT: str(identity.attempt)}
-        return self.tags_of_run(identity.run_id) | own
+        attempt_tags = {NODE: str(identity.node), ATTEMPT: str(identity.attempt)}
+        return self.tags_of_run(identity.run_id) | attempt_tags
 
     def identity(self, tags: Mapping[str, str]) -> AttemptIdentity | None:
         """Return the attempt that a machine with these tags belongs to, or None if it is not this
@@ -70,7 +70,9 @@ class Ownership:
 
     def runs(self, tagged: Iterable[Mapping[str, str]]) -> list[RunId]:
         """Return the ids of this owner's runs, given the tags of each machine."""
-        return sorted({one.run_id for one in map(self.identity, tagged) if one is not None})
+        return sorted(
+            {identity.run_id for identity in map(self.identity, tagged) if identity is not None}
+        )
 
     def lock_run(self, run_id: RunId) -> RunLock:
         """Lock the run against this user's other processes.  Raises RunHeld or ProviderError."""

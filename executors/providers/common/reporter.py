@@ -95,7 +95,7 @@ class Reporter:
         """
         if self.end is None:
             self.end = End(self._located(reason), exit_code)
-            self._tell_end()
+            self._report_end()
 
     def end_life(self, end: LifeEnd) -> None:
         """Report that the life has ended and its machine is still usable.  Only the first end
@@ -104,7 +104,7 @@ class Reporter:
         if self.end is None:
             self.life_end = replace(end, reason=self._located(end.reason))
             self.end = End(self.life_end.reason, end.exit_code)
-            self._tell_end()
+            self._report_end()
 
     def vanish(self, reason: str) -> None:
         """Report that the command's supervisor has disappeared from a machine that is still
@@ -126,17 +126,17 @@ class Reporter:
         """
         self.context, self.has_joined, self.asked_to_end = context, False, False
         if (seen := self._stage) is not None:
-            stage = next(name for name, one in STAGES.items() if one is seen.stage)
+            stage = next(name for name, value in STAGES.items() if value is seen.stage)
             self.reach(stage, seen.last_stdout_seq or 0, seen.last_stderr_seq or 0)
-        self._tell_end()
+        self._report_end()
 
     def repeat(self) -> None:
         """Repeat the latest stage and the end, since the first reports may have been lost."""
         if self._stage is not None:
             self.context.report(self._stage)
-        self._tell_end()
+        self._report_end()
 
-    def _tell_end(self) -> None:
+    def _report_end(self) -> None:
         """Report the node's end, if it has one.
 
         A failure is reported both as a failed bootstrap and as a lost node.  The driver uses the
@@ -177,8 +177,8 @@ class KeeperReports(Reporter):
                 if self._gap:
                     self.context.output(stream, GAP_NUMBER, self._gap)
                     self._gap = ""
-                for number, one in enumerate(lines := text.split("\n"), report["number"]):
-                    self.context.output(stream, number, one)
+                for number, line in enumerate(lines := text.split("\n"), report["number"]):
+                    self.context.output(stream, number, line)
                 self.position = report["position"] + len(lines)
             case "gap":
                 self._gap = f"[{report['lines']} lines are not shown; see its log]"
@@ -231,9 +231,9 @@ def end_in(state: Mapping[str, Any]) -> End | None:
     return End(reason, shell_code(code) if is_own_exit(reason) else None)
 
 
-def copy_text(title: str, place: str, done: Progress) -> str:
+def copy_text(title: str, destination: str, done: Progress) -> str:
     """Describe an upload and its progress, for the status of a node that is waiting for it."""
-    what = f"the copy of {title} to {place}"
+    text = f"the copy of {title} to {destination}"
     if done.size_total >= 1e6:
-        what += f", {done.size / 1e6:.0f} of {done.size_total / 1e6:.0f} MB"
-    return what + (f", {done.files} of {done.files_total} files" if done.files_total > 1 else "")
+        text += f", {done.size / 1e6:.0f} of {done.size_total / 1e6:.0f} MB"
+    return text + (f", {done.files} of {done.files_total} files" if done.files_total > 1 else "")

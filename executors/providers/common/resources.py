@@ -19,9 +19,9 @@ _LEAST_MEMORY = 6 * 1024**2
 
 def size(text: str) -> int:
     """Parse a size such as "512m" into bytes."""
-    if (found := _SIZE.fullmatch(text.lower())) is None:
+    if (match := _SIZE.fullmatch(text.lower())) is None:
         raise ValueError('a size such as "512m" or "2g"')
-    number, unit = found.groups(" ")
+    number, unit = match.groups(" ")
     return int(float(number) * 1024 ** " kmgt".index(unit))
 
 

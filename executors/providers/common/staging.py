@@ -44,25 +44,25 @@ _STAGING = threading.Lock()
 
 
 class Staging:
-    """The temporary folder in which one fetch builds its result.  It is locked until `held` is
+    """The temporary folder in which one fetch builds its result.  It is locked until `stack` is
     closed.
     """
 
-    def __init__(self, folder: str, held: ExitStack) -> None:
+    def __init__(self, folder: str, stack: ExitStack) -> None:
         above, name = os.path.split(folder)
         os.makedirs(above, exist_ok=True)
         self.path = os.path.join(above, f"{STAGED}{name[:100]}-{_boot()}")
         with ExitStack() as stale, _STAGING, ExitStack() as making:
             with suppress(OSError):  # Some file systems cannot lock a folder.
                 fcntl.flock(_opened(above, making), fcntl.LOCK_EX)
-            for other in (os.path.join(above, one) for one in os.listdir(above)):
+            for other in (os.path.join(above, sibling) for sibling in os.listdir(above)):
                 if other != self.path and _is_stale(other, self.path, stale):
                     stale.callback(remove, other)
             os.makedirs(self.path, 0o700, exist_ok=True)
-            if _lock(self.path, held) is False:  # Another run fetches into the same folder.
+            if _lock(self.path, stack) is False:  # Another run fetches into the same folder.
                 self.path += uuid.uuid4().hex
                 os.mkdir(self.path, 0o700)
-                _lock(self.path, held)
+                _lock(self.path, stack)
         self.content, self.tree = f"{self.path}/content", f"{self.path}/tree"
         self.refused: list[str] = []
         """The symbolic links that were skipped, because they leave the tree or this disk has no
@@ -83,15 +83,15 @@ class Staging:
         """Delete staged content that `entries` do not need, or that was edited through a
         hard link."""
         by_key = {entry.key: entry for entry in entries if entry.size}
-        for found in list(os.scandir(self.content)):
-            about, entry = found.stat(), by_key.get(found.name)
+        for file in list(os.scandir(self.content)):
+            info, entry = file.stat(), by_key.get(file.name)
             if entry is None or (
-                about.st_nlink > 1
-                and (about.st_size, about.st_mtime_ns) != (entry.size, entry.mtime_ns)
+                info.st_nlink > 1
+                and (info.st_size, info.st_mtime_ns) != (entry.size, entry.mtime_ns)
             ):
-                os.unlink(found.path)
+                os.unlink(file.path)
 
-    def place_of(self, path: str) -> str:
+    def staged_path(self, path: str) -> str:
         """Return the entry's path in the staged tree, after any renames because of name clashes."""
         above = path
         while self.renamed and above:
@@ -107,18 +107,18 @@ class Staging:
         Without `pieces`, a file is taken from `content`.  Symbolic links are left for `finish`.
         """
         if not stat.S_ISLNK(entry.mode):
-            self._place(entry, pieces)
+            self._create(entry, pieces)
 
     def finish(self, entries: Collection[Entry], go_on: Callable[[], None]) -> tuple[int, int]:
         """Create the symbolic links and set the folders' modes, once all `entries` have been added.
 
         Returns the number of files and their total size.
         """
-        for entry in (one for one in entries if stat.S_ISLNK(one.mode)):
+        for entry in (entry for entry in entries if stat.S_ISLNK(entry.mode)):
             go_on()
             self._link(entry)
         counted = self._count()
-        for entry in reversed([one for one in entries if stat.S_ISDIR(one.mode)]):
+        for entry in reversed([entry for entry in entries if stat.S_ISDIR(entry.mode)]):
             stamp(self._full(entry.path), entry)
         return counted
 
@@ -141,50 +141,50 @@ class Staging:
         while folders:
             self._to_sync.append(folder := folders.pop())
             for name in os.listdir(folder):
-                about = os.lstat(path := f"{folder}/{name}")
-                if stat.S_ISDIR(about.st_mode):
+                info = os.lstat(path := f"{folder}/{name}")
+                if stat.S_ISDIR(info.st_mode):
                     folders.append(path)
                     continue
                 files += 1
-                if stat.S_ISREG(about.st_mode):
+                if stat.S_ISREG(info.st_mode):
                     self._to_sync.append(path)
-                    sizes[about.st_ino if about.st_nlink > 1 else path] = about.st_size
+                    sizes[info.st_ino if info.st_nlink > 1 else path] = info.st_size
         if files < self._files:
             raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
         return files, sum(sizes.values())
 
     def _full(self, path: str) -> str:
-        return f"{self.tree}/{self.place_of(path)}"
+        return f"{self.tree}/{self.staged_path(path)}"
 
     def _link(self, entry: Entry) -> None:
         try:
             if link := self._within(entry):
-                self._place(entry._replace(link=link), None)
+                self._create(entry._replace(link=link), None)
                 return
         except OSError as error:
             if error.errno not in _NO_SYMLINKS:  # Its target arrives, so no content is lost.
                 raise
         self.refused.append(entry.path)
 
-    def _place(self, entry: Entry, pieces: Iterable[tuple[int, bytes]] | None) -> None:
+    def _create(self, entry: Entry, pieces: Iterable[tuple[int, bytes]] | None) -> None:
         """Create the entry, under a numbered name if its own name is taken.
 
         Each name is created exclusively, so nothing is ever written through a link.
         """
-        place = plain = self.place_of(entry.path)
+        destination = plain = self.staged_path(entry.path)
         if pieces is not None or not entry.size:
             self._room.take(self.tree, entry.size)
         for number in range(2, CLASHES_MAX):
             try:
-                self._make(entry, pieces, f"{self.tree}/{place}")
+                self._make(entry, pieces, f"{self.tree}/{destination}")
                 break
             except FileExistsError:
-                place = f"{plain}~{number}"
+                destination = f"{plain}~{number}"
         else:
             raise BadStream(f"this disk takes too many names for {entry.path[:200]!r}")
         self._files += not stat.S_ISDIR(entry.mode)
-        if place != plain:
-            self.renamed[entry.path] = place
+        if destination != plain:
+            self.renamed[entry.path] = destination
 
     def _make(self, entry: Entry, pieces: Iterable[tuple[int, bytes]] | None, full: str) -> None:
         if stat.S_ISDIR(entry.mode):
@@ -211,7 +211,7 @@ class Staging:
             at = posixpath.dirname(at) if name == ".." else posixpath.join(at, name)
         if entry.link.startswith("/"):
             return ""
-        if (self.place_of(at), self.place_of(above)) != (at, above):
+        if (self.staged_path(at), self.staged_path(above)) != (at, above):
             return os.path.relpath(self._full(at), self._full(above))
         plain = posixpath.normpath(entry.link)
         return entry.link if parts_of(entry.link) == parts_of(plain) else plain
@@ -222,7 +222,7 @@ def remove(path: str) -> None:
     shutil.rmtree(path, ignore_errors=True)
     if is_folder(path):
         for above, folders, _ in os.walk(path):
-            for folder in filter(is_folder, (os.path.join(above, one) for one in folders)):
+            for folder in filter(is_folder, (os.path.join(above, name) for name in folders)):
                 with suppress(OSError):
                     os.chmod(folder, 0o700)
         shutil.rmtree(path, ignore_errors=True)
@@ -249,8 +249,8 @@ def remove_if_empty(home: str) -> None:
 
 def remove_unless_held(path: str) -> None:
     """Delete a staging folder, unless a running fetch has it locked."""
-    with ExitStack() as held:
-        if _lock(path, held) is not False:
+    with ExitStack() as stack:
+        if _lock(path, stack) is not False:
             remove(path)
 
 
@@ -276,8 +276,8 @@ def copy_times(ours: str, theirs: str) -> None:
         for path in (f"{above}/{name}" for name in names):
             with suppress(OSError):
                 other, mtime = theirs + path.removeprefix(ours), os.lstat(path).st_mtime_ns
-                if (about := os.lstat(other)).st_mtime_ns != mtime:
-                    os.utime(other, ns=(about.st_atime_ns, mtime), follow_symlinks=False)
+                if (info := os.lstat(other)).st_mtime_ns != mtime:
+                    os.utime(other, ns=(info.st_atime_ns, mtime), follow_symlinks=False)
 
 
 def subtract(folder: str, result: str) -> None:
@@ -296,19 +296,19 @@ def subtract(folder: str, result: str) -> None:
 
 
 def _is_same(ours: str, theirs: str) -> bool:
-    about, other_about = os.lstat(ours), os.lstat(theirs)
-    if os.path.samestat(about, other_about):
+    info, other_info = os.lstat(ours), os.lstat(theirs)
+    if os.path.samestat(info, other_info):
         return True
-    if stat.S_ISLNK(about.st_mode):
-        return stat.S_ISLNK(other_about.st_mode) and os.readlink(ours) == os.readlink(theirs)
-    if about.st_mode & ~stat.S_ISGID != other_about.st_mode & ~stat.S_ISGID:
+    if stat.S_ISLNK(info.st_mode):
+        return stat.S_ISLNK(other_info.st_mode) and os.readlink(ours) == os.readlink(theirs)
+    if info.st_mode & ~stat.S_ISGID != other_info.st_mode & ~stat.S_ISGID:
         return False
-    if stat.S_ISDIR(about.st_mode):
+    if stat.S_ISDIR(info.st_mode):
         return are_same(ours, theirs)
-    if about.st_size != other_about.st_size:
+    if info.st_size != other_info.st_size:
         return False
-    with open(ours, "rb") as one, open(theirs, "rb") as other:
-        while data := one.read(PIECE_BYTES):
+    with open(ours, "rb") as file, open(theirs, "rb") as other:
+        while data := file.read(PIECE_BYTES):
             if data != other.read(PIECE_BYTES):
                 return False
     return True
@@ -322,22 +322,22 @@ def _boot() -> str:
     return boot_id().replace("-", "") or uuid.uuid4().hex
 
 
-def _is_stale(path: str, ours: str, held: ExitStack) -> bool:
+def _is_stale(path: str, ours: str, stack: ExitStack) -> bool:
     if not os.path.basename(path).startswith(STAGED):
         return False
     stem, _, boot = path.rpartition("-")
     with suppress(OSError):
         if boot == _boot() and time.time() < os.stat(f"{path}/content").st_mtime + STALE_S:
             return False
-    is_ours = _lock(path, held)
+    has_lock = _lock(path, stack)
     # Without locks, only the same node's is certainly not in use.
-    return stem == ours.rpartition("-")[0] if is_ours is None else is_ours
+    return stem == ours.rpartition("-")[0] if has_lock is None else has_lock
 
 
-def _lock(path: str, held: ExitStack) -> bool | None:
+def _lock(path: str, stack: ExitStack) -> bool | None:
     """Try to lock the folder.  Return False if it is already locked, and None if locking fails."""
     try:
-        fcntl.flock(_opened(path, held), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(_opened(path, stack), fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     except OSError:
@@ -345,7 +345,7 @@ def _lock(path: str, held: ExitStack) -> bool | None:
     return True
 
 
-def _opened(path: str, held: ExitStack) -> int:
+def _opened(path: str, stack: ExitStack) -> int:
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
-    held.callback(os.close, descriptor)
+    stack.callback(os.close, descriptor)
     return descriptor

@@ -21,15 +21,15 @@ class GpuQueryTimeout:
     def __init__(self) -> None:
         self._hung_at: dict[str, float] = {}
 
-    def seconds(self, place: str) -> float:
+    def seconds(self, machine: str) -> float:
         """Return the timeout for `nvidia-smi` on this machine, or 0 if it must not be run now."""
-        if place in self._hung_at and monotonic() > self._hung_at[place] + GPU_REST_S:
-            del self._hung_at[place]
-        return 0.0 if place in self._hung_at else GPU_ANSWER_S
+        if machine in self._hung_at and monotonic() > self._hung_at[machine] + GPU_REST_S:
+            del self._hung_at[machine]
+        return 0.0 if machine in self._hung_at else GPU_ANSWER_S
 
-    def note_hang(self, place: str) -> None:
+    def note_hang(self, machine: str) -> None:
         """Record that `nvidia-smi` has timed out on this machine."""
-        self._hung_at[place] = monotonic()
+        self._hung_at[machine] = monotonic()
 
 
 def readings_in(answer: dict[str, Any]) -> dict[str, Reading]:
@@ -49,7 +49,7 @@ def gpus_of(uuids: Collection[str] | None, loads: Sequence[Load] | None) -> tupl
 
     `loads` is None if `nvidia-smi` did not answer, and the readings are then empty.
     """
-    found = {uuid: GpuReading(percent, memory) for uuid, _index, percent, memory in loads or ()}
+    readings = {uuid: GpuReading(percent, memory) for uuid, _index, percent, memory in loads or ()}
     if uuids is not None:
-        return tuple(found.get(uuid, GpuReading()) for uuid in uuids)
-    return (GpuReading(),) if loads is None else tuple(found.values())
+        return tuple(readings.get(uuid, GpuReading()) for uuid in uuids)
+    return (GpuReading(),) if loads is None else tuple(readings.values())

@@ -51,15 +51,15 @@ def _image(engine: Engine, image: str, architecture: str) -> Finding:
         return Finding("image", "ok", f"{image} is present")
     headers, no_login = login_headers(image)
     try:
-        with engine.stream(f"GET /distribution/{image}/json", _REGISTRY_S, headers) as said:
-            platforms = json.load(said).get("Platforms") or ()
+        with engine.stream(f"GET /distribution/{image}/json", _REGISTRY_S, headers) as response:
+            platforms = json.load(response).get("Platforms") or ()
     except (Refused, OSError, HTTPException, ValueError) as error:
         if (advice := advice_for(str(error), image)) == CHECK_THE_NAME:
             advice = no_login or advice
             return Finding("image", "error", f"{image} cannot be pulled: {error}", advice)
         text = f"{image} is not present, and the engine cannot tell if it can be pulled: {error}"
         return Finding("image", "warning", text, advice)
-    built_for = {one.get("architecture") for one in platforms} - {None, "", "unknown"}
+    built_for = {platform.get("architecture") for platform in platforms} - {None, "", "unknown"}
     if built_for and architecture not in built_for:
         text = f"{image} is built for {', '.join(sorted(built_for))}, not for {architecture}"
         return Finding("image", "warning", text, "name an image for the engine's processor")

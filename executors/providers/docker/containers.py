@@ -58,8 +58,8 @@ def describe(
     """Build the request that creates a node's container.  It omits the node's command and
     variables.
     """
-    own = {key: defaults.get(key, "") for key in settings.OPTIONS}
-    options = DockerOptions.of(spec.shape.options, **own, **default_lists)
+    default_texts = {key: defaults.get(key, "") for key in settings.OPTIONS}
+    options = DockerOptions.of(spec.shape.options, **default_texts, **default_lists)
     if not (image := spec.shape.image or defaults["image"]):
         raise ProviderError("no image is named", advice="set image for the provider or the group")
     texts = {key: getattr(options, key) for key in settings.OPTIONS} | {"image": image}
@@ -109,7 +109,7 @@ def describe(
 def _rights(options: DockerOptions) -> Json:
     """Return the `HostConfig` fields for privileges and ulimits.  Unset options are omitted."""
     limits = map(settings.ulimit, options.ulimits)
-    found = {
+    fields = {
         "IpcMode": options.ipc,
         "Ulimits": [{"Name": name, "Soft": soft, "Hard": hard} for name, soft, hard in limits],
         "CapAdd": list(options.cap_add),
@@ -118,37 +118,37 @@ def _rights(options: DockerOptions) -> Json:
         "SecurityOpt": list(options.security_opt),
         "ExtraHosts": list(options.extra_hosts),
     }
-    return {field: value for field, value in found.items() if value}
+    return {field: value for field, value in fields.items() if value}
 
 
 def _resources(options: DockerOptions) -> Json:
-    found: Json = {}
+    fields: Json = {}
     if text := options.memory:
-        found["Memory"] = found["MemorySwap"] = memory(text)
+        fields["Memory"] = fields["MemorySwap"] = memory(text)
     if text := options.cpus:
-        found |= {"CpuPeriod": 100_000, "CpuQuota": round(cpus(text) * 100_000)}
+        fields |= {"CpuPeriod": 100_000, "CpuQuota": round(cpus(text) * 100_000)}
     if text := options.shm_size:
-        found["ShmSize"] = size(text)
-    return found
+        fields["ShmSize"] = size(text)
+    return fields
 
 
 def warnings_for(request: Json, made: Json) -> list[str]:
     """Return the engine's warnings about a new container.  Docker's warning about ports on the host
     network is added if the engine omits it.
     """
-    config, said = request["HostConfig"], list(made.get("Warnings") or ())
+    config, warnings = request["HostConfig"], list(made.get("Warnings") or ())
     is_shared = config["NetworkMode"] == "host" and config["PortBindings"]
-    if is_shared and not any("ports" in text for text in said):
-        said.append('ports has no effect with network = "host"')
-    return [" ".join(text.split()) for text in said]
+    if is_shared and not any("ports" in text for text in warnings):
+        warnings.append('ports has no effect with network = "host"')
+    return [" ".join(text.split()) for text in warnings]
 
 
 def with_folder(request: Json, engine: Engine) -> Json:
     """Add a working folder to the request if the node needs one for its files and the image sets
     none.
     """
-    needs_one = request["Labels"].keys() & {LIVES, COPY_OF}
-    if needs_one and not folder_of(engine.call(f"GET /images/{request['Image']}/json")):
+    needs_folder = request["Labels"].keys() & {LIVES, COPY_OF}
+    if needs_folder and not folder_of(engine.call(f"GET /images/{request['Image']}/json")):
         return request | {"WorkingDir": OWN_FOLDER}
     return request
 
@@ -163,9 +163,9 @@ def folder_of(image: Json) -> str:
     return str((image.get("Config") or {}).get("WorkingDir") or "").rstrip("/")
 
 
-def has_lives(found: Json) -> bool:
+def has_lives(container: Json) -> bool:
     """Return whether the container is kept between commands, as for a spec with a lifecycle."""
-    return LIVES in found["Config"]["Labels"]
+    return LIVES in container["Config"]["Labels"]
 
 
 def is_kept(listed: Json) -> bool:
@@ -173,43 +173,45 @@ def is_kept(listed: Json) -> bool:
     return any(re.search("-kept-[0-9a-f]{6}$", name) for name in listed.get("Names") or ())
 
 
-def why_refused(said: str) -> str:
+def why_refused(message: str) -> str:
     """Turn the engine's error about creating or starting a container into a message with advice."""
-    cause = said.rpartition("unable to start container process: ")[2].removesuffix(": unknown")
+    cause = message.rpartition("unable to start container process: ")[2].removesuffix(": unknown")
     advice = next((f"; {text}" for sign, text in _ADVICE.items() if sign in cause), "")
     return f"the container cannot start: {cause}{advice}"
 
 
-def runs(found: Json | None) -> bool:
+def runs(container: Json | None) -> bool:
     """Return whether the container exists and is running or paused."""
-    return found is not None and found["State"]["Status"] not in ENDED | NOT_STARTED
+    return container is not None and container["State"]["Status"] not in ENDED | NOT_STARTED
 
 
-def own_address(found: Json) -> str | None:
+def own_address(container: Json) -> str | None:
     """Return the container's IP address, or None if it has no network of its own."""
-    networks = (found["NetworkSettings"].get("Networks") or {}).values()
-    addresses = (one.get(key) for key in ("IPAddress", "GlobalIPv6Address") for one in networks)
+    networks = (container["NetworkSettings"].get("Networks") or {}).values()
+    addresses = (
+        network.get(key) for key in ("IPAddress", "GlobalIPv6Address") for network in networks
+    )
     return next(filter(None, addresses), None)
 
 
-def published_ports(found: Json) -> tuple[str, ...]:
+def published_ports(container: Json) -> tuple[str, ...]:
     """Return the container's published ports as `docker ps` shows them, with the actual
     host ports."""
     shown = []
-    for inner, bindings in (found["NetworkSettings"].get("Ports") or {}).items():
-        for one in bindings or ():
-            address = one.get("HostIp") or "0.0.0.0"  # noqa: S104 - only shown
+    for inner, bindings in (container["NetworkSettings"].get("Ports") or {}).items():
+        for binding in bindings or ():
+            address = binding.get("HostIp") or "0.0.0.0"  # noqa: S104 - only shown
             address = f"[{address}]" if ":" in address else address
-            shown.append(f"{address}:{one['HostPort']}->{inner}")
+            shown.append(f"{address}:{binding['HostPort']}->{inner}")
     return tuple(sorted(shown))
 
 
-def stop_time_of(found: Json, spec: Spec | None) -> float:
+def stop_time_of(container: Json, spec: Spec | None) -> float:
     """Return the node's stop time from `spec`, or else from the container's label.
 
     There is no spec if an earlier process started the command.
     """
-    return spec["stop_time"] if spec else float(found["Config"]["Labels"][STOP_TIME])
+    return spec["stop_time"] if spec else float(container["Config"]["Labels"][STOP_TIME])
 
 
 def command_of(image: Json, args: Sequence[str]) -> str:

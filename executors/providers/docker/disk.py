@@ -62,7 +62,7 @@ class Disk:
     def mounts(self) -> dict[str, str]:
         """Return the type of each mount, by its path in the container."""
         mounts = self.container.get("Mounts") or ()
-        return {one["Destination"].rstrip("/"): one["Type"] for one in mounts}
+        return {mount["Destination"].rstrip("/"): mount["Type"] for mount in mounts}
 
     def has_own_shm(self) -> bool:
         """Return whether /dev/shm belongs to this container alone, so that `shm_size` is
@@ -217,8 +217,8 @@ def _engine_time(response: HTTPResponse, asked: float) -> float:
     now = time.time()
     if not (date := response.headers["Date"]):
         return now
-    told = parsedate_to_datetime(date).timestamp()
-    return min(max(now, told), told + 1 + now - asked)
+    reported = parsedate_to_datetime(date).timestamp()
+    return min(max(now, reported), reported + 1 + now - asked)
 
 
 @contextmanager

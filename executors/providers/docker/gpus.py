@@ -79,23 +79,25 @@ class EngineSite(ThisMachine):
         """Return the engine's GPUs, with their holders from both the ledger and the containers'
         labels.
         """
-        found = self._ledger.survey(None if self.is_here() else self._ask)
-        holders = {uuid: one for one in self._holders() for uuid in _uuids(one)}
-        for device in found["devices"]:
-            if one := holders.get(device["uuid"]):
-                key, title = (one["Labels"].get(label, "") for label in (KEY, TITLE))
+        survey = self._ledger.survey(None if self.is_here() else self._ask)
+        holders = {uuid: container for container in self._holders() for uuid in _uuids(container)}
+        for device in survey["devices"]:
+            if container := holders.get(device["uuid"]):
+                key, title = (container["Labels"].get(label, "") for label in (KEY, TITLE))
                 if not (device["holder"] and device["holder"]["key"] == key):
                     device["holder"] = new_holder(key, title, "stays")
-        return found
+        return survey
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
         """Claim the GPUs, and return whether that succeeded.  Of two containers with one GPU, the
         older wins.
         """
-        own, rivals = self.rivals(claim["home"], uuids)
-        if any(own is None or one["Created"] < own["Created"] for one in rivals):
+        existing, rivals = self.rivals(claim["home"], uuids)
+        if any(existing is None or rival["Created"] < existing["Created"] for rival in rivals):
             return False
-        return super().take({**claim, "engine": self._socket, "is_made": own is not None}, uuids)
+        return super().take(
+            {**claim, "engine": self._socket, "is_made": existing is not None}, uuids
+        )
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
         """Mark the claim as blocked.  The GPUs cannot be lent out, because a container's labels are
@@ -115,12 +117,18 @@ class EngineSite(ThisMachine):
         `uuids`.
         """
         holders = self._holders()
-        own = next((one for one in holders if f"/{name}" in one["Names"]), None)
-        return own, [one for one in holders if one is not own and {*uuids} & {*_uuids(one)}]
+        named = next((holder for holder in holders if f"/{name}" in holder["Names"]), None)
+        return named, [
+            holder for holder in holders if holder is not named and {*uuids} & {*_uuids(holder)}
+        ]
 
     def _holders(self) -> list[Json]:
         listed = self._engine.containers([LABEL], ANSWER_S)
-        return [one for one in listed if _uuids(one) and not containers.is_kept(one)]
+        return [
+            container
+            for container in listed
+            if _uuids(container) and not containers.is_kept(container)
+        ]
 
     def _ask(self, query: str) -> str:
         if query not in self._answers or monotonic() > self._answers[query][0]:
@@ -155,9 +163,9 @@ class EngineSite(ThisMachine):
         attach = f"POST /containers/{name}/attach?stream=1&stdout=1&stderr=1"
         try:
             self._refuse_if_closed()
-            with engine.stream(attach, nvidia_smi.ANSWER_S) as said:
+            with engine.stream(attach, nvidia_smi.ANSWER_S) as response:
                 engine.call(f"POST /containers/{name}/start")
-                answer = said.read().decode(errors="replace")
+                answer = response.read().decode(errors="replace")
         except (ConnectionError, HTTPException) as error:
             raise ProviderError(f"the answer of nvidia-smi was cut off: {error}") from error
         finally:
@@ -243,8 +251,8 @@ class DockerGpus(GpuQueue):
                 yield request
                 return
             key, title = self._grants.key(identity), self._grants.title(identity)
-            own = {LABEL: ",".join(uuids), KEY: key, TITLE: title}
-            yield host_config.with_gpus(request | {"Labels": request["Labels"] | own}, uuids)
+            labels = {LABEL: ",".join(uuids), KEY: key, TITLE: title}
+            yield host_config.with_gpus(request | {"Labels": request["Labels"] | labels}, uuids)
             try:  # Of two containers that start at once, at least one sees the other.
                 if not self.site.rivals(self._leases.ownership.name(identity), uuids)[1]:
                     return
@@ -253,14 +261,14 @@ class DockerGpus(GpuQueue):
                 raise ProviderError(str(error), Disposition.AMBIGUOUS) from error
             raise Throttled("another run has taken its GPUs at the same time", retry_after=0)
 
-    def in_context(self, context: BootstrapContext, found: Json) -> BootstrapContext:
+    def in_context(self, context: BootstrapContext, container: Json) -> BootstrapContext:
         """Hold the container's GPUs, and return the context with variables that name them.
 
         The GPUs are numbered from 0, because the container sees no others.
         """
-        if not (uuids := uuids_of(found["Config"]["Labels"], runs=True)):
+        if not (uuids := uuids_of(container["Config"]["Labels"], runs=True)):
             return context
-        self.site.image = self.site.image or found["Image"]
+        self.site.image = self.site.image or container["Image"]
         self.note(context.identity, self.site, uuids)
         self.hold(context.identity)
         numbers = {VISIBLE: ",".join(map(str, range(len(uuids))))}
@@ -287,6 +295,6 @@ class DockerGpus(GpuQueue):
 
 def _refuse_both(request: Json) -> None:
     """Raise ProviderError if the request of a node that sets `gpu` also has devices from `gpus`."""
-    if any("Capabilities" in one for one in request["HostConfig"].get("DeviceRequests", ())):
+    if any("Capabilities" in device for device in request["HostConfig"].get("DeviceRequests", ())):
         cause = "gpu hands out devices, and gpus names them whoever uses them"
         raise ProviderError(cause, needs_user=True, advice="remove one of them")

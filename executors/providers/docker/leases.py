@@ -72,17 +72,17 @@ class Leases:
     def look_up_image(self, name: str) -> Image | None:
         """Return the image with its id, or None if the engine lacks it or does not answer
         quickly."""
-        found: list[Image] = []
+        images: list[Image] = []
 
         def ask() -> None:
             with suppress(ProviderError):
                 if image := self.engine.image(name):
-                    found.append(Image(name, containers.image_id(image["Id"])))
+                    images.append(Image(name, containers.image_id(image["Id"])))
 
         thread = threading.Thread(target=ask, name="docker-tag", daemon=True)
         thread.start()
         thread.join(LOOK_S)
-        return found[0] if found else None
+        return images[0] if images else None
 
     def _pinned(self, identity: AttemptIdentity, request: Json) -> Json:
         """Return the request with the image version that the group started with.  Raises
@@ -93,15 +93,17 @@ class Leases:
         image = self.engine.call(f"GET /images/{request['Image']}/json")
         latest = containers.image_id(image["Id"])
         chosen = self.pins.choose(
-            group_of(identity.node), latest, lambda one: self.engine.image(one) is not None
+            group_of(identity.node),
+            latest,
+            lambda image_id: self.engine.image(image_id) is not None,
         )
         return request if chosen == latest else request | {"Image": chosen}
 
-    def adopt_image(self, identity: AttemptIdentity, found: Json) -> None:
+    def adopt_image(self, identity: AttemptIdentity, container: Json) -> None:
         """Pin the group to the image of an existing container, in case the stored pins were
         lost."""
-        if self.pins is not None and containers.has_lives(found):
-            self.pins.adopt(group_of(identity.node), containers.image_id(found["Image"]))
+        if self.pins is not None and containers.has_lives(container):
+            self.pins.adopt(group_of(identity.node), containers.image_id(container["Image"]))
 
     def wait_for_image(self, image: str) -> Wait | None:
         """Start pulling the image if it is missing.  Return the pull's status, or None once it is
@@ -172,8 +174,10 @@ class Leases:
                 raise
         else:
             group = group_of(identity.node)
-            said = "; ".join(text.rstrip(".") for text in containers.warnings_for(request, made))
-            text = f"{group}: {said}" if said else None
+            warnings = "; ".join(
+                text.rstrip(".") for text in containers.warnings_for(request, made)
+            )
+            text = f"{group}: {warnings}" if warnings else None
             self.notices().warn(f"containers of {group}", text)
         self.pending.pop(identity, None)
 
@@ -186,38 +190,40 @@ class Leases:
         """Start the container if it is new, and watch it.  Return its endpoint, or None if it is
         missing.
         """
-        found = self.inspect(identity)
-        if found and found["State"]["Status"] in containers.NOT_STARTED:
+        container = self.inspect(identity)
+        if container and container["State"]["Status"] in containers.NOT_STARTED:
             # The container's user may not be able to make `KEPT`.
-            disk = Disk(self.engine, found)
-            if containers.has_lives(found) and disk.note("life") is None:
+            disk = Disk(self.engine, container)
+            if containers.has_lives(container) and disk.note("life") is None:
                 disk.keep(lives.EMPTY_FILES)
-            self.engine.call(f"POST /containers/{found['Id']}/start")
-            found = self.inspect(identity)
-        elif found and containers.has_lives(found) and identity not in self._watches:
+            self.engine.call(f"POST /containers/{container['Id']}/start")
+            container = self.inspect(identity)
+        elif container and containers.has_lives(container) and identity not in self._watches:
             with suppress(ProviderError):  # Its record and its files can be read all the same.
-                found = self.revived(found)
-        if found is None:
+                container = self.revived(container)
+        if container is None:
             return None
-        self._watches.watch(identity, found)
+        self._watches.watch(identity, container)
         machine = self.engine.location.name()  # A lease that version 0.2.0 stored lacks it.
-        return HostEndpoint(self.host_of(found), machine, containers.published_ports(found))
+        return HostEndpoint(self.host_of(container), machine, containers.published_ports(container))
 
-    def revived(self, found: Json, if_refused: Disposition = Disposition.ATTEMPT_ENDING) -> Json:
+    def revived(
+        self, container: Json, if_refused: Disposition = Disposition.ATTEMPT_ENDING
+    ) -> Json:
         """Restart a stopped container with lives, without running a command, and return its new
         details.
         """
-        if containers.runs(found):
-            return found
+        if containers.runs(container):
+            return container
         try:
-            self.engine.call(f"POST /containers/{found['Id']}/start")
+            self.engine.call(f"POST /containers/{container['Id']}/start")
         except Refused as refused:
             raise ProviderError(containers.why_refused(str(refused)), if_refused) from refused
-        return self.engine.inspect(found["Id"]) or found
+        return self.engine.inspect(container["Id"]) or container
 
-    def host_of(self, found: Json) -> str:
+    def host_of(self, container: Json) -> str:
         """Return the address at which other nodes reach the container."""
-        return self._address or containers.own_address(found) or self._engine_host()
+        return self._address or containers.own_address(container) or self._engine_host()
 
     def inspect(self, identity: AttemptIdentity) -> Json | None:
         """Return the details of the attempt's container, or None if it has none."""
@@ -241,8 +247,8 @@ class Leases:
     def has_room_to_keep(self) -> bool:
         """Return whether this user's kept containers are below the limits on their number
         and size."""
-        own = self.engine.containers([f"{OWNER}={self.ownership.owner}"])
-        kept = [one["Id"] for one in own if containers.is_kept(one)]
+        owned = self.engine.containers([f"{OWNER}={self.ownership.owner}"])
+        kept = [container["Id"] for container in owned if containers.is_kept(container)]
         try:
             return len(kept) < KEPT_MAX and self.engine.bytes_written(kept) < KEPT_BYTES_MAX
         except ProviderError:  # Too much to count in time, which must not hold up a destroy.
@@ -252,8 +258,13 @@ class Leases:
         """Return the working folders of the run's kept containers, as `NAME:PATH` for
         `docker cp`."""
         kept = filter(containers.is_kept, self._containers_of(run_id))
-        found = filter(None, (self.engine.find(f"/containers/{one['Id']}/json") for one in kept))
-        return [f"{one['Name'].lstrip('/')}:{Disk(self.engine, one).folder}" for one in found]
+        details = filter(
+            None, (self.engine.find(f"/containers/{listed['Id']}/json") for listed in kept)
+        )
+        return [
+            f"{container['Name'].lstrip('/')}:{Disk(self.engine, container).folder}"
+            for container in details
+        ]
 
     def _containers_of(self, run_id: RunId) -> list[Json]:
         tags = self.ownership.tags_of_run(run_id)
@@ -263,9 +274,9 @@ class Leases:
         """Rename a stopped container so that its run leaves it alone, and log how to get its
         results.
         """
-        found, docker = disk.container, f"docker -H {self.engine.location.url}"
-        name = f"{found['Name'].lstrip('/')}-kept-{found['Id'][:6]}"
-        self.engine.call(f"POST /containers/{found['Id']}/rename?name={name}")
+        container, docker = disk.container, f"docker -H {self.engine.location.url}"
+        name = f"{container['Name'].lstrip('/')}-kept-{container['Id'][:6]}"
+        self.engine.call(f"POST /containers/{container['Id']}/rename?name={name}")
         logger.warning(
             "{}: not all results were fetched, so its container is kept; get them with "
             "`{}`, then remove it with `{}`",
@@ -286,27 +297,33 @@ class Leases:
             for identity, (request, _) in self.pending.copy().items()
             if identity.run_id == run_id
         }
-        for one in self._containers_of(run_id):
-            if (identity := self.ownership.identity(one["Labels"])) and not containers.is_kept(one):
-                is_dead = one["State"] in containers.ENDED | containers.NOT_STARTED
-                is_dead = is_dead and not self._has_an_end_to_tell(identity, one)
+        for entry in self._containers_of(run_id):
+            if (identity := self.ownership.identity(entry["Labels"])) and not containers.is_kept(
+                entry
+            ):
+                is_dead = entry["State"] in containers.ENDED | containers.NOT_STARTED
+                is_dead = is_dead and not self._has_unreported_end(identity, entry)
                 state = LeaseState.DEAD if is_dead else LeaseState.LIVE
-                detail = f"a container at {self.engine.location.url}, {one['Status']}"
-                listed[identity] = self._listed(identity, one, state, detail)
+                detail = f"a container at {self.engine.location.url}, {entry['Status']}"
+                listed[identity] = self._listed(identity, entry, state, detail)
         return list(listed.values())
 
-    def _has_an_end_to_tell(self, identity: AttemptIdentity, one: Json) -> bool:
+    def _has_unreported_end(self, identity: AttemptIdentity, listed: Json) -> bool:
         """Return whether a stopped container has a command's end that may not have been reported.
 
         Such a container is listed as live, so that the next start reports that end.
         """
-        if one["State"] in {"removing", "dead"}:
+        if listed["State"] in {"removing", "dead"}:
             return False
-        if containers.LIVES in one["Labels"]:
-            found = self.engine.inspect(one["Id"])
-            return found is not None and record.read(Disk(self.engine, found)) is not None
+        if containers.LIVES in listed["Labels"]:
+            container = self.engine.inspect(listed["Id"])
+            return container is not None and record.read(Disk(self.engine, container)) is not None
         is_unseen = not self._watches.is_guarded and self._watches.session(identity) is None
-        return is_unseen and has_exited(self.engine, one["Id"])
+        return is_unseen and has_exited(self.engine, listed["Id"])
 
-    def _listed(self, who: AttemptIdentity, one: Json, state: LeaseState, text: str) -> ListedLease:
-        return ListedLease(who, self.facts(who), state, text, one["Labels"].get(DIGEST, ""))
+    def _listed(
+        self, identity: AttemptIdentity, container: Json, state: LeaseState, text: str
+    ) -> ListedLease:
+        return ListedLease(
+            identity, self.facts(identity), state, text, container["Labels"].get(DIGEST, "")
+        )

@@ -129,7 +129,7 @@ class DockerProvider:
         self._unattended = duration("unattended", unattended).total_seconds()
         require("docker")
         self._kind, self._run_name = ProviderKind(kind), run_name
-        self._settings = values, tuple(mounts), {key: tuple(one) for key, one in lists.items()}
+        self._settings = values, tuple(mounts), {key: tuple(items) for key, items in lists.items()}
         self._ownership = Ownership(kind, owner)
         self._engine = Engine(locate(host), self._heard)
         self._notices: Notices = NoNotices()
@@ -199,8 +199,8 @@ class DockerProvider:
 
     def list_runs(self) -> Sequence[RunId]:
         """Return the ids of this user's runs that have containers on the engine."""
-        every = self._engine.call("GET /containers/json?all=1")
-        labels = (one["Labels"] or {} for one in every if not containers.is_kept(one))
+        listed = self._engine.call("GET /containers/json?all=1")
+        labels = (entry["Labels"] or {} for entry in listed if not containers.is_kept(entry))
         return self._ownership.runs(labels)
 
     def lock_run(self, run_id: RunId) -> RunLock:
@@ -215,7 +215,7 @@ class DockerProvider:
             # `gpu` needs the same of an engine as `gpus`.
             requests[spec.group_id] = with_gpus(request, 1) if needs_gpu(spec) else request
         try:
-            gpus = (found for group in groups for found in self._gpus.findings(group))
+            gpus = (finding for group in groups for finding in self._gpus.findings(group))
             return [*checks.diagnose(self._engine, requests), *gpus]
         except ProviderError as error:
             cause, advice = error.cause_and_advice()
@@ -287,20 +287,24 @@ class DockerProvider:
         self._leases.cancel(identity)
         self._exec_sessions.end(identity)
         self._outputs.cancel(identity)
-        found, kept, left = self._leases.inspect(identity), None, []
-        if found and containers.has_lives(found) and found["State"]["Status"] != "removing":
-            disk = Disk(self._engine, found)
+        container, kept, undeclared = self._leases.inspect(identity), None, []
+        if (
+            container
+            and containers.has_lives(container)
+            and container["State"]["Status"] != "removing"
+        ):
+            disk = Disk(self._engine, container)
             self._watches.halt(identity, disk, 0)
             if self._outputs.are_owed(identity, disk):
                 kept = disk
             else:
-                left = left_behind(disk)
-            if left and (
+                undeclared = left_behind(disk)
+            if undeclared and (
                 may_be_mistyped(self._outputs.missing.get(identity) or ())
                 or (declares_nothing(disk) and self._leases.has_room_to_keep())
             ):
                 end = latest.as_end() if (latest := record.read(disk)) else None
-                kept, left = (disk, []) if end and end.is_success else (None, left)
+                kept, undeclared = (disk, []) if end and end.is_success else (None, undeclared)
         self._stop(identity)
         self._watches.jobs.discard(identity)
         self._watches.forget(identity)
@@ -308,7 +312,7 @@ class DockerProvider:
             self._leases.keep(kept, identity.node)
         is_gone = self._leases.remove(identity)
         self._outputs.forget(identity)
-        self._lost_files.warn(identity, left)
+        self._lost_files.warn(identity, undeclared)
         if is_gone:
             self._gpus.release(identity)
         return is_gone
@@ -351,25 +355,27 @@ class DockerProvider:
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
         """Start the command, or attach to it if it runs."""
         identity = context.identity
-        if (found := self._leases.inspect(identity)) is None:
+        if (container := self._leases.inspect(identity)) is None:
             raise ProviderError("its container was removed", Disposition.ATTEMPT_ENDING)
-        if (session.life is not None) != containers.has_lives(found):
+        if (session.life is not None) != containers.has_lives(container):
             reason = "its container was made for another spec"
             raise ProviderError(reason, Disposition.ATTEMPT_ENDING)
-        context = self._gpus.in_context(context, found)
+        context = self._gpus.in_context(context, container)
         if session.life is not None:
-            found = self._for_life(identity, found, session)
+            container = self._for_life(identity, container, session)
         elif self._watches.session(identity) is not None:
-            found = self._start_again(identity, found)
+            container = self._start_again(identity, container)
             if self._leases.start(identity) != session.endpoint:
                 raise ProviderError("its address has changed", Disposition.ATTEMPT_ENDING)
-        self._leases.adopt_image(identity, found)
-        disk, host = Disk(self._engine, found), self._leases.host_of(found)
-        self._watches.watch(identity, found).begin(
+        self._leases.adopt_image(identity, container)
+        disk, host = Disk(self._engine, container), self._leases.host_of(container)
+        self._watches.watch(identity, container).begin(
             session_for(disk, session, context, self._run_name, host, self._notices)
         )
 
-    def _for_life(self, identity: AttemptIdentity, found: Json, new: BootstrapSessionSpec) -> Json:
+    def _for_life(
+        self, identity: AttemptIdentity, container: Json, new: BootstrapSessionSpec
+    ) -> Json:
         """Prepare the container for a life, and return its details.  A stopped container is
         restarted if the life has not begun yet.
         """
@@ -378,27 +384,27 @@ class DockerProvider:
             earlier.let_go()
             earlier.finish()
         self._outputs.forget(identity)
-        if containers.runs(found):
-            return found
-        latest = record.read(Disk(self._engine, found))
+        if containers.runs(container):
+            return container
+        latest = record.read(Disk(self._engine, container))
         if new.life.number <= (latest.number if latest else 0):
-            return found
-        found = self._leases.revived(found)
-        was = new.endpoint.host if isinstance(new.endpoint, HostEndpoint) else None
-        if containers.runs(found) and self._leases.host_of(found) != was:
+            return container
+        container = self._leases.revived(container)
+        previous_host = new.endpoint.host if isinstance(new.endpoint, HostEndpoint) else None
+        if containers.runs(container) and self._leases.host_of(container) != previous_host:
             reason = "its container had stopped, and has another address now"
             raise ProviderError(reason, Disposition.ATTEMPT_ENDING)
-        return found
+        return container
 
-    def _start_again(self, identity: AttemptIdentity, found: Json) -> Json:
+    def _start_again(self, identity: AttemptIdentity, container: Json) -> Json:
         """Restart a container that stopped with its previous session, and return its new
         details."""
-        if containers.runs(found):
+        if containers.runs(container):
             raise ProviderError(f"the command of {identity} still runs: cancel its session first")
         self._stop(identity)
         self._watches.forget(identity)
-        self._engine.call(f"POST /containers/{found['Id']}/start")
-        return self._leases.inspect(identity) or found
+        self._engine.call(f"POST /containers/{container['Id']}/start")
+        return self._leases.inspect(identity) or container
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
         """Return the id of the attempt's session if this provider object started it, and repeat its
@@ -436,18 +442,18 @@ class DockerProvider:
         `RunsLives`."""
         self._exec_sessions.end(identity)
         self._watches.let_go(identity)  # A copy would hold up the engine's answers.
-        found = self._leases.inspect(identity)
-        if found is None or found["State"]["Status"] == "removing":
+        container = self._leases.inspect(identity)
+        if container is None or container["State"]["Status"] == "removing":
             return None
-        if not containers.has_lives(found):
+        if not containers.has_lives(container):
             self._stop(identity)
             return None
-        disk = Disk(self._engine, found)
+        disk = Disk(self._engine, container)
         self._watches.halt(identity, disk, life)
         if (latest := record.read(disk)) is None:
             return None
-        if (own := self._watches.life(identity)) and own.digest == latest.digest:
-            return own.end_in(latest, found)
+        if (session := self._watches.life(identity)) and session.digest == latest.digest:
+            return session.end_in(latest, container)
         return latest.as_end()
 
     def fetch_outputs(
@@ -462,11 +468,11 @@ class DockerProvider:
         """
 
         def find() -> Disk | None:
-            found = self._leases.inspect(identity)
-            if found and containers.has_lives(found) and any(map(is_glob, paths)):
-                found = self._leases.revived(found, Disposition.DEFINITE)
-                self._watches.watch(identity, found)
-            return Disk(self._engine, found) if found else None
+            container = self._leases.inspect(identity)
+            if container and containers.has_lives(container) and any(map(is_glob, paths)):
+                container = self._leases.revived(container, Disposition.DEFINITE)
+                self._watches.watch(identity, container)
+            return Disk(self._engine, container) if container else None
 
         return self._outputs.poll(identity, paths, folder, find)
 

@@ -52,9 +52,9 @@ _ULIMITS = (
 
 
 def _match(pattern: str, wanted: str, text: str) -> re.Match[str]:
-    if (found := re.fullmatch(pattern, text, re.ASCII)) is None:
+    if (match := re.fullmatch(pattern, text, re.ASCII)) is None:
         raise ValueError(wanted)
-    return found
+    return match
 
 
 def gpus(text: str) -> int | list[str]:
@@ -69,11 +69,11 @@ def mount(text: str) -> tuple[str, str, bool, tuple[str, ...]]:
     options."""
     wanted = '"/host/path:/inside" or "volume:/inside", with options such as ":ro" or ":ro,z"'
     options = rf"(?:{_MOUNT_OPTIONS})(?:,(?:{_MOUNT_OPTIONS}))*"
-    found = _match(rf"(/[^:\0]*|{_NAME}):(/[^:\0]+)(?::({options}))?", wanted, text)
-    words = set(found[3].split(",") if found[3] else ())
+    match = _match(rf"(/[^:\0]*|{_NAME}):(/[^:\0]+)(?::({options}))?", wanted, text)
+    words = set(match[3].split(",") if match[3] else ())
     if {"ro", "rw"} <= words or {"z", "Z"} <= words:
         raise ValueError(wanted)
-    return found[1], found[2], "ro" in words, tuple(sorted(words - {"ro", "rw"}))
+    return match[1], match[2], "ro" in words, tuple(sorted(words - {"ro", "rw"}))
 
 
 def port(text: str) -> tuple[str, str, str]:
@@ -97,18 +97,18 @@ def device(text: str) -> tuple[str, str, str]:
     if re.fullmatch(r"[\w.-]+/[\w.-]+=[\w.:-]+", text, re.ASCII):
         return text, "", ""
     wanted = 'a device such as "/dev/fuse", "/dev/sdb:/dev/data:r" or "amd.com/gpu=0"'
-    found = _match(r"(/[!-9;-~]+)(?::(/[!-9;-~]+))?(?::([rwm]{1,3}))?", wanted, text)
-    return found[1], found[2] or found[1], found[3] or "rwm"
+    match = _match(r"(/[!-9;-~]+)(?::(/[!-9;-~]+))?(?::([rwm]{1,3}))?", wanted, text)
+    return match[1], match[2] or match[1], match[3] or "rwm"
 
 
 def ulimit(text: str) -> tuple[str, int, int]:
     """Parse a ulimit into its name, soft limit and hard limit, where -1 means unlimited."""
     wanted = 'a limit such as "memlock=-1" or "nofile=1024:4096", with the lower one first'
-    found = _match(rf"({_ULIMITS})=(-1|\d{{1,18}})(?::(-1|\d{{1,18}}))?", wanted, text)
-    soft, hard = int(found[2]), int(found[3] or found[2])
+    match = _match(rf"({_ULIMITS})=(-1|\d{{1,18}})(?::(-1|\d{{1,18}}))?", wanted, text)
+    soft, hard = int(match[2]), int(match[3] or match[2])
     if hard != -1 and not 0 <= soft <= hard:
         raise ValueError(wanted)
-    return found[1], soft, hard
+    return match[1], soft, hard
 
 
 _capability = partial(_match, r"[A-Za-z_]+", 'a capability such as "SYS_PTRACE"')
@@ -171,6 +171,6 @@ def check(texts: Mapping[str, object], lists: Mapping[str, Sequence[object]]) ->
     for key, entries in lists.items():
         if isinstance(entries, str):
             raise ValueError(f"{key}: expected a list, found {entries!r}")
-    for key, value in (*texts.items(), *((name, one) for name in lists for one in lists[name])):
+    for key, value in (*texts.items(), *((name, item) for name in lists for item in lists[name])):
         if wanted := expected(key, value) if isinstance(value, str) else "a string":
             raise ValueError(f"{key}: expected {wanted}, found {value!r}")

@@ -30,8 +30,8 @@ class ContainerUsage:
     def measure(self, containers: Mapping[AttemptIdentity, Json]) -> dict[AttemptIdentity, Reading]:
         """Return the CPU, memory and GPU usage of each container for which the engine answers."""
         with ThreadPoolExecutor(AT_ONCE, "docker-usage") as pool:
-            found = zip(containers, pool.map(self._read, containers.values()), strict=True)
-            return {identity: reading for identity, reading in found if reading is not None}
+            readings = zip(containers, pool.map(self._read, containers.values()), strict=True)
+            return {identity: reading for identity, reading in readings if reading is not None}
 
     def _read(self, container: Json) -> Reading | None:
         request = f"GET /containers/{container['Id']}/stats?stream=false&one-shot=true"
@@ -50,7 +50,7 @@ class ContainerUsage:
         uuids = uuids_of(container["Config"]["Labels"], runs=True)
         if not (uuids or _asks_for_gpus(container)):
             return ()
-        name, found = container["Id"], None
+        name, gpu_loads = container["Id"], None
 
         def ask(query: str) -> str:
             printed = Disk(self._engine, container).run(
@@ -61,10 +61,10 @@ class ContainerUsage:
         if seconds := self._timeout.seconds(name):
             with suppress(ProviderError):
                 try:
-                    found = loads(ask)
+                    gpu_loads = loads(ask)
                 except NoAnswer:
                     self._timeout.note_hang(name)
-        return gpus_of(uuids or None, found or None)
+        return gpus_of(uuids or None, gpu_loads or None)
 
 
 def _without_cache(memory: Json) -> int | None:
@@ -79,5 +79,8 @@ def _without_cache(memory: Json) -> int | None:
 
 
 def _asks_for_gpus(container: Json) -> bool:
-    asked = container["HostConfig"].get("DeviceRequests") or ()
-    return any("gpu" in str((one.get("Capabilities"), one.get("DeviceIDs"))) for one in asked)
+    requests = container["HostConfig"].get("DeviceRequests") or ()
+    return any(
+        "gpu" in str((request.get("Capabilities"), request.get("DeviceIDs")))
+        for request in requests
+    )

@@ -92,16 +92,20 @@ def _allowed_by(limit: str | None, devices: Sequence[Device]) -> list[Device]:
         if not (word.isdecimal() or word.startswith(("GPU-", "MIG-"))):
             break
         allowed += (
-            one for one in devices if word == str(one["index"]) or one["uuid"].startswith(word)
+            device
+            for device in devices
+            if word == str(device["index"]) or device["uuid"].startswith(word)
         )
-    return [one for one in devices if one in allowed]
+    return [device for device in devices if device in allowed]
 
 
 def _why_unusable(device: Device, requirement: Requirement, survey: Survey) -> str:
     """Return why the GPU is faulty or excluded for this node, whatever its model, or "" if it is
     not.
     """
-    limits = (one for one in (survey["limit"], requirement.limit) if not _allowed_by(one, [device]))
+    limits = (
+        limit for limit in (survey["limit"], requirement.limit) if not _allowed_by(limit, [device])
+    )
     return device["fault"] or next((f"not in {VISIBLE}={limit}" for limit in limits), "")
 
 
@@ -115,7 +119,7 @@ def why_not(device: Device, requirement: Requirement, survey: Survey) -> str:
 
 def fitting(requirement: Requirement, survey: Survey) -> list[Device]:
     """Return the GPUs that the node could use if they were free."""
-    return [one for one in survey["devices"] if not why_not(one, requirement, survey)]
+    return [device for device in survey["devices"] if not why_not(device, requirement, survey)]
 
 
 def new_holder(key: str, title: str, state: Literal["ends", "stays"]) -> Holder:
@@ -135,7 +139,7 @@ def holder_of(device: Device) -> str | None:
 
 def held_by(key: str, survey: Survey) -> list[str]:
     """Return the UUIDs of the GPUs that the node with this key holds."""
-    return [one["uuid"] for one in survey["devices"] if holder_of(one) == key]
+    return [device["uuid"] for device in survey["devices"] if holder_of(device) == key]
 
 
 def choose(
@@ -146,15 +150,26 @@ def choose(
     The UUIDs in `given` are excluded.  The node first gets those that it already holds.  Then GPUs
     of one model are preferred, and then unused ones.
     """
-    left = [one for one in fitting(requirement, survey) if one["uuid"] not in given]
-    own = [one for one in left if holder_of(one) == key]
-    free = [one for one in left if not (one["holder"] or is_used(one, requirement))]
-    alike = Counter(one["name"] for one in free)
-    first = {one["name"]: one["index"] for one in reversed(free)}
-    free.sort(key=lambda one: bool(one["user"]))
-    free.sort(key=lambda one: (alike[one["name"]] < requirement.count, first[one["name"]]))
-    chosen = [*own, *free][: requirement.count]
-    return sorted(chosen, key=lambda one: one["index"]) if len(chosen) == requirement.count else []
+    candidates = [device for device in fitting(requirement, survey) if device["uuid"] not in given]
+    already_held = [device for device in candidates if holder_of(device) == key]
+    free = [
+        device for device in candidates if not (device["holder"] or is_used(device, requirement))
+    ]
+    count_by_model = Counter(device["name"] for device in free)
+    first_index = {device["name"]: device["index"] for device in reversed(free)}
+    free.sort(key=lambda device: bool(device["user"]))
+    free.sort(
+        key=lambda device: (
+            count_by_model[device["name"]] < requirement.count,
+            first_index[device["name"]],
+        )
+    )
+    chosen = [*already_held, *free][: requirement.count]
+    return (
+        sorted(chosen, key=lambda device: device["index"])
+        if len(chosen) == requirement.count
+        else []
+    )
 
 
 def why_never(
@@ -163,7 +178,7 @@ def why_never(
     """Return a cause and a remedy if the machines can never serve `nodes` nodes at once, or else
     None.
     """
-    if any(one["fault"] and not one["lasts"] for one in surveys.values()):
+    if any(survey["fault"] and not survey["lasts"] for survey in surveys.values()):
         return None
     if capacity(requirement, surveys.values()) >= nodes:
         return None
@@ -172,7 +187,7 @@ def why_never(
         alike.setdefault(survey["fault"] or _contents(survey, requirement), []).append(name)
     there = some([f"{some(names)}: {text}" for text, names in alike.items()], NAMED_MAX, "; ")
     asked = f"{requirement} for a gang of {nodes}" if nodes > 1 else str(requirement)
-    if all(one["fault"] for one in surveys.values()):
+    if all(survey["fault"] for survey in surveys.values()):
         remedy = "make `nvidia-smi` work there, or remove gpu"
     else:
         remedy = "change gpu or count" if nodes > 1 else "change gpu"
@@ -184,14 +199,18 @@ def capacity(requirement: Requirement, surveys: Collection[Survey]) -> int:
 
     A host that is listed under two names counts once.
     """
-    machines = {frozenset(one["uuid"] for one in fitting(requirement, each)) for each in surveys}
+    machines = {
+        frozenset(device["uuid"] for device in fitting(requirement, survey)) for survey in surveys
+    }
     return sum(len(devices) // requirement.count for devices in machines)
 
 
 def _contents(survey: Survey, requirement: Requirement) -> str:
     """Summarize a machine's GPUs, such as "3x NVIDIA L4, 1x NVIDIA L4 that is split by MIG"."""
     devices = survey["devices"]
-    kinds = Counter((one["name"], _why_unusable(one, requirement, survey)) for one in devices)
+    kinds = Counter(
+        (device["name"], _why_unusable(device, requirement, survey)) for device in devices
+    )
     return ", ".join(
         f"{count}x {name} that is {why}" if why else f"{count}x {name}"
         for (name, why), count in kinds.items()
@@ -211,25 +230,26 @@ def shortage(
     A reserved GPU is described as kept for the group that reserved it.
     """
     barred = barred or {}
-    helpful = (name for name, one in surveys.items() if may_serve(requirement, one))
+    helpful = (name for name, survey in surveys.items() if may_serve(requirement, survey))
     obstacles = dict.fromkeys((barred[name] for name in helpful if barred.get(name)), True)
-    others = {name: one for name, one in surveys.items() if not barred.get(name)}
+    others = {name: survey for name, survey in surveys.items() if not barred.get(name)}
     for name, survey in others.items():
         prefix = f"{name} " if len(surveys) > 1 else ""
         obstacles.update(_obstacles(requirement, survey, prefix, own))
     count = nodes * requirement.count
     model = f"{requirement.model} " if requirement.model else ""
-    what = f"{count} free {model}{'GPUs' if count > 1 else 'GPU'}"
+    needed = f"{count} free {model}{'GPUs' if count > 1 else 'GPU'}"
     if nodes > 1:
-        what += " for its gang"
+        needed += " for its gang"
     if not obstacles:
-        each = f", {requirement.count} for each member" if nodes > 1 else ""
-        return f"{what}{each} on {'hosts with free slots' if each else 'a host with a free slot'}"
+        per_member = f", {requirement.count} for each member" if nodes > 1 else ""
+        where = "hosts with free slots" if per_member else "a host with a free slot"
+        return f"{needed}{per_member} on {where}"
     named = some(sorted(obstacles, key=lambda text: not obstacles[text]), NAMED_MAX, "; ")
-    devices = (one for survey in others.values() for one in fitting(requirement, survey))
-    used = any(is_used(one, requirement) for one in devices)
+    devices = (device for survey in others.values() for device in fitting(requirement, survey))
+    used = any(is_used(device, requirement) for device in devices)
     advice = "; ignore_gpu_use = true shares those of other programs" if used else ""
-    return f"{what} ({named}){advice}"
+    return f"{needed} ({named}){advice}"
 
 
 def may_serve(requirement: Requirement, survey: Survey) -> bool:
@@ -240,32 +260,34 @@ def may_serve(requirement: Requirement, survey: Survey) -> bool:
 
 
 def _obstacles(
-    requirement: Requirement, survey: Survey, where: str, own: Collection[str]
+    requirement: Requirement, survey: Survey, where: str, members: Collection[str]
 ) -> Iterator[tuple[str, bool]]:
     """Yield a description of each thing that blocks suitable GPUs, and whether a user must act on
     it.
     """
     devices = fitting(requirement, survey)
-    holders = [one["holder"] for one in devices if one["holder"]]
-    is_blocked = any(one["key"] in own and one["state"] == "blocked" for one in holders)
+    holders = [device["holder"] for device in devices if device["holder"]]
+    is_blocked = any(
+        holder["key"] in members and holder["state"] == "blocked" for holder in holders
+    )
     users: dict[tuple[str, bool], list[str]] = {}
-    for one in devices:
-        if holder := one["holder"]:
-            user = _held(holder, is_own=holder["key"] in own, is_blocked=is_blocked)
-        elif is_used(one, requirement):
-            user = one["user"], False
-        elif one["turn"]:
-            user = f"kept for {one['turn']['title']}, which has waited longer", False
+    for device in devices:
+        if holder := device["holder"]:
+            user = _describe_holder(holder, is_own=holder["key"] in members, is_blocked=is_blocked)
+        elif is_used(device, requirement):
+            user = device["user"], False
+        elif device["turn"]:
+            user = f"kept for {device['turn']['title']}, which has waited longer", False
         else:
             continue
-        users.setdefault(user, []).append(str(one["index"]))
+        users.setdefault(user, []).append(str(device["index"]))
     for (text, is_urgent), indexes in users.items():
         yield f"{where}GPU {','.join(indexes)}: {text}", is_urgent
     if survey["fault"] and not survey["lasts"]:
         yield survey["fault"], True
 
 
-def _held(holder: Holder, *, is_own: bool, is_blocked: bool) -> tuple[str, bool]:
+def _describe_holder(holder: Holder, *, is_own: bool, is_blocked: bool) -> tuple[str, bool]:
     if is_own or holder["state"] not in _WHY_HELD:
         return holder["title"], False
     is_deadlock = is_blocked and holder["state"] == "blocked"
@@ -281,7 +303,7 @@ def variables(uuids: Sequence[str], survey: Survey | None = None) -> dict[str, s
     if an index might refer to another device.
     """
     devices = survey["devices"] if survey and survey["is_plain"] else ()
-    numbers = {one["uuid"]: str(one["index"]) for one in devices}
+    numbers = {device["uuid"]: str(device["index"]) for device in devices}
     visible = [numbers[uuid] for uuid in uuids] if numbers.keys() >= set(uuids) else uuids
     return {
         VISIBLE: ",".join(visible),

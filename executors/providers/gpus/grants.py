@@ -55,10 +55,10 @@ class Grants:
         """Return the node's display name for GPU claims, such as "train-0 of run sweep"."""
         return self.names(identity.run_id, identity.node)[1]
 
-    def names(self, run_id: RunId, what: str) -> tuple[str, str]:
+    def names(self, run_id: RunId, subject: str) -> tuple[str, str]:
         """Return the ledger key and the display name of a node or group."""
-        key = sha256(ascii((self._scope, run_id, what)).encode()).hexdigest()
-        return key, f"{what} of run {self._run_name or run_id}"
+        key = sha256(ascii((self._scope, run_id, subject)).encode()).hexdigest()
+        return key, f"{subject} of run {self._run_name or run_id}"
 
     def groups(self) -> Sequence[RunNodeGroupSpec]:
         """Return the groups of the run's shape, or none if the shape is not known yet."""
@@ -67,7 +67,7 @@ class Grants:
     def group(self, identity: AttemptIdentity) -> RunNodeGroupSpec | None:
         """Return the spec of the attempt's group, or None if the shape lacks it or is not known."""
         name = group_of(identity.node)
-        return next((one for one in self.groups() if one.group_id == name), None)
+        return next((group for group in self.groups() if group.group_id == name), None)
 
     def is_needed(self, identity: AttemptIdentity) -> bool:
         """Return whether the run still needs a slot for this node at this provider."""
@@ -112,7 +112,7 @@ class Grants:
         """Return the survey with the current grants shown as holders, since it may be older than
         they are.
         """
-        devices = {one["uuid"]: one for one in survey["devices"]}
+        devices = {device["uuid"]: device for device in survey["devices"]}
         for key, grant in [*self.by_key.items()]:
             for uuid in () if grant.is_lent else devices.keys() & grant.uuids:
                 is_job = self._claim(grant).get("is_job")

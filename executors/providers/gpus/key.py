@@ -60,11 +60,11 @@ def parse_gpu(text: str) -> tuple[str | None, int] | None:
     """Parse "A100:2", "A100" or "2" into a model and a count, or return None if the text is
     invalid.
     """
-    found = _GPU.fullmatch(text := text.strip())
-    if found is None or not text or text.endswith(":"):
+    match = _GPU.fullmatch(text := text.strip())
+    if match is None or not text or text.endswith(":"):
         return None
-    name = found["name"] and found["name"].strip()
-    return None if name and _NO_MODEL.fullmatch(name) else (name, int(found["count"] or 1))
+    name = match["name"] and match["name"].strip()
+    return None if name and _NO_MODEL.fullmatch(name) else (name, int(match["count"] or 1))
 
 
 def parse_gpus(text: str) -> list[tuple[str | None, int]]:
@@ -73,8 +73,8 @@ def parse_gpus(text: str) -> list[tuple[str | None, int]]:
     """
     parts = text.split(",")
     # Numbers alone, as in "1,2", are meant as devices.
-    found = [one for one in map(parse_gpu, parts) if one and (one[0] or len(parts) == 1)]
-    return found if len(found) == len(parts) else []
+    choices = [gpu for gpu in map(parse_gpu, parts) if gpu and (gpu[0] or len(parts) == 1)]
+    return choices if len(choices) == len(parts) else []
 
 
 @lru_cache(maxsize=1024)

@@ -149,8 +149,8 @@ class GpuQueue:
         wait, pause = self._reserve(identity, spec, requirement)
         with self._grants.lock:
             if (grant := self._grants.of(identity)) is None:
-                what = wait.what if wait else "its GPUs"
-                raise Throttled(f"it has to wait for {what}", retry_after=pause)
+                awaited = wait.what if wait else "its GPUs"
+                raise Throttled(f"it has to wait for {awaited}", retry_after=pause)
             grant.until = None
         try:
             yield grant.uuids
@@ -198,7 +198,9 @@ class GpuQueue:
         site, uuids = self.hold(identity)
         survey = self.surveys.of([site], START_S)[site.name]
         if requirement is not None and survey["devices"]:
-            faults = {one["uuid"]: why_not(one, requirement, survey) for one in survey["devices"]}
+            faults = {
+                device["uuid"]: why_not(device, requirement, survey) for device in survey["devices"]
+            }
             for uuid in uuids:
                 if why := faults.get(uuid, "gone"):
                     raise GpusLost(f"its device {uuid} is {why}")
@@ -221,12 +223,16 @@ class GpuQueue:
         if (grant := self._grants.of(identity)) is None:
             return {}
         survey = self.surveys.last(grant.site)
-        devices = [one for one in survey["devices"] if one["uuid"] in grant.uuids] if survey else []
+        devices = (
+            [device for device in survey["devices"] if device["uuid"] in grant.uuids]
+            if survey
+            else []
+        )
         uuids = ",".join(grant.uuids)
         if len(devices) < len(grant.uuids):
             return {"gpus": uuids, "gpu_uuids": uuids}
-        models = ", ".join(dict.fromkeys(one["name"] for one in devices))
-        indexes = ",".join(str(one["index"]) for one in devices)
+        models = ", ".join(dict.fromkeys(device["name"] for device in devices))
+        indexes = ",".join(str(device["index"]) for device in devices)
         return {"gpus": f"{indexes} ({models})", "gpu_uuids": uuids}
 
     def release(self, identity: AttemptIdentity) -> None:
@@ -269,20 +275,20 @@ class GpuQueue:
         while not self._closed.wait(TIDY_S):
             with grants.lock:
                 self._line.tidy()
-                for key, one in [*grants.by_key.items()]:
-                    if one.until is None:
+                for key, grant in [*grants.by_key.items()]:
+                    if grant.until is None:
                         continue
-                    is_unwanted = grants.demand and not grants.is_needed(one.identity)
-                    if is_unwanted or monotonic() > one.until:
+                    is_unwanted = grants.demand and not grants.is_needed(grant.identity)
+                    if is_unwanted or monotonic() > grant.until:
                         grants.drop(key)
 
 
-def with_variables(context: BootstrapContext, own: Mapping[str, str]) -> BootstrapContext:
+def with_variables(context: BootstrapContext, gpu_env: Mapping[str, str]) -> BootstrapContext:
     """Return the context with the GPU variables added.
 
     They override the group's `env`, where CUDA_VISIBLE_DEVICES only limits the choice of GPUs.
     """
-    return replace(context, env=HiddenValues({**context.env, **own}))
+    return replace(context, env=HiddenValues({**context.env, **gpu_env}))
 
 
 def gpu_findings(group: RunNodeGroupSpec, sites: Sequence[Site]) -> Iterator[Finding]:
@@ -296,10 +302,12 @@ def gpu_findings(group: RunNodeGroupSpec, sites: Sequence[Site]) -> Iterator[Fin
     at_once = group.count if lifecycle and lifecycle.together else 1
     fitting = capacity(requirement, surveys.values())
     enough = f"the devices suffice for {fitting} of its {group.count} nodes at a time"
-    yield from _shared_port(group, [capacity(requirement, [one]) for one in surveys.values()])
+    yield from _shared_port(group, [capacity(requirement, [survey]) for survey in surveys.values()])
     if never := why_never(requirement, at_once, surveys):
         yield Finding(topic, "error", *never)
-    elif faults := [one["fault"] for one in surveys.values() if one["fault"] and not one["lasts"]]:
+    elif faults := [
+        survey["fault"] for survey in surveys.values() if survey["fault"] and not survey["lasts"]
+    ]:
         yield Finding(topic, "warning", faults[0], "check that `nvidia-smi` answers there")
     elif fitting < group.count and not (lifecycle and lifecycle.is_job):
         yield Finding(topic, "warning", enough, "lower count, or the others wait for ever")

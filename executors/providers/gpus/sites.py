@@ -93,29 +93,29 @@ class ThisMachine:
         self._ledger.let_go(key)
 
 
-class _Look:
+class _SurveyTask:
     """Runs one survey of a machine's GPUs in its own thread."""
 
     def __init__(self, site: Site, good: Survey | None) -> None:
         self.good = good
         """The latest survey that found any GPUs, which may be an earlier one."""
         self.began, self.ended, self.is_outdated = monotonic(), math.inf, False
-        self.found = failed(f"{site.name} has not listed its GPUs yet", lasts=False)
+        self.result = failed(f"{site.name} has not listed its GPUs yet", lasts=False)
         self.thread = threading.Thread(target=self._run, args=[site], name="gpus", daemon=True)
         self.thread.start()
 
     def _run(self, site: Site) -> None:
         try:
-            found = site.survey()
+            survey = site.survey()
         except ProviderError as error:
-            found = failed(str(error), lasts=error.error.needs_user)
+            survey = failed(str(error), lasts=error.error.needs_user)
         except Exception as error:  # noqa: BLE001 - or nodes would wait for it for ever
-            found = failed(f"its GPUs cannot be listed: {type(error).__name__}: {error}")
-        if found["devices"]:
-            self.good = found
+            survey = failed(f"its GPUs cannot be listed: {type(error).__name__}: {error}")
+        if survey["devices"]:
+            self.good = survey
         elif self.good:  # As while its driver is updated.  Nodes wait for the devices to return.
-            found["lasts"] = False
-        self.found, self.ended = found, monotonic()
+            survey["lasts"] = False
+        self.result, self.ended = survey, monotonic()
 
     def is_due(self) -> bool:
         if self.ended == math.inf:
@@ -133,8 +133,8 @@ class Surveys:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._looks: dict[str, _Look] = {}
-        self._earlier: dict[str, _Look] = {}
+        self._looks: dict[str, _SurveyTask] = {}
+        self._earlier: dict[str, _SurveyTask] = {}
 
     def of(self, sites: Iterable[Site], timeout: float) -> dict[str, Survey]:
         """Return a recent survey of each machine, by its name.
@@ -143,20 +143,20 @@ class Surveys:
         """
         with self._lock:
             looks = {site.name: self._latest(site) for site in sites}
-        found = {}
+        surveys = {}
         for name, look in looks.items():
             look.thread.join(max(0.0, look.began + timeout - monotonic()))
             earlier = self._earlier.get(name, look)
             is_better = look.ended == math.inf and monotonic() < earlier.ended + USABLE_S
-            found[name] = earlier.found if is_better else look.found
-        return found
+            surveys[name] = earlier.result if is_better else look.result
+        return surveys
 
-    def _latest(self, site: Site) -> _Look:
+    def _latest(self, site: Site) -> _SurveyTask:
         look = self._looks.get(site.name)
         if look is None or look.is_due():
             if look is not None:
                 self._earlier[site.name] = look
-            look = self._looks[site.name] = _Look(site, look.good if look else None)
+            look = self._looks[site.name] = _SurveyTask(site, look.good if look else None)
         return look
 
     def last(self, site: Site) -> Survey | None:

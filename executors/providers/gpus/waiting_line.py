@@ -51,10 +51,10 @@ def behind(reservation: Reservation | None, survey: Survey) -> Survey:
     If that is None, all reservations are removed.
     """
     devices: list[Device] = [
-        one
-        if reservation and one["turn"] and is_before(one["turn"], reservation)
-        else {**one, "turn": None}
-        for one in survey["devices"]
+        device
+        if reservation and device["turn"] and is_before(device["turn"], reservation)
+        else {**device, "turn": None}
+        for device in survey["devices"]
     ]
     return {**survey, "devices": devices}
 
@@ -71,18 +71,23 @@ def plan_now(
     `owed` maps lent GPUs, which must be free too, to the keys of their lenders.  Free GPUs that
     have a reservation are not used.
     """
-    devices = [one for survey in surveys.values() for one in survey["devices"]]
-    for one in (one for one in devices if one["uuid"] in owed):
-        if is_used(one, requirement) or holder_of(one) not in {None, owed[one["uuid"]]}:
+    devices = [device for survey in surveys.values() for device in survey["devices"]]
+    for device in (device for device in devices if device["uuid"] in owed):
+        if is_used(device, requirement) or holder_of(device) not in {None, owed[device["uuid"]]}:
             return None
     plan, placed = [], Counter[str]()
-    given = {*owed, *(one["uuid"] for one in devices if one["turn"] and not one["holder"])}
+    given = {
+        *owed,
+        *(device["uuid"] for device in devices if device["turn"] and not device["holder"]),
+    }
     kept = {key: name for name, survey in surveys.items() for key in _keys(survey)}
     for key in keys:
-        for site, slots in sorted(capacities, key=lambda one: one[0].name != kept.get(key)):
+        for site, slots in sorted(
+            capacities, key=lambda capacity: capacity[0].name != kept.get(key)
+        ):
             has_slot = slots is None or placed[site.name] < slots or site.name == kept.get(key)
             if has_slot and (chosen := choose(requirement, surveys[site.name], key, given)):
-                plan.append((site, [one["uuid"] for one in chosen]))
+                plan.append((site, [device["uuid"] for device in chosen]))
                 given.update(plan[-1][1])
                 placed[site.name] += 1
                 break
@@ -105,8 +110,11 @@ def plan_later(
     Returns None if no job's end would help, so that no GPU is worth keeping idle.  `members` has
     the keys of the gang members that wait with these nodes.
     """
-    every = (one["holder"] for survey in surveys.values() for one in survey["devices"])
-    ended = {one["key"] for one in every if one and one["state"] == "ends"} - {*keys, *members}
+    all_holders = (device["holder"] for survey in surveys.values() for device in survey["devices"])
+    ended = {holder["key"] for holder in all_holders if holder and holder["state"] == "ends"} - {
+        *keys,
+        *members,
+    }
 
     def plan_without(jobs: set[str], among: Capacities) -> Plan | None:
         later = {site.name: _without(jobs, surveys[site.name]) for site, _ in among}
@@ -122,25 +130,27 @@ def plan_later(
         return None
     names = {site.name for site, _ in plan}
     capacities = [capacity for capacity in capacities if capacity[0].name in names]
-    holders = (one["holder"] for site, _ in capacities for one in surveys[site.name]["devices"])
-    for job in [one["key"] for one in holders if one]:
+    holders = (
+        device["holder"] for site, _ in capacities for device in surveys[site.name]["devices"]
+    )
+    for job in [holder["key"] for holder in holders if holder]:
         if job in ended and (better := plan_without(ended - {job}, capacities)):
             plan, ended = better, ended - {job}
     return plan
 
 
 def _keys(survey: Survey) -> set[str]:
-    return {one["holder"]["key"] for one in survey["devices"] if one["holder"]}
+    return {device["holder"]["key"] for device in survey["devices"] if device["holder"]}
 
 
 def _free(survey: Survey) -> int:
-    return sum(not (one["holder"] or one["user"]) for one in survey["devices"])
+    return sum(not (device["holder"] or device["user"]) for device in survey["devices"])
 
 
 def _without(ended: Collection[str], survey: Survey) -> Survey:
     devices: list[Device] = [
-        {**one, "holder": None, "user": ""} if holder_of(one) in ended else one
-        for one in survey["devices"]
+        {**device, "holder": None, "user": ""} if holder_of(device) in ended else device
+        for device in survey["devices"]
     ]
     return {**survey, "devices": devices}
 
@@ -164,7 +174,7 @@ class Line:
         """The waiting nodes, by their keys."""
         self._reservations: dict[str, tuple[Reservation, Plan]] = {}
         """Each group's reservation and the GPUs that it covers, by the group's name."""
-        self._told: set[str] = set()
+        self._reported: set[str] = set()
         """The groups whose current wait has already been reported to the user."""
 
     def ask(
@@ -200,8 +210,8 @@ class Line:
             if monotonic() > waiter.until:
                 del self._waiters[key]
                 self._notices().waits(waiter.identity, None)
-        waiting = {group_of(one.identity.node) for one in self._waiters.values()}
-        self._told &= waiting
+        waiting = {group_of(waiter.identity.node) for waiter in self._waiters.values()}
+        self._reported &= waiting
         for group in self._reservations.keys() - waiting:
             self._cancel_reservation(group)
 
@@ -226,10 +236,16 @@ class Line:
             raise ProviderError("; ".join(never), needs_user=True)
         reservation = self._reservation_of(waiter, spec)
         position = reservation if self._yields(spec) and not members else None
-        surveys = {name: behind(position, grants.added_to(one)) for name, one in surveys.items()}
-        keys = [*(grants.key(one.identity) for one in asking), *[""] * lacking]
-        lent = [one for one in grants.by_key.values() if one.is_lent and _is_of(spec, one.identity)]
-        owed = {uuid: grants.key(one.identity) for one in lent for uuid in one.uuids}
+        surveys = {
+            name: behind(position, grants.added_to(survey)) for name, survey in surveys.items()
+        }
+        keys = [*(grants.key(member.identity) for member in asking), *[""] * lacking]
+        lent = [
+            grant
+            for grant in grants.by_key.values()
+            if grant.is_lent and _is_of(spec, grant.identity)
+        ]
+        owed = {uuid: grants.key(grant.identity) for grant in lent for uuid in grant.uuids}
         if plan := plan_now(requirement, keys, capacities, surveys, owed):
             if lacking and waited < LATE_S:
                 return _in_line("the other members of its gang, to get their GPUs together")
@@ -247,14 +263,18 @@ class Line:
         if size * requirement.count > 1 and waited > RESERVE_AFTER_S and is_first:
             usable = [capacity for capacity in capacities if not barred[capacity[0].name]]
             later = plan_later(requirement, keys, usable, surveys, owed, members)
-            back = [(one.site, [*one.uuids]) for one in lent]
+            back = [(grant.site, [*grant.uuids]) for grant in lent]
             self._reserve(spec.group_id, reservation, [*later, *back] if later else [])
-        what = shortage(requirement, len(keys) + len(lent), surveys, barred, members)
-        if spec.group_id not in self._told and any(one["devices"] for one in surveys.values()):
-            self._told.add(spec.group_id)
-            self._notices().progress(f"{waiter.identity.node} waits for {what}")
-        is_cordoned = any(barred[n] and may_serve(requirement, one) for n, one in surveys.items())
-        return _in_line(what, WaitKind.CORDONED_GPUS if is_cordoned else WaitKind.GPUS)
+        awaited = shortage(requirement, len(keys) + len(lent), surveys, barred, members)
+        if spec.group_id not in self._reported and any(
+            survey["devices"] for survey in surveys.values()
+        ):
+            self._reported.add(spec.group_id)
+            self._notices().progress(f"{waiter.identity.node} waits for {awaited}")
+        is_cordoned = any(
+            barred[name] and may_serve(requirement, survey) for name, survey in surveys.items()
+        )
+        return _in_line(awaited, WaitKind.CORDONED_GPUS if is_cordoned else WaitKind.GPUS)
 
     def _party(
         self, waiter: _Waiter, spec: LogicalNodeSpec
@@ -271,14 +291,14 @@ class Line:
         def is_member(identity: AttemptIdentity) -> bool:
             return _is_of(spec, identity) and self._grants.is_needed(identity)
 
-        asking = [one for one in self._waiters.values() if is_member(one.identity)]
-        served = {key for key, one in self._grants.leased.items() if is_member(one)}
+        asking = [other for other in self._waiters.values() if is_member(other.identity)]
+        served = {key for key, identity in self._grants.leased.items() if is_member(identity)}
         return group.count, asking, max(0, group.count - len(asking) - len(served)), served
 
     def _take_all(self, asking: Sequence[_Waiter], plan: Plan, lent: Sequence[Grant]) -> str | None:
         grants = [
-            Grant(one.identity, site, uuids, one.until)
-            for one, (site, uuids) in zip(asking, plan, strict=False)
+            Grant(waiter.identity, site, uuids, waiter.until)
+            for waiter, (site, uuids) in zip(asking, plan, strict=False)
         ]
         fault = "its GPUs, for which another run has asked at the same time"
         try:
@@ -332,7 +352,7 @@ class Line:
         """Build the reservation of the waiter's group, dated by its node that has waited
         longest."""
         key, title = self._grants.names(waiter.identity.run_id, f"group {spec.group_id}")
-        since = min(one.began for one in self._waiters.values() if _is_of(spec, one.identity))
+        since = min(other.began for other in self._waiters.values() if _is_of(spec, other.identity))
         return {"key": key, "title": title, "since": since}
 
     def _has_reservation(self, spec: LogicalNodeSpec, began: float) -> bool:
@@ -340,8 +360,8 @@ class Line:
 
         They stand idle for it, so it retries often however many nodes wait.
         """
-        held = self._reservations.get(spec.group_id)
-        return held is not None and held[0]["since"] == began
+        reserved = self._reservations.get(spec.group_id)
+        return reserved is not None and reserved[0]["since"] == began
 
     def _reserve(self, group: str, reservation: Reservation, plan: Plan) -> None:
         before = self._reservations.pop(group, (reservation, []))[1]

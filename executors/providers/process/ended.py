@@ -105,7 +105,7 @@ class EndedLogs:
 
 def _has_text(path: str) -> bool:
     with suppress(FileNotFoundError):
-        return stat.S_ISREG((found := os.lstat(path)).st_mode) and found.st_size > 0
+        return stat.S_ISREG((info := os.lstat(path)).st_mode) and info.st_size > 0
     return False
 
 

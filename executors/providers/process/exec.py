@@ -73,7 +73,9 @@ class ExecSessions:
     def end(self, identity: AttemptIdentity) -> None:
         """End the node's exec sessions and their commands, before its folder is removed."""
         self._settings.pop(identity, None)
-        processes = [one for one, its in self._processes.copy().items() if its == identity]
+        processes = [
+            process for process, owner in self._processes.copy().items() if owner == identity
+        ]
         deadline = monotonic() + END_S
         for process in processes:
             process.terminate()

@@ -26,14 +26,14 @@ def read_regular_file(path: Path | str, *, last_bytes: int | None = None) -> byt
     and a link may point anywhere.
     """
     with opened(path, os.O_RDONLY | os.O_NOFOLLOW) as descriptor:
-        found = os.fstat(descriptor)
-        if not stat.S_ISREG(found.st_mode):
+        info = os.fstat(descriptor)
+        if not stat.S_ISREG(info.st_mode):
             raise OSError(f"{path}: expected a regular file")
         if last_bytes is not None:
-            return os.pread(descriptor, last_bytes, max(0, found.st_size - last_bytes))
-        if found.st_size > FILE_BYTES_MAX:
+            return os.pread(descriptor, last_bytes, max(0, info.st_size - last_bytes))
+        if info.st_size > FILE_BYTES_MAX:
             raise OSError(f"{path}: expected at most {FILE_BYTES_MAX} bytes")
-        return os.read(descriptor, found.st_size)
+        return os.read(descriptor, info.st_size)
 
 
 def regain(path: Path) -> None:
@@ -109,11 +109,13 @@ def refuse_mounts(path: Path) -> None:
 
 def mounts_at(path: Path) -> list[str]:
     """Return the mount points at or below the folder, or [] if the mount table cannot be read."""
-    table, own = read_file(str(MOUNTS)), os.fsencode(path)
-    if own not in table and b"\\" not in table:
+    table, folder = read_file(str(MOUNTS)), os.fsencode(path)
+    if folder not in table and b"\\" not in table:
         return []
     points = (_unescaped(line.split(b" ")[4]) for line in table.splitlines())
-    return [os.fsdecode(point) for point in points if point == own or point.startswith(own + b"/")]
+    return [
+        os.fsdecode(point) for point in points if point == folder or point.startswith(folder + b"/")
+    ]
 
 
 def _unescaped(point: bytes) -> bytes:

@@ -27,13 +27,13 @@ def inheritance() -> Hashable:
     A program may change them while it runs, for example by dropping root, and its later nodes must
     not get the old ones.
     """
-    found: list[object] = [os.getpid(), os.getpriority(os.PRIO_PROCESS, 0)]
-    found += map(resource.getrlimit, _LIMITS)
+    settings: list[object] = [os.getpid(), os.getpriority(os.PRIO_PROCESS, 0)]
+    settings += map(resource.getrlimit, _LIMITS)
     with suppress(FileNotFoundError, PermissionError):
-        found += _INHERITED.findall(read_file("/proc/thread-self/status"))
-        found += [os.readlink(f"/proc/thread-self/ns/{kind}") for kind in ("mnt", "net")]
-        found.append(read_file("/proc/thread-self/cgroup"))
-    return tuple(found)
+        settings += _INHERITED.findall(read_file("/proc/thread-self/status"))
+        settings += [os.readlink(f"/proc/thread-self/ns/{kind}") for kind in ("mnt", "net")]
+        settings.append(read_file("/proc/thread-self/cgroup"))
+    return tuple(settings)
 
 
 class ForkServer:

@@ -164,10 +164,10 @@ class LeaseDirectories:
         """
         try:
             text = read_regular_file(path / PROCESSES_FILE)
-            found = msgspec.json.decode(text, type=dict[str, tuple[int, int]])
+            recorded = msgspec.json.decode(text, type=dict[str, tuple[int, int]])
         except Exception:  # noqa: BLE001 - a node may have written anything there
             return {}
-        return {part: found[part] for part in PARTS if part in found}
+        return {part: recorded[part] for part in PARTS if part in recorded}
 
     def listing(self, run_id: RunId) -> list[tuple[Path, LeaseRecord]]:
         """Return the path and record of each lease of the run, including those of other
@@ -177,8 +177,8 @@ class LeaseDirectories:
             entries = sorted(run.iterdir())
         except (FileNotFoundError, NotADirectoryError):
             return []
-        found = ((path, self.read(path)) for path in entries)
-        return [(path, record) for path, record in found if record is not None]
+        records = ((path, self.read(path)) for path in entries)
+        return [(path, record) for path, record in records if record is not None]
 
     def remove(self, path: Path) -> list[str]:
         """Move the lease's logs to `ended` and delete the rest.  Return some of the command's

@@ -50,17 +50,22 @@ class Lives:
         identity, number = context.identity, spec["life"]["number"]
         self._followed.add(identity)
         answered = self._answered.pop(identity, None)
-        own = self._sessions.get(identity)
-        if own and own.life is not None and number <= own.life and not own.ended.is_set():
-            if own.order.boot_digest == order.boot_digest:
-                own.report_to(context)
+        session = self._sessions.get(identity)
+        if (
+            session
+            and session.life is not None
+            and number <= session.life
+            and not session.ended.is_set()
+        ):
+            if session.order.boot_digest == order.boot_digest:
+                session.report_to(context)
             else:
-                self._answer(context, LifeEnd(own.life, EndCause.OUTDATED, ANOTHER_BOOT))
+                self._answer(context, LifeEnd(session.life, EndCause.OUTDATED, ANOTHER_BOOT))
             return
-        start = None if own or self.is_stopped(identity) else _running(path)
+        start = None if session or self.is_stopped(identity) else _running(path)
         verdict = life.decide(str(path), number, order.boot_digest, runs=start is not None)
         if verdict == "start":
-            if own or start or (number > 1 and life.read_life(str(path))):
+            if session or start or (number > 1 and life.read_life(str(path))):
                 self._halt(identity, path)
             try:
                 prepare()
@@ -71,7 +76,7 @@ class Lives:
             else:
                 self._stopped.pop(identity, None)
         elif not isinstance(verdict, str):
-            if not (own or answered or self.is_stopped(identity)):
+            if not (session or answered or self.is_stopped(identity)):
                 KeeperReports(context).take_unread(str(path))
             self._answer(context, self._best(identity, life_end(verdict)))
         else:
@@ -91,9 +96,11 @@ class Lives:
         finally:  # A folder that cannot be written is no reason to let the command run on.
             self._answered.pop(identity, None)
             self._halt(identity, path)
-        heard = self._stopped[identity]
-        is_final = heard is not None and heard.life == number and heard.cause is EndCause.EXIT
-        return heard if is_final else self._end(identity, path)
+        reported = self._stopped[identity]
+        is_final = (
+            reported is not None and reported.life == number and reported.cause is EndCause.EXIT
+        )
+        return reported if is_final else self._end(identity, path)
 
     def is_stopped(self, identity: AttemptIdentity) -> bool:
         """Return whether this provider has seen all of the node's processes end, and started none
@@ -127,9 +134,9 @@ class Lives:
         if self.is_stopped(identity):
             return
         sessions = self._sessions
-        own = sessions.get(identity)
-        if not (sessions.end(own) if own else sessions.end_leftover(identity, path)):
-            raise do_not_end(str(path))
+        session = sessions.get(identity)
+        if not (sessions.end(session) if session else sessions.end_leftover(identity, path)):
+            raise survivors_error(str(path))
         last = sessions.get(identity)
         self._stopped[identity] = last.life_end if last else None
         sessions.forget(identity)
@@ -149,10 +156,10 @@ class Lives:
 
         On a full disk, a keeper may report an end that it cannot record.
         """
-        own = self._sessions.get(identity)
-        heard = own.life_end if own else self._stopped.get(identity)
+        session = self._sessions.get(identity)
+        reported = session.life_end if session else self._stopped.get(identity)
         is_missing = recorded.cause is EndCause.LOST
-        return heard if heard and is_missing and heard.life == recorded.life else recorded
+        return reported if reported and is_missing and reported.life == recorded.life else recorded
 
 
 def _running(path: Path) -> kept.Start | None:
@@ -168,6 +175,6 @@ def _running(path: Path) -> kept.Start | None:
     return start if start.runs() else None
 
 
-def do_not_end(directory: str) -> ProviderError:
+def survivors_error(directory: str) -> ProviderError:
     """Build the error for a node whose processes have survived SIGKILL."""
     return ProviderError(f"some processes of the node do not end: {processes_of_lease(directory)}")

@@ -68,7 +68,7 @@ class OpenFiles:
     def release_all(self, provider: Hashable) -> None:
         """Free the reservations of all nodes of a provider that has closed."""
         with self._lock:
-            self._nodes = {held for held in self._nodes if held[0] != provider}
+            self._nodes = {reserved for reserved in self._nodes if reserved[0] != provider}
 
 
 OPEN_FILES = OpenFiles()

@@ -66,22 +66,22 @@ def hardware(state_dir: Path) -> Hardware:
     """Collect the `Hardware` facts of this machine."""
     mounts = (line.split() for line in read_text("/proc/mounts").splitlines())
     folder = Path(os.path.realpath(state_dir))
-    kinds = {one[1]: one[2] for one in mounts if folder.is_relative_to(one[1])}
+    kinds = {mount[1]: mount[2] for mount in mounts if folder.is_relative_to(mount[1])}
     kind = kinds[max(kinds, key=len)] if kinds else ""
     return Hardware(hardware_address(), kind.startswith(_NETWORK_FILE_SYSTEMS))
 
 
-def is_this_machine(name: str, its: Hardware) -> bool:
+def is_this_machine(name: str, recorded: Hardware) -> bool:
     """Return whether a machine name and hardware recorded in an earlier boot belong to this
     machine.
 
     A different MAC address alone matters only in a shared folder, because a laptop's address
     changes with its network.
     """
-    own, address = machine_name(), hardware_address()
-    if name and address and its.address == address:
-        return any(map(str.__eq__, name.rsplit(" ", 1), own.rsplit(" ", 1)))
-    return name in {"", own} and not (its.shares_folder and its.address and address)
+    own_name, address = machine_name(), hardware_address()
+    if name and address and recorded.address == address:
+        return any(map(str.__eq__, name.rsplit(" ", 1), own_name.rsplit(" ", 1)))
+    return name in {"", own_name} and not (recorded.shares_folder and recorded.address and address)
 
 
 def identify(pid: int) -> ProcessIdentity | None:
@@ -110,8 +110,8 @@ def parts_of(
 
 
 def _inner_pid(pid: int) -> int | None:
-    found = re.search(rb"^NSpid:.*\s(\d+)$", read(pid, "status"), re.MULTILINE)
-    return int(found[1]) if found else None
+    match = re.search(rb"^NSpid:.*\s(\d+)$", read(pid, "status"), re.MULTILINE)
+    return int(match[1]) if match else None
 
 
 def processes_of_lease(directory: str) -> list[int]:
@@ -128,12 +128,12 @@ def kill_leases(directories: Collection[str], seconds: float) -> frozenset[str]:
     deadline = time.monotonic() + seconds
     quiet = 0
     while True:
-        found = marked(directories)
-        quiet = 0 if found else quiet + 1
+        survivors = marked(directories)
+        quiet = 0 if survivors else quiet + 1
         if quiet == 2 or time.monotonic() >= deadline:
-            return frozenset(found)
+            return frozenset(survivors)
         # Find all descendants before the first kill: an orphan is no longer a descendant.
-        victims = {pid for pids in found.values() for pid in pids}
+        victims = {pid for pids in survivors.values() for pid in pids}
         victims.update(below for pid in tuple(victims) for below in descendants(pid))
         for pid in victims:
             send_signal(pid, signal.SIGKILL)

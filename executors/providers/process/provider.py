@@ -48,7 +48,7 @@ from cluster_reconciler.executors.providers.process.leases import (
     LeaseDirectories,
     LeaseRecord,
 )
-from cluster_reconciler.executors.providers.process.lives import Lives, do_not_end
+from cluster_reconciler.executors.providers.process.lives import Lives, survivors_error
 from cluster_reconciler.executors.providers.process.open_files import FILES_A_KEPT_NODE, OPEN_FILES
 from cluster_reconciler.executors.providers.process.processes import (
     KILL_SECONDS,
@@ -201,7 +201,7 @@ class ProcessProvider:
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """Check the state directory, process containment and the groups' GPUs, for `doctor`."""
         state = _check_state_dir(self._leases.state_dir)
-        gpus = (found for group in groups for found in gpu_findings(group, [self._machine]))
+        gpus = (finding for group in groups for finding in gpu_findings(group, [self._machine]))
         return state, _check_containment(self._launcher), *gpus
 
     def send_notices_to(self, notices: Notices) -> None:
@@ -272,8 +272,8 @@ class ProcessProvider:
         lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
     ) -> EndpointLookup | LeaseAbsent:
         """Return the lease's directory as its endpoint, or `LeaseAbsent` if it does not exist."""
-        found = self.find_lease(identity)
-        return LeaseAbsent() if found is None else EndpointLookup(found.endpoint)
+        created = self.find_lease(identity)
+        return LeaseAbsent() if created is None else EndpointLookup(created.endpoint)
 
     def destroy_lease(
         self,
@@ -377,15 +377,15 @@ class ProcessProvider:
         Each process is shown with boot and start time, because its pid may be used again.
         """
         path = self._leases.path(identity)
-        found = {"logs_when_ended": str(self.ended_dir), **self._gpus.describe(identity)}
+        details = {"logs_when_ended": str(self.ended_dir), **self._gpus.describe(identity)}
         if path.is_dir():
-            found["directory"] = str(path)
+            details["directory"] = str(path)
         if fingerprint := fingerprint_in(delivered(str(path))):
-            found["code"] = fingerprint
+            details["code"] = fingerprint
         boot = boot_id()
         for name, (pid, started) in self._processes(identity).items():
-            found[name] = f"boot {boot}, pid {pid}, started {started}"
-        return found
+            details[name] = f"boot {boot}, pid {pid}, started {started}"
+        return details
 
     def measure_nodes(
         self, identities: Collection[AttemptIdentity]
@@ -490,7 +490,7 @@ class ProcessProvider:
         if start and self._sessions.attach(path, context, start, start.misfit(order)):
             return True
         if not _is_held(record) and not kill_lease(str(path), KILL_SECONDS):
-            raise do_not_end(str(path))
+            raise survivors_error(str(path))
         return False
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
@@ -525,7 +525,7 @@ class ProcessProvider:
             return
         end_commands(session.directory, is_removed=False)
         if not self._sessions.end(session):
-            raise do_not_end(session.directory)
+            raise survivors_error(session.directory)
         with suppress(OSError):
             kept.forget_start(Path(session.directory))
 
@@ -600,13 +600,13 @@ def _check_state_dir(folder: Path) -> Finding:
     """Check that the state directory, or its nearest existing parent, is writable and has free
     space.
     """
-    there = next(path for path in (folder, *folder.parents) if os.path.lexists(path))
+    path = next(path for path in (folder, *folder.parents) if os.path.lexists(path))
     elsewhere = "or choose another place with state_dir or XDG_STATE_HOME"
-    if not os.path.isdir(there):
-        return Finding("state", "error", f"{there} is no folder", f"move it away, {elsewhere}")
-    if not os.access(there, os.W_OK | os.X_OK):
-        return Finding("state", "error", f"{there} is read-only", f"make it writable, {elsewhere}")
-    if (free := shutil.disk_usage(there).free) < _FREE_MIN:
+    if not os.path.isdir(path):
+        return Finding("state", "error", f"{path} is no folder", f"move it away, {elsewhere}")
+    if not os.access(path, os.W_OK | os.X_OK):
+        return Finding("state", "error", f"{path} is read-only", f"make it writable, {elsewhere}")
+    if (free := shutil.disk_usage(path).free) < _FREE_MIN:
         text = f"{folder} has only {free / 1e6:.0f} MB free"
         return Finding("state", "warning", text, f"make room, {elsewhere}")
     return Finding("state", "ok", f"{folder} can be written, and has {free / 1e9:.1f} GB free")

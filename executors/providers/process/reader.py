@@ -117,7 +117,7 @@ class Reader:
         """
         self._count_at = monotonic() + BEAT_SECONDS
         self.spares.end()
-        silent = sum(one.missed_beats >= MISSED_BEATS_MAX / 2 for one in self._beating)
+        silent = sum(session.missed_beats >= MISSED_BEATS_MAX / 2 for session in self._beating)
         most_are_silent = silent > max(1, len(self._beating) // 2)
         for session in self._beating:
             session.missed_beats += 1

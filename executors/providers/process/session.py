@@ -221,8 +221,8 @@ class Session(KeeperReports):
             data = read_regular_file(os.path.join(self.directory, KEEPER_LOG), last_bytes=4096)
         except OSError:
             return ""
-        said = data.decode("utf-8", "replace").strip().rpartition("\n")[2]
-        return said and f": {said[:LAST_WORDS_MAX]}"
+        line = data.decode("utf-8", "replace").strip().rpartition("\n")[2]
+        return line and f": {line[:LAST_WORDS_MAX]}"
 
 
 def kept_hello(its_terms: bytes) -> bytes:

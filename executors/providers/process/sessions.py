@@ -88,7 +88,7 @@ class Sessions:
         self.jobs: set[AttemptIdentity] = set()
         self._kind, self._launcher, self._unattended = kind, launcher, unattended.total_seconds()
         self._lock = threading.Lock()
-        self._telling = threading.Lock()
+        self._sending = threading.Lock()
         """The lock which ensures that a keeper gets its first message before any change of its
         terms.
         """
@@ -105,7 +105,7 @@ class Sessions:
     def finish_jobs(self, finishes: bool) -> None:
         """Set whether jobs may finish without a reconciler, and notify the keepers of
         running jobs."""
-        with self._telling:
+        with self._sending:
             self.finishes_jobs = finishes
             for identity, session in self._latest.copy().items():
                 if identity in self.jobs and not (session.ended.is_set() or session.asked_to_end):
@@ -212,15 +212,16 @@ class Sessions:
             sessions, stopping = list(self._latest.values()), self._stopping.copy()
         self._launcher.close()
         staying = {
-            one
-            for one in sessions
-            if self._unattended or (self._finishes(one.context.identity) and not one.asked_to_end)
+            session
+            for session in sessions
+            if self._unattended
+            or (self._finishes(session.context.identity) and not session.asked_to_end)
         }
         for session, began in stopping.items():
             if session not in staying and not session.ended.is_set():
                 setting = "the drain timeout and let the drain finish"
                 _warn(session, began, setting, "because the run ends")
-        _kill([one for one in sessions if one not in staying])
+        _kill([session for session in sessions if session not in staying])
         self._reader.close(1.0)
         for session in staying:
             session.leave()
@@ -230,7 +231,7 @@ class Sessions:
         gets `spec`.
         """
         identity = session.context.identity
-        with self._telling if identity in self.jobs else nullcontext():
+        with self._sending if identity in self.jobs else nullcontext():
             with self._lock:
                 self.refuse_if_closed()
                 self._reader.add(session)

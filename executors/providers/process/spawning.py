@@ -122,7 +122,7 @@ _left: set[Process] = set()
 
 def collect_left() -> None:
     """Reap exited keepers that had outlived their provider, so that they do not remain zombies."""
-    _left.difference_update([one for one in tuple(_left) if one.poll() is not None])
+    _left.difference_update([process for process in tuple(_left) if process.poll() is not None])
 
 
 class KeeperProcess:

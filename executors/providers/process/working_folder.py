@@ -115,7 +115,7 @@ class WorkingFolder:
 
         outputs = files.outputs_to_fetch(self._lease, self.path, paths, is_fetched)
         tree, large = outputs.tree(as_it_is=as_it_is), self._to_link(outputs)
-        at_hand = {one.key: tree.sources[one.key].path for one in large}
+        at_hand = {entry.key: tree.sources[entry.key].path for entry in large}
         listed = transfer.listed(tree.entries, outputs.unreadable, outputs.large_links, at_hand)
         with listed as receiver:
             if receiver is not None:
@@ -133,12 +133,17 @@ class WorkingFolder:
         """
         with suppress(OSError):
             begun = os.stat(f"{self._lease}/{files.BEGUN}").st_mtime_ns
-            found = [one for one in outputs.entries if stat.S_ISREG(one.mode)]
-            old = {one.path for one in found if one.mtime_ns < begun}
+            regular = [entry for entry in outputs.entries if stat.S_ISREG(entry.mode)]
+            old = {entry.path for entry in regular if entry.mtime_ns < begun}
             matches = (
-                {one.path for one in found if files.covers(glob, one.path)} for glob in paths
+                {entry.path for entry in regular if files.covers(glob, entry.path)}
+                for glob in paths
             )
-            return [glob for glob, its in zip(paths, matches, strict=True) if its and its <= old]
+            return [
+                glob
+                for glob, matched in zip(paths, matches, strict=True)
+                if matched and matched <= old
+            ]
         return []
 
     def _copy_as_it_is(self, folder: str, left_out: Sequence[str]) -> None:
@@ -160,9 +165,10 @@ class WorkingFolder:
         """
         here = os.path.join(self.path, "outputs")
         absent = [
-            one
-            for one in life.inputs
-            if os.path.realpath(one) != os.path.realpath(os.path.join(here, os.path.basename(one)))
+            source
+            for source in life.inputs
+            if os.path.realpath(source)
+            != os.path.realpath(os.path.join(here, os.path.basename(source)))
         ]
         tree = partial(code.inputs_tree, replace(life, inputs=tuple(absent)), are_linked=True)
         with _SHARED if self.workdir else nullcontext():
@@ -175,14 +181,14 @@ class WorkingFolder:
         if self.workdir or outputs.work != self.path:
             return set()
         large = {
-            one
-            for one in outputs.entries
-            if one.size >= LINK_BYTES_MIN and _is_own(os.path.join(outputs.work, one.path))
+            entry
+            for entry in outputs.entries
+            if entry.size >= LINK_BYTES_MIN and _is_own(os.path.join(outputs.work, entry.path))
         }
         try:
             if large:
                 with open(os.path.join(self._lease, LINKED_FILE), "ab") as noted:
-                    noted.writelines(os.fsencode(one.path) + b"\0" for one in large)
+                    noted.writelines(os.fsencode(entry.path) + b"\0" for entry in large)
         except OSError:
             return set()
         return large
@@ -203,5 +209,5 @@ class WorkingFolder:
 
 
 def _is_own(path: str) -> bool:
-    about = os.lstat(path)
-    return stat.S_ISREG(about.st_mode) and about.st_nlink == 1 and os.path.realpath(path) == path
+    info = os.lstat(path)
+    return stat.S_ISREG(info.st_mode) and info.st_nlink == 1 and os.path.realpath(path) == path

@@ -44,7 +44,7 @@ class Machine:
         self.run(line)
 
     def end(self, task, *, keep=False):
-        return self.directories.remove_place(f"m/task-{task}", keep=keep)
+        return self.directories.remove_task_directory(f"m/task-{task}", keep=keep)
 
 
 def files_in(folder):

@@ -131,7 +131,7 @@ class Engine:
         filters = quote(json.dumps({"id": containers}))
         request = f"GET /containers/json?all=1&size=1&filters={filters}"
         listed = self.call(request, seconds=WORK_S) if containers else ()
-        return sum(one.get("SizeRw") or 0 for one in listed)
+        return sum(container.get("SizeRw") or 0 for container in listed)
 
     def new_exec(
         self, container: str, words: Sequence[str] = ("/bin/sh",), *, has_terminal: bool = False
@@ -158,9 +158,9 @@ class Engine:
         """Query the engine's version.  It is not cached, because an engine may be upgraded during a
         run.
         """
-        said = self.call("GET /version", seconds=ANSWER_S)
-        is_podman = "Podman" in str(said.get("Components"))
-        return Version(is_podman, said.get("Version", ""), said.get("Os", ""), said.get("Arch", ""))
+        info = self.call("GET /version", seconds=ANSWER_S)
+        is_podman = "Podman" in str(info.get("Components"))
+        return Version(is_podman, info.get("Version", ""), info.get("Os", ""), info.get("Arch", ""))
 
     def signal(self, container: str, name: str) -> None:
         """Send a signal to the container's first process, if that is still running."""
@@ -294,10 +294,10 @@ def answer(connection: Connection) -> HTTPResponse:
     if response.status < 400:
         return response
     with response:
-        said = response.read().decode(errors="replace")
+        message = response.read().decode(errors="replace")
     with suppress(ValueError, LookupError, TypeError):
-        said = str(json.loads(said)["message"])
-    raise Refused(" ".join(said.split()) or response.reason, response.status)
+        message = str(json.loads(message)["message"])
+    raise Refused(" ".join(message.split()) or response.reason, response.status)
 
 
 class Frames:

@@ -23,29 +23,29 @@ def locate(host: str) -> Location:
     """
     docker = import_module("docker")
     try:
-        found = docker.utils.kwargs_from_env()
-        if not host and "base_url" not in found:
+        config = docker.utils.kwargs_from_env()
+        if not host and "base_url" not in config:
             name = os.environ.get("DOCKER_CONTEXT")
             name = name or docker.context.config.get_current_context_name()
-            if name != "default" and not (found := docker.ContextAPI.kwargs_from_context(name)):
+            if name != "default" and not (config := docker.ContextAPI.kwargs_from_context(name)):
                 raise LookupError(f"there is no context {name!r}")
     except Exception as error:
         raise ProviderError(
             f"Docker's configuration cannot be used: {error}",
             advice="see `docker context ls`, or set host",
         ) from error
-    url = (host or found.get("base_url") or _usual_socket()).removeprefix("http+")
+    url = (host or config.get("base_url") or _usual_socket()).removeprefix("http+")
     if wanted := expected("host", url):
         raise ProviderError(f"DOCKER_HOST or the Docker context: expected {wanted}, found {url!r}")
-    if tls := found.get("tls"):
+    if tls := config.get("tls"):
         return Location(url, Tls(bool(tls.verify), tls.ca_cert, tls.cert))
     return Location(url, Tls() if url.startswith("https:") else None)
 
 
 def _usual_socket() -> str:
-    own = os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}"
+    runtime = os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}"
     docker, podman = SYSTEM_SOCKETS
-    paths = (docker, f"{own}/docker.sock", f"{own}/podman/podman.sock", podman)
+    paths = (docker, f"{runtime}/docker.sock", f"{runtime}/podman/podman.sock", podman)
     return "unix://" + next((path for path in paths if os.access(path, os.W_OK)), docker)
 
 
@@ -87,7 +87,7 @@ def _ask_helper(program: str, server: str) -> dict[str, str] | None:
         [program, "get"], stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
     ) as helper:
         try:
-            said, complaint = helper.communicate(server.encode(), HELPER_S)
+            output, complaint = helper.communicate(server.encode(), HELPER_S)
         except subprocess.TimeoutExpired:
             with suppress(OSError):
                 os.killpg(helper.pid, signal.SIGKILL)
@@ -96,11 +96,11 @@ def _ask_helper(program: str, server: str) -> dict[str, str] | None:
                 "remove it from Docker's config.json"
             ) from None
     if helper.returncode:
-        if b"credentials not found" in said:
+        if b"credentials not found" in output:
             return None
-        raise OSError(f"{program} failed: {' '.join(os.fsdecode(said + complaint).split())}")
-    found = json.loads(said)
-    user, secret = found["Username"], found["Secret"]
+        raise OSError(f"{program} failed: {' '.join(os.fsdecode(output + complaint).split())}")
+    login = json.loads(output)
+    user, secret = login["Username"], login["Secret"]
     if user == "<token>":
         return {"ServerAddress": server, "IdentityToken": secret}
     return {"ServerAddress": server, "Username": user, "Password": secret} if secret else None

@@ -65,10 +65,10 @@ class Location(Struct, frozen=True):
             return "127.0.0.1"
         if url.scheme == "ssh":
             with suppress(OSError, subprocess.SubprocessError, IndexError):
-                told = subprocess.run(
+                result = subprocess.run(
                     self.ssh("-G"), input=b"", capture_output=True, timeout=ANSWER_S, check=True
                 )
-                return os.fsdecode(told.stdout.partition(b"\nhostname ")[2].split()[0])
+                return os.fsdecode(result.stdout.partition(b"\nhostname ")[2].split()[0])
         return url.hostname
 
     def ssh(self, *options: str) -> list[str]:
@@ -133,8 +133,8 @@ class Connection:
         with suppress(subprocess.TimeoutExpired):
             self._ssh.wait(0.2)
         os.set_blocking(self._ssh.stderr.fileno(), False)
-        said = self._ssh.stderr.read() or b""
-        return said.decode(errors="replace").strip().rpartition("\n")[2].rstrip(".")
+        stderr = self._ssh.stderr.read() or b""
+        return stderr.decode(errors="replace").strip().rpartition("\n")[2].rstrip(".")
 
     def is_usable(self) -> bool:
         """Return whether this idle connection is still open."""

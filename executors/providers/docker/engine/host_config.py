@@ -69,19 +69,19 @@ def _cdi_names(asked: Json) -> list[str]:
     return [f"nvidia.com/gpu={name}" for name in names]
 
 
-def describe_mounts(common: Sequence[str], own: Iterable[ProviderMount]) -> Json:
+def describe_mounts(common: Sequence[str], of_group: Iterable[ProviderMount]) -> Json:
     """Build the mount fields of a `HostConfig`.  Raises ProviderError.
 
     Mounts with options go into `Binds`, because only those can have options.
     """
-    every = (*(ProviderMount(*settings.mount(text)) for text in common), *own)
+    mounts = (*(ProviderMount(*settings.mount(text)) for text in common), *of_group)
     plain, binds = [], []
-    for one in {one.container_path.rstrip("/"): one for one in every}.values():
-        if not one.options:
-            plain.append(_mount(one.host_path, one.container_path, readonly=one.readonly))
+    for mount in {mount.container_path.rstrip("/"): mount for mount in mounts}.values():
+        if not mount.options:
+            plain.append(_mount(mount.host_path, mount.container_path, readonly=mount.readonly))
             continue
-        options = ",".join(("ro" if one.readonly else "rw", *one.options))
-        binds.append(f"{one.host_path}:{one.container_path}:{options}")
+        options = ",".join(("ro" if mount.readonly else "rw", *mount.options))
+        binds.append(f"{mount.host_path}:{mount.container_path}:{options}")
         if wanted := settings.expected("mounts", binds[-1]):
             raise ProviderError(f"mounts: expected {wanted}, found {binds[-1]!r}")
     return {"Mounts": plain} | ({"Binds": binds} if binds else {})
@@ -94,7 +94,7 @@ def _mount(source: str, target: str, *, readonly: bool) -> Json:
 
 def mounted_paths(config: Json) -> list[str]:
     """Return the paths on the engine's machine that a `HostConfig` mounts."""
-    named = [one["Source"] for one in config["Mounts"]]
+    named = [mount["Source"] for mount in config["Mounts"]]
     named += [text.partition(":")[0] for text in config.get("Binds", ())]
     return sorted({source for source in named if "/" in source})
 

@@ -12,7 +12,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, NoAnswer
 from cluster_reconciler.executors.providers.docker.engine.configuration import login_headers
 
-TELL_EVERY_S = 3.0
+REPORT_EVERY_S = 3.0
 """The minimum time between progress reports.  In a long pull it grows to a tenth of the time so
 far.
 """
@@ -39,10 +39,10 @@ _ADVICE = {
 }
 
 
-def advice_for(said: str, image: str) -> str:
+def advice_for(message: str, image: str) -> str:
     """Return advice for the user that fits the engine's error message about pulling `image`."""
-    found = (text for signs, text in _ADVICE.items() if re.search(signs, said, re.IGNORECASE))
-    return next(found, f"try `docker pull {image}`")
+    advice = (text for signs, text in _ADVICE.items() if re.search(signs, message, re.IGNORECASE))
+    return next(advice, f"try `docker pull {image}`")
 
 
 class Pull:
@@ -80,23 +80,23 @@ class Pull:
     def _pull(self, headers: dict[str, str], began: float) -> None:
         # Without a tag the engine would pull all tags.
         image = self._image if ":" in self._image.rpartition("/")[2] else f"{self._image}:latest"
-        request, told = f"POST /images/create?{urlencode({'fromImage': image})}", began
+        request, reported_at = f"POST /images/create?{urlencode({'fromImage': image})}", began
         with self._engine.stream(request, SILENCE_S, headers) as response:
             for line in filter(bytes.strip, response):
                 self._take(json.loads(line))
-                if (now := monotonic()) - told >= max(TELL_EVERY_S, (now - began) / 10):
-                    told = now
+                if (now := monotonic()) - reported_at >= max(REPORT_EVERY_S, (now - began) / 10):
+                    reported_at = now
                     self._progress(f"pulling {self._image}: {self.state}")
         self._engine.call(f"GET /images/{image}/json")  # A stream that is cut may look complete.
 
-    def _take(self, news: Json) -> None:
-        if error := news.get("error") or (news.get("errorDetail") or {}).get("message"):
+    def _take(self, event: Json) -> None:
+        if error := event.get("error") or (event.get("errorDetail") or {}).get("message"):
             raise ProviderError(" ".join(error.split()))
-        layer, detail = news.get("id", ""), news.get("progressDetail") or {}
-        if news.get("status") == "Downloading":
+        layer, detail = event.get("id", ""), event.get("progressDetail") or {}
+        if event.get("status") == "Downloading":
             arrived = detail.get("current", 0)
             self._layers[layer] = arrived, max(arrived, detail.get("total", 0))
-        elif news.get("status") == "Download complete" and layer in self._layers:
+        elif event.get("status") == "Download complete" and layer in self._layers:
             self._layers[layer] = self._layers[layer][1], self._layers[layer][1]
         if self._layers:
             done, total = (sum(sizes) / 1e6 for sizes in zip(*self._layers.values(), strict=True))

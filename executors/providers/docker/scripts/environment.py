@@ -38,16 +38,18 @@ _PREFIX_IF_NEEDED = """cr_prefix() {
 }"""
 
 
-def of_image(found: Json) -> dict[str, str]:
+def of_image(container: Json) -> dict[str, str]:
     """Return the container's variables with unusual names, which its first shell may have
     dropped."""
-    entries = (entry.partition("=") for entry in found["Config"].get("Env") or ())
+    entries = (entry.partition("=") for entry in container["Config"].get("Env") or ())
     return _odd({name: value for name, _, value in entries if name})
 
 
 def passwords(proxies: Mapping[str, str]) -> list[str]:
     """Return the passwords that the proxy URLs contain."""
-    return [one for url in proxies.values() for one in re.findall(r"[^:/]*:([^/]+)@", url)]
+    return [
+        password for url in proxies.values() for password in re.findall(r"[^:/]*:([^/]+)@", url)
+    ]
 
 
 def prepare(spec: Spec) -> str:
@@ -74,11 +76,11 @@ def run(spec: Spec, line: str) -> str:
     `env` sets them again for that.  The rest stays as it is, as with `docker run sh -c`.
     """
     odd, shell = _odd(spec["env"]), spec.get("shell") or ["/bin/sh"]
-    if not (odd and _MAY_DROP.fullmatch(" ".join(shell)) and (found := _FIRST_PROGRAM.match(line))):
+    if not (odd and _MAY_DROP.fullmatch(" ".join(shell)) and (match := _FIRST_PROGRAM.match(line))):
         return f'"$@" -c {quote(line)}'
-    name, before, rest = found["name"], line[: found.start("name")], line[found.start("name") :]
-    probe = _PROBE.format(folder=found["folder"] or ".", name=name)
-    variables = " ".join(f'{quote(one)}="$cr_{number}"' for number, one in enumerate(odd))
+    name, before, rest = match["name"], line[: match.start("name")], line[match.start("name") :]
+    probe = _PROBE.format(folder=match["folder"] or ".", name=name)
+    variables = " ".join(f'{quote(key)}="$cr_{number}"' for number, key in enumerate(odd))
     prefix = join(["cr_prefix", shell[0], probe, f'"$cr_env" -- {variables} '])
     return f'"$@" -c {quote(before)}"$({prefix})"{quote(rest)}'
 

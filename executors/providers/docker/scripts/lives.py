@@ -160,7 +160,7 @@ def listing(mounts: Iterable[str]) -> str:
 
     The folders in `mounts` are skipped.
     """
-    return _LIST.replace("|$2", "".join(f"|{quote(f'/{one}/')}" for one in mounts))
+    return _LIST.replace("|$2", "".join(f"|{quote(f'/{mount}/')}" for mount in mounts))
 
 
 def start(
@@ -171,7 +171,7 @@ def start(
     Raises ProviderError.
     """
     life, times = spec["life"], (spec["stop_time"], spec.get("time_limit", 0))
-    given = [life["number"], life["digest"], *(math.ceil(one * 100) for one in times)]
+    given = [life["number"], life["digest"], *(math.ceil(seconds * 100) for seconds in times)]
     # In a session of its own, a command's `kill 0` does not reach the first process.
     first = ["cr_apart=$(command -v setsid)"]
     last = [f"cr_clock; echo $cr_now >{FOLDER}/since; kill -USR1 1"]
@@ -196,8 +196,8 @@ def end(cause: str, reason: str = "") -> str:
     """Return shell code that asks the first process to end the current life, if there is one."""
     line = " ".join(f"{cause} {reason}".replace("\0", "").split())
     line = line.encode(errors="replace")[:REASON_MAX].decode(errors="ignore")
-    tell = f"printf '%s\\n' {quote(line)} >{FOLDER}/stop; kill -USR1 1"
-    return f"[ ! -s {FOLDER}/stage ] || [ -s {FOLDER}/stop ] || {{ {tell}; }}"
+    request = f"printf '%s\\n' {quote(line)} >{FOLDER}/stop; kill -USR1 1"
+    return f"[ ! -s {FOLDER}/stage ] || [ -s {FOLDER}/stop ] || {{ {request}; }}"
 
 
 def end_earlier(number: int) -> str:

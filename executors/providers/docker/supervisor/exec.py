@@ -68,26 +68,31 @@ class ExecSessions:
                 event.set()
 
     def _serve(
-        self, identity: AttemptIdentity, name: str, setting: Setting, request: Request, to: Client
+        self,
+        identity: AttemptIdentity,
+        name: str,
+        setting: Setting,
+        request: Request,
+        client: Client,
     ) -> None:
         self._cancelled[cancelled := threading.Event()] = identity
         try:
-            if (found := self._engine.inspect(name)) is None:
+            if (container := self._engine.inspect(name)) is None:
                 raise ProviderError(NO_MACHINE)
-            with ExitStack() as held:
-                session = _ExecSession(Disk(self._engine, found), setting, to, cancelled)
-                code = session.serve(request, held)
-            to.send(Kind.EXIT, bytes([code]))
+            with ExitStack() as stack:
+                session = _ExecSession(Disk(self._engine, container), setting, client, cancelled)
+                code = session.serve(request, stack)
+            client.send(Kind.EXIT, bytes([code]))
         except Ended:
-            to.fail(NODE_ENDED)
+            client.fail(NODE_ENDED)
         except ProviderError as error:
-            to.fail(str(error))
+            client.fail(str(error))
         except (OSError, HTTPException, RuntimeError) as error:
-            to.fail(f"the connection to its container broke: {error}; see `status`")
+            client.fail(f"the connection to its container broke: {error}; see `status`")
         finally:
             del self._cancelled[cancelled]
-            with to.connection, suppress(OSError):
-                to.connection.shutdown(socket.SHUT_RDWR)  # This ends the thread of the input.
+            with client.connection, suppress(OSError):
+                client.connection.shutdown(socket.SHUT_RDWR)  # This ends the thread of the input.
 
 
 class _ExecSession:
@@ -100,13 +105,13 @@ class _ExecSession:
     ) -> None:
         self._disk, self._setting, self._client, self._cancelled = disk, setting, client, cancelled
 
-    def serve(self, request: Request, held: ExitStack) -> int:
+    def serve(self, request: Request, stack: ExitStack) -> int:
         if not containers.runs(self._disk.container):
             if not isinstance(request, Read):
                 raise ProviderError(_STOPPED, advice="`cp` can still copy from it")
             self._read_by_engine(self._full(request.path, None), os.fsdecode(request.path))
             return 0
-        reaper = Reaper(self._disk, self._client, held)
+        reaper = Reaper(self._disk, self._client, stack)
         match request:
             case Run():
                 return self._run(reaper, request)
@@ -139,9 +144,9 @@ class _ExecSession:
         if not reaper.ask(exec_scripts.HAS_TAR):
             self._read_by_engine(full, shown)
             return
-        code, said = reaper.run_quietly(exec_scripts.pack(full, shown))
-        if code and not (code == 1 and _HARMLESS.search(said)):
-            raise ProviderError(_cause(said, code))
+        code, stderr = reaper.run_quietly(exec_scripts.pack(full, shown))
+        if code and not (code == 1 and _HARMLESS.search(stderr)):
+            raise ProviderError(_cause(stderr, code))
 
     def _write(self, reaper: Reaper, path: bytes) -> None:
         """Copy the client's tar stream to `path`: unpack it beside the destination, then
@@ -162,9 +167,9 @@ class _ExecSession:
         elif (ended := reaper.run_quietly(exec_scripts.unpack(stage), pieces))[0]:
             raise ProviderError(f"{destination} cannot be written: {_cause(ended[1], ended[0])}")
         staged = stage if name == CONTENTS else posixpath.join(stage, name)
-        said = self._disk.run(exec_scripts.merge(staged, destination, follows_link=not is_inside))
-        if said != b"":
-            raise ProviderError(NODE_ENDED if said is None else os.fsdecode(said).strip())
+        output = self._disk.run(exec_scripts.merge(staged, destination, follows_link=not is_inside))
+        if output != b"":
+            raise ProviderError(NODE_ENDED if output is None else os.fsdecode(output).strip())
         reaper.ask(exec_scripts.UNSTAGE)
 
     def _read_by_engine(self, path: str, shown: str) -> None:
@@ -175,8 +180,8 @@ class _ExecSession:
         out.
         """
         self._client.connection.settimeout(ANSWER_S)
-        if (about := self._disk.stat(path)) and about["mode"] & LINK_MODE:
-            path = about["linkTarget"]
+        if (info := self._disk.stat(path)) and info["mode"] & LINK_MODE:
+            path = info["linkTarget"]
         if posixpath.normpath(path).lstrip("/").partition("/")[0] in {"proc", "sys"}:
             raise ProviderError(
                 f"the engine cannot copy {shown}", advice="read it with `exec` and `cat`"
@@ -224,9 +229,9 @@ class _ExecSession:
         return posixpath.join(self._disk.folder, text)
 
 
-def _cause(said: str, code: int) -> str:
+def _cause(stderr: str, code: int) -> str:
     """Return tar's first error message, which names the file.  Its last one is only generic."""
-    lines = [line for line in said.strip().split("\ntar: ") if "emoving leading" not in line]
+    lines = [line for line in stderr.strip().split("\ntar: ") if "emoving leading" not in line]
     return lines[0].removeprefix("tar: ") if any(lines) else f"tar exited with code {code}"
 
 

@@ -36,7 +36,7 @@ from cluster_reconciler.executors.providers.docker.supervisor.shell import Shell
 
 ASK_S = 0.5
 """How often the reaper is asked whether the job still runs."""
-SAID_BYTES_MAX = 4096
+STDERR_BYTES_MAX = 4096
 REST_BYTES_MAX = 16 * 1024 * 1024
 """How much output of a finished command is buffered for a slow client.
 
@@ -104,11 +104,11 @@ class Exec:
     def code(self) -> int:
         """Return the program's exit code.  Call this after its output has ended."""
         end = monotonic() + ANSWER_S
-        while (found := self._engine.call(f"GET {self._url}/json", seconds=ANSWER_S))["Running"]:
+        while (state := self._engine.call(f"GET {self._url}/json", seconds=ANSWER_S))["Running"]:
             if monotonic() > end:
                 raise ConnectionError("the engine has closed it")
             sleep(0.01)
-        return int(found["ExitCode"] or 0) & 0xFF
+        return int(state["ExitCode"] or 0) & 0xFF
 
     def _receive(self) -> bytes | None:
         for is_last in (False, True):
@@ -129,20 +129,20 @@ class Reaper:
     Methods raise Ended, ProviderError, OSError or HTTPException.
     """
 
-    def __init__(self, disk: Disk, client: Client, held: ExitStack) -> None:
+    def __init__(self, disk: Disk, client: Client, stack: ExitStack) -> None:
         """Start the reaper shell in the container.  Closing the exit stack hangs up the job."""
         self.has_sent = False
         """Whether the job has printed something for the client."""
-        self._disk, self._client, self._held = disk, client, held
+        self._disk, self._client, self._stack = disk, client, stack
         self._key, self._asking = secrets.token_hex(8), threading.Lock()
         self._has_left = False
         self._asked_at, self._unsent, self._room = monotonic(), bytearray(), 0
         # It runs last, when a slow client holds up nothing else.
-        held.callback(client.connection.sendall, self._unsent)
-        made = disk.engine.new_exec(disk.container["Id"])
-        connection = held.enter_context(disk.engine.connection())
+        stack.callback(client.connection.sendall, self._unsent)
+        exec_id = disk.engine.new_exec(disk.container["Id"])
+        connection = stack.enter_context(disk.engine.connection())
         try:
-            self._shell = Shell(connection, made, str, math.inf)
+            self._shell = Shell(connection, exec_id, str, math.inf)
             self.ask(exec_scripts.guard(self._key))
         except (ConnectionError, Ended):
             raise ProviderError("its command is just being stopped", advice="try again") from None
@@ -174,7 +174,7 @@ class Reaper:
 
         Its input is `pieces` if given, and otherwise the client's.
         """
-        job, said = self._start(code, has_terminal=False), bytearray()
+        job, stderr = self._start(code, has_terminal=False), bytearray()
 
         def feed() -> None:
             with suppress(OSError, Ended):
@@ -182,22 +182,22 @@ class Reaper:
                     job.write(piece)
                 job.end_input()
 
-        return self._attend(job, feed, said), said.decode("utf-8", "surrogateescape")
+        return self._attend(job, feed, stderr), stderr.decode("utf-8", "surrogateescape")
 
     def _start(self, code: str, *settings: str, has_terminal: bool) -> Exec:
         engine = self._disk.engine
         self.ask("\n".join([*settings, exec_scripts.give(self._key, code)]))
         words = ["/bin/sh", "-c", f". {exec_scripts.job_file(self._key)}"]
-        made = engine.new_exec(self._disk.container["Id"], words, has_terminal=has_terminal)
-        connection = self._held.enter_context(engine.connection())
-        return Exec(engine, connection, made, has_terminal=has_terminal)
+        exec_id = engine.new_exec(self._disk.container["Id"], words, has_terminal=has_terminal)
+        connection = self._stack.enter_context(engine.connection())
+        return Exec(engine, connection, exec_id, has_terminal=has_terminal)
 
-    def _attend(self, job: Exec, feed: Callable[[], None], said: bytearray | None) -> int:
+    def _attend(self, job: Exec, feed: Callable[[], None], stderr: bytearray | None) -> int:
         threading.Thread(target=feed, name="exec-input", daemon=True).start()
         unsent, client = self._unsent, self._client.connection
         for kind, data in job.output():
-            if kind == Kind.STDERR and said is not None:
-                said += data[: SAID_BYTES_MAX - len(said)]
+            if kind == Kind.STDERR and stderr is not None:
+                stderr += data[: STDERR_BYTES_MAX - len(stderr)]
             elif data:
                 unsent += framed(kind, data)
                 self.has_sent = True

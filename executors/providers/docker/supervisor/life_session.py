@@ -12,7 +12,7 @@ from cluster_reconciler.executors.providers.docker.containers import runs
 from cluster_reconciler.executors.providers.docker.engine.api import Json
 from cluster_reconciler.executors.providers.docker.scripts import lives
 from cluster_reconciler.executors.providers.docker.supervisor import record
-from cluster_reconciler.executors.providers.docker.supervisor.record import CAUSES, Record
+from cluster_reconciler.executors.providers.docker.supervisor.record import CAUSES, ContainerLife
 from cluster_reconciler.executors.providers.docker.supervisor.session import Session
 from cluster_reconciler.executors.providers.docker.supervisor.shell import Shell
 from cluster_reconciler.messages import EndCause, LifeEnd
@@ -68,8 +68,8 @@ class LifeSession:
             if self._is_answered_by(latest):
                 if latest and latest.digest == self.digest and not latest.end and stage != "idle":
                     return True
-                found = self._disk.engine.inspect(self._disk.container["Id"])
-                self.conclude(found, is_idle=stage == "idle")
+                container = self._disk.engine.inspect(self._disk.container["Id"])
+                self.conclude(container, is_idle=stage == "idle")
             elif stage != "idle":
                 shell.ask(lives.end_earlier(self._number))
             elif int(fence) >= self._number:
@@ -87,7 +87,7 @@ class LifeSession:
             shell.wait(pause_after(monotonic() - since))
         return False
 
-    def _is_answered_by(self, latest: Record | None) -> bool:
+    def _is_answered_by(self, latest: ContainerLife | None) -> bool:
         return self._number <= (latest.number if latest else ANY_LIFE)
 
     def _find_output(self) -> None:
@@ -96,18 +96,18 @@ class LifeSession:
             self._output.start_at(began.changed)
             self._has_output = True
 
-    def conclude(self, found: Json | None, *, is_idle: bool = False) -> None:
+    def conclude(self, container: Json | None, *, is_idle: bool = False) -> None:
         """Report the life's end, if it has ended.
 
         The caller must have read the container's details and `is_idle` before this call.
         """
-        if found is None or found["State"]["Status"] == "removing":
+        if container is None or container["State"]["Status"] == "removing":
             self.session.fail("its container was removed")
             return
-        latest, is_dead = record.read(self._disk), is_idle or not runs(found)
+        latest, is_dead = record.read(self._disk), is_idle or not runs(container)
         if not self._is_answered_by(latest):
-            if not runs(found):
-                code = found["State"]["ExitCode"]
+            if not runs(container):
+                code = container["State"]["ExitCode"]
                 why = f"its container has stopped with code {code}; see `docker logs`"
                 why = _NOT_BEGUN.get(code, why)
                 self.session.end_life(LifeEnd(self._number, EndCause.START, why))
@@ -119,7 +119,7 @@ class LifeSession:
         elif latest.end or is_dead:
             began = monotonic()
             self._read_last_lines(is_complete=is_dead)
-            self.session.end_life(self.end_in(latest, found, late=monotonic() - began))
+            self.session.end_life(self.end_in(latest, container, late=monotonic() - began))
 
     def _read_last_lines(self, *, is_complete: bool) -> None:
         with suppress(ProviderError):
@@ -136,7 +136,7 @@ class LifeSession:
             self._has_output = False
             self._output.finish()
 
-    def end_in(self, latest: Record, found: Json, late: float = 0.0) -> LifeEnd:
+    def end_in(self, latest: ContainerLife, container: Json, late: float = 0.0) -> LifeEnd:
         """Convert the life's record to a `LifeEnd`, with a reason that uses this session's spec and
         output.
         """
@@ -150,7 +150,9 @@ class LifeSession:
             reason = session.with_details(cause)
             reason = session.for_memory(reason) if self._output.lacked_memory else reason
         elif latest.is_exit:
-            reason = session.why_exited(found, latest.end, latest.code, latest.ran or 0.0).reason
+            reason = session.why_exited(
+                container, latest.end, latest.code, latest.ran or 0.0
+            ).reason
         else:
             return end
         return replace(end, reason=reason)

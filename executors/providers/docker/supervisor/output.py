@@ -67,7 +67,7 @@ are several times slower.
 """
 _STREAMS = {1: Stream.STDOUT, 2: Stream.STDERR}
 _WORDS = rb"(verifying|running|killed|out-of-memory|shm-full|before-stop \w+|ended (\S+) (\d+))\n"
-_TOLD = re.compile(re.escape(MARK.encode()) + _WORDS)
+_MARKER = re.compile(re.escape(MARK.encode()) + _WORDS)
 
 
 class Output:
@@ -97,7 +97,9 @@ class Output:
         self.filled_shm = False
         """Whether /dev/shm was full when the job failed.  Set before `end`."""
         self.numbers: Counter[Stream] = Counter()
-        self.last: dict[Stream, deque[str]] = {one: deque(maxlen=LAST_LINES) for one in Stream}
+        self.last: dict[Stream, deque[str]] = {
+            stream: deque(maxlen=LAST_LINES) for stream in Stream
+        }
         self._stages = dict.fromkeys(Stream, b"")
         self._lines = {stream: Lines(Mask(spec["secrets"])) for stream in Stream}
         for stream, lines in self._lines.items():
@@ -222,7 +224,7 @@ class Output:
         if latest := self._latest():
             return stamp <= latest
         is_early = _seconds(stamp.decode()) < self._started + FIRST_LINE_S
-        return is_early or _TOLD.search(first_frame) is not None
+        return is_early or _MARKER.search(first_frame) is not None
 
     def _note_hole(self, stream: Stream, frame: bytes) -> None:
         self._since = _seconds(frame.partition(b" ")[0].decode()) - 1e-6
@@ -245,11 +247,11 @@ class Output:
 
     def _take(self, stream: Stream, frame: bytes, known: dict[Stream, tuple[bytes, int]]) -> None:
         stamp, _, data = frame.partition(b" ")
-        told = _TOLD.search(data)
-        if told and told[2]:
-            self.end = told[2].decode(errors="replace"), int(told[3])
+        marker = _MARKER.search(data)
+        if marker and marker[2]:
+            self.end = marker[2].decode(errors="replace"), int(marker[3])
             self.ran = _seconds(stamp.decode()) - self._command_began
-        elif told and told[1] == b"running":
+        elif marker and marker[1] == b"running":
             self._command_began = _seconds(stamp.decode())
         until, count = known[stream]
         if stamp < until or (stamp == until and count):
@@ -258,14 +260,14 @@ class Output:
         known[stream] = b"", 0
         latest, count = self._read_to[stream]
         self._read_to[stream] = stamp, count + 1 if stamp == latest else 1
-        data = data[: told.start()] if told else data
+        data = data[: marker.start()] if marker else data
         if not self.has_printed and self._stages[stream] != b"verifying":
             plain = re.sub(ESCAPE.encode(), b"", data)
             self.has_printed = self._awaited in data or self._awaited in plain
         self._lines[stream].feed(data)
-        if told:
+        if marker:
             self._lines[stream].end()
-            self._note(stream, *told[1].split())
+            self._note(stream, *marker[1].split())
 
     def _note(self, stream: Stream, word: bytes, *details: bytes) -> None:
         if word == b"before-stop":
@@ -323,7 +325,7 @@ def has_exited(engine: Engine, container: str) -> bool:
     NoAnswer."""
     request = f"GET /containers/{container}/logs?stdout=1&tail={TAIL_AT_TAKEOVER}"
     with suppress(Refused, OSError, HTTPException), engine.stream(request, ANSWER_S) as response:
-        ends = [told[2] for told in _TOLD.finditer(response.read()) if told[2]]
+        ends = [marker[2] for marker in _MARKER.finditer(response.read()) if marker[2]]
         return bool(ends) and ends[-1].decode(errors="replace") not in CAUSES
     return False
 

@@ -150,8 +150,8 @@ class Fetch:
         """
         if "inputs" in uploaded(self._disk) and record.read(self._disk) is None:
             return list(patterns)  # No command has begun; see `files.outputs_to_fetch`.
-        found = {one: self._match(one) for one in patterns}
-        self._tops = {path for paths in found.values() for path in paths}
+        matches = {pattern: self._match(pattern) for pattern in patterns}
+        self._tops = {path for paths in matches.values() for path in paths}
         by_folder = defaultdict(list)
         for top in sorted(self._tops):
             if not top or not self._is_wanted(posixpath.dirname(top)):
@@ -162,7 +162,7 @@ class Fetch:
                 self._waiting.append(_Part(name, self._full(name), (), is_filtered))
         while self._waiting:
             self._receive(self._waiting.pop())
-        return [one for one, paths in found.items() if not paths]
+        return [pattern for pattern, paths in matches.items() if not paths]
 
     def _match(self, pattern: str) -> list[str]:
         parts = parts_of(pattern)
@@ -180,14 +180,14 @@ class Fetch:
     def _real(self, path: str) -> str | None:
         """Return the path, or its target if it is a link, or None if that does not exist."""
         try:
-            about = self._disk.stat(path)
-            if about and about["mode"] & LINK_MODE:
-                return str(about["linkTarget"]) if self._disk.stat(about["linkTarget"]) else None
+            info = self._disk.stat(path)
+            if info and info["mode"] & LINK_MODE:
+                return str(info["linkTarget"]) if self._disk.stat(info["linkTarget"]) else None
         except Refused as refused:
             if "too many" not in str(refused):  # Links in a circle.
                 raise
             return None
-        return path if about else None
+        return path if info else None
 
     def _receive(self, part: _Part) -> None:
         real = self._real(part.source)
@@ -200,7 +200,9 @@ class Fetch:
             entry = Entry(part.name, stat.S_IFLNK | 0o777, 0, time.time_ns(), 0, link)
             self._transfer.receive([*member_of(entry), END])
             return
-        if real is None or any(f"{one}/".startswith(real.rstrip("/") + "/") for one in part.above):
+        if real is None or any(
+            f"{parent}/".startswith(real.rstrip("/") + "/") for parent in part.above
+        ):
             return
         with self._disk.get(real) as response:
             if response is None:
@@ -279,7 +281,7 @@ def left_behind(disk: Disk) -> list[str]:
             return []
         owed = disk.note("owed")
         patterns = fsdecode(owed.data).split("\0")[1:] if owed else []
-        brought = {path for one in uploaded(disk).values() for path in one["paths"]}
+        brought = {path for upload in uploaded(disk).values() for path in upload["paths"]}
         new = [path for path in new if path not in brought]
-        return [path for path in new if not any(covers(one, path) for one in patterns)]
+        return [path for path in new if not any(covers(pattern, path) for pattern in patterns)]
     return []

@@ -32,7 +32,7 @@ _EXITS = {
 }
 
 
-class Record(Struct, frozen=True):
+class ContainerLife(Struct, frozen=True):
     """The record of a container's latest life, parsed from the line that its first process
     writes."""
 
@@ -71,20 +71,20 @@ class Record(Struct, frozen=True):
         return LifeEnd(self.number, cause, self.reason or reason, code, ran, ago)
 
 
-def parse(line: str, age: float = 0.0) -> Record | None:
+def parse(line: str, age: float = 0.0) -> ContainerLife | None:
     """Parse the line of a life record, or return None if no life has begun."""
     try:
         number, digest, grace, end, code, ran, *reason = line.strip().split(" ", 6)
         seconds = int(ran) / 100 if int(ran) >= 0 else None
         end = "" if end == "begun" else end
-        return Record(
+        return ContainerLife(
             int(number), digest, int(grace) / 100, end, int(code), seconds, "".join(reason), age
         )
     except ValueError:
         return None
 
 
-def read(disk: Disk) -> Record | None:
+def read(disk: Disk) -> ContainerLife | None:
     """Read the record of the container's latest life, even if it has stopped.  Raises
     ProviderError.
     """

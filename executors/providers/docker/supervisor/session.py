@@ -170,8 +170,8 @@ class Session(Reporter):
         if code == 0:
             return None
         shell.ask()  # The end of the node ends a check too.  Then this raises.
-        said = self._quoted(line) or reasons.NO_OUTPUT
-        fault = f"`ready.command` {how_it_ended(code)}: {said}"
+        quoted = self._quoted(line) or reasons.NO_OUTPUT
+        fault = f"`ready.command` {how_it_ended(code)}: {quoted}"
         if code in NOT_RUN and not self._has_warned:
             self._has_warned = True
             logger.warning("{}: not ready yet: {}", self.context.identity.node, fault)
@@ -186,16 +186,16 @@ class Session(Reporter):
             shell.ask()  # The end of the node ends a check too.  Then this raises.
         return fault
 
-    def why_ended(self, found: Json | None) -> End:
+    def why_ended(self, container: Json | None) -> End:
         """Work out why the node has ended, from its log and the container's state."""
-        if found is None or found["State"]["Status"] == "removing":
+        if container is None or container["State"]["Status"] == "removing":
             return End("its container was removed")
-        stage, code = self.output.end or ("running", found["State"]["ExitCode"])
+        stage, code = self.output.end or ("running", container["State"]["ExitCode"])
         if stage in CAUSES:
             return End(CAUSES[stage])
-        return self.why_exited(found, stage, code, self.output.ran or 0.0)
+        return self.why_exited(container, stage, code, self.output.ran or 0.0)
 
-    def why_exited(self, found: Json, stage: str, code: int, ran: float) -> End:
+    def why_exited(self, container: Json, stage: str, code: int, ran: float) -> End:
         """Explain why the command exited by itself with `code`, in this stage and after `ran`
         seconds.
         """
@@ -204,16 +204,16 @@ class Session(Reporter):
             return End(f"the image has no shell `{name}`; use one that has it, or change shell")
         if stage == "port" and (ready := self.spec["ready"]):
             taken = f"port {ready['port']} is taken by another program"
-            own = "ready.port_step gives each node of a group its own"
-            return End(f"{taken} or node; end that, or choose another port: {own}")
-        limit, is_killed = found["HostConfig"].get("Memory"), code == 128 + signal.SIGKILL
+            advice = "ready.port_step gives each node of a group its own"
+            return End(f"{taken} or node; end that, or choose another port: {advice}")
+        limit, is_killed = container["HostConfig"].get("Memory"), code == 128 + signal.SIGKILL
         # What the engine says of a container with lives may be about an earlier life.
-        is_flagged = found["State"].get("OOMKilled") and (is_killed or self.life is None)
+        is_flagged = container["State"].get("OOMKilled") and (is_killed or self.life is None)
         lacked_memory = self.output.lacked_memory or is_flagged
         if is_killed and lacked_memory:
-            cause = f"ran out of memory{_memory_advice(found)}"
+            cause = f"ran out of memory{_memory_advice(container)}"
         elif is_killed and limit:  # Engines do not always know.
-            cause = f"was ended by SIGKILL, perhaps out of memory{_memory_advice(found)}"
+            cause = f"was ended by SIGKILL, perhaps out of memory{_memory_advice(container)}"
         elif 128 < code < 128 + LINUX_SIGRTMIN:
             cause = how_it_ended(128 - code)
         elif code == 0 and "life" in self.spec and self.spec["life"]["may_end"]:
@@ -223,7 +223,7 @@ class Session(Reporter):
             if code != 0:
                 cause += _image_advice(self.replaced, code, ran, self._last_lines())
         if code != 0 and not is_killed:
-            cause += self._shm_advice(found, code)
+            cause += self._shm_advice(container, code)
         if lacked_memory and not is_killed:
             cause = self.for_memory(cause)
         if stage.startswith("verify"):
@@ -231,8 +231,8 @@ class Session(Reporter):
         # From an engine, a negative code is no signal.
         return End(self.with_details(cause, stage), code if code >= 0 else None)
 
-    def _shm_advice(self, found: Json, code: int) -> str:
-        is_full, size = self.output.filled_shm, found["HostConfig"].get("ShmSize")
+    def _shm_advice(self, container: Json, code: int) -> str:
+        is_full, size = self.output.filled_shm, container["HostConfig"].get("ShmSize")
         is_likely = code == _BUS_ERROR or any(map(_LACKS_SHM.search, self._last_lines()))
         if not ((is_full or is_likely) and size and self.disk.has_own_shm()):
             return ""
@@ -304,10 +304,10 @@ def session_for(
     return session
 
 
-def _memory_advice(found: Json) -> str:
+def _memory_advice(container: Json) -> str:
     """Return the text that follows "out of memory" in a message, with the container's limit
     if any."""
-    if limit := found["HostConfig"].get("Memory"):
+    if limit := container["HostConfig"].get("Memory"):
         return f" (the limit is {limit / 2**20:.0f} MiB); raise memory"
     return " on the engine's machine"
 
@@ -318,15 +318,15 @@ def _image_advice(replaced: Iterable[str], code: int, ran: float, lines: Iterabl
 
     `replaced` is the entrypoint that the group's command has replaced, if any.
     """
-    said, entrypoint = "\n".join(lines), join(replaced)
+    output, entrypoint = "\n".join(lines), join(replaced)
     if ran >= reasons.SOON_S:
         return ""
-    if _NEEDS_FIRST.search(said):
+    if _NEEDS_FIRST.search(output):
         return (
             "; the reconciler's own shell is process 1 of the container, so set command to the "
             "program that the image's init system would start"
         )
-    if entrypoint and (code in NOT_RUN or _NOT_FOUND.search(said)):
+    if entrypoint and (code in NOT_RUN or _NOT_FOUND.search(output)):
         return (
             "; command replaces the image's entrypoint, so if that sets PATH or other variables, "
             f"begin command with `{entrypoint}`"

@@ -31,7 +31,7 @@ class Shell:
         self._frames = Frames()
         self._lines = Lines(Mask([]))
         self._lines.whole.append(self._take)
-        self._told: dict[str, str] = {}
+        self._messages: dict[str, str] = {}
         self._last_line = ""
         self.ask(node_scripts.SECOND_SHELL)
 
@@ -42,7 +42,7 @@ class Shell:
         self._socket.sendall(os.fsencode(node_scripts.question(f"{self._beat()}\n{code}")))
         if not self._read_until("answer", ANSWER_S):
             raise TimeoutError("timed out")
-        return self._told.pop("answer")
+        return self._messages.pop("answer")
 
     def keep_alive(self) -> None:
         """Send a heartbeat if one is due.  Call this often during other work."""
@@ -64,19 +64,19 @@ class Shell:
         """Run the code of a ready check.  Return its exit code and last line, or None if it timed
         out.
         """
-        self._told.clear()
+        self._messages.clear()
         self._last_line = ""
         self.ask(code)
         if not self.wait(seconds, "checked"):
             self.ask()  # If only the connection was slow, the result comes before this answer.
-        if "checked" in self._told:
-            return int(self._told["checked"]), self._last_line
+        if "checked" in self._messages:
+            return int(self._messages["checked"]), self._last_line
         self.ask(node_scripts.END_CHECK)
         return None
 
     def _read_until(self, word: str, seconds: float) -> bool:
         end = monotonic() + seconds
-        while word not in self._told and (left := end - monotonic()) > 0:
+        while word not in self._messages and (left := end - monotonic()) > 0:
             self._socket.settimeout(left)
             try:
                 data = self._socket.recv(READ_BYTES)
@@ -86,12 +86,12 @@ class Shell:
                 raise ConnectionError("its shell has ended")
             for _, frame in self._frames.feed(data):
                 self._lines.feed(frame.replace(b"\r", b"\n"))
-        return word in self._told
+        return word in self._messages
 
     def _take(self, lines: str) -> None:
         for line in lines.split("\n"):
-            printed, _, told = line.partition(MARK)
+            printed, _, message = line.partition(MARK)
             self._last_line = printed.strip() or self._last_line
-            if told:
-                word, _, value = told.partition(" ")
-                self._told[word] = value
+            if message:
+                word, _, value = message.partition(" ")
+                self._messages[word] = value

@@ -104,7 +104,10 @@ class Uploader:
         is_ours = self.is_wanted or disk.folder == OWN_FOLDER
         if is_ours and not any(_is_in(disk.folder, mount) for mount in disk.mounts()):
             above, name = posixpath.split(disk.folder)
-            disk.put(above, lambda tar: tar.addfile(self._own(entry(name, 0o755, tarfile.DIRTYPE))))
+            disk.put(
+                above,
+                lambda tar: tar.addfile(self._with_owner(entry(name, 0o755, tarfile.DIRTYPE))),
+            )
 
     def _bring_code(self) -> None:
         name = code.fingerprint_in(self._snapshot)
@@ -141,10 +144,10 @@ class Uploader:
         The mount would hide the input, or the input would overwrite files of the host.
         """
         for name in self._life.named_inputs:
-            place = posixpath.join(self._disk.folder, name)
+            destination = posixpath.join(self._disk.folder, name)
             for mount, kind in self._disk.mounts().items():
                 is_closed = kind == "bind" or not _is_in(self._disk.folder, mount)
-                if _is_in(mount, place) or (is_closed and _is_in(place, mount)):
+                if _is_in(mount, destination) or (is_closed and _is_in(destination, mount)):
                     cause = f"the input {name} overlaps with the mount at {mount}"
                     raise ProviderError(cause, advice="keep one of them, or move the mount")
 
@@ -153,21 +156,25 @@ class Uploader:
 
         The container's record stays correct at each step, so an interrupted upload can be repeated.
         """
-        mounts, had = self._disk.mounts_in_folder(), self._has.get(kind, {})
-        entries = [one for one in tree.entries if not any(_is_in(one.path, m) for m in mounts)]
-        paths = {f"{one.path}/" if stat.S_ISDIR(one.mode) else one.path for one in entries}
-        linked = {one.link for one in entries if stat.S_ISREG(one.mode)}
+        mounts, previous = self._disk.mounts_in_folder(), self._has.get(kind, {})
+        entries = [item for item in tree.entries if not any(_is_in(item.path, m) for m in mounts)]
+        paths = {f"{item.path}/" if stat.S_ISDIR(item.mode) else item.path for item in entries}
+        linked = {item.link for item in entries if stat.S_ISREG(item.mode)}
         old_ns = time.time_ns() - RECENT_S * 10**9
-        plain = (e for e in entries if e.size and e.path not in linked and e.mtime_ns < old_ns)
-        files = {name_of([one])[:16]: one for one in plain}
-        same = self._untouched([files[one] for one in had.get("files", ()) if one in files])
-        earlier = set(had.get("paths", ()))
-        self._note(kind, "", paths | earlier, (one for one in files if files[one].path in same))
+        plain = (
+            item
+            for item in entries
+            if item.size and item.path not in linked and item.mtime_ns < old_ns
+        )
+        files = {name_of([item])[:16]: item for item in plain}
+        same = self._untouched([files[key] for key in previous.get("files", ()) if key in files])
+        earlier = set(previous.get("paths", ()))
+        self._note(kind, "", paths | earlier, (key for key in files if files[key].path in same))
         self._take_back(earlier - paths)
-        lacking = {one.path for one in entries} - same
+        lacking = {item.path for item in entries} - same
         self._done = Progress()
         self._done.begin(
-            entries, {n: 0 for n, e in enumerate(entries) if e.size and e.path in lacking}
+            entries, {n: 0 for n, item in enumerate(entries) if item.size and item.path in lacking}
         )
         self._disk.put(
             self._disk.folder,
@@ -180,15 +187,15 @@ class Uploader:
         """Return the paths of the files that are unchanged in the container.  The set is empty if
         the image lacks `stat`.
         """
-        lines = {_line_of(one): one.path for one in files}
-        words, said = [quote(f"./{one.path}") for one in files], list[str]()
+        lines = {_line_of(file): file.path for file in files}
+        words, printed = [quote(f"./{file.path}") for file in files], list[str]()
         for start in range(0, len(words), PATHS_AT_ONCE):
             self._go_on()
-            some = " ".join(words[start : start + PATHS_AT_ONCE])
-            said += os.fsdecode(self._disk.run(f"stat -c '%f %s %Y %h %n' {some}") or b"").split(
-                "\n"
-            )
-        return {lines[line] for line in said if line in lines}
+            batch = " ".join(words[start : start + PATHS_AT_ONCE])
+            printed += os.fsdecode(
+                self._disk.run(f"stat -c '%f %s %Y %h %n' {batch}") or b""
+            ).split("\n")
+        return {lines[line] for line in printed if line in lines}
 
     def _take_back(self, paths: set[str]) -> None:
         """Delete these paths in the container, except non-empty folders and anything behind
@@ -196,11 +203,11 @@ class Uploader:
         lines = [f"cr_remove {quote(f'./{path}')}" for path in sorted(paths, reverse=True)]
         for start in range(0, len(lines), PATHS_AT_ONCE):
             self._go_on()
-            some = lines[start : start + PATHS_AT_ONCE]
-            said = self._disk.run("\n".join([node_scripts.REMOVE, *some]))
-            if said is None:
+            batch = lines[start : start + PATHS_AT_ONCE]
+            printed = self._disk.run("\n".join([node_scripts.REMOVE, *batch]))
+            if printed is None:
                 raise NoAnswer("its shell has ended")
-            if said:
+            if printed:
                 cause = "the image has no `rm`, so files that were deleted from `copy` would stay"
                 raise ProviderError(cause, advice="use an image that has it")
 
@@ -208,7 +215,7 @@ class Uploader:
         self._has[kind] = {"name": name, "paths": sorted(paths), "files": [*files]}
         self._disk.keep({NOTE: json.dumps(self._has).encode()})
 
-    def _own(self, member: tarfile.TarInfo) -> tarfile.TarInfo:
+    def _with_owner(self, member: tarfile.TarInfo) -> tarfile.TarInfo:
         member.uid, member.gid = self._owner
         return member
 

@@ -35,7 +35,7 @@ class Contact:
     def __init__(
         self,
         engine: Engine,
-        found: Json,
+        details: Json,
         lost_after: float,
         alone_max: float,
         waits: Callable[[Wait | None], None],
@@ -43,8 +43,8 @@ class Contact:
         """Prepare the contact.  The container stops itself after `alone_max` seconds without a
         heartbeat.
         """
-        self.container: str = found["Id"]
-        self.found = found
+        self.container: str = details["Id"]
+        self.details = details
         """The container's details at the time when the watch began."""
         self.session: Session | None = None
         self.engine, self.waits = engine, waits
@@ -102,17 +102,17 @@ class Contact:
             return serve(shell)
 
     def _beat(self) -> str:
-        stop_time = stop_time_of(self.found, self.session.spec if self.session else None)
+        stop_time = stop_time_of(self.details, self.session.spec if self.session else None)
         return node_scripts.beat(secrets.token_hex(4), math.ceil(self.alone_max), stop_time)
 
-    def silence(self, found: Json, fault: str) -> End | None:
+    def silence(self, details: Json, fault: str) -> End | None:
         """Record that the container does not answer, and return an `End` once that lasts
         `lost_after`.
         """
         if self.silent_since is None:
             self.silent_since = monotonic()
             return None
-        fault = "it is paused" if found["State"].get("Paused") else fault
+        fault = "it is paused" if details["State"].get("Paused") else fault
         if (left := self.silent_since + self._lost_after - monotonic()) <= 0:
             return End(f"its container did not answer for {self._lost_after:g} s: {fault}")
         self.waits(Wait(f"an answer of its container: {fault}", left, unreachable=True))
@@ -168,14 +168,14 @@ class NodeWatch:
             return None
         session.output.begin()  # In a container that is stopping, no shell gets that far.
         session.output.has_ended.wait(0.5)
-        found = contact.engine.inspect(contact.container)
+        details = contact.engine.inspect(contact.container)
         if contact.stopped.is_set():
             return None
-        if not runs(found) and not session.output.has_ended.is_set():
+        if not runs(details) and not session.output.has_ended.is_set():
             session.output.finish()
-        if found is None or not runs(found) or session.output.end:
-            return session.why_ended(found)
-        return contact.silence(found, fault)
+        if details is None or not runs(details) or session.output.end:
+            return session.why_ended(details)
+        return contact.silence(details, fault)
 
 
 class LifeWatch:
@@ -246,13 +246,13 @@ class LifeWatch:
         if (life := self._open_life()) is None:
             contact.silent_since = None
             return None
-        found = contact.engine.inspect(contact.container)
+        details = contact.engine.inspect(contact.container)
         if not contact.stopped.is_set():
-            life.conclude(found)
-        if found is None or life.is_over:
+            life.conclude(details)
+        if details is None or life.is_over:
             contact.waits(None)
             return None
-        return contact.silence(found, fault)
+        return contact.silence(details, fault)
 
 
 Watch = NodeWatch | LifeWatch

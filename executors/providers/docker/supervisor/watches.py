@@ -65,7 +65,7 @@ class Watches:
     def __contains__(self, identity: AttemptIdentity) -> bool:
         return identity in self._watches
 
-    def watch(self, identity: AttemptIdentity, found: Json) -> Watch:
+    def watch(self, identity: AttemptIdentity, container: Json) -> Watch:
         """Return the container's watch, and start one if it has none.  Raises NoAnswer after
         `close`.
         """
@@ -77,9 +77,11 @@ class Watches:
             if self._closed:
                 raise NoAnswer("the Docker provider is closed", advice="make another one")
             if identity not in self._watches:
-                contact = Contact(self._engine, found, self._lost_after, self.alone_max, waits)
+                contact = Contact(self._engine, container, self._lost_after, self.alone_max, waits)
                 self._set_terms(identity, contact)
-                self._watches[identity] = (LifeWatch if has_lives(found) else NodeWatch)(contact)
+                self._watches[identity] = (LifeWatch if has_lives(container) else NodeWatch)(
+                    contact
+                )
             return self._watches[identity]
 
     def finish_jobs(self, finishes: bool) -> None:
@@ -110,14 +112,18 @@ class Watches:
 
     def containers(self, identities: Iterable[AttemptIdentity]) -> dict[AttemptIdentity, Json]:
         """Return the container details of those attempts that are being watched."""
-        return {one: watch.contact.found for one in identities if (watch := self._watches.get(one))}
+        return {
+            identity: watch.contact.details
+            for identity in identities
+            if (watch := self._watches.get(identity))
+        }
 
     def describe(self, identity: AttemptIdentity) -> dict[str, str]:
         """Return the node's image id for display, and its code fingerprint if it has no lives."""
         if (watch := self._watches.get(identity)) is None:
             return {}
         session = watch.contact.session
-        described = {IMAGE: str(image_id(watch.contact.found["Image"]))}
+        described = {IMAGE: str(image_id(watch.contact.details["Image"]))}
         if session and session.life is None and session.uploader.fingerprint:
             described["code"] = session.uploader.fingerprint
         return described
@@ -142,8 +148,8 @@ class Watches:
             return latest.stop_time if (latest := record.read(disk)) else 0.0
 
         self.let_go(identity)
-        found = disk.container
-        if not (runs(found) and self._until_idle(identity.node, found, is_idle, stop_time)):
+        container = disk.container
+        if not (runs(container) and self._until_idle(identity.node, container, is_idle, stop_time)):
             latest, note = record.read(disk), disk.note("fence")
             fenced = int(digits[0]) if note and (digits := re.match(rb"\d+", note.data)) else 0
             if fence > max(fenced, latest.number if latest else 0):
@@ -157,16 +163,16 @@ class Watches:
         watch, session = self._watches.get(identity), self.session(identity)
         if watch:
             watch.contact.stop()
-        if (found := self._engine.inspect(name)) and runs(found):
+        if (container := self._engine.inspect(name)) and runs(container):
 
             def terminate() -> bool:
                 # TERM is repeated, because a first process that has only just started ignores it.
                 # The node's processes get it once.
-                self._engine.signal(found["Id"], "TERM")
+                self._engine.signal(container["Id"], "TERM")
                 return False
 
-            stop_time = partial(stop_time_of, found, session.spec if session else None)
-            self._until_idle(identity.node, found, terminate, stop_time)
+            stop_time = partial(stop_time_of, container, session.spec if session else None)
+            self._until_idle(identity.node, container, terminate, stop_time)
         if watch:
             self._guard.release(watch.contact.container)
             watch.thread.join(CLOSE_S)
@@ -175,31 +181,35 @@ class Watches:
             _warn_if_killed(session)
 
     def _until_idle(
-        self, node: str, found: Json, is_idle: Callable[[], bool], stop_time: Callable[[], float]
+        self,
+        node: str,
+        container: Json,
+        is_idle: Callable[[], bool],
+        stop_time: Callable[[], float],
     ) -> bool:
         """Poll `is_idle` until it is true, and kill the container if its stop time passes first.
 
         Returns False if the container has stopped.  Raises ProviderError.
         """
         began, stop_time, is_killed = 0.0, cache(stop_time), False
-        if found["State"].get("Paused"):
+        if container["State"].get("Paused"):
             with suppress(Refused):  # An earlier TERM may have done it.
-                self._engine.call(f"POST /containers/{found['Id']}/unpause")
+                self._engine.call(f"POST /containers/{container['Id']}/unpause")
         while is_killed or not is_idle():
             began = began or monotonic()
             sleep(min(0.03 + (monotonic() - began) / 5, 0.5))
-            if not runs(self._engine.inspect(found["Id"])):
+            if not runs(self._engine.inspect(container["Id"])):
                 return False
             overdue = Deadline(began + stop_time() + OVERDUE_S, "stop_time")
             end, setting = min(overdue, self.limits.deadline(began, stop_time()))
             now = monotonic()
             if is_killed and now > end + KILL_S:
-                raise ProviderError(f"the container {found['Id'][:12]} does not end after KILL")
+                raise ProviderError(f"the container {container['Id'][:12]} does not end after KILL")
             if not is_killed and now > end:
                 is_killed = True
                 warn_killed(node, now - began, setting)
             if is_killed:
-                self._engine.signal(found["Id"], "KILL")
+                self._engine.signal(container["Id"], "KILL")
         return True
 
     def forget(self, identity: AttemptIdentity) -> None:

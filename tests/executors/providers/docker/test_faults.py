@@ -41,7 +41,7 @@ def relay(engine):
 
 
 def test_nodes_share_one_pull_that_no_call_waits_for(make, registry, told, monkeypatch):
-    monkeypatch.setattr(pull, "TELL_EVERY_S", 0)
+    monkeypatch.setattr(pull, "REPORT_EVERY_S", 0)
     provider = make(image=registry.image)
     one, other = Node(provider), Node(provider, attempt=2)
     until(lambda: one.endpoint() or " MB" in told.waiting[one.identity].what)
