@@ -177,11 +177,15 @@ def at_rest(
         busy = scan.open_file()
         check()
         if busy or scan.mark != mark or not scan.written:
-            since, mark, longest = time.monotonic(), "" if busy else scan.mark, max(longest, pause)
+            since = time.monotonic()
+            mark = "" if busy else scan.mark
+            longest = max(longest, pause)
         else:
             versions.setdefault(re.sub(_STEP, "", scan.newest), set()).add(scan.written)
-            has_rhythm, pause = max(map(len, versions.values())) >= SAVES_MIN, now - since
-            if pause >= (min(quiet, SHARE_OF_PAUSE * longest) if has_rhythm else quiet):
+            has_rhythm = max(map(len, versions.values())) >= SAVES_MIN
+            pause = now - since
+            required_pause = min(quiet, SHARE_OF_PAUSE * longest) if has_rhythm else quiet
+            if pause >= required_pause:
                 return scan
         if now > until + quiet:
             how = "is open for writing" if busy else "keeps changing"

@@ -67,7 +67,9 @@ class Processes:
     def send(self, number: int, but: Collection[int] = ()) -> None:
         """Send signal `number` once to each process, except those in `but`."""
         targets = {-1} if self.has_namespace else set(map(_group_of, self._all()))
-        for target in self._all() - {*but} if but else targets:
+        if but:
+            targets = self._all() - {*but}
+        for target in targets:
             send_signal(target, number)
 
     def kill(self) -> bool:

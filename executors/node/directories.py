@@ -205,7 +205,9 @@ class NodeDirectories:
     def leave(self, seconds: float) -> None:
         """Reserve all held directories for `seconds` from now, so that they outlast this
         process."""
-        for name in self._held if seconds else ():
+        if not seconds:
+            return
+        for name in self._held:
             with suppress(OSError):
                 self.write(name, UNTIL_FILE, {"at": time.time() + seconds})
 
@@ -479,9 +481,10 @@ def _end_marked(folder: str, kill_at: float, *, has_term: bool) -> None:
         if time.monotonic() > deadline:
             raise OSError(f"some processes of the node do not end: {pids}")
         is_late = time.monotonic() > kill_at
-        for pid in pids if is_late or not has_term else ():
-            send_signal(pid, signal.SIGKILL if is_late else signal.SIGTERM)
-            send_signal(pid, signal.SIGCONT)
+        if is_late or not has_term:
+            for pid in pids:
+                send_signal(pid, signal.SIGKILL if is_late else signal.SIGTERM)
+                send_signal(pid, signal.SIGCONT)
         has_term = True
         time.sleep(0.05)
 

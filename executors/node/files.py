@@ -204,7 +204,8 @@ def list_outputs(
     A symbolic link into the outputs stays a link, and becomes relative.  Any other link is replaced
     by its target, which would otherwise be lost.  Sockets, pipes and devices are skipped.
     """
-    scan = _Scan(work := os.path.realpath(work), left_out)
+    work = os.path.realpath(work)
+    scan = _Scan(work, left_out)
     matches = {
         pattern: list(_expand(work, "", parts_of(pattern), scan.failed)) for pattern in patterns
     }
@@ -250,7 +251,8 @@ class _Scan:
             for above in ("/".join(names[:depth]) for depth in range(1, len(names))):
                 if above not in folders:
                     folders.add(above)
-                    self.lister.add(above, real := self._real(above), os.stat(real))
+                    real = self._real(above)
+                    self.lister.add(above, real, os.stat(real))
             self._add(top, full_paths[top].rstrip("/"), (self._work,))
 
     def _real(self, path: str) -> str:
@@ -306,8 +308,10 @@ class _Scan:
         folder, name = os.path.split(os.path.join(os.path.dirname(full), link).rstrip("/") or "/")
         real_target = top = os.path.normpath(os.path.join(os.path.realpath(folder), name))
         while top not in self._paths:
-            if top == (top := os.path.dirname(top)):
+            parent = os.path.dirname(top)
+            if parent == top:
                 return ""
+            top = parent
         target = os.path.normpath(os.path.join(self._paths[top], os.path.relpath(real_target, top)))
         literal_target = os.path.normpath(os.path.join(_above(path), link))
         is_plain = parts_of(link) == parts_of(os.path.normpath(link)) and not os.path.isabs(link)
@@ -357,11 +361,9 @@ def own_outputs(
     if not (baseline := read_record(folder, FOUND_FILE)):
         raise OSError(f"{folder}/{FOUND_FILE} is lost; take the outputs from {workdir} by hand")
     os.close(os.open(workdir, os.O_RDONLY))  # Else a disk that is away would look like no result.
-    versions, is_fetched, unchanged = (
-        baseline["versions"],
-        re.compile(baseline["fetched"]).search,
-        [],
-    )
+    versions = baseline["versions"]
+    is_fetched = re.compile(baseline["fetched"]).search
+    unchanged = []
 
     began = os.stat(os.path.join(folder, FOUND_FILE)).st_mtime_ns
 
@@ -560,7 +562,9 @@ def strays(folder: str, work: str) -> list[tuple[str, int]]:
     """
     missing, files = _unmatched(work, _declared(folder)["paths"]), []
     is_suspect = (may_be_mistyped(missing) and _has_succeeded(folder)) or _declares_nothing(folder)
-    for path in left_behind(folder, work, STRAYS_MAX) if is_suspect else ():
+    if not is_suspect:
+        return []
+    for path in left_behind(folder, work, STRAYS_MAX):
         with suppress(OSError):
             files.append((path, os.lstat(os.path.join(work, path)).st_size))
     return files
@@ -571,7 +575,8 @@ def _unmatched(work: str, paths: Sequence[str]) -> list[str]:
 
 
 def _has_succeeded(folder: str) -> bool:
-    end = life["end"] if (life := read_life(folder)) else None
+    life = read_life(folder)
+    end = life["end"] if life else None
     return isinstance(end, dict) and end.get("code") == 0
 
 
@@ -600,11 +605,9 @@ def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
 
     Files restored from an earlier attempt count too, since they may be checkpoints.
     """
-    outputs, others, room = (
-        [path for path in paths if not path.startswith(ALL_MADE)],
-        [],
-        CARRIED_MAX,
-    )
+    outputs = [path for path in paths if not path.startswith(ALL_MADE)]
+    others = []
+    room = CARRIED_MAX
     inputs = tuple(
         f"{path.partition('/')[2]}/" for path in paths if path.startswith(f"{ALL_MADE}/")
     )
@@ -617,7 +620,8 @@ def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
         made = {*put_back, *_made(folder, work, 100_000, ())}
         for path in (path for path in made if not f"{path}/".startswith(inputs)):
             with suppress(OSError):
-                if stat.S_ISREG((info := os.lstat(os.path.join(work, path))).st_mode):
+                info = os.lstat(os.path.join(work, path))
+                if stat.S_ISREG(info.st_mode):
                     others.append((-info.st_mtime, path, info.st_size))
     for _, path, size in sorted(others)[:STRAYS_MAX]:
         if size <= room:

@@ -43,7 +43,8 @@ def host_folder(base: str, alias: str = "", names: Collection[str] = ()) -> str:
     facts = _facts(alias)
     named = os.path.join(base, PREFIX + facts["name"])
     with suppress(OSError):
-        if _agreement(record := read_record(named, HOST_FILE), facts) == _SAME_BOOT:
+        record = read_record(named, HOST_FILE)
+        if _agreement(record, facts) == _SAME_BOOT:
             return _updated(named, record, facts)
         os.makedirs(base, 0o700, exist_ok=True)
         folders = (os.path.join(base, name) for name in os.listdir(base) if name.startswith(PREFIX))

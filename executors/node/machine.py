@@ -238,7 +238,8 @@ def hardware_address() -> str:
     with suppress(OSError), socket.socket() as probe:
         for name in [*names, *(name for _, name in sorted(socket.if_nameindex()))]:
             answer = fcntl.ioctl(probe, _SIOCGIFHWADDR, struct.pack("40s", os.fsencode(name)))
-            if any(address := answer[18:24]):
+            address = answer[18:24]
+            if any(address):
                 return "" if address.hex().startswith(_COMMON_ADDRESSES) else address.hex()
     return ""
 

@@ -150,7 +150,9 @@ def _walk(
     for name in os.listdir(f"{work}/{above}"):
         if name == _BYTECODE and above and above[:-1] not in code:
             continue
-        yield (path := above + name), (info := os.lstat(f"{work}/{path}"))
+        path = above + name
+        info = os.lstat(f"{work}/{path}")
+        yield path, info
         if stat.S_ISDIR(info.st_mode) and enters(path):
             yield from _walk(work, code, enters, f"{path}/")
 

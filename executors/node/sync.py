@@ -172,7 +172,8 @@ class Sender:
         self.failed: list[OSError] = []
         self._buffered: dict[str, bytes] = {}
         self._errors: dict[str, OSError] = {}
-        room, now = UNSIZED_BYTES_MAX if is_lenient else 0, time.time()
+        room = UNSIZED_BYTES_MAX if is_lenient else 0
+        now = time.time()
         for index, entry in enumerate(self.tree.entries):
             is_unsized = entry.holes == entry.size and entry.size in {0, os.sysconf("SC_PAGESIZE")}
             is_busy = entry.size <= min(room, PIECE_BYTES) and abs(now - entry.mtime) < BUSY_S
@@ -193,7 +194,8 @@ class Sender:
                 room = max(0, room - len(data))
 
     def _buffer(self, index: int, data: bytes, full: str, *, is_unsized: bool) -> None:
-        entry, key = self.tree.entries[index], os.urandom(16).hex() if data else ""
+        entry = self.tree.entries[index]
+        key = os.urandom(16).hex() if data else ""
         # The kernel's files keep their time, and would pass for unchanged.
         mtime_ns = time.time_ns() if is_unsized else entry.mtime_ns
         self.tree.entries[index] = Entry(entry.path, entry.mode, len(data), mtime_ns, key=key)
@@ -281,11 +283,13 @@ class Copy:
         merged.  Whatever the sender sends, nothing is written outside the copy or through a link.
         """
         reader = Reader(pieces)
-        target = _Target(path, name, entries := unpacked(reader.section()))
+        entries = unpacked(reader.section())
+        target = _Target(path, name, entries)
 
         def equal(alike: dict[int, Source]) -> Iterator[int]:
             for index in [*alike]:
-                if (key := entries[index].key) in self._settled or key.startswith(_SETTLED):
+                key = entries[index].key
+                if key in self._settled or key.startswith(_SETTLED):
                     del alike[index]
                     yield index
             self._expect(sum(entries[index].size for index in alike) // READ_PER_SENT)
@@ -305,7 +309,8 @@ class Copy:
                 receiver.receive(reader.section())
             target.finish(receiver.failed)
         reply([END])
-        self._settle(entries, failed := [*receiver.failed.values()])
+        failed = [*receiver.failed.values()]
+        self._settle(entries, failed)
         return failed
 
     def _settle(self, entries: Sequence[Entry], failed: list[OSError]) -> None:
@@ -413,7 +418,8 @@ class _Target:
             os.unlink(os.path.join(self.stage, stale))
 
     def _make_folder(self, entry: Entry) -> None:
-        if not os.path.lexists(full := self._full(entry.path)):
+        full = self._full(entry.path)
+        if not os.path.lexists(full):
             os.makedirs(full, 0o700, exist_ok=True)
             stamp(full, entry._replace(mode=entry.mode | 0o700))
         elif not is_folder(full):
@@ -483,7 +489,8 @@ def _lock(stage: str) -> int:
         with suppress(FileExistsError):
             os.mkdir(stage, 0o700)
         with suppress(FileNotFoundError):  # The other copy has removed it.
-            info, above = os.lstat(stage), os.stat(os.path.dirname(stage) or ".")
+            info = os.lstat(stage)
+            above = os.stat(os.path.dirname(stage) or ".")
             is_foreign = above.st_mode & stat.S_ISVTX and info.st_uid != os.geteuid()
             if is_foreign or not stat.S_ISDIR(info.st_mode):
                 raise OSError(f"{stage} is in the way; remove it, or copy elsewhere")
@@ -496,7 +503,8 @@ def _lock(stage: str) -> int:
 
 def _replaceable(full: str) -> os.stat_result | None:
     with suppress(FileNotFoundError):
-        if stat.S_IFMT((info := os.lstat(full)).st_mode) in {stat.S_IFREG, stat.S_IFLNK}:
+        info = os.lstat(full)
+        if stat.S_IFMT(info.st_mode) in {stat.S_IFREG, stat.S_IFLNK}:
             return info
         raise OSError(f"{full} is in the way of a file; remove it, or copy elsewhere")
     return None

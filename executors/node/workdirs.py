@@ -37,17 +37,18 @@ def use_workdir(folder: str, workdir: str, in_place: InPlace) -> None:
 
     Call this before each start.  Raises OSError.
     """
-    check_workdir(workdir := os.path.expanduser(workdir), in_place["inodes"])
+    workdir = os.path.expanduser(workdir)
+    check_workdir(workdir, in_place["inodes"])
     if workdir_of(folder):
         return
     # Versions are compared, and not times: the clock of that disk may differ from all others.
     versions, marks = {}, in_place["own"]
     own_marks = {marks[at : at + MARK] for at in range(0, len(marks), MARK)}
     is_fetched = re.compile(in_place["fetched"]).search
-    for entry in list_outputs(
-        workdir, in_place["outputs"], lambda at: is_fetched(f"/{at}/")
-    ).entries:
-        if not os.path.isdir(full := os.path.join(workdir, entry.path)):
+    existing = list_outputs(workdir, in_place["outputs"], lambda path: is_fetched(f"/{path}/"))
+    for entry in existing.entries:
+        full = os.path.join(workdir, entry.path)
+        if not os.path.isdir(full):
             with suppress(OSError):
                 if not (own_marks and mark_of(entry.path) in own_marks):
                     versions[entry.path] = version_of(full)

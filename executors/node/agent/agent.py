@@ -301,8 +301,11 @@ class Agent:
         If the request names a life, the answer's `verdict` is the result of `life.decide`, or
         "wait" while a keeper is starting or exiting.
         """
-        name, directories, life = request["name"], self._directories, request.get("life")
-        folder, verdict, has_ended = directories.folder(name), None, False
+        name = request["name"]
+        directories = self._directories
+        life = request.get("life")
+        folder = directories.folder(name)
+        verdict, has_ended = None, False
         is_busy = life is not None and (is_starting(folder) or directories.has_keeper(name))
         keeper, start = directories.connect(name), directories.read(name, START_FILE)
         with keeper or nullcontext():
@@ -321,7 +324,10 @@ class Agent:
                 with suppress(OSError):  # The directory then outlasts its keeper, for a restart.
                     directories.hold(name)
                 finishes = request.get("hold") == FOREVER
-                (self._finishing.add if finishes else self._finishing.discard)(name)
+                if finishes:
+                    self._finishing.add(name)
+                else:
+                    self._finishing.discard(name)
                 seconds = FOREVER if finishes else request["orphan_after"]
                 limit = {"t": "orphan_after", "seconds": seconds}
                 hold = {"t": "hold", "seconds": request.get("hold", 0)}
@@ -538,7 +544,9 @@ class Agent:
 
         If a keeper is running, it decides when it exits whether the machine must wait for a fetch.
         """
-        name, outputs, directories = request["name"], request["outputs"], self._directories
+        name = request["name"]
+        outputs = request["outputs"]
+        directories = self._directories
         folder = directories.folder(name)
         if note_amended(folder, outputs):
             is_shared = os.path.exists(os.path.join(folder, SHARED_FILE))

@@ -131,7 +131,8 @@ def send_tree(
     write(_head(about, outputs, listed_at))
     if request["compares"]:
         write(digests(tree, wanted_in(reader.section(), tree.entries)))
-    prepare(wanted := wanted_in(reader.section(), tree.entries))
+    wanted = wanted_in(reader.section(), tree.entries)
+    prepare(wanted)
     write(content(tree, wanted, Progress()))
 
 

@@ -72,7 +72,9 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
 
     Both direct and stored starts use this function.
     """
-    name, spec, is_setup = request["name"], request["spec"], request["is_setup"]
+    name = request["name"]
+    spec = request["spec"]
+    is_setup = request["is_setup"]
     login = inherited_variables()
     folder = directories.folder(name)
     spec.update(folder=folder, env={**login, **spec["env"]}, is_setup=is_setup)

@@ -145,7 +145,8 @@ class Caches:
     def hold(self, directories: NodeDirectories, run: str) -> None:
         """Create the run's cache if necessary, and lock it against removal.  Raises OSError."""
         if run and run not in self._held:
-            os.makedirs(folder := cache_of(directories, run), 0o700, exist_ok=True)
+            folder = cache_of(directories, run)
+            os.makedirs(folder, 0o700, exist_ok=True)
             self._held[run] = os.open(os.path.join(folder, HELD), os.O_RDWR | os.O_CREAT, 0o600)
             fcntl.flock(self._held[run], fcntl.LOCK_SH)
 

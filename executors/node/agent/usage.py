@@ -137,7 +137,8 @@ def _all_processes() -> dict[int, _Process]:
                 os.close(file)
             ticks, ended = int(fields[11]) + int(fields[12]), int(fields[13]) + int(fields[14])
             resident, started = int(fields[21]) * page, int(fields[19])
-            runs, loses = fields[0] == b"R", bool(int(fields[30]) >> (signal.SIGCHLD - 1) & 1)
+            runs = fields[0] == b"R"
+            loses = bool(int(fields[30]) >> (signal.SIGCHLD - 1) & 1)
             processes[int(name)] = _Process(
                 int(fields[1]), ticks, ended, resident, started, runs, loses
             )

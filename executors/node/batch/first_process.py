@@ -95,7 +95,9 @@ class FirstProcess:
         if os.getpid() == 1 and os.access("/dev/termination-log", os.W_OK):
             os.write(os.open("/dev/termination-log", os.O_WRONLY), self.words)
         os.write(2, self.words)
-        return TERMINATED if self.is_ending else 0 if self.note else self.result or self.code
+        if self.is_ending:
+            return TERMINATED
+        return 0 if self.note else self.result or self.code
 
     def end(self, *_: object) -> None:
         """Handle a termination signal by marking the machine as shutting down."""
@@ -106,9 +108,10 @@ class FirstProcess:
 
         If the machine is shutting down, first notify the connected keepers and agents.
         """
-        for peer in self.roles.keys() - self.notified if self.is_ending else ():
-            self.notified.add(peer)
-            self.send(peer, b"e")
+        if self.is_ending:
+            for peer in self.roles.keys() - self.notified:
+                self.notified.add(peer)
+                self.send(peer, b"e")
         if self.roles:
             return 60
         while self.awaited and os.path.exists(self.awaited[-1]):

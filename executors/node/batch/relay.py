@@ -80,7 +80,8 @@ def main() -> NoReturn:
     with suppress(OSError, ValueError):  # Each program needs three descriptors.
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65_536), hard))
-    relay = Relay(loop := asyncio.new_event_loop())
+    loop = asyncio.new_event_loop()
+    relay = Relay(loop)
     try:
         loop.run_forever()
     finally:

@@ -52,7 +52,9 @@ def run(order: Order, client: Client) -> int:
     if order["terminal"]:
         master, slave = _new_terminal()
         _resize(master, order["terminal"])
-        stdin, outputs, child_streams = master, {master: Kind.DATA}, [slave] * 3
+        stdin = master
+        outputs = {master: Kind.DATA}
+        child_streams = [slave] * 3
     else:
         (reads, stdin), (out, writes), (err, writes_errors) = os.pipe(), os.pipe(), os.pipe()
         outputs, child_streams = {out: Kind.DATA, err: Kind.STDERR}, [reads, writes, writes_errors]
@@ -206,7 +208,9 @@ class _Reaper:
             self._loop.forget(self._exec_process.fileno())
             for pipe in self._pipes:
                 self._loop.watch(pipe, partial(self._discard, pipe))
-        for number in (numbers or (signal.SIGHUP, signal.SIGCONT)) if self._runs else ():
+        if not self._runs:
+            return
+        for number in numbers or (signal.SIGHUP, signal.SIGCONT):
             with suppress(OSError):
                 os.killpg(self._pid, number)
 

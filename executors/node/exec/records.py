@@ -69,7 +69,8 @@ def end_commands(*folders: str, is_removed: bool) -> None:
     locks = {}
     with ExitStack() as stack:
         for folder in folders:
-            keys = names_in(records := os.path.join(folder, _RECORDS))
+            records = os.path.join(folder, _RECORDS)
+            keys = names_in(records)
             if keys and not is_removed and _ends_by_itself(read_record(folder, _STATE_FILE)):
                 continue
             for key in keys:

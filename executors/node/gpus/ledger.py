@@ -63,7 +63,8 @@ class Ledger:
 
         Pass `ask` to query the devices of another machine.
         """
-        survey, ledger = read(ask or ask_here), _ledger()
+        survey = read(ask or ask_here)
+        ledger = _ledger()
         survey["limit"] = None if ask else os.environ.get(VISIBLE)
         for device in survey["devices"]:
             device["holder"] = _holder(ledger, device["uuid"])
@@ -130,7 +131,8 @@ class Ledger:
         ledger = _ledger()
         with _locked(ledger, uuids):
             for uuid in uuids:
-                if (claim := _claim_on(ledger, uuid)) and claim["key"] == key:
+                claim = _claim_on(ledger, uuid)
+                if claim and claim["key"] == key:
                     os.unlink(os.path.join(ledger, uuid))
 
     def forget(self, key: str) -> None:
@@ -221,7 +223,8 @@ def _holder(ledger: str, uuid: str, asking: Claim | None = None) -> Holder | Non
     is_held, claim = is_locked(path), _claim_on(ledger, uuid)
     if not claim or (asking and (claim["key"], claim["home"]) == (asking["key"], asking["home"])):
         return None
-    is_there, in_folder = _is_there(claim, uuid, is_held=is_held), claim["engine"] is None
+    is_there = _is_there(claim, uuid, is_held=is_held)
+    in_folder = claim["engine"] is None
     is_awaited = in_folder and awaits_takeover(claim["home"]) and not _is_over(claim)
     if not (is_held or is_awaited or is_there is not False):
         return None
@@ -269,7 +272,9 @@ def _is_over(claim: Claim) -> bool:
     result.
     """
     with suppress(OSError, LookupError, TypeError):
-        if "last" in claim and (life := read_life(claim["home"])) and (end := life["end"]):
+        life = read_life(claim["home"]) if "last" in claim else None
+        end = life["end"] if life else None
+        if end:
             if claim["last"] == "success":
                 return (end["cause"], end["code"]) == ("exit", 0)
             return end["cause"] in {"exit", "check", "time_limit", "orphaned"}

@@ -134,7 +134,8 @@ class Command:
 
         This covers other process groups in its session, such as the one that `timeout` creates.
         """
-        for pid in () if self.has_ended() else descendants(self.pid):
+        remaining = [] if self.has_ended() else descendants(self.pid)
+        for pid in remaining:
             with suppress(ProcessLookupError, PermissionError):
                 if os.getsid(pid) == self.pid:
                     os.kill(pid, signal.SIGKILL)

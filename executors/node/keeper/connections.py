@@ -315,7 +315,9 @@ class Attachment:
             connection.beat(float(message["seconds"]))
 
     def _attach(self, connection: Connection, hello: Hello) -> None:
-        owner, epoch, position = str(hello["owner"]), int(hello["epoch"]), int(hello["position"])
+        owner = str(hello["owner"])
+        epoch = int(hello["epoch"])
+        position = int(hello["position"])
         connection.silence = float(hello["silence"] or NEVER)
         before = self._attached
         if owner != self._owner and before is not None and before.is_open:
@@ -391,7 +393,8 @@ class Attachment:
         if missing := piece.begin - self._position:
             gap: Gap = {"t": "gap", "lines": missing}
             connection.send(encoded(gap))
-        connection.send(data := encoded(report_of(piece)))
+        data = encoded(report_of(piece))
+        connection.send(data)
         cost = piece.cost - len(piece.text) + len(data)
         self._steady.spend(cost, now)
         # A flood gets only the steady rate, which saves the burst for its last lines.

@@ -122,7 +122,8 @@ def _get(url: SplitResult, first: SplitResult, connect: Connect) -> tuple[int, s
 
     The credentials of the `first` URL are sent only to that URL's port.
     """
-    host, port = url.hostname or "", url.port or PORTS[url.scheme]
+    host = url.hostname or ""
+    port = url.port or PORTS[url.scheme]
     with ExitStack() as stack:
         channel = stack.enter_context(connect(host, port))
         # Only now: most checks of a starting node are refused, and these take 30 ms to import.

@@ -395,12 +395,14 @@ class Keeper:
         cause: Cause
         # Whoever signals the keeper, as at a shutdown, may have signalled the command too.
         if command is None or code is None or self._loop.stop_signal is not None:
-            cause, code = ("lost" if over.cause == "exit" else over.cause), None
+            cause = "lost" if over.cause == "exit" else over.cause
+            code = None
         else:
             cause, reason = "exit", self._exit_reason(command)
             if over.cause != "exit":  # Otherwise other processes may have printed since the exit.
                 self._reason = self._shell.mask.text(reason)
-        ran = begun.ran() if (begun := command or self._setup) else None
+        begun = command or self._setup
+        ran = begun.ran() if begun else None
         if self._setup is not None and self._reason and cause in {"exit", "time_limit"}:
             self._reason = f"`setup` {self._reason}"
         self._end = new_end(number, cause, self._reason or STOPPED, code, ran)
@@ -567,7 +569,8 @@ class Keeper:
         if now >= self._save_at:
             self._save(now)
         if self._holds_machine() and now >= self._hold_at:
-            seconds, needs_limit = self.attachment.hold, "time_limit" not in self._spec
+            seconds = self.attachment.hold
+            needs_limit = "time_limit" not in self._spec
             self._paid_until = now + extend(seconds + HOLD_AGAIN_S, needs_limit=needs_limit)
             killed_at = self._overdue_at + self._spec["stop_time"]
             note_job((self._paid_until if needs_limit else killed_at) - now)

@@ -69,7 +69,9 @@ def keep(spec: Spec, rest: bytes) -> int | None:
     if spec["open_files"] is not None:
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (spec["open_files"], hard))
-    processes, first, parent = Processes(spec["folder"]), os.getpid(), None
+    processes = Processes(spec["folder"])
+    first = os.getpid()
+    parent = None
     if processes.adopts and not processes.has_namespace:
         parent = _fork_and_guard(processes)
         processes = Processes(spec["folder"])
@@ -151,7 +153,8 @@ def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> 
     keeper = Keeper(spec, loop, processes, is_first=is_first)
     keeper.attachment.listen()
     wake_on_input(0)
-    first = keeper.attachment.connect(connection := os.dup(0), os.dup(1))
+    connection = os.dup(0)
+    first = keeper.attachment.connect(connection, os.dup(1))
     _release_stdio()
     first.send(b"\n")  # A login script may have left its line unfinished.
     first.feed(rest)

@@ -83,7 +83,8 @@ def _traps(shell: int, name: str, number: int) -> bool:
         return True
     code = read(shell, "cmdline")
     for descriptor in SCRIPT_DESCRIPTORS:
-        if os.path.isfile(path := f"/proc/{shell}/fd/{descriptor}"):
+        path = f"/proc/{shell}/fd/{descriptor}"
+        if os.path.isfile(path):
             with suppress(OSError), open(path, "rb") as script:
                 code += script.read(SCRIPT_BYTES_MAX)
     after_trap = b"".join(re.split(rb"\btrap\s", code, maxsplit=1)[1:])
@@ -97,7 +98,8 @@ def _pipe_of(pid: int, descriptor: int) -> object:
     Both ends of a pipe have the same id.
     """
     with suppress(OSError):
-        if (target := os.readlink(f"/proc/{pid}/fd/{descriptor}")).startswith("pipe:"):
+        target = os.readlink(f"/proc/{pid}/fd/{descriptor}")
+        if target.startswith("pipe:"):
             return target
     return object()
 

@@ -72,7 +72,8 @@ def _neighbour_with(sign: str) -> str | None:
     own_folder, name = os.path.split(sign)
     above = os.path.dirname(own_folder)
     for folder in names_in(above):
-        if is_locked(path := os.path.join(above, folder, name)):
+        path = os.path.join(above, folder, name)
+        if is_locked(path):
             return read_file(path)[:200].decode(errors="replace")
     return None
 
@@ -138,7 +139,8 @@ class Readiness:
                 return None
             # A check that the time limit has cut short says less than the one before.
             fault = latest if time.monotonic() < begun + timeout else fault or latest
-            age, mistyped = time.monotonic() - begun, self._code in NOT_RUN
+            age = time.monotonic() - begun
+            mistyped = self._code in NOT_RUN
             if not is_reported and (mistyped or age >= REPORT_AFTER_S):
                 (warn if mistyped else note)(f"not ready yet: {fault}")
                 is_reported = True

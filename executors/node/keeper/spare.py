@@ -33,7 +33,8 @@ def keep_in_turn(mark: Callable[[bytes], None]) -> NoReturn:
     while (connection := keep(spec, rest)) is not None and traits:
         if not _is_alone() or _traits() != traits:
             break
-        _leave_node(connection, owner := spec["owner_pidfd"])
+        owner = spec["owner_pidfd"]
+        _leave_node(connection, owner)
         mark(b"")
         os.write(1, encoded({"t": "spare"}))
         poller = select.poll()

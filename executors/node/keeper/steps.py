@@ -89,7 +89,6 @@ def _signal(sruns: list[int], number: int) -> None:
         steps = {int(pid): step for step, host, pid in rows if host == here and int(pid) in sruns}
         if steps:
             run("scancel", f"--signal={number:d}", *steps.values())
-        for pid in (
-            {*sruns} - {*steps} if "StepId=" in shown else ()
-        ):  # It still waits for its step.
-            send_signal(pid, number)
+        if "StepId=" in shown:
+            for pid in {*sruns} - {*steps}:  # These are still waiting for their steps.
+                send_signal(pid, number)

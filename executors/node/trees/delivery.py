@@ -166,7 +166,8 @@ def _folders_of_others(folders: list[Entry], work: str, earlier: set[str]) -> se
     """
     others, staying = set(), {""}
     for path in (entry.path for entry in folders):
-        if os.path.dirname(path) in staying and os.path.isdir(full := f"{work}/{path}"):
+        full = f"{work}/{path}"
+        if os.path.dirname(path) in staying and os.path.isdir(full):
             if path not in earlier:
                 others.add(path)
             if path in others or is_folder(full):
@@ -221,7 +222,8 @@ def _take_back(work: str, paths: set[str]) -> None:
     symbolic link."""
     for path in sorted(paths, reverse=True):
         full = os.path.join(work, path)
-        if os.path.realpath(above := os.path.dirname(full)) == above:
+        above = os.path.dirname(full)
+        if os.path.realpath(above) == above:
             with suppress(OSError):
                 if not os.access(above, os.W_OK):
                     os.chmod(above, os.stat(above).st_mode | 0o700)

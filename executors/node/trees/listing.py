@@ -225,7 +225,8 @@ def unpacked(blocks: Iterable[bytes]) -> list[Entry]:
             key = block[key_at:at].decode("latin-1")
             if bool(size) != (key.isascii() and key.isalnum()):
                 raise BadStream(f"{path[:200]!r} has a size and a key that do not agree")
-            entries.append(entry := Entry(path, _shared(mode), size, mtime_ns, holes, link, key))
+            entry = Entry(path, _shared(mode), size, mtime_ns, holes, link, key)
+            entries.append(entry)
             checker.add(entry)
     return entries
 

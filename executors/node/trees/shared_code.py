@@ -87,7 +87,8 @@ class SharedCode:
 
 def deliver_deferred(folder: str, work: str) -> None:
     """Build the node's code in `work`, if `SharedCode.defer` has postponed its delivery."""
-    if os.path.exists(path := os.path.join(folder, DUE_FILE)) and not delivered(folder):
+    path = os.path.join(folder, DUE_FILE)
+    if os.path.exists(path) and not delivered(folder):
         try:
             files, version, listed = read_file(path).split(b"\0", 2)
             entries = unpacked([listed])
@@ -104,15 +105,18 @@ def deliver_deferred(folder: str, work: str) -> None:
 def share(root: str, run: str) -> None:
     """Create the run's shared code folder, which its nodes use from then on."""
     os.makedirs(root, 0o700, exist_ok=True)
-    os.makedirs(folder := os.path.join(root, FOLDER, run), 0o700, exist_ok=True)
+    folder = os.path.join(root, FOLDER, run)
+    os.makedirs(folder, 0o700, exist_ok=True)
     os.utime(folder)
 
 
 def drop(root: str, ended: str, runs_with_nodes: Container[str]) -> None:
     """Remove the shared code of the run `ended`, and old code that killed reconcilers have left."""
-    for run in names_in(above := os.path.join(root, FOLDER)):
+    above = os.path.join(root, FOLDER)
+    for run in names_in(above):
         with suppress(OSError):
-            is_forgotten = os.stat(folder := f"{above}/{run}").st_mtime < time.time() - FORGOTTEN_S
+            folder = f"{above}/{run}"
+            is_forgotten = os.stat(folder).st_mtime < time.time() - FORGOTTEN_S
             if (run == ended or is_forgotten) and run not in runs_with_nodes:
                 for name in os.listdir(folder):
                     os.unlink(f"{folder}/{name}")

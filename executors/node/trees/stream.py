@@ -240,13 +240,16 @@ def _records_of(
         try:
             for offset, piece in read(entry, tree.sources[entry.key], position):
                 yield _DATA, index, offset, piece
-                progress.size, at = progress.size + offset + len(piece) - at, offset + len(piece)
+                piece_end = offset + len(piece)
+                progress.size += piece_end - at
+                at = piece_end
         except OSError as error:
             kind = _CHANGED if isinstance(error, (Changed, FileNotFoundError)) else _UNREADABLE
             reason = os.fsencode(error.strerror or str(error))[-REASON_BYTES_MAX:]
         if at < entry.size:
             yield kind, index, entry.size, reason
-        progress.files, progress.size = progress.files + 1, progress.size + entry.size - at
+        progress.files += 1
+        progress.size += entry.size - at
 
 
 class Receiver:
@@ -394,7 +397,8 @@ def _records(blocks: Iterable[bytes]) -> Iterator[_ContentRecord]:
             if (start := at + _RECORD.size) > len(block):
                 raise BadStream("the stream has a damaged block")
             kind, index, offset, size = _RECORD.unpack_from(block, at)
-            if (at := start + size) > len(block) or kind > _CHANGED:
+            at = start + size
+            if at > len(block) or kind > _CHANGED:
                 raise BadStream("the stream has a damaged block")
             yield kind, index, offset, block[start:at]
 
@@ -436,7 +440,8 @@ class Room:
         """
         size = max(size, 4096)
         if size > self._bytes or not self._files:
-            check_room(folder := os.path.dirname(path) or ".", size, 1)
+            folder = os.path.dirname(path) or "."
+            check_room(folder, size, 1)
             self._bytes, self._files = min(free_bytes(folder), CHECK_BYTES), 100
         self._bytes, self._files = self._bytes - size, self._files - 1
 

@@ -134,7 +134,8 @@ class TarStream:
             try:
                 member = _member_in(block)
                 if member.type in {tarfile.XHDTYPE, tarfile.XGLTYPE, *_LONG}:
-                    extended.update(self._extension(member, headers := headers + 1))
+                    headers += 1
+                    extended.update(self._extension(member, headers))
                     continue
                 member.name = extended.get("path", member.name)
                 member.linkname = extended.get("linkpath", member.linkname)
@@ -146,7 +147,9 @@ class TarStream:
                 raise BadStream(f"the archive is damaged ({error})") from error
             if member.size < 0 or member.issparse():
                 raise BadStream(f"the archive has a member that cannot be read: {member.name!r}")
-            extended, headers, size = {}, 0, member.size if member.isreg() else 0
+            extended = {}
+            headers = 0
+            size = member.size if member.isreg() else 0
             self._unread = size
             yield member
             for _ in self._take(self._unread + -size % BLOCK):

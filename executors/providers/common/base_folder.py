@@ -58,7 +58,8 @@ def base_of(folder: str, entries: Iterable[Entry], *, links: bool) -> Base:
     known = {}
     for entry in (entry for entry in entries if entry.size):
         with suppress(OSError):
-            if _is_like(entry, info := os.lstat(f"{folder}/{entry.path}")):
+            info = os.lstat(f"{folder}/{entry.path}")
+            if _is_like(entry, info):
                 known[entry.key] = version_of(info)
     return Base(folder, links, known)
 
@@ -84,7 +85,9 @@ class FileReuse:
             count(size)
             sender.keep_waiting()
 
-        entries, known, new = self._entries, self._base.known, f"{self._content}/.new"
+        entries = self._entries
+        known = self._base.known
+        new = f"{self._content}/.new"
         candidates = dict(self._candidates(go_on))
         asked = [
             index

@@ -51,7 +51,9 @@ def node_spec(
 
     Raises OSError, or ProviderError for text that no environment or command line can contain.
     """
-    boot, identity, ticket = session.boot_without_addresses, context.identity, context.ticket
+    boot = session.boot_without_addresses
+    identity = context.identity
+    ticket = context.ticket
     life, shell = session.life, shell_of(boot)
     variables = {**_own_variables(identity, run_name), **(life.variables if life else {})}
     ready = boot.ready and ready_of(boot.ready, identity.node)
@@ -157,7 +159,8 @@ def _own_variables(identity: AttemptIdentity, run_name: str) -> dict[str, str]:
 
 
 def _own_port(ready: ReadyCheck, node: str) -> int:
-    if (port := port_of(ready)) is None or port > PORT_MAX:
+    port = port_of(ready)
+    if port is None or port > PORT_MAX:
         raise ProviderError(f"{node} would have a port above {PORT_MAX}; lower ready.port_step")
     return port
 
@@ -183,7 +186,8 @@ def _command_line(boot: BootSpec, shell: list[str]) -> str:
     if not command or not boot.args:
         return command
     name = os.path.basename(shell[0]) if shell else ""
-    parser = (name in PARSING_SHELLS and shutil.which(name)) or "/bin/sh"
+    local_shell = shutil.which(name) if name in PARSING_SHELLS else None
+    parser = local_shell or "/bin/sh"
     while _ends_in_comment(command, parser):
         # Behind a semicolon the arguments would be a command of their own.
         command = re.sub(r"(?<!\\);$", "", command.rpartition("#")[0].rstrip())

@@ -344,7 +344,8 @@ class Transfer:
             return
         if why := why_too_long(os.fsencode(entry.path)):
             raise BadStream(f"{entry.path[:200]!r} {why}")
-        if (above := entry.path.rpartition("/")[0]) and above not in self._received:
+        above = entry.path.rpartition("/")[0]
+        if above and above not in self._received:
             self._stage(Entry(above, stat.S_IFDIR | 0o755, 0, time.time_ns()), stream)
         try:
             self._checker.add(entry)
@@ -491,7 +492,8 @@ class Fetches:
             self._running[key] = fetch
         fetch.join(POLL_S)
         if fetch.is_alive():
-            if (trouble := fetch.transfer.trouble) and not fetch.transfer.cancelled.is_set():
+            trouble = fetch.transfer.trouble
+            if trouble and not fetch.transfer.cancelled.is_set():
                 raise ProviderError(trouble)
             progress = fetch.transfer.progress
             return Fetching(
@@ -633,7 +635,8 @@ def _put_in_place(tree: str, folder: str) -> str:
     if full_sync := getattr(fcntl, "F_FULLFSYNC", None):
         # On macOS, fsync leaves all in the disk's cache, and the machine is destroyed next.
         with ExitStack() as stack, suppress(OSError):
-            stack.callback(os.close, descriptor := os.open(above, os.O_RDONLY))
+            descriptor = os.open(above, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
             fcntl.fcntl(descriptor, full_sync)
     return earlier
 
@@ -642,7 +645,8 @@ def _move_to_earlier(folder: str, above: str, name: str) -> str:
     os.makedirs(os.path.join(above, EARLIER), exist_ok=True)
     stem = os.path.join(above, EARLIER, f"{name}-{time.strftime('%Y%m%d-%H%M%S')}")
     names = itertools.chain([stem], (f"{stem}-{n}" for n in itertools.count(2)))
-    os.rename(folder, earlier := next(itertools.filterfalse(os.path.lexists, names)))
+    earlier = next(itertools.filterfalse(os.path.lexists, names))
+    os.rename(folder, earlier)
     _sync(os.path.dirname(earlier))
     return earlier
 

@@ -177,7 +177,8 @@ class KeeperReports(Reporter):
                 if self._gap:
                     self.context.output(stream, GAP_NUMBER, self._gap)
                     self._gap = ""
-                for number, line in enumerate(lines := text.split("\n"), report["number"]):
+                lines = text.split("\n")
+                for number, line in enumerate(lines, report["number"]):
                     self.context.output(stream, number, line)
                 self.position = report["position"] + len(lines)
             case "gap":
@@ -226,7 +227,8 @@ def end_in(state: Mapping[str, Any]) -> End | None:
     no end."""
     if state.get("stage") not in ("stopping", "ended"):
         return None
-    reason, code = state.get("reason") or STOPPED_EARLIER, state.get("code")
+    reason = state.get("reason") or STOPPED_EARLIER
+    code = state.get("code")
     # A command that the keeper has stopped has a code too.  Only the reason tells the two apart.
     return End(reason, shell_code(code) if is_own_exit(reason) else None)
 

@@ -139,9 +139,11 @@ class Staging:
         """
         files, sizes, folders = 0, {}, [self.tree]
         while folders:
-            self._to_sync.append(folder := folders.pop())
+            folder = folders.pop()
+            self._to_sync.append(folder)
             for name in os.listdir(folder):
-                info = os.lstat(path := f"{folder}/{name}")
+                path = f"{folder}/{name}"
+                info = os.lstat(path)
                 if stat.S_ISDIR(info.st_mode):
                     folders.append(path)
                     continue
@@ -236,7 +238,8 @@ def remove_copy(folder: str) -> None:
     home, name = os.path.split(folder)
     with suppress(OSError):
         origins.drop_file(folder)
-        os.rename(folder, old := f"{home}/{STAGED}{name}")
+        old = f"{home}/{STAGED}{name}"
+        os.rename(folder, old)
         remove(old)
 
 

@@ -136,7 +136,8 @@ def warnings_for(request: Json, made: Json) -> list[str]:
     """Return the engine's warnings about a new container.  Docker's warning about ports on the host
     network is added if the engine omits it.
     """
-    config, warnings = request["HostConfig"], list(made.get("Warnings") or ())
+    config = request["HostConfig"]
+    warnings = list(made.get("Warnings") or ())
     is_shared = config["NetworkMode"] == "host" and config["PortBindings"]
     if is_shared and not any("ports" in text for text in warnings):
         warnings.append('ports has no effect with network = "host"')

@@ -125,7 +125,8 @@ class Leases:
         """Create and start the container.  If its image is missing, start a pull and leave the rest
         to `go_on`.
         """
-        if self.engine.image(image := request["Image"]) is None:
+        image = request["Image"]
+        if self.engine.image(image) is None:
             with self._lock:
                 if image not in self._pulls or not self._pulls[image].thread.is_alive():
                     self._pulls[image] = Pull(self.engine, image, self.notices().progress)
@@ -298,9 +299,8 @@ class Leases:
             if identity.run_id == run_id
         }
         for entry in self._containers_of(run_id):
-            if (identity := self.ownership.identity(entry["Labels"])) and not containers.is_kept(
-                entry
-            ):
+            identity = self.ownership.identity(entry["Labels"])
+            if identity and not containers.is_kept(entry):
                 is_dead = entry["State"] in containers.ENDED | containers.NOT_STARTED
                 is_dead = is_dead and not self._has_unreported_end(identity, entry)
                 state = LeaseState.DEAD if is_dead else LeaseState.LIVE

@@ -303,8 +303,10 @@ class DockerProvider:
                 may_be_mistyped(self._outputs.missing.get(identity) or ())
                 or (declares_nothing(disk) and self._leases.has_room_to_keep())
             ):
-                end = latest.as_end() if (latest := record.read(disk)) else None
-                kept, undeclared = (disk, []) if end and end.is_success else (None, undeclared)
+                latest = record.read(disk)
+                end = latest.as_end() if latest else None
+                if end and end.is_success:
+                    kept, undeclared = disk, []
         self._stop(identity)
         self._watches.jobs.discard(identity)
         self._watches.forget(identity)
@@ -452,7 +454,8 @@ class DockerProvider:
         self._watches.halt(identity, disk, life)
         if (latest := record.read(disk)) is None:
             return None
-        if (session := self._watches.life(identity)) and session.digest == latest.digest:
+        session = self._watches.life(identity)
+        if session and session.digest == latest.digest:
             return session.end_in(latest, container)
         return latest.as_end()
 

@@ -105,7 +105,8 @@ def ulimit(text: str) -> tuple[str, int, int]:
     """Parse a ulimit into its name, soft limit and hard limit, where -1 means unlimited."""
     wanted = 'a limit such as "memlock=-1" or "nofile=1024:4096", with the lower one first'
     match = _match(rf"({_ULIMITS})=(-1|\d{{1,18}})(?::(-1|\d{{1,18}}))?", wanted, text)
-    soft, hard = int(match[2]), int(match[3] or match[2])
+    soft = int(match[2])
+    hard = int(match[3] or match[2])
     if hard != -1 and not 0 <= soft <= hard:
         raise ValueError(wanted)
     return match[1], soft, hard

@@ -41,9 +41,11 @@ class ContainerUsage:
         except (ProviderError, OSError, HTTPException, ValueError):
             return None
         # A stopped container has no figures, nor has one of a rootless engine without cgroups.
-        used, memory = stats.get("cpu_stats") or {}, stats.get("memory_stats") or {}
+        used = stats.get("cpu_stats") or {}
+        memory = stats.get("memory_stats") or {}
         nanoseconds = used.get("cpu_usage", {}).get("total_usage")
-        at, seconds = monotonic(), nanoseconds / 1e9 if nanoseconds else None
+        at = monotonic()
+        seconds = nanoseconds / 1e9 if nanoseconds else None
         return Reading(at, seconds, _without_cache(memory), self._gpus(container))
 
     def _gpus(self, container: Json) -> tuple[GpuReading, ...]:

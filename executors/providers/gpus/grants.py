@@ -86,7 +86,8 @@ class Grants:
         Raises ProviderError.
         """
         key = self.key(grant.identity)
-        if (kept := self.by_key.get(key)) and kept.site.name != grant.site.name:
+        kept = self.by_key.get(key)
+        if kept and kept.site.name != grant.site.name:
             self.drop(key)
         # Record the grant first, because the site's answer may be lost.
         self.by_key[key], grant.is_lent = grant, False
@@ -114,7 +115,9 @@ class Grants:
         """
         devices = {device["uuid"]: device for device in survey["devices"]}
         for key, grant in [*self.by_key.items()]:
-            for uuid in () if grant.is_lent else devices.keys() & grant.uuids:
+            if grant.is_lent:
+                continue
+            for uuid in devices.keys() & grant.uuids:
                 is_job = self._claim(grant).get("is_job")
                 holder = new_holder(key, self.title(grant.identity), "ends" if is_job else "stays")
                 devices[uuid] = {**devices[uuid], "holder": holder}

@@ -60,7 +60,8 @@ def parse_gpu(text: str) -> tuple[str | None, int] | None:
     """Parse "A100:2", "A100" or "2" into a model and a count, or return None if the text is
     invalid.
     """
-    match = _GPU.fullmatch(text := text.strip())
+    text = text.strip()
+    match = _GPU.fullmatch(text)
     if match is None or not text or text.endswith(":"):
         return None
     name = match["name"] and match["name"].strip()

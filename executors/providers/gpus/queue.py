@@ -105,7 +105,8 @@ class GpuQueue:
         if self._grants.by_key:
             with self._grants.lock:
                 key = self._grants.key(identity)
-                if (kept := self._grants.by_key.get(key)) and kept.until is not None:
+                kept = self._grants.by_key.get(key)
+                if kept and kept.until is not None:
                     self._grants.drop(key)
 
     def _reserve(
@@ -126,7 +127,8 @@ class GpuQueue:
 
     def site_of(self, identity: AttemptIdentity) -> Site | None:
         """Return the machine on which the attempt has GPUs, or None if it has none."""
-        return grant.site if (grant := self._grants.of(identity)) else None
+        grant = self._grants.of(identity)
+        return grant.site if grant else None
 
     def give_up(self, identity: AttemptIdentity) -> None:
         """Release the attempt's GPUs, because it cannot get a lease on their machine."""
@@ -295,7 +297,8 @@ def gpu_findings(group: RunNodeGroupSpec, sites: Sequence[Site]) -> Iterator[Fin
     """Yield `doctor` findings on whether these machines' GPUs can serve the group.  Nothing is
     claimed.
     """
-    if (requirement := requirement_of(group)) is None or not sites:
+    requirement = requirement_of(group)
+    if requirement is None or not sites:
         return
     topic, lifecycle = f"gpu of {group.group_id}", group.boot.lifecycle
     surveys = Surveys().of(sites, ANSWER_S + 2)

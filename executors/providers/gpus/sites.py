@@ -161,7 +161,8 @@ class Surveys:
 
     def last(self, site: Site) -> Survey | None:
         """Return the machine's latest survey that found any GPUs, however old it is."""
-        return look.good if (look := self._looks.get(site.name)) else None
+        look = self._looks.get(site.name)
+        return look.good if look else None
 
     def outdate(self, site: Site) -> None:
         """Mark the machine's survey as stale, because the holders of its GPUs have changed."""

@@ -254,8 +254,9 @@ class Line:
                 self._cancel_reservation(spec.group_id)
             return _in_line(fault) if fault else None
         # A waiting node must not hold GPUs that others need.
-        for key in keys if not lacking else ():
-            grants.drop(key)
+        if not lacking:
+            for key in keys:
+                grants.drop(key)
         if size > 1 and waited > LEND_S:
             self._lend(spec, capacities, surveys)
         barred = {name: self._why_barred(name) for name in surveys}
@@ -313,10 +314,12 @@ class Line:
                 self._grants.leased[key] = self._waiters.pop(key).identity
             else:
                 self._grants.drop(key)
-        for grant in () if is_complete else lent:
+        if is_complete:
+            return None
+        for grant in lent:
             grant.is_lent = True  # So the next try takes it again, whatever has become of it.
             self._grants.lend(grant)
-        return None if is_complete else fault
+        return fault
 
     def _lend(
         self, spec: LogicalNodeSpec, capacities: Capacities, surveys: Mapping[str, Survey]

@@ -26,7 +26,9 @@ def copying(context: BootstrapContext, notices: Notices) -> Iterator[None]:
         used = time.clock_gettime_ns(clock)
         while not done.wait(LOOK_S):
             notices.waits(context.identity, Wait("the copy of its files"))
-            if used != (used := time.clock_gettime_ns(clock)):
+            used_before = used
+            used = time.clock_gettime_ns(clock)
+            if used != used_before:
                 Reporter(context).copying()
 
     watcher = threading.Thread(target=watch, name="copy-progress", daemon=True)

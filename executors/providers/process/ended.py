@@ -105,7 +105,8 @@ class EndedLogs:
 
 def _has_text(path: str) -> bool:
     with suppress(FileNotFoundError):
-        return stat.S_ISREG((info := os.lstat(path)).st_mode) and info.st_size > 0
+        info = os.lstat(path)
+        return stat.S_ISREG(info.st_mode) and info.st_size > 0
     return False
 
 

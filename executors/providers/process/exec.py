@@ -44,7 +44,8 @@ class ExecSessions:
         """
         self._sessions.refuse_if_closed()
         path = self._leases.path(identity)
-        if (record := self._leases.read(path)) is None or record.is_elsewhere:
+        record = self._leases.read(path)
+        if record is None or record.is_elsewhere:
             raise ProviderError(NO_MACHINE)
         setting = self._settings.get(identity) or Setting.of(None)
         session = self._sessions.get(identity)

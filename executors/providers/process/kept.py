@@ -151,7 +151,10 @@ def reach(folder: Path, start: Start) -> KeeperProcess | None:
     process, deadline = _Adopted(start), time.monotonic() + LISTEN_SECONDS
     process.wake()
     connection = None
-    while start.runs() and (connection := _connect(folder)) is None and time.monotonic() < deadline:
+    while start.runs():
+        connection = _connect(folder)
+        if connection is not None or time.monotonic() >= deadline:
+            break
         time.sleep(0.01)
     if connection is None:
         if not start.runs() and not _has_begun(folder):
@@ -187,8 +190,9 @@ class _Adopted:
     def wake(self) -> None:
         """Send SIGCONT to the keeper, because a suspended keeper accepts no connection."""
         with suppress(OSError):
-            for pid in (self.pid, *children(self.pid)) if self._start.runs() else ():
-                os.kill(pid, signal.SIGCONT)
+            if self._start.runs():
+                for pid in (self.pid, *children(self.pid)):
+                    os.kill(pid, signal.SIGCONT)
 
 
 def _has_begun(folder: Path) -> bool:

@@ -172,7 +172,8 @@ class LeaseDirectories:
     def listing(self, run_id: RunId) -> list[tuple[Path, LeaseRecord]]:
         """Return the path and record of each lease of the run, including those of other
         processes."""
-        regain(run := self.state_dir / f"run-{run_id}")
+        run = self.state_dir / f"run-{run_id}"
+        regain(run)
         try:
             entries = sorted(run.iterdir())
         except (FileNotFoundError, NotADirectoryError):
@@ -197,7 +198,8 @@ class LeaseDirectories:
                 if not self._spare_outputs(path):
                     lost = left_behind(str(path), f"{path}/work")
             try:
-                self.ended.keep(path, names := set(os.listdir(path)))
+                names = set(os.listdir(path))
+                self.ended.keep(path, names)
             except OSError as error:
                 logger.warning("the logs of {} cannot be kept: {}", path, error)
             # The identity first: after an interruption, the rest does not count as a lease.

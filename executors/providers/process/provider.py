@@ -246,7 +246,8 @@ class ProcessProvider:
         with self._gpus.creating(identity, spec):
             options = ProcessOptions.of(spec.shape.options)
             join_after_of(options.join_after)
-            WorkingFolder(path := self._leases.path(identity), options).check()
+            path = self._leases.path(identity)
+            WorkingFolder(path, options).check()
             record = self._local_record(identity, Disposition.ATTEMPT_ENDING)
             try:
                 OPEN_FILES.reserve(self._instance, identity)
@@ -320,7 +321,8 @@ class ProcessProvider:
         belongs to another machine.
         """
         path = self._leases.path(identity)
-        if (record := self._leases.read(path)) is not None and record.is_elsewhere:
+        record = self._leases.read(path)
+        if record is not None and record.is_elsewhere:
             reason = f"{path} is a node of the machine {record.machine}"
             raise ProviderError(f"{reason}; end it there, or remove the folder", disposition)
         return record
@@ -341,7 +343,10 @@ class ProcessProvider:
         session, lease = self._sessions.get(record.identity), self._created(path).lease
         is_live = (session is not None and not session.ended.is_set()) or _is_held(record)
         is_live = is_live or os.path.lexists(path / LIFE_FILE)
-        if not is_live and (start := kept.read_start(path)) and not (is_live := start.runs()):
+        start = None if is_live else kept.read_start(path)
+        if start and start.runs():
+            is_live = True
+        elif start:
             detail = f"{kept.why_ended(path, start)}; {detail}"
             # The takeover attaches to it, so that the exit is reported and counted.
             is_live = bool(self._unattended) and kept.has_exited(path)
@@ -428,7 +433,8 @@ class ProcessProvider:
             raise ProviderError(f"the command of {identity} still runs: cancel its session first")
         context = self._with_gpus(record, session, context)
         options = ProcessOptions.of(record.options)
-        address, folder = self._address or LOOPBACK, WorkingFolder(path, options)
+        address = self._address or LOOPBACK
+        folder = WorkingFolder(path, options)
 
         def prepare() -> None:
             with copying(context, self._notices) if folder.gets_files(session) else nullcontext():
@@ -469,7 +475,8 @@ class ProcessProvider:
         identity, folder = context.identity, str(self._leases.path(context.identity))
         self._gpus.note(identity, self._machine, uuids_in(folder))
         # A command that runs, or has a result, is not given up for what has changed meanwhile.
-        last = latest["number"] if (latest := read_life(folder)) else 0
+        latest = read_life(folder)
+        last = latest["number"] if latest else 0
         is_new = session.life is not None and session.life.number > last
         if not is_new and self._gpus.site_of(identity) is None:
             return context  # An earlier release has started it, and has ignored `gpu`.

@@ -194,7 +194,8 @@ class Reader:
         torn = [session.directory for session in ended if not session.clean]
         left = kill_leases(torn, SWEEP_SECONDS) if torn else frozenset()
         for session in ended:
-            code, clean = session.keeper.process.wait(), session.directory not in left
+            code = session.keeper.process.wait()
+            clean = session.directory not in left
             self._contained(partial(session.closed, code, clean=clean))
 
     def _read_the_rest(self, session: Session) -> None:

@@ -119,7 +119,8 @@ class Session(KeeperReports):
         self._buffer = self._buffer[-LINE_BYTES_MAX:]
         for line in filter(None, lines):
             try:
-                self.take(report := msgspec.json.decode(line))
+                report = msgspec.json.decode(line)
+                self.take(report)
                 self.has_left_node = report["t"] == "spare"
             except (msgspec.MsgspecError, KeyError, TypeError, ValueError) as error:
                 logger.debug("{}: a broken report: {}", self.context.identity, error)

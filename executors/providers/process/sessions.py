@@ -173,7 +173,9 @@ class Sessions:
 
     def _ask_and_wait(self, session: Session) -> None:
         session.ask_to_end()
-        began, stop_time, cut = monotonic(), session.order.stop_time, NO_DEADLINE
+        began = monotonic()
+        stop_time = session.order.stop_time
+        cut = NO_DEADLINE
         with self._lock:
             self._stopping[session] = began
         try:

@@ -78,7 +78,8 @@ class WorkingFolder:
         """Copy the session's code and inputs into the folder.  No process of the node may be
         running.
         """
-        life, lifecycle = session.life, session.boot.lifecycle or Lifecycle()
+        life = session.life
+        lifecycle = session.boot.lifecycle or Lifecycle()
         if life is None:
             self._copy_as_it_is(self._copy, no_code(session.boot))
             with suppress(OSError):  # It serves only a warning.

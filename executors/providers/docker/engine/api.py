@@ -195,7 +195,8 @@ class Engine:
                 # A failure of this request is known to have changed nothing.
                 with send(connection, "GET /_ping", None, connection.socket.gettimeout()) as pong:
                     pong.read()
-                if re.fullmatch(r"\d+\.\d+", version := pong.headers.get("Api-Version", "")):
+                version = pong.headers.get("Api-Version", "")
+                if re.fullmatch(r"\d+\.\d+", version):
                     connection.api = f"/v{version}"
             finally:
                 self._logins.release()

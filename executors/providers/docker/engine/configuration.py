@@ -54,8 +54,11 @@ def proxy_variables(url: str) -> dict[str, str]:
     proxies = import_module("docker.utils.config").load_general_config().get("proxies")
     chosen = proxies.get(url, proxies.get("default")) if isinstance(proxies, dict) else None
     variables: dict[str, str] = {}
-    for scheme in ("http", "https", "ftp", "no", "all") if isinstance(chosen, dict) else ():
-        if chosen and isinstance(value := chosen.get(f"{scheme}Proxy"), str) and value:
+    if not isinstance(chosen, dict):
+        return variables
+    for scheme in ("http", "https", "ftp", "no", "all"):
+        value = chosen.get(f"{scheme}Proxy")
+        if isinstance(value, str) and value:
             variables |= dict.fromkeys((f"{scheme}_proxy", f"{scheme.upper()}_PROXY"), value)
     return variables
 

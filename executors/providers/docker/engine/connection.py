@@ -112,7 +112,8 @@ class Connection:
         remote = ["docker", *([f"--host=unix://{path}"] if path else []), "system", "dial-stdio"]
         options = f"-oConnectTimeout={ANSWER_S:.0f}", "-oServerAliveInterval=15"
         ours, theirs = socket.socketpair()
-        agent = {"SSH_AUTH_SOCK": live[0]} if (live := ssh_agents.live()) else {}
+        live = ssh_agents.live()
+        agent = {"SSH_AUTH_SOCK": live[0]} if live else {}
         with ours, theirs:
             # In a session of its own, because the drain after Ctrl-C needs it.
             self._ssh = subprocess.Popen(

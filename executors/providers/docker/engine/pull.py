@@ -92,7 +92,8 @@ class Pull:
     def _take(self, event: Json) -> None:
         if error := event.get("error") or (event.get("errorDetail") or {}).get("message"):
             raise ProviderError(" ".join(error.split()))
-        layer, detail = event.get("id", ""), event.get("progressDetail") or {}
+        layer = event.get("id", "")
+        detail = event.get("progressDetail") or {}
         if event.get("status") == "Downloading":
             arrived = detail.get("current", 0)
             self._layers[layer] = arrived, max(arrived, detail.get("total", 0))

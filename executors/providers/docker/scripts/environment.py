@@ -75,10 +75,15 @@ def run(spec: Spec, line: str) -> str:
     Dash and ash do not pass on a variable such as `a.b`.  So if the line begins with a program,
     `env` sets them again for that.  The rest stays as it is, as with `docker run sh -c`.
     """
-    odd, shell = _odd(spec["env"]), spec.get("shell") or ["/bin/sh"]
-    if not (odd and _MAY_DROP.fullmatch(" ".join(shell)) and (match := _FIRST_PROGRAM.match(line))):
+    odd = _odd(spec["env"])
+    shell = spec.get("shell") or ["/bin/sh"]
+    may_drop_variables = odd and _MAY_DROP.fullmatch(" ".join(shell))
+    match = _FIRST_PROGRAM.match(line) if may_drop_variables else None
+    if match is None:
         return f'"$@" -c {quote(line)}'
-    name, before, rest = match["name"], line[: match.start("name")], line[match.start("name") :]
+    name = match["name"]
+    before = line[: match.start("name")]
+    rest = line[match.start("name") :]
     probe = _PROBE.format(folder=match["folder"] or ".", name=name)
     variables = " ".join(f'{quote(key)}="$cr_{number}"' for number, key in enumerate(odd))
     prefix = join(["cr_prefix", shell[0], probe, f'"$cr_env" -- {variables} '])

@@ -184,8 +184,10 @@ def start(
         lines += [f"true >{before}"]
     else:
         lines += [f"[ -s {before} ] || {{ printf '\\000'; {listing(mounts)}; }} >{before}"]
-        owed = "yes" if has_outputs else "job" if life["may_end"] else "no "
-        owed = "sum" if has_outputs and not life["results"] else owed
+        if has_outputs:
+            owed = "yes" if life["results"] else "sum"
+        else:
+            owed = "job" if life["may_end"] else "no "
         lines += [f"echo '{owed}' 1<>{KEPT}/owed"]
         if life["may_end"] and life["results"]:
             lines += [f"printf '%s\\000' {' '.join(map(quote, life['results']))} >{KEPT}/results"]

@@ -215,7 +215,12 @@ def linux_signal(text: str) -> tuple[int, str]:
     names = {n: signal_name(n).partition("SIG")[2] for n in range(1, LINUX_SIGRTMIN)}
     if match := re.fullmatch(r"(?:(RTMIN)\+?|(RTMAX)-?)?(\d{0,2})", text):
         offset = int(match[3] or 0)
-        number = LINUX_SIGRTMIN + offset if match[1] else _RTMAX - offset if match[2] else offset
+        if match[1]:
+            number = LINUX_SIGRTMIN + offset
+        elif match[2]:
+            number = _RTMAX - offset
+        else:
+            number = offset
     else:
         number = next((number for number, name in names.items() if name == text), 0)
     if not 0 < number <= _RTMAX:

@@ -75,7 +75,8 @@ class ExecSessions:
         request: Request,
         client: Client,
     ) -> None:
-        self._cancelled[cancelled := threading.Event()] = identity
+        cancelled = threading.Event()
+        self._cancelled[cancelled] = identity
         try:
             if (container := self._engine.inspect(name)) is None:
                 raise ProviderError(NO_MACHINE)
@@ -157,15 +158,18 @@ class _ExecSession:
             above, destination = target, posixpath.join(target, name)
         else:
             destination = target.rstrip("/") if top.isdir() else target
-            if not reaper.ask(exec_scripts.is_folder(above := posixpath.dirname(destination))):
+            above = posixpath.dirname(destination)
+            if not reaper.ask(exec_scripts.is_folder(above)):
                 raise ProviderError(f"there is no folder {above}", advice="create it first")
         stage = posixpath.join(above, PARTIAL + secrets.token_hex(6))
         if fault := reaper.ask(exec_scripts.stage(stage)):
             raise ProviderError(f"{destination} cannot be written: {fault}")
         if not reaper.ask(exec_scripts.HAS_TAR):
             self._write_by_engine(stage, pieces, reaper.owner())
-        elif (ended := reaper.run_quietly(exec_scripts.unpack(stage), pieces))[0]:
-            raise ProviderError(f"{destination} cannot be written: {_cause(ended[1], ended[0])}")
+        else:
+            code, stderr = reaper.run_quietly(exec_scripts.unpack(stage), pieces)
+            if code:
+                raise ProviderError(f"{destination} cannot be written: {_cause(stderr, code)}")
         staged = stage if name == CONTENTS else posixpath.join(stage, name)
         output = self._disk.run(exec_scripts.merge(staged, destination, follows_link=not is_inside))
         if output != b"":
@@ -180,7 +184,8 @@ class _ExecSession:
         out.
         """
         self._client.connection.settimeout(ANSWER_S)
-        if (info := self._disk.stat(path)) and info["mode"] & LINK_MODE:
+        info = self._disk.stat(path)
+        if info and info["mode"] & LINK_MODE:
             path = info["linkTarget"]
         if posixpath.normpath(path).lstrip("/").partition("/")[0] in {"proc", "sys"}:
             raise ProviderError(
@@ -189,7 +194,8 @@ class _ExecSession:
         with self._disk.get(path) as response:
             if response is None:
                 raise ProviderError(f"{shown}: No such file or directory")
-            if not any(data := response.read(PIECE_BYTES)):  # As for a name that is not UTF-8.
+            data = response.read(PIECE_BYTES)
+            if not any(data):  # As for a name that is not UTF-8.
                 raise ProviderError(f"the engine has sent nothing for {shown}", advice="rename it")
             while data:
                 self._go_on()

@@ -69,7 +69,8 @@ class Exec:
         """Yield the program's output with its frame type, and an empty piece after each short
         silence.
         """
-        frames, data = Frames(), self._early or self._receive()
+        frames = Frames()
+        data = self._early or self._receive()
         while data != b"":
             if data is None or self.has_terminal:
                 yield Kind.DATA, data or b""

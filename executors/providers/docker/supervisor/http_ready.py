@@ -55,7 +55,8 @@ class Probe:
             self._has_answer.set()
 
     def _connect(self, _host: str, port: int) -> socket.socket:
-        self._exec_sessions.append(session := Visit(self._open_exec(Connect(port))))
+        session = Visit(self._open_exec(Connect(port)))
+        self._exec_sessions.append(session)
         if self._is_over:
             session.close()
         ours, theirs = socket.socketpair()

@@ -104,7 +104,8 @@ class LifeSession:
         if container is None or container["State"]["Status"] == "removing":
             self.session.fail("its container was removed")
             return
-        latest, is_dead = record.read(self._disk), is_idle or not runs(container)
+        latest = record.read(self._disk)
+        is_dead = is_idle or not runs(container)
         if not self._is_answered_by(latest):
             if not runs(container):
                 code = container["State"]["ExitCode"]
@@ -142,10 +143,8 @@ class LifeSession:
         """
         end, session = latest.as_end(late), self.session
         if end.cause is EndCause.TIME_LIMIT:
-            seconds, is_setup = (
-                session.spec.get("time_limit", 0),
-                session.spec.get("is_setup", False),
-            )
+            seconds = session.spec.get("time_limit", 0)
+            is_setup = session.spec.get("is_setup", False)
             cause = reasons.time_limit_passed(seconds, is_setup=is_setup)
             reason = session.with_details(cause)
             reason = session.for_memory(reason) if self._output.lacked_memory else reason

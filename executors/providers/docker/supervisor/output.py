@@ -299,7 +299,8 @@ class Output:
         The limit uses the log's timestamps, so that a burst counts as one even if it is read
         slowly.
         """
-        now = _seconds(latest.decode()) if (latest := self._latest()) else 0.0
+        latest = self._latest()
+        now = _seconds(latest.decode()) if latest else 0.0
         if is_allowed := self._allowance.free_at <= now:
             self._allowance.spend(self._pass_on(), now)
         return is_allowed

@@ -99,7 +99,8 @@ class Outputs:
         ProviderError."""
         if identity in self.missing:
             return self.missing[identity] is None
-        return (note := disk.note("owed")) is not None and note.data.startswith((b"yes", b"sum"))
+        note = disk.note("owed")
+        return note is not None and note.data.startswith((b"yes", b"sum"))
 
     def cancel(self, identity: AttemptIdentity) -> None:
         """End the fetch, if there is one."""
@@ -254,7 +255,8 @@ def declares_nothing(disk: Disk) -> bool:
     """Return whether the container ran a job with no `outputs` but a summary.  Raises
     ProviderError.
     """
-    return (note := disk.note("owed")) is not None and note.data.startswith((b"job", b"sum"))
+    note = disk.note("owed")
+    return note is not None and note.data.startswith((b"job", b"sum"))
 
 
 def _is_summary(disk: Disk, path: str) -> bool:
@@ -273,7 +275,8 @@ def left_behind(disk: Disk) -> list[str]:
     incomplete.
     """
     with suppress(ProviderError):
-        if not runs(disk.container) or not (before := disk.note("before")) or not before.data:
+        before = disk.note("before") if runs(disk.container) else None
+        if before is None or not before.data:
             return []
         now = disk.run(lives.listing(disk.mounts_in_folder()), LISTING_S) or b""
         known = set(before.data.split(b"\0"))

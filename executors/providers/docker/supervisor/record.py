@@ -60,7 +60,9 @@ class ContainerLife(Struct, frozen=True):
         """
         code = None
         if self.end == "running":
-            cause, reason, code = EndCause.EXIT, how_it_ended(self.code), self.code
+            cause = EndCause.EXIT
+            reason = how_it_ended(self.code)
+            code = self.code
         elif self.is_exit:
             other = EndCause.START, "its command cannot be started"
             cause, reason = _EXITS.get(self.end.partition("-")[0], other)

@@ -206,7 +206,8 @@ class Session(Reporter):
             taken = f"port {ready['port']} is taken by another program"
             advice = "ready.port_step gives each node of a group its own"
             return End(f"{taken} or node; end that, or choose another port: {advice}")
-        limit, is_killed = container["HostConfig"].get("Memory"), code == 128 + signal.SIGKILL
+        limit = container["HostConfig"].get("Memory")
+        is_killed = code == 128 + signal.SIGKILL
         # What the engine says of a container with lives may be about an earlier life.
         is_flagged = container["State"].get("OOMKilled") and (is_killed or self.life is None)
         lacked_memory = self.output.lacked_memory or is_flagged
@@ -285,7 +286,8 @@ def session_for(
     spec["secrets"] = sorted({*spec["secrets"], *parts_to_hide(environment.passwords(proxies))})
     image = disk.engine.image(disk.container["Image"]) or {}
     config = image.get("Config") or {}
-    if (name := config.get("StopSignal")) and not (life and life.is_setup):
+    name = config.get("StopSignal")
+    if name and not (life and life.is_setup):
         spec.setdefault("stop_signal", signal_name(name))
     replaced = (config.get("Entrypoint") or ()) if spec["command"] else ()
     if not spec["command"]:

@@ -48,7 +48,8 @@ class Uploader:
         self, disk: Disk, start: BootstrapSessionSpec, waits: Callable[[Wait | None], None]
     ) -> None:
         """Prepare the upload.  `waits` is called to show a long copy in the node's status."""
-        life, lifecycle = start.life, start.boot.lifecycle or Lifecycle()
+        life = start.life
+        lifecycle = start.boot.lifecycle or Lifecycle()
         self._disk, self._waits = disk, waits
         self._folder = life.copy if life else disk.container["Config"]["Labels"].get(COPY_OF, "")
         self._snapshot = life.code if life else ""
@@ -111,7 +112,9 @@ class Uploader:
 
     def _bring_code(self) -> None:
         name = code.fingerprint_in(self._snapshot)
-        if self.fingerprint == name if name else self.fingerprint or not self._folder:
+        if name and self.fingerprint == name:
+            return
+        if not name and (self.fingerprint or not self._folder):  # A live folder is copied once.
             return
         for mount, kind in self._disk.mounts().items():
             if kind == "bind" and _is_in(self._disk.folder, mount):
@@ -188,7 +191,8 @@ class Uploader:
         the image lacks `stat`.
         """
         lines = {_line_of(file): file.path for file in files}
-        words, printed = [quote(f"./{file.path}") for file in files], list[str]()
+        words = [quote(f"./{file.path}") for file in files]
+        printed = list[str]()
         for start in range(0, len(words), PATHS_AT_ONCE):
             self._go_on()
             batch = " ".join(words[start : start + PATHS_AT_ONCE])

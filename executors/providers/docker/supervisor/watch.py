@@ -215,8 +215,10 @@ class LifeWatch:
                 end = contact.attend(self._serve, self._look)
             except Exception as error:  # noqa: BLE001 - a node that nobody watches must not stay ready
                 end = End(_cannot_be_watched(error))
-            if end and (life := life or self._open_life()) and not contact.stopped.is_set():
-                life.session.fail(end.reason)
+            if end:
+                life = life or self._open_life()
+                if life and not contact.stopped.is_set():
+                    life.session.fail(end.reason)
             pause = max((monotonic() - self._talked_at) / 4, RETRY_MIN_S)
             contact.wake.wait(min(pause, RETRY_S, contact.every))
             contact.wake.clear()

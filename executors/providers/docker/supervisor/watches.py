@@ -97,8 +97,10 @@ class Watches:
     def _set_terms(self, identity: AttemptIdentity, contact: Contact) -> None:
         holds = self.finishes_jobs and identity in self.jobs
         contact.alone_max = FOREVER if holds else self.alone_max
-        is_guarded = self.is_guarded and not holds
-        (self._guard.hold if is_guarded else self._guard.release)(contact.container)
+        if self.is_guarded and not holds:
+            self._guard.hold(contact.container)
+        else:
+            self._guard.release(contact.container)
 
     def session(self, identity: AttemptIdentity) -> Session | None:
         """Return the latest session that this process has begun for the attempt, if any."""
@@ -130,7 +132,8 @@ class Watches:
 
     def let_go(self, identity: AttemptIdentity) -> None:
         """Stop supervising the attempt's current life: cancel its upload, start and checks."""
-        if isinstance(watch := self._watches.get(identity), LifeWatch):
+        watch = self._watches.get(identity)
+        if isinstance(watch, LifeWatch):
             watch.let_go()
 
     def halt(self, identity: AttemptIdentity, disk: Disk, fence: int) -> None:
@@ -145,13 +148,15 @@ class Watches:
                 return False
 
         def stop_time() -> float:
-            return latest.stop_time if (latest := record.read(disk)) else 0.0
+            latest = record.read(disk)
+            return latest.stop_time if latest else 0.0
 
         self.let_go(identity)
         container = disk.container
         if not (runs(container) and self._until_idle(identity.node, container, is_idle, stop_time)):
             latest, note = record.read(disk), disk.note("fence")
-            fenced = int(digits[0]) if note and (digits := re.match(rb"\d+", note.data)) else 0
+            digits = re.match(rb"\d+", note.data) if note else None
+            fenced = int(digits[0]) if digits else 0
             if fence > max(fenced, latest.number if latest else 0):
                 disk.keep({"fence": b"%d\n" % fence})
         if life := self.life(identity):
@@ -163,7 +168,8 @@ class Watches:
         watch, session = self._watches.get(identity), self.session(identity)
         if watch:
             watch.contact.stop()
-        if (container := self._engine.inspect(name)) and runs(container):
+        container = self._engine.inspect(name)
+        if container and runs(container):
 
             def terminate() -> bool:
                 # TERM is repeated, because a first process that has only just started ignores it.
