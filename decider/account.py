@@ -146,7 +146,11 @@ class Account(Struct, frozen=True, gc=False):
                 prices, share = prices + price, Share(share.machines + sign, share.prices + price)
         if new is None and old is not None and old.is_certain:
             closed += old.cost(now)
-        groups = {name: one for name, one in (self.groups | {group: share}).items() if one.machines}
+        groups = {
+            name: totals
+            for name, totals in (self.groups | {group: share}).items()
+            if totals.machines
+        }
         running = running if groups else 0.0
         fetch_s = self.fetch_s - (old.fetch_s if old else 0) + (new.fetch_s if new else 0)
         return replace(

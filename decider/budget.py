@@ -37,7 +37,7 @@ def price_asked(
     return command.price_max if type(command) is CreateLease else 0.0
 
 
-class Purse:
+class HourlyBudget:
     """Tracks how much of the budget's `per_hour` is left during one pass.
 
     A gang is useless until it is complete.  So it begins to rent only if all its members fit, and
@@ -52,25 +52,29 @@ class Purse:
 
     def take(self, group: NodeGroupId, price: float) -> bool:
         """Reserve a machine's hourly price if the budget allows it, and return whether it did."""
-        asked, share, size = micros(price), self._shares.get(group, Share()), self._gang(group)
+        asked, share, size = micros(price), self._shares.get(group, Share()), self._gang_size(group)
         completes = 0 < share.machines < size
-        needed = asked if completes else asked * max(1, size - share.machines) + self._kept()
+        needed = (
+            asked
+            if completes
+            else asked * max(1, size - share.machines) + self._reserved_for_gangs()
+        )
         if needed > self._left:
             return False
         self._left -= asked
         self._shares[group] = Share(share.machines + 1, share.prices + asked)
         return True
 
-    def _gang(self, name: NodeGroupId) -> int:
+    def _gang_size(self, name: NodeGroupId) -> int:
         """Return the number of nodes in the group if it is a gang, or else 0."""
         group = self._lives.get(name)
         lifecycle = group.boot.lifecycle if group else None
         return group.count if group and lifecycle and lifecycle.together else 0
 
-    def _kept(self) -> int:
+    def _reserved_for_gangs(self) -> int:
         """Return the hourly amount reserved for missing gang members, in millionths of a dollar."""
         return sum(
-            max(0, self._gang(name) - share.machines) * share.prices // share.machines
+            max(0, self._gang_size(name) - share.machines) * share.prices // share.machines
             for name, share in self._shares.items()
         )
 

@@ -116,8 +116,8 @@ def unavailable(
     observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> dict[NodeGroupId, list[LogicalNodeId]]:
     """Return the nodes that count against `max_unavailable`, by group."""
-    found: dict[NodeGroupId, list[LogicalNodeId]] = {}
+    by_group: dict[NodeGroupId, list[LogicalNodeId]] = {}
     for node_id, group in desired.paced.items():
         if is_unavailable(observed.nodes.get(node_id), observed, desired, now):
-            found.setdefault(group, []).append(node_id)
-    return found
+            by_group.setdefault(group, []).append(node_id)
+    return by_group

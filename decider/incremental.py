@@ -32,7 +32,7 @@ from typing import Generic, TypeVar
 
 from cluster_reconciler.decider.account import MICRO
 from cluster_reconciler.decider.addresses import address_of, decide_with_addresses, why_replaced
-from cluster_reconciler.decider.budget import Purse, price_asked
+from cluster_reconciler.decider.budget import HourlyBudget, price_asked
 from cluster_reconciler.decider.changes import decide_paced, is_unavailable, trial_end
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.folding.observe import is_overdue
@@ -163,7 +163,7 @@ class IncrementalReconciler:
         """
         if observed.nodes is not self._nodes or desired is not self._desired:
             self._open_what_is_new(observed, desired)
-        self._open_what_is_due(now)
+        self._open_due_nodes(now)
         if desired.named_by:
             self._open_who_names(observed, desired)
         rules = None
@@ -171,7 +171,7 @@ class IncrementalReconciler:
             self._now = now
             self._open_groups(observed, desired)
             rules = LifeRules(observed, desired, self._groups, now)
-        self._open_who_stops_last(observed, now)
+        self._open_ordered_stops(observed, now)
         opened, self._open = self._open, {}
         actions: list[NodeAction] = []
         asking: dict[Gate, list[LogicalNodeId]] = {}
@@ -286,7 +286,7 @@ class IncrementalReconciler:
         self._open |= dict.fromkeys(n for n in new | old if old.get(n) is not new.get(n))
         self._addresses = {n: host for n, host in self._addresses.items() if n in desired.named_by}
 
-    def _open_what_is_due(self, now: datetime) -> None:
+    def _open_due_nodes(self, now: datetime) -> None:
         while (moment := self._moments.first()) is not None and moment <= now:
             self._open[self._moments.take()] = None
         while self._on_trial and (moment := self._trials.first()) is not None and moment <= now:
@@ -294,7 +294,7 @@ class IncrementalReconciler:
         while self._stopping and (moment := self._stops.first()) is not None and moment <= now:
             self._open[self._stops.take()] = None
 
-    def _open_who_stops_last(self, observed: ClusterState, now: datetime) -> None:
+    def _open_ordered_stops(self, observed: ClusterState, now: datetime) -> None:
         order = self._order
         if observed.ordered_until is not self._ordered_until:
             self._ordered_until = observed.ordered_until
@@ -320,7 +320,9 @@ class IncrementalReconciler:
         groups = self._groups
         groups.update(self._open, observed, desired, self._now)
         changed = sorted(groups.changed) if self._views else desired.lives
-        for name in (one for job in changed for one in (job, *desired.followers.get(job, ()))):
+        for name in (
+            affected for job in changed for affected in (job, *desired.followers.get(job, ()))
+        ):
             is_owed = bool(groups.count(name, Condition.OWES_CHECKPOINTS))
             view = groups.step(name, desired), not groups.awaited_jobs(name, desired), is_owed
             if self._views.get(name) != view:
@@ -436,15 +438,17 @@ class IncrementalReconciler:
         desired: ExpandedShape,
     ) -> None:
         """Add to `admitted` the queued rentals that fit the budget and their provider's limit."""
-        self._purchases = {group: one for group, one in self._purchases.items() if one.first()}
-        purse = None
+        self._purchases = {
+            group: queue for group, queue in self._purchases.items() if queue.first()
+        }
+        hourly_budget = None
         for group, queue in sorted(self._purchases.items()):
-            purse = purse or Purse(observed.account, desired)
+            hourly_budget = hourly_budget or HourlyBudget(observed.account, desired)
             while (turn := queue.first()) is not None:
                 gate = observed.nodes[turn[2]].record.desired.provider, False
                 taken = self._in_flight[gate] + len(admitted.setdefault(gate, []))
                 limit = slots_of(gate, desired.shape, observed.next_attempt_id)
-                if taken >= limit or not purse.take(group, turn[0] / MICRO):
+                if taken >= limit or not hourly_budget.take(group, turn[0] / MICRO):
                     break
                 admitted[gate].append(queue.take())
                 self.waiting.discard(turn[2])

@@ -88,10 +88,10 @@ def occupied_gates(node: ManagedNode) -> tuple[Gate, ...]:
     """Return all concurrency limits under which the node currently holds a slot."""
     pending = node.pending
     gate = None if pending is None else _gate(node, pending.kind, pending.adopt_only)
-    held: tuple[Gate, ...] = () if gate is None else (gate,)
+    gates: tuple[Gate, ...] = () if gate is None else (gate,)
     if node.life is not None and node.record.stage is not DESTROYED:
-        held = (*held, (node.record.group_id, PARALLEL))
-    return (*held, (node.record.group_id, None)) if node.under_repair else held
+        gates = (*gates, (node.record.group_id, PARALLEL))
+    return (*gates, (node.record.group_id, None)) if node.under_repair else gates
 
 
 def turn_at(

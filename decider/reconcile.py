@@ -18,7 +18,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.addresses import decide_with_addresses
-from cluster_reconciler.decider.budget import Purse, price_asked
+from cluster_reconciler.decider.budget import HourlyBudget, price_asked
 from cluster_reconciler.decider.changes import decide_paced, trial_end, unavailable
 from cluster_reconciler.decider.limits import (
     CHANGE,
@@ -122,8 +122,10 @@ def _in_order(
         return decisions
     nodes = observed.nodes
     revised = [
-        order.revise(nodes[one.action.node], one) if type(one.action) is Dispatch else one
-        for one in decisions
+        order.revise(nodes[decision.action.node], decision)
+        if type(decision.action) is Dispatch
+        else decision
+        for decision in decisions
     ]
     return revised + [NodeDecision(None, at) for at in order.until.values() if at < END_OF_TIME]
 
@@ -163,11 +165,11 @@ def _admit(
         held_back.extend(action.node for _, action in turns[slots:])
         occupied[gate] = occupied.get(gate, 0) + len(turns[:slots])
     if purchases:
-        purse = Purse(observed.account, desired)
-        for group, _, price, action in sorted(purchases, key=lambda one: one[:2]):
+        hourly_budget = HourlyBudget(observed.account, desired)
+        for group, _, price, action in sorted(purchases, key=lambda purchase: purchase[:2]):
             gate = observed.nodes[action.node].record.desired.provider, False
             limit = slots_of(gate, desired.shape, observed.next_attempt_id)
-            if occupied.get(gate, 0) < limit and purse.take(group, price):
+            if occupied.get(gate, 0) < limit and hourly_budget.take(group, price):
                 occupied[gate] = occupied.get(gate, 0) + 1
                 admitted.append(action)
             else:

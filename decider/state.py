@@ -275,7 +275,7 @@ def place_of(node: ManagedNode) -> Place | None:
 
 def is_spoiled(node: ManagedNode) -> bool:
     """Return whether a pooled task can be cleaned up only by destroying its machine."""
-    return (place := place_of(node)) is not None and bool(place.spoiled)
+    return (assignment := place_of(node)) is not None and bool(assignment.spoiled)
 
 
 def is_billed(node: ManagedNode) -> bool:

@@ -297,7 +297,7 @@ def _life_spec(life: Life, spec: LogicalNodeSpec) -> LifeSpec:
         "CLUSTER_RECONCILER_TRY": str(life.tries + 1),
     }
     if life.peers:
-        variables |= _of_the_gang(life, spec)
+        variables |= _gang_variables(life, spec)
     copy = spec.shape.options.get(COPY, "")
     named = spec.boot.lifecycle.inputs if spec.boot.lifecycle and not is_pooled(spec) else {}
     asked = LifeSpec(
@@ -308,17 +308,17 @@ def _life_spec(life: Life, spec: LogicalNodeSpec) -> LifeSpec:
     return asked
 
 
-def _of_the_gang(life: Life, spec: LogicalNodeSpec) -> dict[str, str]:
+def _gang_variables(life: Life, spec: LogicalNodeSpec) -> dict[str, str]:
     """Return a gang member's environment variables for `torch.distributed` and `torchrun`."""
     rank, size, env = spec.logical_node_id.rpartition("-")[2], str(len(life.peers)), spec.boot.env
     # Gangs may share a host.  If the port is taken all the same, the next life gets another.
     port = PORTS[(crc32(f"{spec.run_id}/{spec.group_id}".encode()) + life.number) % len(PORTS)]
-    meeting = {"MASTER_ADDR": life.peers[0], "MASTER_PORT": str(port), "NODE_RANK": rank}
+    rendezvous = {"MASTER_ADDR": life.peers[0], "MASTER_PORT": str(port), "NODE_RANK": rank}
     # A value with a colon may name a secret, which is not read here.
-    own = {name: env[name] for name in meeting if name in env and ":" not in env[name]}
+    overrides = {name: env[name] for name in rendezvous if name in env and ":" not in env[name]}
     return {
-        **meeting,
-        **{f"PET_{name}": value for name, value in (meeting | own).items()},
+        **rendezvous,
+        **{f"PET_{name}": value for name, value in (rendezvous | overrides).items()},
         "PET_NNODES": size,
         "RANK": rank,
         "WORLD_SIZE": size,

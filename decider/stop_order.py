@@ -102,11 +102,11 @@ def longest_wait(limit: timedelta, boots: Iterable[BootSpec]) -> timedelta:
     """
     waits = [max(limit, NO_TIME)]
     for boot in boots:
-        own = boot.stop_time + KILL_TIME
+        stop_time = boot.stop_time + KILL_TIME
         if boot.stop_time == DEFAULT_STOP_TIME:  # It is cut to fit, and few commands need it.
-            own = min(own, limit * 0.75)
+            stop_time = min(stop_time, limit * 0.75)
         fetches = boot.lifecycle is not None and boot.lifecycle.outputs
-        waits.append(max(limit - own, NO_TIME) * (0.5 if fetches else 0.8))
+        waits.append(max(limit - stop_time, NO_TIME) * (0.5 if fetches else 0.8))
     return min(waits)
 
 

@@ -176,4 +176,4 @@ def by_kind(
 ) -> dict[str, T]:
     """Return one capability of each provider that has it, by the provider's kind."""
     parts = {provider.kind: part(Capabilities.of(provider)) for provider in providers}
-    return {kind: found for kind, found in parts.items() if found is not None}
+    return {kind: capability for kind, capability in parts.items() if capability is not None}

@@ -100,19 +100,19 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
     folder of `inputs` as `outputs/NODE`, then `named_inputs`.  With `are_linked`, the paths of the
     named inputs are left free.  No file is read: a key stands for one version of one file.
     """
-    found: dict[str, str] = {}
+    sources: dict[str, str] = {}
 
-    def put(path: str, full: str) -> None:
-        if path in found and not is_folder(full):
-            for inner in [one for one in found if one.startswith(f"{path}/")]:
-                del found[inner]
-        found[path] = full
+    def put(path: str, source: str) -> None:
+        if path in sources and not is_folder(source):
+            for inner in [known for known in sources if known.startswith(f"{path}/")]:
+                del sources[inner]
+        sources[path] = source
 
     def put_content(above: str, folder: str) -> None:
         for path in all_in(folder, stop):
             put(above + path, f"{folder}/{path}")
 
-    def place(folder: str) -> str:
+    def current_folder(folder: str) -> str:
         """Return where the fetched files are now, since another run may have moved them."""
         if folder not in life.origins:
             return folder
@@ -121,14 +121,14 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
         return moved
 
     try:
-        if os.path.isdir(resumes := place(life.resumes)):
+        if os.path.isdir(resumes := current_folder(life.resumes)):
             put_content("", resumes)
         if life.shared:
-            found = merged(found, [*map(place, life.shared)], life.checkpoints, stop)
+            sources = merged(sources, [*map(current_folder, life.shared)], life.checkpoints, stop)
         for given in life.inputs:
-            if not os.path.isdir(folder := place(given)):
+            if not os.path.isdir(folder := current_folder(given)):
                 continue
-            if not is_folder(found.get("outputs", "")):
+            if not is_folder(sources.get("outputs", "")):
                 put("outputs", os.path.realpath(folder))  # Only its mode and time are used.
             put(top := f"outputs/{os.path.basename(given)}", os.path.realpath(folder))
             put_content(f"{top}/", folder)
@@ -136,9 +136,9 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
         lister = Lister(checks_ctime=False)
         taken = tuple(f"{name}/" for name in life.named_inputs)
         holders = {folder for name in life.named_inputs for folder in named_inputs.above(name)}
-        for path, full in found.items():
-            if not f"{path}/".startswith(taken) and (path not in holders or is_folder(full)):
-                lister.add(path, full, os.lstat(full))
+        for path, source in sources.items():
+            if not f"{path}/".startswith(taken) and (path not in holders or is_folder(source)):
+                lister.add(path, source, os.lstat(source))
     except OSError as error:
         cause = f"the fetched outputs that it needs cannot be copied: {error}"
         raise ProviderError(f"{cause}; check that they can be read") from error
@@ -196,18 +196,18 @@ def _store_content(reading: Reading, draft: Draft, stop: Event | None) -> None:
         if not entry.key or not draft.lacks(entry):
             continue
         raise_if_set(stop)
-        content, full = reading.contents[entry.path], f"{reading.folder}/{entry.path}"
+        content, full_path = reading.contents[entry.path], f"{reading.folder}/{entry.path}"
         new = f"{draft.scratch}/{entry.key}"
         if content.version:
             try:
-                copy_file(entry._replace(mode=0o400), Source(full, content.version), new)
+                copy_file(entry._replace(mode=0o400), Source(full_path, content.version), new)
                 continue
             except CHANGES:
                 os.unlink(new)
-        copy = f"{draft.scratch}/.copy{os.path.splitext(full)[1][:8]}"
-        now = entry._replace(size=max(entry.size, os.stat(full).st_size))
+        copy = f"{draft.scratch}/.copy{os.path.splitext(full_path)[1][:8]}"
+        now = entry._replace(size=max(entry.size, os.stat(full_path).st_size))
         with open(copy, "wb", buffering=0) as file:
-            for offset, piece in content_of(now, Source(full)):
+            for offset, piece in content_of(now, Source(full_path)):
                 write_at(file.fileno(), offset, piece)
             file.truncate(now.size)
         content = Content(fingerprints.digest_of(copy, stop), fingerprints.is_like_shape(copy))
@@ -271,7 +271,9 @@ def make_archive(path: str) -> None:
             with open(new := f"{draft.scratch}/.archive", "wb") as file:
                 target: Any = SimpleNamespace(write=file.write)  # gzip would record its name.
                 with tarfile.open(fileobj=target, mode="w:gz", compresslevel=1) as archive:
-                    add_to_tar(archive, tree, {one.path for one in tree.entries}, has_links=False)
+                    add_to_tar(
+                        archive, tree, {entry.path for entry in tree.entries}, has_links=False
+                    )
             sync_files([new])
             os.replace(new, path)
             sync_folder(folder)
@@ -296,7 +298,7 @@ def add_to_tar(
     files = {entry.path: entry for entry in tree.entries}
     first_names: dict[str, str] = {}
     progress = progress or Progress()
-    for entry in (one for one in tree.entries if one.path in paths):
+    for entry in (entry for entry in tree.entries if entry.path in paths):
         member, file = tarfile.TarInfo(entry.path), files.get(entry.link, entry)
         member.mode, member.mtime = entry.mode & 0o777, entry.mtime_ns // 10**9
         member.uid, member.gid = owner

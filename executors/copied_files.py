@@ -81,8 +81,12 @@ def all_in(folder: str, stop: Event | None = None) -> Iterator[str]:
 
 
 def _entries_in(folder: str) -> list[os.DirEntry[str]]:
-    found = (one for one in os.scandir(folder) if one.is_symlink() or one.is_file() or one.is_dir())
-    return sorted(found, key=lambda entry: entry.name)
+    entries = (
+        entry
+        for entry in os.scandir(folder)
+        if entry.is_symlink() or entry.is_file() or entry.is_dir()
+    )
+    return sorted(entries, key=lambda entry: entry.name)
 
 
 def _is_generated(entry: os.DirEntry[str]) -> bool:
@@ -92,37 +96,47 @@ def _is_generated(entry: os.DirEntry[str]) -> bool:
 
 def _matcher(folder: str, left_out: Sequence[str]) -> Callable[[str], bool]:
     real, globs = os.path.realpath(folder), _globs_in(left_out)
-    exact = {os.path.relpath(os.path.realpath(one), real) for one in left_out if one[:1] == "/"}
-    return lambda path: path in exact or any(covers(one, path) for one in globs)
+    exact = {os.path.relpath(os.path.realpath(path), real) for path in left_out if path[:1] == "/"}
+    return lambda path: path in exact or any(covers(glob, path) for glob in globs)
 
 
 def _globs_in(left_out: Sequence[str]) -> list[str]:
-    return [one for one in left_out if one[:1] != "/" and "".join(parts_of(one)).strip("*")]
+    return [
+        pattern
+        for pattern in left_out
+        if pattern[:1] != "/" and "".join(parts_of(pattern)).strip("*")
+    ]
 
 
 def links_outside(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
     """Return the relative paths of the links that will not lead to the same file in a copy."""
     with explained():
-        real, found = os.path.realpath(folder), []
+        real, links = os.path.realpath(folder), []
         for path in paths_in(folder, left_out):
-            if os.path.islink(full := os.path.join(real, path)):
-                target = os.path.normpath(os.path.join(os.path.dirname(path), os.readlink(full)))
-                is_inside = os.path.commonpath([real, os.path.realpath(full)]) == real
+            if os.path.islink(full_path := os.path.join(real, path)):
+                target = os.path.normpath(
+                    os.path.join(os.path.dirname(path), os.readlink(full_path))
+                )
+                is_inside = os.path.commonpath([real, os.path.realpath(full_path)]) == real
                 if not is_inside or target.partition("/")[0] in {"", ".."}:
-                    found.append(path)
-        return found
+                    links.append(path)
+        return links
 
 
 def files_in(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
     """Return the relative paths of the files and links that are copied, without folders."""
     paths = ((path, os.path.join(folder, path)) for path in paths_in(folder, left_out))
-    return [path for path, full in paths if os.path.islink(full) or not os.path.isdir(full)]
+    return [
+        path
+        for path, full_path in paths
+        if os.path.islink(full_path) or not os.path.isdir(full_path)
+    ]
 
 
 def matching(paths: Iterable[str], outputs: Sequence[str]) -> list[str]:
     """Return the paths that `copy` leaves out because they match these `outputs`."""
     globs = _globs_in(outputs)
-    return [path for path in paths if any(covers(one, path) for one in globs)]
+    return [path for path in paths if any(covers(glob, path) for glob in globs)]
 
 
 # -- git ------------------------------------------------------------------------------------------
@@ -141,14 +155,14 @@ class _Tracked:
     @cached_property
     def paths(self) -> set[str]:
         """Return the absolute paths of the tracked files and of their parent folders."""
-        found = set(self._outer.paths if self._outer else ())
+        tracked = set(self._outer.paths if self._outer else ())
         with suppress(_Refused):  # See `Differences.refusals`.
             for file in (_listed_by_git(self._folder) or ()) if self._folder else ():
                 path = file
-                while path and (full := os.path.join(self._folder, path)) not in found:
-                    found.add(full)
+                while path and (full_path := os.path.join(self._folder, path)) not in tracked:
+                    tracked.add(full_path)
                     path = path.rpartition("/")[0]
-        return found
+        return tracked
 
 
 class Differences(Struct, frozen=True):
@@ -167,7 +181,7 @@ def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> Differ
     Without git there are no differences.
     """
     folder = os.path.abspath(folder)
-    found, is_left_out = Differences([], [], []), _matcher(folder, left_out)
+    differences, is_left_out = Differences([], [], []), _matcher(folder, left_out)
     ours = set(files_in(folder, left_out))
     folders = {"", *(f"{path}/" for path in set(paths_in(folder, left_out)) - ours)}
     tops = [top for top in folders if os.path.lexists(f"{folder}/{top}.git")]
@@ -175,7 +189,7 @@ def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> Differ
 
     def is_meant(path: str) -> bool:
         parts = (path, *map(str, Path(path).parents[:-1]))
-        return any(is_left_out(one) or is_generated(f"{folder}/{one}") for one in parts)
+        return any(is_left_out(part) or is_generated(f"{folder}/{part}") for part in parts)
 
     unjudged = set(ours)
     for top in sorted(tops, reverse=True):
@@ -183,17 +197,19 @@ def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> Differ
         try:
             listed = _listed_by_git(f"{folder}/{top}", "--others", "--exclude-standard")
         except OSError as refused:
-            found.refusals.append(str(refused))
+            differences.refusals.append(str(refused))
             continue
         if listed is None or not (listed or os.path.lexists(f"{folder}/{top}.git")):
             continue  # A folder that is ignored as a whole was named on purpose.
         theirs = {top + path for path in listed}
-        found.ignored.extend(judged - theirs)
-        absent = (one for one in theirs - ours if f"{one.rstrip('/')}/" not in folders)
-        found.missing.extend(
-            one for one in absent if os.path.lexists(f"{folder}/{one}") and not is_meant(one)
+        differences.ignored.extend(judged - theirs)
+        absent = (path for path in theirs - ours if f"{path.rstrip('/')}/" not in folders)
+        differences.missing.extend(
+            path for path in absent if os.path.lexists(f"{folder}/{path}") and not is_meant(path)
         )
-    return Differences(sorted(found.ignored), sorted(found.missing), found.refusals)
+    return Differences(
+        sorted(differences.ignored), sorted(differences.missing), differences.refusals
+    )
 
 
 def _is_below_repository(folder: str) -> bool:

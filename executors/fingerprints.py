@@ -97,16 +97,18 @@ def read(folder: str, paths: Iterable[str], stop: Event | None = None) -> Readin
     lister, known, reading = Lister(), _known(folder), Reading(folder, Tree([], {}), {})
     for path in paths:
         try:
-            about = os.lstat(full := f"{folder}/{path}")
+            file_stat = os.lstat(full_path := f"{folder}/{path}")
             content = known.get(path)
-            if stat.S_ISREG(about.st_mode) and not (
-                content and content.version == version_of(about)
+            if stat.S_ISREG(file_stat.st_mode) and not (
+                content and content.version == version_of(file_stat)
             ):
-                is_settled = time.time_ns() - about.st_ctime_ns > SETTLED_NS
-                version = version_of(about) if is_settled else ()
-                digest = digest_of(full, stop) if about.st_size else hashlib.sha256().digest()
-                content = known[path] = Content(digest, is_like_shape(full), version)
-            lister.add(path, full, about)
+                is_settled = time.time_ns() - file_stat.st_ctime_ns > SETTLED_NS
+                version = version_of(file_stat) if is_settled else ()
+                digest = (
+                    digest_of(full_path, stop) if file_stat.st_size else hashlib.sha256().digest()
+                )
+                content = known[path] = Content(digest, is_like_shape(full_path), version)
+            lister.add(path, full_path, file_stat)
         except FileNotFoundError:
             continue
         if not lister.tree.entries:
@@ -116,7 +118,7 @@ def read(folder: str, paths: Iterable[str], stop: Event | None = None) -> Readin
             reading.contents[path] = content
             if entry.size:
                 entry = entry._replace(key=content.key)
-                reading.tree.sources[entry.key] = Source(full, version_of(about))
+                reading.tree.sources[entry.key] = Source(full_path, version_of(file_stat))
         reading.tree.entries.append(writable(entry))
     return reading
 
@@ -161,19 +163,19 @@ def changed_between(old: str, new: str) -> tuple[str, ...]:
     return tuple(sorted({path for path, _ in before.items() ^ after.items()}))
 
 
-def is_like_shape(full: str) -> bool:
+def is_like_shape(path: str) -> bool:
     """Return whether the file looks like a shape file, judging by its name and content."""
-    if not full.endswith((".toml", ".yaml", ".yml", ".json")):
+    if not path.endswith((".toml", ".yaml", ".yml", ".json")):
         return False
-    with open(full, "rb") as file:
+    with open(path, "rb") as file:
         text = file.read(SHAPE_FILE_BYTES_MAX + 1)
     return len(text) <= SHAPE_FILE_BYTES_MAX and all(s.search(text) for s in _SHAPE_FILE_SIGNS)
 
 
-def digest_of(full: str, stop: Event | None) -> bytes:
+def digest_of(path: str, stop: Event | None) -> bytes:
     """Return the SHA-256 digest of the file at this path."""
     content = hashlib.sha256()
-    with open(full, "rb", buffering=0) as file:
+    with open(path, "rb", buffering=0) as file:
         while data := file.read(PIECE_BYTES):
             raise_if_set(stop)
             content.update(data)

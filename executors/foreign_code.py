@@ -50,11 +50,11 @@ def field_fault(value: object) -> str | None:
 def _wrong_field(value: msgspec.Struct) -> tuple[str, object, object] | None:
     """Return the name, type and value of the first field that does not fit its declared type."""
     for field in msgspec.structs.fields(type(value)):
-        held = getattr(value, field.name)
+        field_value = getattr(value, field.name)
         try:
-            msgspec.msgpack.decode(msgspec.msgpack.encode(held), type=field.type)
+            msgspec.msgpack.decode(msgspec.msgpack.encode(field_value), type=field.type)
         except Exception:  # noqa: BLE001  encoding runs foreign code, which may raise anything
-            return field.name, field.type, held
+            return field.name, field.type, field_value
     return None
 
 

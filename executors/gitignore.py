@@ -33,7 +33,7 @@ def rules_above(folder: str) -> list[Rule]:
     chain = [Path(folder), *Path(folder).parents]
     for height, top in enumerate(chain):
         if os.path.exists(top / ".git"):
-            above = [rule for one in chain[height:0:-1] for rule in rules_in(str(one))]
+            above = [rule for parent in chain[height:0:-1] for rule in rules_in(str(parent))]
             return rules_in(str(top), ".git/info/exclude") + above
     return []
 

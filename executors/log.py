@@ -122,9 +122,9 @@ def _message(
     caller: FrameType, level: str, template: str, text: str, extra: dict[str, Any]
 ) -> _Message:
     module = caller.f_globals.get("__name__", "")
-    place = caller.f_code, caller.f_lineno, module
+    call_site = caller.f_code, caller.f_lineno, module
     now = threading.current_thread(), copy_context(), monotonic()
-    return _Message(level, template, text, extra, *place, *now)
+    return _Message(level, template, text, extra, *call_site, *now)
 
 
 def _missing(messages: int) -> _Message:

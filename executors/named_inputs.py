@@ -36,22 +36,24 @@ def add_to(lister: Lister, inputs: Mapping[str, str], stop: Event | None = None)
     """
     folders = {entry.path for entry in lister.tree.entries if stat.S_ISDIR(entry.mode)}
     for name, source in sorted(inputs.items()):
-        about = _about(source)
+        source_stat = _stat_of_input(source)
         for folder in (folder for folder in above(name) if folder not in folders):
             folders.add(folder)
-            lister.tree.entries.append(Entry(folder, stat.S_IFDIR | 0o755, 0, about.st_mtime_ns))
-        lister.add(name, real := os.path.realpath(source), about)
-        for path, found in content_of(real):
+            lister.tree.entries.append(
+                Entry(folder, stat.S_IFDIR | 0o755, 0, source_stat.st_mtime_ns)
+            )
+        lister.add(name, real := os.path.realpath(source), source_stat)
+        for path, child in content_of(real):
             if stop is not None and stop.is_set():
                 raise InterruptedError("it was stopped")
-            lister.add(f"{name}/{path}", found.path, found.stat(follow_symlinks=False))
+            lister.add(f"{name}/{path}", child.path, child.stat(follow_symlinks=False))
 
 
-def _about(source: str) -> os.stat_result:
-    about = os.stat(source)
-    if not (stat.S_ISDIR(about.st_mode) or stat.S_ISREG(about.st_mode)):
+def _stat_of_input(source: str) -> os.stat_result:
+    source_stat = os.stat(source)
+    if not (stat.S_ISDIR(source_stat.st_mode) or stat.S_ISREG(source_stat.st_mode)):
         raise OSError(f"{source} is no file or folder")
-    return about
+    return source_stat
 
 
 def content_of(source: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
@@ -59,19 +61,19 @@ def content_of(source: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
     waiting = [("", source)] if os.path.isdir(source) else []
     while waiting:
         prefix, folder = waiting.pop()
-        for found in sorted(os.scandir(folder), key=lambda found: found.name):
-            yield prefix + found.name, found
-            if found.is_dir(follow_symlinks=False):
-                waiting.append((f"{prefix}{found.name}/", found.path))
+        for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
+            yield prefix + entry.name, entry
+            if entry.is_dir(follow_symlinks=False):
+                waiting.append((f"{prefix}{entry.name}/", entry.path))
 
 
 def links_outside(source: str, stop: Event) -> Iterator[str]:
     """Yield the links that point outside the folder, and so would break on another machine."""
-    for path, found in content_of(source):
+    for path, entry in content_of(source):
         if stop.is_set():
             return
-        if found.is_symlink():
-            target = os.path.join(os.path.dirname(path), os.readlink(found.path))
+        if entry.is_symlink():
+            target = os.path.join(os.path.dirname(path), os.readlink(entry.path))
             if os.path.normpath(target).partition("/")[0] in {"", ".."}:
                 yield path
 
@@ -81,12 +83,14 @@ def in_the_way(workdir: str, name: str, source: str) -> str | None:
 
     Return None if the name is free, or already leads to the input's source.
     """
-    place = os.path.normpath(os.path.join(workdir, name))
-    if not os.path.lexists(place) or os.path.realpath(place) == os.path.realpath(source):
+    destination = os.path.normpath(os.path.join(workdir, name))
+    if not os.path.lexists(destination) or os.path.realpath(destination) == os.path.realpath(
+        source
+    ):
         return None
-    if os.path.islink(place):
-        return f"the link {place}, which leads to {os.readlink(place)}"
-    return f"the {'folder' if os.path.isdir(place) else 'file'} {place}"
+    if os.path.islink(destination):
+        return f"the link {destination}, which leads to {os.readlink(destination)}"
+    return f"the {'folder' if os.path.isdir(destination) else 'file'} {destination}"
 
 
 def link_in(workdir: str, inputs: Mapping[str, str]) -> None:
@@ -95,9 +99,9 @@ def link_in(workdir: str, inputs: Mapping[str, str]) -> None:
     Nothing is replaced, because a parent folder may be a link to the user's data.
     """
     for name, source in inputs.items():
-        _about(source)
-        os.makedirs(os.path.dirname(place := os.path.join(workdir, name)), exist_ok=True)
+        _stat_of_input(source)
+        os.makedirs(os.path.dirname(destination := os.path.join(workdir, name)), exist_ok=True)
         with suppress(FileExistsError):
-            os.symlink(source, place)
+            os.symlink(source, destination)
         if taken := in_the_way(workdir, name, source):
             raise OSError(f"the input {name} cannot replace {taken}; remove that, or rename it")

@@ -106,7 +106,7 @@ def drop_file(folder: str, *, beside: str = "") -> None:
 def _as_text(value: object) -> object:
     """Escape the non-UTF-8 bytes in all strings of a value, so that it can be written as JSON."""
     if isinstance(value, dict):
-        return {_as_text(key): _as_text(one) for key, one in value.items()}
+        return {_as_text(key): _as_text(item) for key, item in value.items()}
     if isinstance(value, tuple | list):
         return [*map(_as_text, value)]
     return value.encode(errors="backslashreplace").decode() if isinstance(value, str) else value
@@ -134,7 +134,7 @@ def places(folder: str, listed: Listing = names_in) -> Iterator[str]:
     above, name = os.path.split(folder)
     names = listed(f"{above}/{EARLIER}")
     moved = names[bisect_left(names, f"{name}-") : bisect_left(names, f"{name}.")]  # "." follows.
-    yield from (f"{above}/{EARLIER}/{one}" for one in reversed(moved))
+    yield from (f"{above}/{EARLIER}/{moved_name}" for moved_name in reversed(moved))
 
 
 def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
@@ -143,9 +143,9 @@ def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
     If no record matches, `folder` counts provided that it has no record.  The user has made it, or
     has copied it with a tool that drops the record.
     """
-    for place in places(folder, listed):
-        if (origin := read(place)) and fetch in origin.ids:
-            return place
+    for candidate in places(folder, listed):
+        if (origin := read(candidate)) and fetch in origin.ids:
+            return candidate
     return folder if os.path.isdir(folder) and read(folder) is None else None
 
 
@@ -159,9 +159,9 @@ class Stamp:
 
     def own(self, folder: str) -> Iterator[str]:
         """Yield the current and earlier versions of the folder that this same job has produced."""
-        for place in places(folder):
-            if (found := read(place)) and job_of(found) == job_of(self._describe(self.id)):
-                yield place
+        for candidate in places(folder):
+            if (origin := read(candidate)) and job_of(origin) == job_of(self._describe(self.id)):
+                yield candidate
 
     @contextmanager
     def placing(self, staged: str, folder: str) -> Iterator[None]:

@@ -81,8 +81,8 @@ def failed_check(
     topic: str, error: ProviderError, advice: str, *, is_passing: bool = False
 ) -> Finding:
     """Turn a provider's error into a finding, using `advice` if the error has none of its own."""
-    said = error.cause_and_advice()
-    return Finding(topic, "warning" if is_passing else "error", said.cause, said.advice or advice)
+    parts = error.cause_and_advice()
+    return Finding(topic, "warning" if is_passing else "error", parts.cause, parts.advice or advice)
 
 
 def without_limit(group: str) -> str:

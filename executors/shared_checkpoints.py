@@ -20,33 +20,35 @@ def merged(
     `globs` selects the checkpoints.  Both dicts map relative paths to local paths, with each folder
     before its content.  This raises OSError.
     """
-    found = dict(own)
+    sources = dict(own)
     for folder in filter(os.path.isdir, folders):
         for path in all_in(folder, stop):
-            full, above = f"{folder}/{path}", os.path.dirname(path)
-            matches = may_match_in if is_folder(full) else covers
-            fits = not above or is_folder(found.get(above, ""))
+            source, above = f"{folder}/{path}", os.path.dirname(path)
+            matches = may_match_in if is_folder(source) else covers
+            fits = not above or is_folder(sources.get(above, ""))
             if fits and not is_log(path) and any(matches(glob, path) for glob in globs):
-                known = found.setdefault(path, full)
-                if not is_folder(known) and _time_of(full) > _time_of(known):
-                    found[path] = full
-    parts = tuple(f"{one}/" for one in _incomplete(found) if any(covers(g, one) for g in globs))
-    return {path: full for path, full in found.items() if not f"{path}/".startswith(parts)}
+                known = sources.setdefault(path, source)
+                if not is_folder(known) and _time_of(source) > _time_of(known):
+                    sources[path] = source
+    parts = tuple(
+        f"{partial}/" for partial in _incomplete(sources) if any(covers(g, partial) for g in globs)
+    )
+    return {path: source for path, source in sources.items() if not f"{path}/".startswith(parts)}
 
 
-def _time_of(full: str) -> int:
-    return os.lstat(full).st_mtime_ns
+def _time_of(path: str) -> int:
+    return os.lstat(path).st_mtime_ns
 
 
-def _incomplete(found: dict[str, str]) -> Iterator[str]:
+def _incomplete(sources: dict[str, str]) -> Iterator[str]:
     """Yield the newest numbered checkpoint folders that lack files which an earlier one has.
 
     The member with those files was lost before its copy, and a program would try to load the rest.
     """
     content: defaultdict[str, set[str]] = defaultdict(set)
     series: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
-    for path, full in found.items():
-        if (match := re.fullmatch(NUMBERED, path)) and is_folder(full):
+    for path, source in sources.items():
+        if (match := re.fullmatch(NUMBERED, path)) and is_folder(source):
             series[match[1]].append((int(match[2]), path))
         for slash in re.finditer("/", path):
             content[path[: slash.start()]].add(path[slash.end() :])

@@ -48,7 +48,9 @@ def is_whole(snapshot: str) -> bool:
     """Return whether the snapshot is saved, and none of its files is missing or truncated."""
     with suppress(OSError):
         entries, sources = load(snapshot)
-        return all(os.stat(sources[one.key].path).st_size == one.size for one in entries if one.key)
+        return all(
+            os.stat(sources[entry.key].path).st_size == entry.size for entry in entries if entry.key
+        )
     return False
 
 
@@ -60,7 +62,7 @@ def load(snapshot: str) -> Tree:
         _read[id(sources)] = sources
     entries = _entries_in(_list_of(snapshot))
     content = os.path.join(os.path.dirname(snapshot), TREES, CONTENT)
-    sources.update((one.key, Source(f"{content}/{one.key}")) for one in entries if one.key)
+    sources.update((entry.key, Source(f"{content}/{entry.key}")) for entry in entries if entry.key)
     return Tree(entries, sources)
 
 
@@ -84,7 +86,7 @@ class Draft:
         if is_whole(os.path.join(self._folder, name)):
             return  # Somebody may be reading it.
         records = zlib.compress(b"".join(listing.packed(entries)), 1)
-        new = {one.key for one in entries}.intersection(os.listdir(self.scratch))
+        new = {entry.key for entry in entries}.intersection(os.listdir(self.scratch))
         sync_files([f"{self.scratch}/{key}" for key in new])
         for key in new:
             os.replace(f"{self.scratch}/{key}", f"{self._content}/{key}")
@@ -110,16 +112,19 @@ def prune(folder: str, used: Iterable[str]) -> None:
     trees = os.path.join(folder, TREES)
     with writing(folder):
         with _read_lock:
-            kept = {_list_of(one) for one in (*used, *(one.snapshot for one in _read.values()))}
-            found = {one.path for one in os.scandir(trees) if one.name != CONTENT}
-            for path in found - kept:
+            kept = {
+                _list_of(snapshot)
+                for snapshot in (*used, *(sources.snapshot for sources in _read.values()))
+            }
+            present = {entry.path for entry in os.scandir(trees) if entry.name != CONTENT}
+            for path in present - kept:
                 if path.endswith(LIST):
                     os.unlink(path)
-        for path in found - kept:
+        for path in present - kept:
             shutil.rmtree(path, ignore_errors=True)
-        if found - kept:
+        if present - kept:
             sync_folder(trees)  # A list must not come back without its content.
-            needed = {one.key for path in found & kept for one in _entries_in(path)}
+            needed = {entry.key for path in present & kept for entry in _entries_in(path)}
             for key in set(os.listdir(os.path.join(trees, CONTENT))) - needed:
                 os.unlink(os.path.join(trees, CONTENT, key))
 

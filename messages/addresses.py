@@ -24,14 +24,14 @@ def is_host(text: str) -> bool:
 
 def named_node(value: str) -> LogicalNodeId | None:
     """Return the node in an `address:` value, or None for text such as "address: 1 Main St"."""
-    found = value.startswith(PREFIX) and re.fullmatch(_REFERENCE, value)
-    return LogicalNodeId(found[1]) if found else None
+    match = value.startswith(PREFIX) and re.fullmatch(_REFERENCE, value)
+    return LogicalNodeId(match[1]) if match else None
 
 
 def named_port(value: str) -> int | None:
     """Return the port in a value such as "address:server-0:8000", or None if it has none."""
-    found = re.fullmatch(_REFERENCE, value)
-    return int(found[2]) if found and found[2] else None
+    match = re.fullmatch(_REFERENCE, value)
+    return int(match[2]) if match and match[2] else None
 
 
 def references_in(env: Mapping[str, str]) -> References:
@@ -44,8 +44,8 @@ def stays_text(value: str, groups: Container[NodeGroupId]) -> bool:
 
     Version 0.2.0 passed such a value on unchanged, but refused one without a port.
     """
-    found = re.fullmatch(_REFERENCE, value)
-    return bool(found and found[2] and group_of(found[1]) not in groups)
+    match = re.fullmatch(_REFERENCE, value)
+    return bool(match and match[2] and group_of(match[1]) not in groups)
 
 
 def references_among(env: Mapping[str, str], groups: Container[NodeGroupId]) -> References:

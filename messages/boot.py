@@ -277,11 +277,11 @@ def _faults_of_ready(ready: ReadyCheck) -> Iterator[str]:
 IN_ANY_ORDER = frozenset({"mounts", "stdout_sources", "stderr_sources"})
 
 
-def _has_same_items(one: object, other: object) -> bool:
+def _has_same_items(first: object, second: object) -> bool:
     """Return whether two tuples differ only in their order.
 
     A caller's values may be of any type.
     """
-    if not (isinstance(one, tuple) and isinstance(other, tuple) and len(one) == len(other)):
+    if not (isinstance(first, tuple) and isinstance(second, tuple) and len(first) == len(second)):
         return False
-    return all(one.count(item) == other.count(item) for item in one)
+    return all(first.count(item) == second.count(item) for item in first)

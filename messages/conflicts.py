@@ -35,8 +35,8 @@ def conflicts_in(groups: Sequence["RunNodeGroupSpec"]) -> Iterator[Conflict]:
         return
     named = {group.group_id: group for group in groups}
     for group in groups:
-        found = *_within(group), *_of_matrix(group), *_of_reuse(group, named)
-        for key, cause, remedy in (*found, *_between(group, named)):
+        internal = *_within(group), *_of_matrix(group), *_of_reuse(group, named)
+        for key, cause, remedy in (*internal, *_between(group, named)):
             yield Conflict(group.group_id, key, cause, remedy)
     yield from _circle(groups)
 
@@ -60,8 +60,8 @@ def _within(group: "RunNodeGroupSpec") -> Iterator[tuple[str, str, str]]:
         elif not lifecycle.is_job:
             yield "parallel", "the nodes of a service never make room", f"add {_MAKE_A_JOB}"
     if group.max_unavailable is not None and (lifecycle.together or lifecycle.is_job):
-        what = "gang" if lifecycle.together else "job"
-        yield "max_unavailable", f"a {what} has no rolling update", "remove max_unavailable"
+        noun = "gang" if lifecycle.together else "job"
+        yield "max_unavailable", f"a {noun} has no rolling update", "remove max_unavailable"
     if group.gather_timeout is not None and not lifecycle.together:
         remedy = "add together = true, or remove gather_timeout"
         yield "gather_timeout", "only a gang waits for all its machines", remedy

@@ -55,9 +55,13 @@ def served_by(group: str) -> NodeGroupId:
 
 def is_pool(spec: LogicalNodeSpec) -> bool:
     """Return whether the node belongs to a pool, and so holds a machine for tasks."""
-    return (one := spec.boot.lifecycle) is not None and one.reuse and spec.group_id.endswith(POOL)
+    return (
+        (lifecycle := spec.boot.lifecycle) is not None
+        and lifecycle.reuse
+        and spec.group_id.endswith(POOL)
+    )
 
 
 def is_pooled(spec: LogicalNodeSpec) -> bool:
     """Return whether the node is a task that takes its turn on a pool's machine."""
-    return (one := spec.boot.lifecycle) is not None and one.reuse and not is_pool(spec)
+    return (lifecycle := spec.boot.lifecycle) is not None and lifecycle.reuse and not is_pool(spec)

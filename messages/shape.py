@@ -207,8 +207,8 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
             return None
         # The default's own object: msgspec omits it by identity, and traces sum what it writes.
         job = replace(job, setup=job.setup or "true", restart_on=type(job)().restart_on)
-        own = replace(self, group_id=pool_of(self.group_id), count=self.at_once)
-        return replace(own, boot=replace(self.boot, lifecycle=job), matrix=(), after=())
+        pool = replace(self, group_id=pool_of(self.group_id), count=self.at_once)
+        return replace(pool, boot=replace(self.boot, lifecycle=job), matrix=(), after=())
 
 
 _GROUPS_MISSING = (RunNodeGroupSpec(count=0),)
@@ -233,7 +233,9 @@ class LogicalNodeSpec(Struct, frozen=True, gc=False):
         """Return `boot` with the node's matrix values in `env`, where they override `env_file`."""
         if not self.values:
             return self.boot
-        texts = {name: LITERAL + one if ":" in one else one for name, one in self.values.items()}
+        texts = {
+            name: LITERAL + value if ":" in value else value for name, value in self.values.items()
+        }
         return replace(self.boot, env=self.boot.env | texts)
 
 
@@ -335,7 +337,11 @@ class ClusterShape(Struct, frozen=True, gc=False):
         """Return the `address:` references in each group's `env`, skipping groups without nodes."""
         used = (group for group in self.groups if group.count and group.boot.env)
         ids = self.group_ids()
-        return {g.group_id: found for g in used if (found := references_among(g.boot.env, ids))}
+        return {
+            g.group_id: references
+            for g in used
+            if (references := references_among(g.boot.env, ids))
+        }
 
     def with_orders_of(self, other: "ClusterShape") -> "ClusterShape":
         """Return this shape with the stopped nodes, requested restarts and rows of `other`.

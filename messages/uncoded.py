@@ -107,22 +107,22 @@ def translator(stages: Mapping[Any, str], calls: Mapping[Any, str]) -> Callable[
         **{f"{kind} was withdrawn": f"the provider could not {do}" for kind, do in calls.items()},
     }
     parts = re.compile("|".join(map(re.escape, shown)))
-    return lambda text: parts.sub(lambda found: shown[found[0]], text)
+    return lambda text: parts.sub(lambda match: shown[match[0]], text)
 
 
-def wait_kind_of(what: str) -> WaitKind:
+def wait_kind_of(text: str) -> WaitKind:
     """Classify a wait by its text, for plug-ins and older reconcilers that send no code."""
-    return next((kind for kind, words in _WAITS.items() if re.match(words, what)), WaitKind.OTHER)
+    return next((kind for kind, words in _WAITS.items() if re.match(words, text)), WaitKind.OTHER)
 
 
-def reason_in_queue(what: str) -> str:
+def reason_in_queue(text: str) -> str:
     """Return the scheduler's own reason from the text of a wait in its queue."""
-    return what.removeprefix(_SCHEDULER)
+    return text.removeprefix(_SCHEDULER)
 
 
-def without_operation(what: str) -> str:
+def without_operation(text: str) -> str:
     """Remove the operation id from a wait's text.  Programs expect the id in `waits_for`."""
-    return what.partition(", op(")[0]
+    return text.partition(", op(")[0]
 
 
 def step_of(kind: str, text: str) -> Step:
@@ -217,9 +217,9 @@ def short_refusal(described: str, why: str) -> str:
     One failure is reported in several ways, and the accepted report already shows the details.
     """
     # The node may have been ready.
-    said = re.sub("^its start failed: ", "a failure is reported: ", split_reason(described).cause)
+    cause = re.sub("^its start failed: ", "a failure is reported: ", split_reason(described).cause)
     why = without_reason(why) if why.startswith("it has failed already: ") else why
-    return f"{said} [refused: {why}]"
+    return f"{cause} [refused: {why}]"
 
 
 def node_in_failure(failure: str) -> str:

@@ -55,10 +55,10 @@ BILLED_AWAY_MAX = timedelta(hours=24)
 """How long beyond `fetch_timeout` a paid machine may be kept because its provider is down."""
 
 _OWN_ENDS = frozenset({EndCause.EXIT, EndCause.CHECK, EndCause.TIME_LIMIT})
-_UNHEARD = frozenset({EndCause.START, EndCause.LOST})
+_UNCONFIRMED_ENDS = frozenset({EndCause.START, EndCause.LOST})
 """The end causes where the command may in fact have exited without the reconciler hearing it."""
-_FAILURES = _OWN_ENDS | _UNHEARD
-_OF_A_HOST = _OWN_ENDS | {EndCause.START}
+_FAILURES = _OWN_ENDS | _UNCONFIRMED_ENDS
+_HOST_FAULTS = _OWN_ENDS | {EndCause.START}
 """The end causes that may be the host's fault.  A lost machine was more likely preempted."""
 _STAYS_OFF = "its stopped machine does not start"
 
@@ -121,7 +121,7 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
         reason = f"`setup` {reason}"
     # The ages of a gang's ends tell which member has failed first, even if their clocks differ.
     ago = max(timedelta(0), min(end.ago, now - (life.began_at or now)))
-    if life.host and result is JobResult.FAILED and end.cause in _OF_A_HOST and not end.is_last:
+    if life.host and result is JobResult.FAILED and end.cause in _HOST_FAULTS and not end.is_last:
         life = _with_setback(life, now - ago)
     return replace(
         _caught_up(life, end),
@@ -135,8 +135,8 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
 
 
 def _with_setback(life: Life, at: datetime) -> Life:
-    others = tuple(one for one in life.setbacks if one.host != life.host)
-    tries = sum(one.tries for one in life.setbacks if one.host == life.host)
+    others = tuple(setback for setback in life.setbacks if setback.host != life.host)
+    tries = sum(setback.tries for setback in life.setbacks if setback.host == life.host)
     return replace(life, setbacks=(*others, Setback(life.host, at, tries + 1)))
 
 
@@ -179,7 +179,7 @@ def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -
     if now >= later(since, lifecycle_of(node).resume_timeout) and not keeps_disk(node):
         stopped = replace(life, may_run=False, stuck_since=None)
         if owes_outputs(node):  # The fetch would wait for the same start once more.
-            return _unless_stuck(node, replace(stopped, stuck_since=since), _STAYS_OFF, now)
+            return _abandon_if_stalled(node, replace(stopped, stuck_since=since), _STAYS_OFF, now)
         return replace(node, life=stopped)
     node = fail_attempt(node, "its machine has stopped", now, retry)
     pause = max(FETCH_POLL, min((now - since) / 4, OFF_POLL_MAX))
@@ -202,7 +202,7 @@ def _may_have_succeeded(node: ManagedNode, life: Life) -> bool:
         return False
     if life.end.cause is EndCause.STOPPED:
         return owes_outputs(node) or owes_result(node)
-    return life.end.cause in _UNHEARD
+    return life.end.cause in _UNCONFIRMED_ENDS
 
 
 def _caught_up(life: Life, end: LifeEnd | None) -> Life:
@@ -224,8 +224,8 @@ def _corrects(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:
     if known.cause is EndCause.STOPPED:
         return end.cause in _OWN_ENDS
     # A machine that has stopped after its job was not lost, whatever the job's result is.
-    is_told = end.is_success or (keeps_disk(node) and end.cause not in _UNHEARD)
-    return is_told and known.cause in _UNHEARD
+    is_conclusive = end.is_success or (keeps_disk(node) and end.cause not in _UNCONFIRMED_ENDS)
+    return is_conclusive and known.cause in _UNCONFIRMED_ENDS
 
 
 def fold_failed_stop(
@@ -252,17 +252,20 @@ def fold_fetch(
             life = replace(life, fetched_to=outputs_folder(node), origin=answer.origin or "")
         if type(answer) is NotFetched and lifecycle_of(node).together:
             return preempted(replace(node, life=life))
-        return replace(node, life=_choose(node, life, answer) if type(answer) is Fetched else life)
+        return replace(
+            node,
+            life=_choose_resume_source(node, life, answer) if type(answer) is Fetched else life,
+        )
     if type(life.fetch) is NotFetched:
         return node  # The outputs were abandoned while this poll was running.
     if answer.done > life.fetched_most:
         life = replace(life, fetched_most=answer.done, stuck_since=now)
     at = deadline_after(now, FETCH_POLL, retry)
     waiting = replace(node, retry=replace(node.retry, next_effect_at=at))
-    return _unless_stuck(waiting, replace(life, fetch=answer), "nothing arrives", now)
+    return _abandon_if_stalled(waiting, replace(life, fetch=answer), "nothing arrives", now)
 
 
-def _choose(node: ManagedNode, life: Life, fetched: Fetched) -> Life:
+def _choose_resume_source(node: ManagedNode, life: Life, fetched: Fetched) -> Life:
     """Choose whether the job resumes from its fetched outputs or its last checkpoint copy.
 
     Fetched files are never older, but their checkpoints may be partly written or missing.
@@ -291,7 +294,7 @@ def fold_failed_fetch(
     failed = count_failure(node, replace(error, reason=reason), now, retry)
     if error.is_away:
         life = _with_grace(node, life, now)
-    return _unless_stuck(failed, life, error.reason, now)
+    return _abandon_if_stalled(failed, life, error.reason, now)
 
 
 def _with_grace(node: ManagedNode, life: Life, now: datetime) -> Life:
@@ -316,7 +319,7 @@ def abandon_outputs(node: ManagedNode, life: Life, reason: str) -> ManagedNode:
     return replace(node, life=life, retry=replace(node.retry, next_effect_at=None))
 
 
-def _unless_stuck(node: ManagedNode, life: Life, why: str, now: datetime) -> ManagedNode:
+def _abandon_if_stalled(node: ManagedNode, life: Life, why: str, now: datetime) -> ManagedNode:
     """Store the life in the node, and give up its outputs if the fetch has stalled too long."""
     since, timeout = life.stuck_since or now, lifecycle_of(node).fetch_timeout
     if now < later(since, timeout) or keeps_disk(node):

@@ -89,7 +89,7 @@ _RIGHT_OUTCOMES: dict[OperationKind, tuple[type, ...]] = {
     OperationKind.STOP_COMMAND: (CommandStopped, LeaseAbsent),
     OperationKind.FETCH_OUTPUTS: (Fetching, Fetched, NotFetched),
 }
-_OF_A_SESSION = frozenset(
+_SESSION_OPERATIONS = frozenset(
     {OperationKind.START_BOOTSTRAP, OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED}
 )
 _CANCELS = frozenset({OperationKind.CANCEL_BOOTSTRAP, OperationKind.STOP_COMMAND})
@@ -126,7 +126,7 @@ def fold_success(
         if pending.kind is OperationKind.STOP_COMMAND:
             stopped = fold_stopped(node, life, None, now)
             return fail_attempt(stopped, "the provider says that the lease is gone", now, retry)
-        if pending.kind in _OF_A_SESSION and not life.runs:
+        if pending.kind in _SESSION_OPERATIONS and not life.runs:
             return node
     node = _success(node, pending, outcome, now, retry)
     return after_operation(node, now) if pending.kind in _BILLED else node
@@ -302,9 +302,14 @@ def _spoiled(node: ManagedNode, why: str) -> ManagedNode | None:
 
     Return None if there is nothing new to record.
     """
-    if not why or node.life is None or (place := node.life.place) is None or place.spoiled:
+    if (
+        not why
+        or node.life is None
+        or (assignment := node.life.place) is None
+        or assignment.spoiled
+    ):
         return None
-    return replace(node, life=replace(node.life, place=replace(place, spoiled=why)))
+    return replace(node, life=replace(node.life, place=replace(assignment, spoiled=why)))
 
 
 def _still_there(
@@ -370,7 +375,7 @@ def _failure_of_life(
     if kind is OperationKind.DESTROY_LEASE and due(node.cancel_deadline, now) and not error.is_held:
         # Otherwise a task that cannot be cleaned up would keep its machine, even beyond a budget.
         return _spoiled(node, f"a task's files cannot be removed: {error.reason}")
-    if kind in _OF_A_SESSION and not life.runs:
+    if kind in _SESSION_OPERATIONS and not life.runs:
         return node
     is_refused = error.disposition is Disposition.DEFINITE and not error.not_run
     if kind is OperationKind.START_BOOTSTRAP and is_refused and due(node.attach_until, now):
@@ -455,8 +460,8 @@ def _bill_of(lease: LeaseFacts, uncertain: Bill | None, now: datetime) -> Bill |
         return replace(
             uncertain, price=price, rate=price if is_full else uncertain.rate, is_certain=True
         )
-    if (found := bill_in(lease)) is not None and found.since <= now:
-        return found
+    if (from_lease := bill_in(lease)) is not None and from_lease.since <= now:
+        return from_lease
     return Bill(price, price, now, is_certain=True) if price else None
 
 

@@ -20,18 +20,20 @@ def check_addresses(
     waiting = {n for n, node in naming.items() if _must_wait(node, observed, desired)}
     early = waiting & {*plan.held_back, *(action.node for action in plan.actions)}
     assert not early, f"{min(early)}: goes on before a node that it names is ready"
-    told = {a.node for a in plan.actions if isinstance(a, BeginDelete) and a.reason} - skipped
-    assert told == ending, f"{sorted(told)} end because of a named node, expected {sorted(ending)}"
+    deleted = {a.node for a in plan.actions if isinstance(a, BeginDelete) and a.reason} - skipped
+    assert deleted == ending, (
+        f"{sorted(deleted)} end because of a named node, expected {sorted(ending)}"
+    )
     for action in plan.actions:
         command = action.effect.command if isinstance(action, Dispatch) else None
         if isinstance(command, StartBootstrap) and action.node in naming:
-            node, found = naming[action.node], command.session.addresses
+            node, actual = naming[action.node], command.session.addresses
             env = node.record.desired.boot.env
-            right = node.addresses or tuple(
+            expected = node.addresses or tuple(
                 (name, value_for(env[name], observed.nodes[named].record))
                 for name, named in references_among(env, desired.shape.group_ids())
             )
-            assert found == right, f"{action.node}: starts with {found}, expected {right}"
+            assert actual == expected, f"{action.node}: starts with {actual}, expected {expected}"
     return ending, waiting
 
 
@@ -65,11 +67,11 @@ def _present(
     spec = node.record.desired
     if node.intent is not ACTIVE or spec != desired.nodes.get(spec.logical_node_id):
         return []
-    found = []
+    addresses = []
     for name, named in references_among(spec.boot.env, desired.shape.group_ids()):
         other, host = observed.nodes.get(named), None
         if other and other.record.ready and (wanted := desired.nodes.get(named)):
             stays = other.record.desired == wanted or wanted.group_id in desired.max_unavailable
             host = value_for(spec.boot.env[name], other.record) if stays else None
-        found.append((name, named, host))
-    return found
+        addresses.append((name, named, host))
+    return addresses

@@ -99,8 +99,8 @@ def _check_restart(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -
         old = replace(old, retry=new.retry)  # A change: `paced.py` checks the cause.
     count, was = new.retry.consecutive_failures, old.retry.consecutive_failures
     assert count == was, f"{node_id}: a restart changed the failure count from {was} to {count}"
-    error, of = old.retry.last_error, old.retry.last_error_attempt
-    retry = RetryState(was, last_error=error, last_error_attempt=of)
+    error, error_attempt = old.retry.last_error, old.retry.last_error_attempt
+    retry = RetryState(was, last_error=error, last_error_attempt=error_attempt)
     if new.failed_rentals == old.failed_rentals:
         new = replace(new, failed_rentals=0)
     _check_fresh(node_id, new, retry, under_repair=old.under_repair)
@@ -191,8 +191,8 @@ def _check_recorded(
 def _check_fold(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
     """Check the change that a result, a report or a passed deadline has made to a node."""
     answered = old.pending if new.pending is None else None
-    kept, found = _what_no_fold_changes(old), _what_no_fold_changes(new)
-    assert found == kept, f"{node_id}: an observation changed fixed values: {found}, was {kept}"
+    before, after = _what_no_fold_changes(old), _what_no_fold_changes(new)
+    assert after == before, f"{node_id}: an observation changed fixed values: {after}, was {before}"
     kind = answered.kind if answered is not None else None
     _check_stage_move(node_id, old, new)
     _check_lease(node_id, old, new, kind)
@@ -216,32 +216,36 @@ def _what_no_fold_changes(node: ManagedNode) -> tuple[object, ...]:
 
 
 def _check_stage_move(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
-    was, now = old.record.stage, new.record.stage
+    before, after = old.record.stage, new.record.stage
     if not is_live(old):
-        assert now is was, f"{node_id}: failed or deleting, and moved from {was} to {now}"
+        assert after is before, f"{node_id}: failed or deleting, and moved from {before} to {after}"
         return
-    assert _STAGE_RANK[now] >= _STAGE_RANK[was], f"{node_id}: went back from {was} to {now}"
+    assert _STAGE_RANK[after] >= _STAGE_RANK[before], (
+        f"{node_id}: went back from {before} to {after}"
+    )
 
 
 def _check_lease(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, kind: OperationKind | None
 ) -> None:
-    was, now = old.record, new.record
-    if was.lease is None and now.lease is not None:
+    before, after = old.record, new.record
+    if before.lease is None and after.lease is not None:
         came = kind is OperationKind.CREATE_LEASE
         assert came, f"{node_id}: a lease came with the answer of {kind}"
-    elif now.lease is None and was.lease is not None:
+    elif after.lease is None and before.lease is not None:
         gone = kind is OperationKind.DESTROY_LEASE
         assert gone, f"{node_id}: the lease went with the answer of {kind}"
     else:
-        assert now.lease == was.lease, f"{node_id}: its lease changed to {now.lease}"
-        if was.connection is not None:
-            is_alone = was.lease is not None and was.lease.metadata.starts_alone
+        assert after.lease == before.lease, f"{node_id}: its lease changed to {after.lease}"
+        if before.connection is not None:
+            is_alone = before.lease is not None and before.lease.metadata.starts_alone
             is_placed = is_alone and kind is OperationKind.START_BOOTSTRAP  # By a kept report.
-            assert is_placed or now.connection == was.connection, f"{node_id}: its endpoint changed"
-        elif now.connection is not None:
-            found = kind is OperationKind.LOOKUP_ENDPOINT
-            assert found, f"{node_id}: an endpoint came with the answer of {kind}"
+            assert is_placed or after.connection == before.connection, (
+                f"{node_id}: its endpoint changed"
+            )
+        elif after.connection is not None:
+            looked_up = kind is OperationKind.LOOKUP_ENDPOINT
+            assert looked_up, f"{node_id}: an endpoint came with the answer of {kind}"
 
 
 def _check_missing(
@@ -263,38 +267,38 @@ def _check_missing(
 def _check_session(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, kind: OperationKind | None
 ) -> None:
-    was, now = old.record.bootstrap, new.record.bootstrap
-    if was is None:
-        started = now is None or kind is OperationKind.START_BOOTSTRAP
+    before, after = old.record.bootstrap, new.record.bootstrap
+    if before is None:
+        started = after is None or kind is OperationKind.START_BOOTSTRAP
         assert started, f"{node_id}: a session came with the answer of {kind}"
         return
-    assert now is not None, f"{node_id}: the facts of its session were forgotten"
-    assert now.session_id == was.session_id, f"{node_id}: a second session, {now.session_id}"
+    assert after is not None, f"{node_id}: the facts of its session were forgotten"
+    assert after.session_id == before.session_id, f"{node_id}: a second session, {after.session_id}"
     rank = ORDERED_STAGES.index
-    assert rank(now.furthest_stage) >= rank(was.furthest_stage), f"{node_id}: stage went back"
-    assert (now.last_stdout_seq or 0) >= (was.last_stdout_seq or 0), f"{node_id}: stdout back"
-    assert (now.last_stderr_seq or 0) >= (was.last_stderr_seq or 0), f"{node_id}: stderr back"
+    assert rank(after.furthest_stage) >= rank(before.furthest_stage), f"{node_id}: stage went back"
+    assert (after.last_stdout_seq or 0) >= (before.last_stdout_seq or 0), f"{node_id}: stdout back"
+    assert (after.last_stderr_seq or 0) >= (before.last_stderr_seq or 0), f"{node_id}: stderr back"
     if old.record.failed_at is not None and kind is None:
-        assert now == was, f"{node_id}: took in a report after it had failed"
+        assert after == before, f"{node_id}: took in a report after it had failed"
     if old.active_bootstrap is None:
-        assert new.active_bootstrap is None, f"{node_id}: session {was.session_id} came back"
+        assert new.active_bootstrap is None, f"{node_id}: session {before.session_id} came back"
     elif new.active_bootstrap is None and kind is not OperationKind.DESTROY_LEASE:
-        assert now.last_stage in _ENDS, (
-            f"{node_id}: the session was dropped at {now.last_stage}, which does not end it"
+        assert after.last_stage in _ENDS, (
+            f"{node_id}: the session was dropped at {after.last_stage}, which does not end it"
         )
 
 
 def _check_join(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, kind: OperationKind | None
 ) -> None:
-    was, now = old.record.swactor, new.record.swactor
-    if was is not None:
-        assert now is not None, f"{node_id}: a join was forgotten"
-        same = (now.swactor_id, now.joined_at) == (was.swactor_id, was.joined_at)
-        assert same, f"{node_id}: joined a second time, as {now}"
-    elif now is not None:
-        told = old.active_bootstrap is not None or kind is OperationKind.START_BOOTSTRAP
-        assert told, f"{node_id}: joined without a session; {facts_of(old)}"
+    before, after = old.record.swactor, new.record.swactor
+    if before is not None:
+        assert after is not None, f"{node_id}: a join was forgotten"
+        same = (after.swactor_id, after.joined_at) == (before.swactor_id, before.joined_at)
+        assert same, f"{node_id}: joined a second time, as {after}"
+    elif after is not None:
+        has_session = old.active_bootstrap is not None or kind is OperationKind.START_BOOTSTRAP
+        assert has_session, f"{node_id}: joined without a session; {facts_of(old)}"
         assert old.record.failed_at is None, f"{node_id}: joined after it had failed"
 
 
@@ -311,25 +315,25 @@ def _check_ready_move(
         failed = new.record.failed_at is not None
         assert failed, f"{node_id}: not ready any more, but neither failed nor deleting"
     since = (old.ready_at, old.failures_before_ready)
-    found = (new.ready_at, new.failures_before_ready)
-    assert found == since, f"{node_id}: ready since {found}, was {since}"
+    after = (new.ready_at, new.failures_before_ready)
+    assert after == since, f"{node_id}: ready since {after}, was {since}"
 
 
 def _check_ambiguity(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, answered: PendingOperation | None
 ) -> None:
     """Check that only the result of a create, start or destroy settles an unknown outcome."""
-    was, now = old.retry.ambiguous_operation, new.retry.ambiguous_operation
-    if now == was:
+    before, after = old.retry.ambiguous_operation, new.retry.ambiguous_operation
+    if after == before:
         return
     kind = answered.kind if answered is not None else None
-    if was is None:
-        left = answered is not None and answered.id == now and kind in CREATING
-        assert left, f"{node_id}: {now} is ambiguous, answered was {answered}"
+    if before is None:
+        left = answered is not None and answered.id == after and kind in CREATING
+        assert left, f"{node_id}: {after} is ambiguous, answered was {answered}"
     else:
-        assert now is None, f"{node_id}: the ambiguity moved from {was} to {now}"
+        assert after is None, f"{node_id}: the ambiguity moved from {before} to {after}"
         resolved = kind in CREATING or kind is OperationKind.DESTROY_LEASE
-        assert resolved, f"{node_id}: {was} was settled by the answer of {kind}"
+        assert resolved, f"{node_id}: {before} was settled by the answer of {kind}"
 
 
 def _check_first_failure(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:

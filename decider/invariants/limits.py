@@ -38,13 +38,13 @@ def check_limits(observed: ClusterState, desired: ExpandedShape, plan: Reconcile
 
     The nodes with the fewest failures and operations must go first.
     """
-    out = Counter[Gate]()
+    in_flight = Counter[Gate]()
     for node in observed.nodes.values():
         if node.pending is not None and node.pending.kind is not _HAND_OVER:
             releases = node.pending.kind not in _ACQUIRING or node.pending.adopt_only
-            out[node.record.desired.provider, releases] += 1
+            in_flight[node.record.desired.provider, releases] += 1
         if node.under_repair:
-            out[node.record.group_id, None] += 1
+            in_flight[node.record.group_id, None] += 1
     asking: dict[Gate, list[LogicalNodeId]] = {}
     for action in {action.node: action for action in plan.actions}.values():
         if isinstance(action, Dispatch):
@@ -57,18 +57,18 @@ def check_limits(observed: ClusterState, desired: ExpandedShape, plan: Reconcile
             node = observed.nodes[action.node]
             if awaits_repair(node, desired.nodes.get(action.node)):
                 asking.setdefault((node.record.group_id, None), []).append(action.node)
-    held: dict[Gate, list[LogicalNodeId]] = {}
+    held_back: dict[Gate, list[LogicalNodeId]] = {}
     for node_id in plan.held_back:
         node = observed.nodes[node_id]
         if awaits_repair(node, desired.nodes.get(node_id)):
-            held.setdefault((node.record.group_id, None), []).append(node_id)
+            held_back.setdefault((node.record.group_id, None), []).append(node_id)
             continue
         stops = node.life is not None and node.life.may_run and not node.life.runs
         releases = node.intent is NodeIntent.DELETING or (stops and node.record.lease is not None)
-        held.setdefault((node.record.desired.provider, releases), []).append(node_id)
-    for gate in {**asking, **held}:
+        held_back.setdefault((node.record.desired.provider, releases), []).append(node_id)
+    for gate in {**asking, **held_back}:
         limit = _limit(gate, observed, desired)
-        taken, takers, others = out[gate], asking.get(gate, []), held.get(gate, [])
+        taken, takers, others = in_flight[gate], asking.get(gate, []), held_back.get(gate, [])
         total = taken + len(takers)
         assert not takers or total <= limit, (
             f"{takers[0]}: {total} at once at {gate}, the limit is {limit}"
@@ -121,18 +121,18 @@ def check_account(state: ClusterState) -> None:
     """Check that the account's totals equal the sums of the nodes' bills."""
     bills = [(node.record.group_id, node.bill) for node in state.nodes.values() if node.bill]
     account = state.account
-    found = account.prices, account.rate, {name: s.machines for name, s in account.groups.items()}
+    actual = account.prices, account.rate, {name: s.machines for name, s in account.groups.items()}
     prices, rate = (sum(micros(getattr(b, key)) for _, b in bills) for key in ("price", "rate"))
     expected = prices, rate, Counter(group for group, _ in bills)
-    assert found == expected, f"the account has {found}, the bills add up to {expected}"
+    assert actual == expected, f"the account has {actual}, the bills add up to {expected}"
 
 
 def check_per_hour(
     observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
 ) -> set[LogicalNodeId]:
     """Check that the plan stays within `per_hour`, and return the nodes subject to that limit."""
-    budget, nodes, doubt = desired.shape.budget, observed.nodes, observed.account.doubt
-    if budget is None or (budget.per_hour is None and not doubt):
+    budget, nodes, unconfirmed = desired.shape.budget, observed.nodes, observed.account.doubt
+    if budget is None or (budget.per_hour is None and not unconfirmed):
         return set()
     commands = {a.node: a.effect.command for a in plan.actions if isinstance(a, Dispatch)}
     asked = {
@@ -141,7 +141,7 @@ def check_per_hour(
         if isinstance(command, CreateLease) and command.price_max and not nodes[node_id].bill
     }
     prices = [*asked.values(), *(node.bill.price for node in nodes.values() if node.bill)]
-    limit = 0.0 if doubt else budget.per_hour or 0.0
+    limit = 0.0 if unconfirmed else budget.per_hour or 0.0
     assert not asked or sum(map(micros, prices)) <= micros(limit), (
         f"{min(asked)}: rents at {sum(prices):g} per hour in all, the budget is {limit:g}"
     )

@@ -134,8 +134,8 @@ def check_lives(
 ) -> None:
     """Check a plan's actions for the nodes of groups that have a lifecycle."""
     groups: dict[NodeGroupId, list[ManagedNode]] = {name: [] for name in desired.lives}
-    for each in observed.nodes.values():
-        groups.setdefault(each.record.group_id, []).append(each)
+    for member in observed.nodes.values():
+        groups.setdefault(member.record.group_id, []).append(member)
     for action in plan.actions:
         node = observed.nodes.get(action.node)
         if node is not None and node.life is not None:
@@ -194,8 +194,12 @@ def _check_success_is_kept(
 def _check_next_life(
     node: ManagedNode, life: Life, action: NextLife, group: list[ManagedNode]
 ) -> None:
-    lives = [one.life for one in (group if _lifecycle(node).together else [node]) if one.life]
-    is_free = any(one.has_progress for one in lives) and any(one.was_preempted for one in lives)
+    lives = [
+        member.life for member in (group if _lifecycle(node).together else [node]) if member.life
+    ]
+    is_free = any(other.has_progress for other in lives) and any(
+        other.was_preempted for other in lives
+    )
     assert not life.is_overtaken, f"{action.node}: starts with the old outputs of earlier jobs"
     assert action.tries >= life.tries - is_free, f"{action.node}: gets a try back for nothing"
     if _lifecycle(node).shares_checkpoints:
@@ -251,8 +255,12 @@ def _check_parallel(
     name, limit = group.group_id, group.parallel
     new = sum(isinstance(a, Insert | Restart) and a.desired.group_id == name for a in plan.actions)
     if new and limit is not None:
-        held = sum(node.life is not None and node.record.stage is not DESTROYED for node in members)
-        assert held + new <= limit, f"{name}: {held + new} have a machine, parallel is {limit}"
+        with_machine = sum(
+            node.life is not None and node.record.stage is not DESTROYED for node in members
+        )
+        assert with_machine + new <= limit, (
+            f"{name}: {with_machine + new} have a machine, parallel is {limit}"
+        )
 
 
 def _check_rolling_update(

@@ -128,9 +128,9 @@ def _check_identity(node_id: LogicalNodeId, node: ManagedNode, next_id: NodeAtte
         f"{node_id}: its record is of {record.logical_node_id}"
     )
     assert desired.logical_node_id == node_id, f"{node_id}: has another node's spec"
-    found = (record.run_id, record.group_id, record.role)
+    actual = (record.run_id, record.group_id, record.role)
     expected = (desired.run_id, desired.group_id, desired.role)
-    assert found == expected, f"{node_id}: run, group and role are {found}, the spec's {expected}"
+    assert actual == expected, f"{node_id}: run, group and role are {actual}, the spec's {expected}"
     assert UNASSIGNED < node.attempt < next_id, (
         f"{node_id}: attempt {node.attempt} was never allocated (next {next_id})"
     )

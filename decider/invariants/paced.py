@@ -36,13 +36,13 @@ class Paced:
         differs = moved or record.desired != desired.nodes[node_id]
         if differs or desired.shape.restarts.get(node_id) == node.attempt:
             self.outdated.add(node_id)
-            found = node.attach_until and (record.lease or node.retry.ambiguous_operation)
+            may_run = node.attach_until and (record.lease or node.retry.ambiguous_operation)
             env, groups = record.desired.boot.env, desired.shape.group_ids()
             is_whole = node.addresses or not references_among(env, groups)
             limited = not differs or (is_whole and record.group_id in desired.max_unavailable)
             order = desired.shape.restarts.get(node_id), desired.shape.restart_lives.get(node_id)
             limited = limited and order != (node.attempt, EVICTED)
-            if limited and is_live(node) and (record.ready or found):
+            if limited and is_live(node) and (record.ready or may_run):
                 self._spared.add(node_id)
                 if runs and node.pending is None:
                     self._queued.add(node_id)
@@ -70,9 +70,9 @@ class Paced:
             queued = {node_id for node_id in self._queued if groups[node_id] == group}
             down = sum(groups[node_id] == group for node_id in self._down)
             free = max(self._desired.max_unavailable.get(group, 1) - down, 0)
-            found = len(queued & going), len(queued.intersection(plan.held_back))
-            right = min(free, len(queued)), max(len(queued) - free, 0)
-            assert found == right, f"{group}: {found} nodes go and wait, expected {right}"
+            actual = len(queued & going), len(queued.intersection(plan.held_back))
+            expected = min(free, len(queued)), max(len(queued) - free, 0)
+            assert actual == expected, f"{group}: {actual} nodes go and wait, expected {expected}"
         for action in plan.actions:
             if isinstance(action, Restart):
                 cause = "change" if action.node in self.outdated else "repair"
@@ -97,6 +97,6 @@ class Paced:
                 del specs[node_id]
             elif node.record.stage is DESTROYED:
                 nodes[node_id] = replace(node, retry=replace(node.retry, restart_at=None))
-        held = tuple(node_id for node_id in plan.held_back if node_id not in self._queued)
+        held_back = tuple(node_id for node_id in plan.held_back if node_id not in self._queued)
         observed = replace(self._observed, nodes=nodes)
-        return observed, replace(self._desired, nodes=specs), replace(plan, held_back=held)
+        return observed, replace(self._desired, nodes=specs), replace(plan, held_back=held_back)

@@ -78,15 +78,17 @@ def check_actions(
     observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
 ) -> None:
     """Check every action, and every node without one."""
-    found, generation = plan.observed_generation, desired.shape.generation
-    assert found == generation, f"the plan is of generation {found}, the shape of {generation}"
+    planned, generation = plan.observed_generation, desired.shape.generation
+    assert planned == generation, f"the plan is of generation {planned}, the shape of {generation}"
     _check_one_action_each(plan)
     buying = check_per_hour(observed, desired, now, plan)
     last, stops = _check_stop_order(observed, now, plan)
     if lives := nodes_with_lives(observed, desired):
         check_lives(observed, desired, now, plan)
-        held = tuple(n for n in plan.held_back if n not in lives or _asks_provider(n, observed))
-        plan = replace(plan, held_back=held)
+        held_back = tuple(
+            n for n in plan.held_back if n not in lives or _asks_provider(n, observed)
+        )
+        plan = replace(plan, held_back=held_back)
         desired = replace(desired, paced={n: g for n, g in desired.paced.items() if n not in lives})
     paced = Paced(observed, desired, now)
     paced.check(replace(plan, actions=tuple(a for a in plan.actions if a.node not in lives)))
@@ -103,8 +105,8 @@ def check_actions(
     _check_allocated(observed, plan)
     _check_nobody_is_forgotten(observed, desired, now, plan, waiting | last | lives)
     others = tuple(action for action in plan.actions if action.node not in buying)
-    held = tuple(node_id for node_id in plan.held_back if node_id not in buying)
-    check_limits(observed, desired, replace(plan, actions=others, held_back=held))
+    held_back = tuple(node_id for node_id in plan.held_back if node_id not in buying)
+    check_limits(observed, desired, replace(plan, actions=others, held_back=held_back))
     _check_requeue(observed, desired, now, plan, paced.trials + stops, lives)
 
 
@@ -122,9 +124,11 @@ def _check_one_action_each(plan: ReconcilePlan) -> None:
     """Check that the plan has at most one action per node, in order of node ids."""
     ids = [action.node for action in plan.actions]
     assert ids == sorted(set(ids)), f"actions are not one for each node, in order: {ids}"
-    held = list(plan.held_back)
-    assert held == sorted(set(held)), f"held back are not distinct nodes, in order: {held}"
-    both = set(ids) & set(held)
+    held_back = list(plan.held_back)
+    assert held_back == sorted(set(held_back)), (
+        f"held back are not distinct nodes, in order: {held_back}"
+    )
+    both = set(ids) & set(held_back)
     assert not both, f"act and are held back: {sorted(both)}"
 
 
@@ -180,11 +184,11 @@ def _check_dispatch(
     assert effect.operation == following, f"{node_id}: {effect.operation}, next is {following}"
     due = node.retry.next_effect_at
     assert not _is_ahead(due, now), f"{node_id}: an effect before {due}, at {now}"
-    found = f"{node_id}: {name} (adopt only: {only_looks(command)}) is not allowed"
+    message = f"{node_id}: {name} (adopt only: {only_looks(command)}) is not allowed"
     if node.intent is NodeIntent.DELETING:
-        _check_cleanup_order(node, command, now, found)
+        _check_cleanup_order(node, command, now, message)
     else:
-        assert _is_next_while_active(node, command), f"{found} while active; {facts_of(node)}"
+        assert _is_next_while_active(node, command), f"{message} while active; {facts_of(node)}"
     if isinstance(command, StartBootstrap):  # `check_addresses` has checked them.
         node = replace(node, addresses=command.session.addresses)
     if isinstance(command, CreateLease):  # `check_per_hour` checks the price.
@@ -194,10 +198,12 @@ def _check_dispatch(
 
 
 def _check_cleanup_order(
-    node: ManagedNode, command: NodeManagerCommand, now: datetime, found: str
+    node: ManagedNode, command: NodeManagerCommand, now: datetime, message: str
 ) -> None:
     """Check that the command is the next step of the cleanup: a session ends before its machine."""
-    assert _is_next_while_deleting(node, command, now), f"{found} while deleting; {facts_of(node)}"
+    assert _is_next_while_deleting(node, command, now), (
+        f"{message} while deleting; {facts_of(node)}"
+    )
 
 
 def _is_next_while_active(node: ManagedNode, command: NodeManagerCommand) -> bool:
@@ -273,7 +279,7 @@ def _check_nobody_is_forgotten(
     waiting: set[LogicalNodeId],
 ) -> None:
     """Check that every node without an action has a reason to wait.  Skip those in `waiting`."""
-    acting, held = {action.node for action in plan.actions}, set(plan.held_back)
+    acting, held_back = {action.node for action in plan.actions}, set(plan.held_back)
     starved = []
     for node_id in sorted(desired.nodes.keys() - observed.nodes.keys() - acting - waiting):
         assert plan.allocator_exhausted, f"{node_id}: desired only, expected Insert, found nothing"
@@ -285,8 +291,8 @@ def _check_nobody_is_forgotten(
         if plan.allocator_exhausted and due and node_id in desired.nodes:
             starved.append(node_id)
             continue
-        _check_waits(node_id, node, desired.nodes.get(node_id), now, held=node_id in held)
-    unknown = held - observed.nodes.keys()
+        _check_waits(node_id, node, desired.nodes.get(node_id), now, held=node_id in held_back)
+    unknown = held_back - observed.nodes.keys()
     assert not unknown, f"held back, but unknown: {sorted(unknown)}"
     if plan.allocator_exhausted:
         assert starved or desired.lives, "no attempt id is left, and no node needs one"
@@ -300,19 +306,19 @@ def _check_waits(
     *,
     held: bool,
 ) -> None:
-    found = f"{node_id}: found no action, expected"
+    prefix = f"{node_id}: found no action, expected"
     if held and awaits_repair(node, spec):
         return
-    assert not _must_go(node, spec), f"{found} BeginDelete; {facts_of(node)}"
+    assert not _must_go(node, spec), f"{prefix} BeginDelete; {facts_of(node)}"
     if _is_destroyed(node):
-        assert spec is not None, f"{found} Reap"
+        assert spec is not None, f"{prefix} Reap"
         due = node.retry.restart_at
-        assert _is_ahead(due, now), f"{found} Restart, due since {due}"
+        assert _is_ahead(due, now), f"{prefix} Restart, due since {due}"
         reason: str | None = "destroyed"
     elif node.pending is not None:
         reason = "an operation is pending"
     elif _is_cleaned_up(node):
-        raise AssertionError(f"{found} MarkDestroyed; {facts_of(node)}")
+        raise AssertionError(f"{prefix} MarkDestroyed; {facts_of(node)}")
     elif _is_ahead(node.retry.next_effect_at, now):
         reason = "backing off"
     elif node.intent is NodeIntent.ACTIVE and _is_sought(node):
@@ -322,12 +328,12 @@ def _check_waits(
     else:
         running = node.active_bootstrap is not None and node.intent is NodeIntent.ACTIVE
         hands_over = running and node.record.swactor is not None
-        assert not hands_over, f"{found} a hand-over, which no limit holds back"
+        assert not hands_over, f"{prefix} a hand-over, which no limit holds back"
         reason = "awaiting its join" if running else None
     if held:
         assert reason is None, f"{node_id}: held back, but {reason}"
     else:
-        assert reason is not None, f"{found} an effect; {facts_of(node)}"
+        assert reason is not None, f"{prefix} an effect; {facts_of(node)}"
 
 
 def _check_allocated(observed: ClusterState, plan: ReconcilePlan) -> None:
@@ -389,7 +395,10 @@ def _check_requeue(
     ]
     waiting = (lives & observed.nodes.keys()) - {action.node for action in plan.actions}
     waits += [(pending.deadline, n) for n in waiting if (pending := observed.nodes[n].pending)]
-    asking = {*plan.held_back, *(one.node for one in plan.actions if isinstance(one, Dispatch))}
+    asking = {
+        *plan.held_back,
+        *(action.node for action in plan.actions if isinstance(action, Dispatch)),
+    }
     buyers = (observed.nodes[n] for n in asking - lives if would_buy(observed.nodes[n], now))
     waits += [(node.quote.until, node.record.logical_node_id) for node in buyers if node.quote]
     if lives and plan.requeue_at is not None:  # Their backoffs and trials may end earlier.
@@ -426,10 +435,14 @@ def _check_stop_order(
     nodes = observed.nodes
     ends = [(at, n) for n, node in nodes.items() if (at := awaited_until(node, observed, now))]
     named = {name for _, node_id in ends for name in others_named(nodes[node_id])}
-    held = {unit_of(nodes[name]) for name in named & nodes.keys()}
+    waiting_units = {unit_of(nodes[name]) for name in named & nodes.keys()}
     waiting = set()
-    if held and _can_end(observed, held):
-        waiting = {n for n, node in nodes.items() if unit_of(node) in held and stopping_since(node)}
+    if waiting_units and _can_end(observed, waiting_units):
+        waiting = {
+            n
+            for n, node in nodes.items()
+            if unit_of(node) in waiting_units and stopping_since(node)
+        }
     for action in plan.actions:
         is_stop = isinstance(action, Dispatch) and type(action.effect.command) in STOPS
         assert not (is_stop and action.node in waiting), (

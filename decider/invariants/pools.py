@@ -17,26 +17,34 @@ from cluster_reconciler.messages.pools import is_pool, is_pooled
 def check_places(observed: ClusterState, plan: ReconcilePlan) -> None:
     """Check the current and planned assignments of tasks to the machines of their pools."""
     nodes = observed.nodes
-    held = {name: place for name, node in nodes.items() if (place := place_of(node))}
-    in_use = {place.attempt: name for name, place in held.items() if not place.spoiled}
+    assignments = {
+        name: assignment for name, node in nodes.items() if (assignment := place_of(node))
+    }
+    in_use = {
+        assignment.attempt: name
+        for name, assignment in assignments.items()
+        if not assignment.spoiled
+    }
     for action in plan.actions:
         if (node := nodes.get(name := action.node)) is None:
             continue
         spec = node.record.desired
         command = action.effect.command if isinstance(action, Dispatch) else None
         if isinstance(command, CreateLease):
-            place = command.place
-            assert is_pooled(spec) == bool(place), f"{name}: asks for the place {place}"
-            if place is not None and name not in held:
-                held[name], machine = place, nodes[place.node]
+            assignment = command.place
+            assert is_pooled(spec) == bool(assignment), f"{name}: asks for the place {assignment}"
+            if assignment is not None and name not in assignments:
+                assignments[name], machine = assignment, nodes[assignment.node]
                 life = machine.life
                 is_fit = life and not life.may_run and is_live(machine) and not machine.pending
                 is_set_up = life and life.set_up == (lifecycle_of(node).setup or "true")
-                assert is_fit and is_set_up, f"{name}: {place.node} is not prepared"  # noqa: PT018
+                assert is_fit and is_set_up, f"{name}: {assignment.node} is not prepared"  # noqa: PT018
         elif node.record.lease is not None:
             task = in_use.get(node.attempt)
             assert task is None, f"{name}: {action} does not wait for {task}"
         is_command = isinstance(action, NextLife) and not action.is_setup
         assert not (is_command and is_pool(spec)), f"{name}: runs the command of its tasks"
-    for machine_id, count in Counter((one.node, one.attempt) for one in held.values()).items():
+    for machine_id, count in Counter(
+        (assignment.node, assignment.attempt) for assignment in assignments.values()
+    ).items():
         assert count == 1, f"{machine_id}: {count} tasks share its folder"

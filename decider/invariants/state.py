@@ -78,9 +78,9 @@ def _check_same_plan(plan: ReconcilePlan, again: ReconcilePlan) -> None:
 def check_owner(observed: ClusterState, put: Mapping[LogicalNodeId, ManagedNode]) -> None:
     """Check that only the driver has changed nodes.  `put` holds the values that it has written."""
     for node_id in {**observed.nodes, **put}:
-        found, own = observed.nodes.get(node_id), put.get(node_id)
-        assert found is own, (
-            f"{node_id}: changed by something other than the driver: {found}, was {own}"
+        actual, written = observed.nodes.get(node_id), put.get(node_id)
+        assert actual is written, (
+            f"{node_id}: changed by something other than the driver: {actual}, was {written}"
         )
 
 

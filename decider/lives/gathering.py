@@ -120,7 +120,7 @@ def _paused(
     name = group.group_id
     if groups.count(name, Condition.HOLDS):
         arrived = members_with(Condition.HOLDS, name, groups) - old.released
-        if arrived and _is_news(old, now):
+        if arrived and _shows_free_capacity(old, now):
             return None
         old = replace(old, released=old.released | arrived)
     elif old.since is None and not groups.count(name, Condition.LEAVES):
@@ -129,7 +129,7 @@ def _paused(
     return None if end is not None and end <= now else old
 
 
-def _is_news(gathering: Gathering, now: datetime) -> bool:
+def _shows_free_capacity(gathering: Gathering, now: datetime) -> bool:
     """Return whether a member that gets a machine during the gang's pause proves free capacity.
 
     Early in the pause it has probably got one that the gang has just released.  If it kept that,
@@ -144,7 +144,9 @@ def members_with(
     condition: Condition, name: NodeGroupId, groups: Groups
 ) -> frozenset[LogicalNodeId]:
     """Return the nodes of the group that have this condition.  This scans the whole group."""
-    return frozenset(node for node, has in groups.members[name].items() if condition in has)
+    return frozenset(
+        node for node, conditions in groups.members[name].items() if condition in conditions
+    )
 
 
 def after_change(
@@ -158,8 +160,10 @@ def after_change(
     before, after = ({g.group_id: g for g in shape.groups} for shape in (old, new))
     ordered = {group_of(node) for node, _ in _restarts(new) - _restarts(old)}
     return {
-        name: one if before.get(name) == after[name] and name not in ordered else _renewed(one)
-        for name, one in gatherings.items()
+        name: gathering
+        if before.get(name) == after[name] and name not in ordered
+        else _renewed(gathering)
+        for name, gathering in gatherings.items()
         if name in after
     }
 

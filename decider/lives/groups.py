@@ -167,8 +167,10 @@ def must_leave(node: ManagedNode, life: Life, desired: ExpandedShape) -> bool:
 
 def is_borrowed(node: ManagedNode) -> bool:
     """Return whether the node's machine is rented or comes from a scheduler."""
-    told = node.record.lease.metadata if node.record.lease else None
-    return node.bill is not None or (told is not None and (told.is_rented or told.is_free))
+    metadata = node.record.lease.metadata if node.record.lease else None
+    return node.bill is not None or (
+        metadata is not None and (metadata.is_rented or metadata.is_free)
+    )
 
 
 def is_exhausted(node: ManagedNode, life: Life) -> bool:
@@ -240,9 +242,9 @@ class Groups:
             if (node is not None and node.life) or (spec is not None and spec.boot.lifecycle):
                 if node is not None and not (node.addresses or lifecycle_of(node).together):
                     self._seen[node_id] = node
-                about = spec or observed.nodes[node_id].record
-                found = frozenset(_conditions(node_id, observed, desired, now))
-                self._put(node_id, about.group_id, found)
+                spec_or_record = spec or observed.nodes[node_id].record
+                conditions = frozenset(_conditions(node_id, observed, desired, now))
+                self._put(node_id, spec_or_record.group_id, conditions)
             elif node_id in self._group:
                 self._put(node_id, self._group[node_id], frozenset())
 
@@ -303,7 +305,9 @@ class Groups:
         """
         after = desired.lives[group].after if group in desired.lives else ()
         return [
-            pool for pool in [desired.pools.get(group)] if pool and self._is_dry(pool, desired)
+            pool
+            for pool in [desired.pools.get(group)]
+            if pool and self._has_pool_failed(pool, desired)
         ] + [
             job
             for job in after
@@ -311,7 +315,7 @@ class Groups:
             < desired.lives[job].count
         ]
 
-    def _is_dry(self, pool: NodeGroupId, desired: ExpandedShape) -> bool:
+    def _has_pool_failed(self, pool: NodeGroupId, desired: ExpandedShape) -> bool:
         """Return whether tasks need the pool, but all its nodes have failed."""
         tasks = self._counts[served_by(pool)]
         is_needed = bool(tasks[Condition.NEEDS_MACHINE] or tasks[Condition.POOLED])
@@ -432,8 +436,10 @@ def _conditions(
             and not (outdated or must_leave(node, life, desired))
             and not awaited(node, observed, desired),
         }
-    found = [condition for condition, holds in facts.items() if holds]
-    return found + _holding(node, has_machine) if lifecycle and lifecycle.together else found
+    conditions = [condition for condition, holds in facts.items() if holds]
+    return (
+        conditions + _holding(node, has_machine) if lifecycle and lifecycle.together else conditions
+    )
 
 
 def _of_a_pool(
@@ -467,8 +473,8 @@ def _holding(node: ManagedNode, has_machine: bool) -> list[Condition]:
     if life.has_run and not is_borrowed(node):
         return [Condition.KEEPS]
     pays = is_borrowed(node) and not lease.metadata.is_free
-    found = [Condition.HOLDS, Condition.PAYS] if pays else [Condition.HOLDS]
-    return [*found, Condition.HAS_FILES] if life.has_run else found
+    conditions = [Condition.HOLDS, Condition.PAYS] if pays else [Condition.HOLDS]
+    return [*conditions, Condition.HAS_FILES] if life.has_run else conditions
 
 
 def is_kept(node: ManagedNode, desired: ExpandedShape) -> bool:

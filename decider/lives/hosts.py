@@ -76,10 +76,10 @@ class Judge:
         past: list[tuple[datetime, LogicalNodeId, Life, Setback | None]] = []
         for node_id, life in lives.items():
             self._begun(life)
-            past += ((one.at, node_id, life, one) for one in life.setbacks)
+            past += ((failure.at, node_id, life, failure) for failure in life.setbacks)
             if life.end is not None and life.has_succeeded:
                 past.append((life.end.at, node_id, life, None))
-        for _, node_id, life, setback in sorted(past, key=lambda one: one[:2]):
+        for _, node_id, life, setback in sorted(past, key=lambda event: event[:2]):
             if setback is None:
                 self._succeeded(node_id, life)
             else:
@@ -117,28 +117,28 @@ class Judge:
 
     def _withdraw(self, node_id: LogicalNodeId, life: Life) -> None:
         """Stop counting a job's failures against hosts, because it has failed on several."""
-        for one in life.setbacks:
-            (failed := self._hosts[one.host].failed).discard(node_id)
+        for setback in life.setbacks:
+            (failed := self._hosts[setback.host].failed).discard(node_id)
             if len(failed) < STRIKES:
-                self._failing.discard(one.host)
+                self._failing.discard(setback.host)
 
     def _succeeded(self, node_id: LogicalNodeId, life: Life) -> None:
         if not life.host or life.end is None:
             return
-        own = self._hosts[life.host]
-        own.succeeded_at, own.failed, own.proof = life.end.at, set(), {}
+        good_host = self._hosts[life.host]
+        good_host.succeeded_at, good_host.failed, good_host.proof = life.end.at, set(), {}
         self._sound.add(life.host)
         self._failing.discard(life.host)
         self._bad.discard(life.host)
         if life.host not in self._proven and len(self._proven) < 2:  # See `doubts`.
             self.due.update(*(host.debtors for host in self._hosts.values()))
         self._proven.add(life.host)
-        for one in life.setbacks:
-            (host := self._hosts[one.host]).debtors.discard(node_id)
-            if host.succeeded_at is None or host.succeeded_at < one.at:
-                host.proof[node_id] = one.tries
-                if one.host not in self._bad and sum(host.proof.values()) >= STRIKES:
-                    self._bad.add(one.host)
+        for setback in life.setbacks:
+            (host := self._hosts[setback.host]).debtors.discard(node_id)
+            if host.succeeded_at is None or host.succeeded_at < setback.at:
+                host.proof[node_id] = setback.tries
+                if setback.host not in self._bad and sum(host.proof.values()) >= STRIKES:
+                    self._bad.add(setback.host)
                     self.due |= host.debtors
 
     def standings(self) -> dict[str, Standing]:
@@ -163,7 +163,7 @@ class Judge:
 
     def doubted(self, life: Life) -> list[str]:
         """Return the hosts that may be at fault for the job's failures.  Any thread may call it."""
-        return [one.host for one in life.setbacks if self.doubts(one.host)]
+        return [setback.host for setback in life.setbacks if self.doubts(setback.host)]
 
     def doubts(self, name: str) -> bool:
         """Return whether a job that failed on this host should try another.  Thread-safe."""
@@ -182,7 +182,7 @@ class Judge:
         # The command may be unsafe to repeat.  The node of a pool runs only the setup.
         if obeys_zero_retries and lifecycle.retries == 0 and not is_pool(node.record.desired):
             return None
-        owed = sum(one.tries for one in life.setbacks if one.host in self._bad)
+        owed = sum(setback.tries for setback in life.setbacks if setback.host in self._bad)
         if len(self.doubted(life)) == len(life.setbacks):
             owed = max(owed, min(len(life.setbacks), HOSTS_MAX))
         more = min(min(owed, HOSTS_MAX * lifecycle.tries) - life.returned, life.tries)
@@ -212,5 +212,5 @@ def acquitting(node: ManagedNode, life: Life, hosts: Collection[str]) -> Life:
     lease = node.record.lease
     is_queued = bool(lease and lease.metadata.is_free and not node.record.connection)
     leaves = life.leaves or (is_queued and is_live(node) and not (life.has_run or life.may_run))
-    setbacks = tuple(one for one in life.setbacks if one.host not in hosts)
+    setbacks = tuple(setback for setback in life.setbacks if setback.host not in hosts)
     return replace(life, setbacks=setbacks, leaves=leaves)

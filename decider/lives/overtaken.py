@@ -29,15 +29,15 @@ def overtaken(nodes: _Nodes, old: ExpandedShape, new: ExpandedShape) -> list[Log
     changed = set(map(group_of, old.removed ^ new.removed))
     changed |= {job for job in owing.keys() & old.lives if owing[job] - _owed(job, nodes, old)}
     steps = {name: group.after for name, group in new.lives.items() if group.after}
-    found: list[LogicalNodeId] = []
+    to_repeat: list[LogicalNodeId] = []
     for name in filter(steps.__contains__, TopologicalSorter(steps).static_order()):
         named = old.lives[name].after if name in old.lives else ()
         if any(job in changed or (job in owing and job not in named) for job in steps[name]):
             begun = [node_id for node_id in new.members[name] if _is_open(nodes.get(node_id))]
-            found += begun
+            to_repeat += begun
             if not new.nodes.keys().isdisjoint(begun):  # A stopped job counts from its `start`.
                 changed.add(name)
-    return found
+    return to_repeat
 
 
 def marked(life: Life | None) -> Life | None:

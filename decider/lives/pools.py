@@ -32,7 +32,7 @@ from cluster_reconciler.messages.ids import pool_of
 from cluster_reconciler.messages.money import PRICE
 from cluster_reconciler.messages.pools import Place
 
-_Has = frozenset[Condition]
+_Conditions = frozenset[Condition]
 
 
 class Pool(Struct, frozen=True, gc=False):
@@ -56,7 +56,9 @@ class Pool(Struct, frozen=True, gc=False):
     ) -> "Pool":
         """Work out which task gets which machine in this group's pool."""
         nodes, members = observed.nodes, groups.members[pool_of(group)]
-        at_work = sorted((nodes[one] for one in groups.pooled[group]), key=lambda one: one.attempt)
+        at_work = sorted(
+            (nodes[task_id] for task_id in groups.pooled[group]), key=lambda task: task.attempt
+        )
         tasks = {
             machine.record.logical_node_id: task
             for task in at_work
@@ -64,15 +66,19 @@ class Pool(Struct, frozen=True, gc=False):
         }
         if group not in desired.pools:
             return cls(tasks, {}, frozenset())
-        free = {name: has for name, has in members.items() if name not in tasks and _may_serve(has)}
+        free = {
+            name: conditions
+            for name, conditions in members.items()
+            if name not in tasks and _may_serve(conditions)
+        }
         order = sorted(free, key=lambda name: _rank(name, nodes.get(name), free[name]))
         # A machine that was found without its stored state may still run any of the tasks.
-        is_safe = not any(Condition.UNACCOUNTED in has for has in members.values())
+        is_safe = not any(Condition.UNACCOUNTED in conditions for conditions in members.values())
         ready = [nodes[name] for name in order if is_safe and Condition.PREPARED in free[name]]
         seekers = [task for task in at_work if _seeks(task, groups.members[group])]
         offers = _offers(seekers, ready)
-        offered = {place.node for place in offers.values()}
-        unused = {one.record.logical_node_id for one in ready} - offered
+        offered = {offer.node for offer in offers.values()}
+        unused = {node.record.logical_node_id for node in ready} - offered
         refused = frozenset(unused if len(offers) < len(seekers) else ())
         due = len(seekers)
         if not groups.awaited_jobs(group, desired):
@@ -85,25 +91,32 @@ class Pool(Struct, frozen=True, gc=False):
 def machine_of(task: ManagedNode, observed: ClusterState) -> ManagedNode | None:
     """Return the pool's node whose machine the task uses,
     or None if it has none or that is gone."""
-    place = place_of(task)
-    node = observed.nodes.get(place.node) if place else None
+    assignment = place_of(task)
+    node = observed.nodes.get(assignment.node) if assignment else None
     is_there = node is not None and node.record.stage is not DESTROYED
-    return node if place and node and is_there and node.attempt == place.attempt else None
+    return node if assignment and node and is_there and node.attempt == assignment.attempt else None
 
 
-def _may_serve(has: _Has) -> bool:
+def _may_serve(conditions: _Conditions) -> bool:
     """Return whether the pool's node has a machine for tasks, or may get one."""
-    return Condition.WANTED in has and has.isdisjoint((Condition.CONCLUDED, Condition.GOES))
+    return Condition.WANTED in conditions and conditions.isdisjoint(
+        (Condition.CONCLUDED, Condition.GOES)
+    )
 
 
-def _rank(name: LogicalNodeId, node: ManagedNode | None, has: _Has) -> tuple[object, ...]:
+def _rank(
+    name: LogicalNodeId, node: ManagedNode | None, conditions: _Conditions
+) -> tuple[object, ...]:
     """Return a sort key that puts first the pool's nodes that could run a task soonest."""
-    lacks = (one not in has for one in (Condition.PREPARED, Condition.WARM, Condition.BUSY))
+    lacks = (
+        condition not in conditions
+        for condition in (Condition.PREPARED, Condition.WARM, Condition.BUSY)
+    )
     has_address = node is not None and node.record.connection is not None
-    return *lacks, not has_address, Condition.HAS_SLOT not in has, len(name), name
+    return *lacks, not has_address, Condition.HAS_SLOT not in conditions, len(name), name
 
 
-def _seeks(task: ManagedNode, members: dict[LogicalNodeId, _Has]) -> bool:
+def _seeks(task: ManagedNode, members: dict[LogicalNodeId, _Conditions]) -> bool:
     is_wanted = Condition.WANTED in members[task.record.logical_node_id]
     return is_wanted and is_live(task) and place_of(task) is None
 
@@ -111,9 +124,9 @@ def _seeks(task: ManagedNode, members: dict[LogicalNodeId, _Has]) -> bool:
 def _offers(seekers: list[ManagedNode], ready: list[ManagedNode]) -> dict[LogicalNodeId, Place]:
     offers = {}
     for task in seekers:
-        if machine := next((one for one in ready if _suits(one, task)), None):
-            ready = [one for one in ready if one is not machine]
-            offers[task.record.logical_node_id] = _place_on(machine)
+        if machine := next((node for node in ready if _suits(node, task)), None):
+            ready = [node for node in ready if node is not machine]
+            offers[task.record.logical_node_id] = _assignment_to(machine)
     return offers
 
 
@@ -124,11 +137,11 @@ def _suits(machine: ManagedNode, task: ManagedNode) -> bool:
     while the task waited always suits: it is on that host only if the provider has no other.
     """
     life = task.life or Life()
-    failed = (one.host for one in life.setbacks if life.returned)
+    failed = (setback.host for setback in life.setbacks if life.returned)
     return machine.attempt > task.attempt or hardware_of(machine) not in failed
 
 
-def _place_on(node: ManagedNode) -> Place:
+def _assignment_to(node: ManagedNode) -> Place:
     lease, life = node.record.lease, node.life or Life()
     assert lease is not None, f"{node.record.logical_node_id}: it is prepared"
     metadata = {key: text for key, text in lease.provider_metadata.items() if key != PRICE}

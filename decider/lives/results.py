@@ -28,7 +28,7 @@ class Result(Struct, frozen=True, gc=False):
 
 
 _SUCCESS = Result(JobResult.SUCCEEDED)
-_OF_GANGS = {GangStep.SUCCEED: JobResult.SUCCEEDED, GangStep.FAIL: JobResult.FAILED}
+_GANG_RESULTS = {GangStep.SUCCEED: JobResult.SUCCEEDED, GangStep.FAIL: JobResult.FAILED}
 _Member = tuple[ManagedNode, Life]
 
 
@@ -40,7 +40,7 @@ def result_to_record(
     `step` is the next step of the node's group.
     """
     if lifecycle_of(node).together:
-        return _OF_GANGS.get(step)
+        return _GANG_RESULTS.get(step)
     if life.has_succeeded:
         return JobResult.SUCCEEDED
     return JobResult.FAILED if is_exhausted(node, life) and is_current(node, desired) else None
@@ -107,12 +107,15 @@ def _concluded(
     first, life = members[0]
     is_gang = lifecycle_of(first).together
     is_whole = not is_gang or len(members) == life.size
-    if is_whole and all(one.has_succeeded and one.number == life.number for _, one in members):
+    if is_whole and all(
+        member_life.has_succeeded and member_life.number == life.number
+        for _, member_life in members
+    ):
         return _with_result(members, JobResult.SUCCEEDED, "")
     failures = [
-        (end.at, node.record.logical_node_id, end.reason, is_exhausted(node, one))
-        for node, one in members
-        if (end := one.end) and end.result is JobResult.FAILED and end.at <= until
+        (end.at, node.record.logical_node_id, end.reason, is_exhausted(node, member_life))
+        for node, member_life in members
+        if (end := member_life.end) and end.result is JobResult.FAILED and end.at <= until
     ]
     has_no_try_left = any(is_last for *_, is_last in failures)
     if not (has_no_try_left and all(is_current(node, desired) for node, _ in members)):

@@ -113,10 +113,10 @@ class LifeRules:
         node, spec = self._observed.nodes.get(node_id), self._desired.nodes.get(node_id)
         decision = self._by_its_life(node_id, node, spec)
         if node is not None and is_pooled(node.record.desired):
-            return self._in_turn(node, decision)
-        about = spec or self._observed.nodes[node_id].record.desired
-        if is_pool(about):
-            return self._of_a_pool(node, about, decision)
+            return self._as_pooled_task(node, decision)
+        known_spec = spec or self._observed.nodes[node_id].record.desired
+        if is_pool(known_spec):
+            return self._of_a_pool(node, known_spec, decision)
         return decision
 
     def _by_its_life(
@@ -152,7 +152,7 @@ class LifeRules:
             self._pools[group] = Pool.of(group, self._groups, self._observed, self._desired)
         return self._pools[group]
 
-    def _in_turn(self, task: ManagedNode, alone: NodeDecision) -> NodeDecision:
+    def _as_pooled_task(self, task: ManagedNode, alone: NodeDecision) -> NodeDecision:
         """Adjust a pooled task's decision, so that it gets a pool machine and rents none."""
         group, action = task.record.group_id, alone.action
         if place_of(task) is not None:
@@ -181,7 +181,7 @@ class LifeRules:
             if is_spoiled(task):
                 return steps.begin_delete(node, spec, self._now) if is_live(node) else alone
             # After a takeover its lease is found first.  The task's own calls judge the machine.
-            return self._by_the_table(node) if node.record.lease is None else WAITS
+            return self._by_decision_table(node) if node.record.lease is None else WAITS
         if type(action) is NextLife and not action.is_setup:
             alone = WAITS
         if name in pool.needed or not is_live(node) or isinstance(action, BeginDelete | Conclude):
@@ -218,8 +218,8 @@ class LifeRules:
             return None
         verdict = ""
         if result is JobResult.FAILED:
-            own = life.end.reason if life.end else ""
-            verdict = self._blame(spec, "failed first") if lifecycle_of(node).together else own
+            reason = life.end.reason if life.end else ""
+            verdict = self._blame(spec, "failed first") if lifecycle_of(node).together else reason
         return Conclude(spec.logical_node_id, node.attempt, life.number, result, verdict)
 
     def _destroyed(self, node: ManagedNode, life: Life, spec: LogicalNodeSpec) -> NodeDecision:
@@ -251,7 +251,7 @@ class LifeRules:
                     inputs = sorted(lifecycle_of(node).inputs)
                     paths += (ALL_MADE, *(f"{ALL_MADE}/{name}" for name in inputs))
                 return steps.dispatch(node, FetchOutputs(lease, paths, outputs_folder(node)))
-        return self._by_the_table(node)
+        return self._by_decision_table(node)
 
     def _running(self, node: ManagedNode, life: Life, spec: LogicalNodeSpec) -> NodeDecision:
         observed, desired, node_id = self._observed, self._desired, spec.logical_node_id
@@ -259,7 +259,7 @@ class LifeRules:
         if reason or is_outdated(node, spec, desired):
             in_turn = node_id in desired.paced and is_spared(node, observed, desired)
             if in_turn and not is_steady(node, node.record.desired):
-                return self._by_the_table(node)
+                return self._by_decision_table(node)
             if self._is_unfit(node, spec):
                 return NodeDecision(BeginDelete(node_id, node.attempt, reason, in_turn))
             return NodeDecision(EndLife(node_id, node.attempt, life.number, reason, in_turn))
@@ -267,12 +267,12 @@ class LifeRules:
         if step is GangStep.STOP or (step is not GangStep.WHOLE and not life.is_setup):
             reason = self._blame(spec, "has failed", with_cause=False)
             return NodeDecision(EndLife(node_id, node.attempt, life.number, reason))
-        return self._by_the_table(node)
+        return self._by_decision_table(node)
 
     def _stop(self, node: ManagedNode, life: Life) -> NodeDecision:
         lease, is_due = node.record.lease, steps.due(node.retry.next_effect_at, self._now)
         if lease is None or node.pending is not None or not is_due:
-            return self._by_the_table(node)
+            return self._by_decision_table(node)
         return steps.dispatch(node, StopCommand(lease, life.number))
 
     def _quiet(self, node: ManagedNode, life: Life, spec: LogicalNodeSpec) -> NodeDecision:
@@ -287,7 +287,7 @@ class LifeRules:
         if is_new and (holds or awaited(node, observed, desired)):
             return WAITS
         if node.pending is not None or node.record.connection is None:
-            return self._by_the_table(node)
+            return self._by_decision_table(node)
         if node.missing is not None:
             is_due = steps.due(node.retry.next_effect_at, now)
             return (steps.look_up if is_due else steps.wait_backoff)(node, spec, now)
@@ -302,7 +302,7 @@ class LifeRules:
 
     # -- what they share --------------------------------------------------------------------------
 
-    def _by_the_table(self, node: ManagedNode) -> NodeDecision:
+    def _by_decision_table(self, node: ManagedNode) -> NodeDecision:
         return reconcile_node(node, node.record.desired, self._now)
 
     def _was_to_stay(self, node: ManagedNode, life: Life) -> bool:
@@ -377,11 +377,11 @@ class LifeRules:
             self._inputs[group] = tuple(life.fetched_to for life in usable if life.fetched_to)
         return self._inputs[group]
 
-    def _blame(self, spec: LogicalNodeSpec, what: str, *, with_cause: bool = True) -> str:
+    def _blame(self, spec: LogicalNodeSpec, phrase: str, *, with_cause: bool = True) -> str:
         if (failure := self._gang(spec.group_id).first_failure) is None:
             return "its gang is not complete"
         name, end = failure
-        return f"{name} {what}: {end.reason}" if with_cause else f"{name} {what}"
+        return f"{name} {phrase}: {end.reason}" if with_cause else f"{name} {phrase}"
 
     def _gang(self, group: NodeGroupId) -> _Gang:
         if group not in self._gangs:
@@ -389,7 +389,7 @@ class LifeRules:
             nodes = {n: self._observed.nodes[n] for n in ids if n in self._observed.nodes}
             lives = {node_id: node.life or Life() for node_id, node in nodes.items()}
             ends = {n: life.end for n, life in lives.items() if life.end is not None}
-            failures = (one for one in ends.items() if one[1].result is JobResult.FAILED)
+            failures = (pair for pair in ends.items() if pair[1].result is JobResult.FAILED)
             self._gangs[group] = _Gang(
                 max(life.number for life in lives.values()),
                 max(life.tries for life in lives.values()) - self._groups.is_excused(group),

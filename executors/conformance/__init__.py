@@ -33,8 +33,8 @@ T = TypeVar("T", bound=Trial)
 
 def laws_of(*modules: ModuleType) -> dict[str, Callable[..., Any]]:
     """Collect the `law_` functions of these modules by name, in the order of their definition."""
-    found = (item for module in modules for item in vars(module).items())
-    return {name.removeprefix("law_"): law for name, law in found if name.startswith("law_")}
+    members = (item for module in modules for item in vars(module).items())
+    return {name.removeprefix("law_"): law for name, law in members if name.startswith("law_")}
 
 
 LAWS: Mapping[str, Callable[[Trial], None]] = laws_of(

@@ -102,8 +102,8 @@ def _provider(trial: PaidTrial) -> MachinesProvider:
 
 
 def _listed(trial: PaidTrial, lease: Lease) -> Machine | None:
-    found: Machine | None = trial.call("inspect", lease.identity, lease.facts)
-    return found
+    machine: Machine | None = trial.call("inspect", lease.identity, lease.facts)
+    return machine
 
 
 def _run_out(

@@ -82,7 +82,7 @@ class Call:
             if self._name == "list_leases":
                 if not isinstance(answer, Sequence):
                     raise WrongType(f"a sequence: found {type(answer).__name__}")
-                return [checked(one, ListedLease) for one in answer]
+                return [checked(lease, ListedLease) for lease in answer]
             return checked(answer, _ANSWERS[self._name]) if self._name in _ANSWERS else answer
         except WrongType as wrong:
             raise LawBroken(f"{self._name} answered with a wrong value, expected {wrong}") from None

@@ -31,11 +31,13 @@ def law_a_visit_runs_as_the_node_does(trial: Trial) -> None:
     secret, data = secrets.token_hex(16), bytes(range(256))
     lease = _running(trial, {"LAW_SECRET": secret})
     script = 'cat mark -; printf %s "$LAW_SECRET $0" >&2; kill -KILL $$'
-    found = _result(trial, lease, _shell(script, ODD), data)
+    result = _result(trial, lease, _shell(script, ODD), data)
     wanted = b"here\n" + data, f"{secret} {ODD}".encode(), 137
-    for what, one, other in zip(("output", "errors", "exit code"), found, wanted, strict=True):
-        shown = repr(one).replace(secret, "SECRET")
-        require(one == other, f"`{script}` has the wrong {what}: {shown}")
+    for part, actual, expected in zip(
+        ("output", "errors", "exit code"), result, wanted, strict=True
+    ):
+        shown = repr(actual).replace(secret, "SECRET")
+        require(actual == expected, f"`{script}` has the wrong {part}: {shown}")
     asks = Run(_shell("test -t 0 && exit 3").words, Terminal())
     require(_result(trial, lease, asks)[2] == 3, "a command has not got the terminal it asked for")
 
@@ -117,5 +119,7 @@ def _result(
         session.send(data)
         session.end_input()
         pieces = _within(trial, lambda: [*session.output()])
-    out, err = (b"".join(one for kind, one in pieces if kind == it) for it in (False, True))
+    out, err = (
+        b"".join(piece for kind, piece in pieces if kind == wanted) for wanted in (False, True)
+    )
     return out, err, session.code

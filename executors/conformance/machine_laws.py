@@ -35,9 +35,9 @@ def law_a_lease_names_its_provider(trial: Trial) -> None:
 def law_looking_makes_no_machine(trial: Trial) -> None:
     """find_lease must create nothing, because the reconciler also looks for unwanted machines."""
     identity = trial.identity()
-    found = trial.call("find_lease", identity)
+    answer = trial.call("find_lease", identity)
     trial.subject.sleep(trial.settle)
-    require(found is None, f"nothing was created, but find_lease answered {found}")
+    require(answer is None, f"nothing was created, but find_lease answered {answer}")
     require(not trial.entries(identity), "find_lease has made a machine")
 
 
@@ -121,8 +121,10 @@ def law_list_compares_every_tag(trial: Trial) -> None:
         raise SkipTest("this law is for the four methods of a Machines")
     trial.listed(trial.create())
     machines, tags = cast("Machines", trial.made), {RUN: str(trial.run), NODE: "none-0"}
-    found = Call(trial.subject, "list", lambda: [one.id for one in machines.list(tags)]).answer()
-    require(not found, f"no machine has all of {tags}, but list answered {found}")
+    ids = Call(
+        trial.subject, "list", lambda: [machine.id for machine in machines.list(tags)]
+    ).answer()
+    require(not ids, f"no machine has all of {tags}, but list answered {ids}")
 
 
 def law_a_listing_gives_the_handle(trial: Trial) -> None:
@@ -135,8 +137,8 @@ def law_a_new_object_finds_the_old_machines(trial: Trial) -> None:
     """Another process may continue the run.  Keep the state in the service, not in the object."""
     lease = trial.machine()
     trial.use_new_object()
-    found = trial.found(lease).lease_id
-    require(found == lease.facts.lease_id, f"it finds {found}, not {lease.facts.lease_id}")
+    lease_id = trial.found(lease).lease_id
+    require(lease_id == lease.facts.lease_id, f"it finds {lease_id}, not {lease.facts.lease_id}")
 
 
 def law_a_new_object_lists_the_old_machines(trial: Trial) -> None:
@@ -180,8 +182,8 @@ def law_a_destroyed_machine_is_gone(trial: Trial) -> None:
     trial.listed(lease)
     trial.destroy(lease)
     trial.unlisted(lease, trial.settle)
-    found = "destroy_lease answered True, but find_lease still finds the machine"
-    trial.until(lambda: not trial.call("find_lease", lease.identity), found, trial.settle)
+    message = "destroy_lease answered True, but find_lease still finds the machine"
+    trial.until(lambda: not trial.call("find_lease", lease.identity), message, trial.settle)
 
 
 def law_a_destroyed_machine_is_absent(trial: Trial) -> None:
@@ -251,10 +253,10 @@ def _is_absent(trial: Trial, lease: Lease) -> bool:
     return isinstance(trial.call("lookup_endpoint", lease.identity, lease.facts), LeaseAbsent)
 
 
-def _require_same(lease: Lease, found: LeaseFacts, method: str) -> None:
+def _require_same(lease: Lease, answer: LeaseFacts, method: str) -> None:
     require(
-        (found.lease_id, found.handle) == (lease.facts.lease_id, lease.facts.handle),
-        f"create_lease answered {lease.facts}, but {method} answered {found}",
+        (answer.lease_id, answer.handle) == (lease.facts.lease_id, lease.facts.handle),
+        f"create_lease answered {lease.facts}, but {method} answered {answer}",
     )
 
 

@@ -85,7 +85,7 @@ class Meter:
 
     def affords(self, identity: AttemptIdentity, per_hour: float) -> bool:
         """Return whether a machine at this price fits the hourly limit of the latest `open`."""
-        others = (bill.price for one, bill in self._bills.copy().items() if one != identity)
+        others = (bill.price for other, bill in self._bills.copy().items() if other != identity)
         return per_hour + sum(others) <= self._per_hour
 
     def has_total(self) -> bool:

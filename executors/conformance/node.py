@@ -57,11 +57,11 @@ class Node:
 
     def joins(self) -> list[SwactorJoined]:
         """Return the node's joins, whether made with its ticket or reported by its provider."""
-        return [one for one in self.reports if isinstance(one, SwactorJoined)]
+        return [report for report in self.reports if isinstance(report, SwactorJoined)]
 
     def ends(self) -> list[_End]:
         """Return the reports that say that the node's session has ended."""
-        return [one for one in self.reports if isinstance(one, _End)]
+        return [report for report in self.reports if isinstance(report, _End)]
 
     def exit_codes(self) -> set[int | None]:
         """Return the exit codes in the reports of the session's end."""

@@ -28,8 +28,8 @@ def law_no_session_is_found_before_a_start(trial: Trial) -> None:
     lease = trial.machine()
     trial.endpoint(lease)
     for identity in (lease.identity, trial.identity("w-1", 2)):
-        found = trial.call("find_bootstrap", identity)
-        require(found is None, f"nothing was started, but find_bootstrap answered {found}")
+        answer = trial.call("find_bootstrap", identity)
+        require(answer is None, f"nothing was started, but find_bootstrap answered {answer}")
 
 
 def law_a_lost_start_is_adopted(trial: Trial) -> None:
@@ -261,7 +261,7 @@ def law_a_secret_is_in_no_error(trial: Trial) -> None:
         trial.start(lease, env, endpoint)
     except CallRaised as raised:
         _require_no_secret(trial, format_exception(raised), "the error of start_bootstrap")
-    _require_no_secret(trial, [(one.reports, one.losses) for one in trial.nodes], "a report")
+    _require_no_secret(trial, [(node.reports, node.losses) for node in trial.nodes], "a report")
 
 
 def law_a_secret_is_in_no_answer(trial: Trial) -> None:
@@ -285,11 +285,12 @@ def law_a_description_is_text_without_secrets(trial: Trial) -> None:
     need(trial.can.descriptions is not None, "has no describe_node")
     before = trial.call("describe_node", trial.identity())
     trial.joined(trial.start(trial.machine(boot=replace(BOOT, env=REFERENCE)), _secret()))
-    for told in (before, trial.call("describe_node", trial.identity())):
-        _require_no_secret(trial, told, "the answer of describe_node")
+    for details in (before, trial.call("describe_node", trial.identity())):
+        _require_no_secret(trial, details, "the answer of describe_node")
         require(
-            isinstance(told, dict) and all(isinstance(one, str) for one in (*told, *told.values())),
-            f"describe_node must answer a dict[str, str], found {told!r}",
+            isinstance(details, dict)
+            and all(isinstance(text, str) for text in (*details, *details.values())),
+            f"describe_node must answer a dict[str, str], found {details!r}",
         )
 
 
@@ -297,8 +298,8 @@ def law_a_listing_has_the_digest(trial: Trial) -> None:
     """A listing must give the spec's digest, so the next reconciler can tell if a machine fits."""
     _need_takeover(trial)
     lease = trial.machine()
-    found, wanted = trial.listed(lease).digest, digest_of(trial.spec(lease.identity, lease.boot))
-    require(found == wanted, f"list_leases gives the digest {found!r}, not {wanted!r}")
+    digest, wanted = trial.listed(lease).digest, digest_of(trial.spec(lease.identity, lease.boot))
+    require(digest == wanted, f"list_leases gives the digest {digest!r}, not {wanted!r}")
 
 
 def law_an_expected_machine_may_be_gone(trial: Trial) -> None:

@@ -53,15 +53,17 @@ def law_earlier_outputs_are_never_overwritten(trial: Trial) -> None:
 def law_no_output_leads_out_of_its_folder(trial: Trial) -> None:
     """A fetched link must stay inside its folder, or a later write could change other files."""
     with home_folder(trial) as home:
-        (own := home / "own").write_text("mine\n")
-        links = f"ln -s {shlex.quote(str(own))} logs/far; ln -s ../../../own logs/up"
+        (user_file := home / "own").write_text("mine\n")
+        links = f"ln -s {shlex.quote(str(user_file))} logs/far; ln -s ../../../own logs/up"
         job = _job(trial, home, f"mkdir -p logs; echo new > logs/a; {links}", "logs")
         job.answer()
-        found = job.folder.rglob("*")
-        away = [one.name for one in found if not one.resolve().is_relative_to(job.folder)]
+        fetched = job.folder.rglob("*")
+        away = [path.name for path in fetched if not path.resolve().is_relative_to(job.folder)]
         require(not away, f"the fetched links {away} lead out of the folder")
-        others = {one.name for one in home.iterdir()} - {"own", "outputs"}
-        require(not others and text_of(own) == "mine", "the fetch has written outside its folder")
+        others = {path.name for path in home.iterdir()} - {"own", "outputs"}
+        require(
+            not others and text_of(user_file) == "mine", "the fetch has written outside its folder"
+        )
 
 
 class EndedJob(Struct, frozen=True):
@@ -77,8 +79,8 @@ class EndedJob(Struct, frozen=True):
 
         def look() -> list[Fetched | NotFetched]:
             asked = self.lease.identity, self.lease.facts, self.paths, str(self.folder)
-            found = self.trial.call("fetch_outputs", *asked)
-            return [] if isinstance(found, Fetching) else [found]
+            state = self.trial.call("fetch_outputs", *asked)
+            return [] if isinstance(state, Fetching) else [state]
 
         return self.trial.until(look, "fetch_outputs keeps answering Fetching")[0]
 

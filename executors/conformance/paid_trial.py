@@ -34,7 +34,7 @@ LOOK_S = 0.1
 USED_UP = "the amount is nearly used up"
 
 
-class Heard:
+class CollectedNotices:
     """Collects a provider's current warnings and waits, which often explain a broken law."""
 
     def __init__(self) -> None:
@@ -79,7 +79,7 @@ class PaidTrial(Trial):
         The law is aborted as soon as `why_stop` returns a reason.
         """
         self.meter, self._per_hour, self._why_stop = meter, per_hour, why_stop
-        self._is_over, self.heard = False, Heard()
+        self._is_over, self.heard = False, CollectedNotices()
         self.halt: Stopped | SkipTest | None = None
         """Why the law was aborted.  This is reported in place of the error that the law raises."""
 

@@ -156,8 +156,8 @@ class Trial:
         began = self.subject.now()
         while True:
             waited = self.subject.now() - began
-            if found := look():
-                return found
+            if answer := look():
+                return answer
             if waited >= limit:
                 heard = f"; {self.nodes[-1]}" if self.nodes else ""
                 raise LawBroken(f"{otherwise} (waited {waited:.1f} s{heard})")
@@ -338,7 +338,9 @@ class Trial:
         """Wait for the end of the session's life."""
         self.until(node.ends, "the end of the life is not reported")
         try:
-            [ended, *_] = [cast("CommandEnded", checked(one, CommandEnded)) for one in node.ends()]
+            [ended, *_] = [
+                cast("CommandEnded", checked(report, CommandEnded)) for report in node.ends()
+            ]
         except WrongType as wrong:
             raise LawBroken(f"the end of a life is reported wrongly, expected {wrong}") from None
         require(ended.session_id == node.session, f"{ended} does not name session {node.session}")

@@ -21,11 +21,11 @@ from cluster_reconciler.executors.providers.gpus.key import EXPECTED, ONLY_ONE, 
 from cluster_reconciler.executors.text import quoted
 
 
-def check_folder(findings: Findings, place: Path, path: str) -> None:
+def check_folder(findings: Findings, key_path: Path, path: str) -> None:
     """Report a fault unless the path is an existing local folder."""
     if not os.path.isdir(full_path(findings.file, path)):
         hint = f"a relative path begins at {findings.folder_name}"
-        findings.fault(place, "a folder that exists", quoted(path), hint=hint)
+        findings.fault(key_path, "a folder that exists", quoted(path), hint=hint)
 
 
 class CopyKeys(TypedDict, total=False):
@@ -42,9 +42,9 @@ class CopyKeys(TypedDict, total=False):
     ]
 
 
-def _check_if_relative(findings: Findings, place: Path, path: str) -> None:
+def _check_if_relative(findings: Findings, key_path: Path, path: str) -> None:
     if not is_rooted(path):
-        check_folder(findings, place, path)
+        check_folder(findings, key_path, path)
 
 
 def _path_on_hosts(file: str, path: str) -> str:
@@ -72,15 +72,20 @@ class WorkdirKeys(TypedDict, total=False):
 
 
 def check_workdir(
-    findings: Findings, place: Path, group: GroupTable, settings: Values, *, is_remote: bool = True
+    findings: Findings,
+    key_path: Path,
+    group: GroupTable,
+    settings: Values,
+    *,
+    is_remote: bool = True,
 ) -> None:
     """Report the settings that conflict with a group's `workdir`, such as `copy`."""
     if not (workdir := group.option("workdir", settings)):
         return
-    at = (*place, "workdir") if "workdir" in group.short else place
+    at = (*key_path, "workdir") if "workdir" in group.short else key_path
     if group.option("copy", settings):
         cause = "workdir runs the nodes in the folder itself, and copy gives each its own"
-        refuse_both(findings, place, group, ("workdir", "copy"), cause)
+        refuse_both(findings, key_path, group, ("workdir", "copy"), cause)
     if is_remote and group.of_lifecycle("inputs"):
         cause = "nothing is copied into a workdir on other machines, so inputs cannot arrive"
         findings.conflict(at, cause, "put the data or a link to it there, and remove inputs")

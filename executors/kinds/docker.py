@@ -39,15 +39,15 @@ def _expected(key: str, text: str) -> str | None:
     return expected(key, text)
 
 
-def _check(findings: Findings, place: Path, value: str | float | tuple[str, ...]) -> None:
-    for path, text in texts_in(findings, place, value):
-        if wanted := _expected(str(place[-1]), text):
+def _check(findings: Findings, key_path: Path, value: str | float | tuple[str, ...]) -> None:
+    for path, text in texts_in(findings, key_path, value):
+        if wanted := _expected(str(key_path[-1]), text):
             findings.fault(path, wanted, quoted(text))
 
 
-def _check_mounts(findings: Findings, place: Path, mounts: tuple[str, ...]) -> None:
+def _check_mounts(findings: Findings, key_path: Path, mounts: tuple[str, ...]) -> None:
     inside: dict[str, Path] = {}
-    for path, text in entries(findings, place, mounts):
+    for path, text in entries(findings, key_path, mounts):
         full = full_mount(findings.file, text)
         if wanted := _expected("mounts", full):
             findings.fault(path, wanted, quoted(text), hint='a relative path begins with "./"')
@@ -146,26 +146,26 @@ class _Docker(Kind):
         _check_fixed_ports(findings, usage.place, usage.settings, others)
 
     def check_group(
-        self, findings: Findings, place: Path, group: GroupTable, settings: Values
+        self, findings: Findings, key_path: Path, group: GroupTable, settings: Values
     ) -> None:
         given = {**settings, **group.shape.options, **group.short}
         if given.get("gpu") and as_text(given.get("gpus", "")) not in {"", "0"}:
             cause = "gpu gives each node devices of its own, and gpus gives all nodes the same"
-            refuse_both(findings, place, group, ("gpu", "gpus"), cause)
+            refuse_both(findings, key_path, group, ("gpu", "gpus"), cause)
 
     def shares_ports(self, settings: Values, group: GroupTable) -> bool:
         network = group.short.get("network") or group.shape.options.get("network")
         return (network or settings.get("network")) == "host" and group.at_once > 1
 
 
-def _check_fixed_ports(findings: Findings, place: Path, table: Values, nodes: int) -> None:
+def _check_fixed_ports(findings: Findings, key_path: Path, table: Values, nodes: int) -> None:
     from cluster_reconciler.executors.providers.docker.settings import port
 
     for number, text in enumerate(table.get("ports", ())):
         if nodes > 1 and not _expected("ports", text) and (outer := int(port(text)[1] or 0)):
             cause = f"{nodes} nodes cannot all have port {outer} of the host"
             advice = "name only the port inside, or set ports in a group of one node"
-            findings.caution((*place, "ports", number), f"{cause}; {advice}")
+            findings.caution((*key_path, "ports", number), f"{cause}; {advice}")
 
 
 KIND = _Docker()

@@ -33,9 +33,9 @@ _FORMS = {
 }
 
 
-def _check(findings: Findings, place: Path, value: object) -> None:
-    form, expected = _FORMS[str(place[-1])]
-    for path, text in texts_in(findings, place, value):
+def _check(findings: Findings, key_path: Path, value: object) -> None:
+    form, expected = _FORMS[str(key_path[-1])]
+    for path, text in texts_in(findings, key_path, value):
         if value != "" and not re.fullmatch(form, text):  # "" undoes the provider's default.
             findings.fault(path, expected, quoted(text))
 

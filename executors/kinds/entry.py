@@ -41,8 +41,8 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
 
     def without_defaults(self) -> Self:
         """Return the entry without its defaults for groups, which a later edit may remove."""
-        own = {name: self.settings.get(name) for name in kind_of(self.kind).settings}
-        return type(self)(self.kind, own, self.arguments, self.pinned)
+        settings = {name: self.settings.get(name) for name in kind_of(self.kind).settings}
+        return type(self)(self.kind, settings, self.arguments, self.pinned)
 
     def in_effect(self) -> Values:
         """Return the settings that the provider gets: the written ones over the pinned ones."""

@@ -72,12 +72,12 @@ def _resolved(value: Any, key: str, file: str, secrets: list[str]) -> Any:  # no
     if not isinstance(value, str):
         return value
     try:
-        found = secret_references.resolve(full_reference(file, value))
+        resolved = secret_references.resolve(full_reference(file, value))
     except secret_references.ReferenceUnresolved as error:
         raise ProviderError(f"{key} = {error.reason}") from None
     if secret_references.is_reference(value) or without_secrets(value, key) != value:
-        secrets += found, repr(found)[1:-1]
-    return found
+        secrets += resolved, repr(resolved)[1:-1]
+    return resolved
 
 
 def load_plug_in(path: str, request: Request) -> Provider:
@@ -119,34 +119,34 @@ def _imported(path: str, file: str, secrets: list[str]) -> Callable[..., object]
     with _explained(f"{module_name} cannot be imported", secrets):
         module = import_module(module_name)
     try:
-        found: object = attrgetter(name)(module)
+        factory: object = attrgetter(name)(module)
     except AttributeError:
         where = getattr(module, "__file__", None) or module_name
         raise ProviderError(f"{where} has no {quoted(name)}{_meant(name, dir(module))}") from None
-    if not callable(found):
+    if not callable(factory):
         raise ProviderError(f"{path} is no class or function; name the class, not an object of it")
-    return found
+    return factory
 
 
 @contextmanager
-def _explained(what: str, secrets: list[str]) -> Iterator[None]:
+def _explained(prefix: str, secrets: list[str]) -> Iterator[None]:
     """Turn what the plug-in raises into one message, with the last line of its own file."""
     try:
         yield
     except (Exception, SystemExit) as error:  # noqa: BLE001  # foreign code
         cause = secret_references.mask(said(error), secrets)
-        raise ProviderError(f"{what}: {cause}{where_raised(error)}") from None
+        raise ProviderError(f"{prefix}: {cause}{where_raised(error)}") from None
 
 
 def _check_arguments(
     kind: str, parameters: Mapping[str, inspect.Parameter], arguments: Mapping[str, object]
 ) -> None:
     named = {  # With whether it is required.
-        name: each.default is each.empty
-        for name, each in parameters.items()
-        if each.kind in {each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY}
+        name: parameter.default is parameter.empty
+        for name, parameter in parameters.items()
+        if parameter.kind in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}
     }
-    takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+    takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     for key in () if takes_any else sorted(arguments.keys() - named):
         meant = _meant(key, [name for name in (*named, *GROUP_KEYS, *SETTINGS) if name != key])
         takes = ", ".join(named) or "none"

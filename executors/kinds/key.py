@@ -163,15 +163,15 @@ def as_text(value: object) -> str:
     return value if isinstance(value, str) else str(value).lower().removesuffix(".0")
 
 
-def texts_in(findings: Findings, place: Path, value: object) -> Iterable[tuple[Path, str]]:
+def texts_in(findings: Findings, key_path: Path, value: object) -> Iterable[tuple[Path, str]]:
     """Return (path, text) for each entry of a list, or a single pair for any other value."""
     if isinstance(value, tuple):
-        return entries(findings, place, value)
-    return [(place, as_text(value))]
+        return entries(findings, key_path, value)
+    return [(key_path, as_text(value))]
 
 
 def check_text(
-    expected: Callable[[str], str | None], findings: Findings, place: Path, value: object
+    expected: Callable[[str], str | None], findings: Findings, key_path: Path, value: object
 ) -> None:
     """Report a fault if `expected` rejects the value's text.
 
@@ -179,11 +179,11 @@ def check_text(
     written under `shape.options`.
     """
     if wanted := expected(text := as_text(value)):
-        findings.fault(place, wanted, quoted(text))
+        findings.fault(key_path, wanted, quoted(text))
 
 
-def entries(findings: Findings, place: Path, texts: Sequence[str]) -> Iterator[tuple[Path, str]]:
+def entries(findings: Findings, key_path: Path, texts: Sequence[str]) -> Iterator[tuple[Path, str]]:
     """Yield (path, text) for each entry of a list, except those already reported as faulty."""
     for number, text in enumerate(texts):
-        if text or not findings.has_fault((*place, number)):
-            yield (*place, number), text
+        if text or not findings.has_fault((*key_path, number)):
+            yield (*key_path, number), text

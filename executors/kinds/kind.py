@@ -146,7 +146,7 @@ class Kind(ABC):
         """Return all keys of the provider's table, apart from `kind`."""
         return {**self.group_keys, **self.settings}
 
-    def completed(self, findings: Findings, place: Path, settings: Values) -> Values:
+    def completed(self, findings: Findings, key_path: Path, settings: Values) -> Values:
         """Return the settings as a run stores them, with files read and shorthands expanded."""
         return settings
 
@@ -167,7 +167,7 @@ class Kind(ABC):
                 require_key(findings, usage, path, "image", self.example_image)
 
     def check_group(  # noqa: B027  # optional
-        self, findings: Findings, place: Path, group: GroupTable, settings: Values
+        self, findings: Findings, key_path: Path, group: GroupTable, settings: Values
     ) -> None:
         """Report conflicts among the keys of one group.  The API's `Group(...)` calls this too."""
 
@@ -203,16 +203,16 @@ def require_key(findings: Findings, usage: Usage, path: Path, key: str, example:
 
 
 def refuse_both(
-    findings: Findings, place: Path, group: GroupTable, keys: tuple[str, str], cause: str
+    findings: Findings, key_path: Path, group: GroupTable, keys: tuple[str, str], cause: str
 ) -> None:
     """Report that a group has two conflicting keys, set directly or inherited from its provider."""
     hint = "remove one of them"
     if inherited := [key for key in keys if key not in {*group.short, *group.shape.options}]:
         hint += f', or undo that of the provider with {inherited[-1]} = ""'
-    findings.conflict((*place, keys[0] if keys[0] in group.short else keys[1]), cause, hint)
+    findings.conflict((*key_path, keys[0] if keys[0] in group.short else keys[1]), cause, hint)
 
 
-def check_address(findings: Findings, place: Path, text: str) -> None:
+def check_address(findings: Findings, key_path: Path, text: str) -> None:
     """Report a fault unless the text is a host name or an IP address without a port."""
     if not is_host(text):
-        findings.fault(place, "a host name or an IP address without a port", quoted(text))
+        findings.fault(key_path, "a host name or an IP address without a port", quoted(text))

@@ -36,12 +36,12 @@ def _template(file: str, value: str) -> str:
     return json.dumps(pod, sort_keys=True, ensure_ascii=False)
 
 
-def _check_template(findings: Findings, place: Path, value: str) -> None:
+def _check_template(findings: Findings, key_path: Path, value: str) -> None:
     try:
         if value:  # "" undoes the provider's default.
             _template(findings.file, value)
     except ValueError as error:
-        findings.conflict(place, *split_advice(str(error)))
+        findings.conflict(key_path, *split_advice(str(error)))
 
 
 def _read_template(file: str, value: str) -> str:
@@ -54,9 +54,9 @@ def _expected_image(text: str) -> str | None:
     return None if re.fullmatch(r"[\w./:@\[\]-]*", text) else 'an image, such as "python:3.12"'
 
 
-def _check_namespace(findings: Findings, place: Path, text: str) -> None:
+def _check_namespace(findings: Findings, key_path: Path, text: str) -> None:
     if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", text):
-        findings.fault(place, "a name of small letters, digits and dashes", quoted(text))
+        findings.fault(key_path, "a name of small letters, digits and dashes", quoted(text))
 
 
 def _current(name: str) -> Callable[[Values], str | None]:

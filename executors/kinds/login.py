@@ -35,9 +35,9 @@ from cluster_reconciler.messages.money import MAX_PRICE, expected_dollars
 _FILE, _WORDS_MAX = re.compile(r"[\w.][\w./-]*\.\w+"), 100
 
 
-def _check_file(findings: Findings, place: Path, path: str) -> None:
+def _check_file(findings: Findings, key_path: Path, path: str) -> None:
     if os.path.isdir(path) or not os.path.exists(path):
-        findings.fault(place, "a file that exists", quoted(path))
+        findings.fault(key_path, "a file that exists", quoted(path))
 
 
 class _Settings:
@@ -130,8 +130,8 @@ class CloudKeys(common_keys.CommonKeys, total=False):
     ]
 
 
-def _check_location(findings: Findings, place: Path, value: object) -> None:
-    for path, text in texts_in(findings, place, value):
+def _check_location(findings: Findings, key_path: Path, value: object) -> None:
+    for path, text in texts_in(findings, key_path, value):
         try:
             locations.countries(text.split())
         except ValueError as error:
@@ -185,13 +185,13 @@ class CloudKind(MachinesKind):
                 findings.caution(path, f'{cause}; add copy = "." unless the image has it')
 
 
-def _check_resource(findings: Findings, place: Path, value: object) -> None:
-    read = resources.cpus if place[-1] == "cpus" else resources.memory
+def _check_resource(findings: Findings, key_path: Path, value: object) -> None:
+    read = resources.cpus if key_path[-1] == "cpus" else resources.memory
     try:
         if text := as_text(value):  # "" undoes the provider's default.
             read(text)
     except ValueError as error:
-        findings.fault(place, str(error), quoted(as_text(value)))
+        findings.fault(key_path, str(error), quoted(as_text(value)))
 
 
 class SchedulerKeys(common_keys.CommonKeys, total=False):
@@ -216,13 +216,13 @@ class SchedulerKeys(common_keys.CommonKeys, total=False):
     ]
 
 
-def _check_least(findings: Findings, place: Path, value: object) -> None:
-    read = resources.cpus if place[-1] == "cpus" else resources.memory
-    if place[-3:-1] != ("shape", "options"):
-        _check_resource(findings, place, value)
+def _check_least(findings: Findings, key_path: Path, value: object) -> None:
+    read = resources.cpus if key_path[-1] == "cpus" else resources.memory
+    if key_path[-3:-1] != ("shape", "options"):
+        _check_resource(findings, key_path, value)
     elif not resources.least(read, as_text(value)):  # A released file may have anything there.
-        advice = f"to use it, write {place[-1]} in the group itself"
-        findings.caution(place, f"this value cannot be read, and is ignored; {advice}")
+        advice = f"to use it, write {key_path[-1]} in the group itself"
+        findings.caution(key_path, f"this value cannot be read, and is ignored; {advice}")
 
 
 LEAST = {

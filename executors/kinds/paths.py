@@ -33,5 +33,5 @@ def full_reference(file: str, text: str) -> str:
     kind, _, path = text.partition(":")
     if kind != "file" or not path:
         return text
-    places = full_path(file, path), os.path.abspath(path)
-    return f"file:{next(filter(os.path.exists, places), places[0])}"
+    candidates = full_path(file, path), os.path.abspath(path)
+    return f"file:{next(filter(os.path.exists, candidates), candidates[0])}"

@@ -22,8 +22,8 @@ def installed() -> dict[str, str]:
     """Return the kinds that installed packages offer, each with its `module:name`."""
     from importlib.metadata import entry_points
 
-    found = entry_points(group=ENTRY_POINTS)
-    return {each.name: each.value.partition("[")[0].replace(" ", "") for each in found}
+    entries = entry_points(group=ENTRY_POINTS)
+    return {entry.name: entry.value.partition("[")[0].replace(" ", "") for entry in entries}
 
 
 def _for_any_cloud(key: Key) -> Key:

@@ -82,19 +82,21 @@ class PlugInProxy:
 
     def _call(self, method: Callable[..., object], *given: object) -> object:
         try:
-            answer = method(*(_renamed(each, self.kind, self._inner_kind) for each in given))
+            answer = method(
+                *(_renamed(argument, self.kind, self._inner_kind) for argument in given)
+            )
             if isinstance(answer, Generator):  # It raises only when it is read.
                 answer = [*answer]
         except (Exception, SystemExit) as error:  # noqa: BLE001  # foreign code
             text = mask(str(error), self._secrets)
             if isinstance(error, ProviderError):
-                kinds, said = (OfferGone, Throttled, MachineOff, ProviderError), error.error
+                kinds, details = (OfferGone, Throttled, MachineOff, ProviderError), error.error
                 raise next(kind for kind in kinds if isinstance(error, kind))(
                     text,
-                    said.disposition,
-                    said.retry_after,
-                    needs_user=said.needs_user,
-                    is_away=said.is_away,
+                    details.disposition,
+                    details.retry_after,
+                    needs_user=details.needs_user,
+                    is_away=details.is_away,
                 ) from None
             # Messages name the type, whose constructor may need other arguments.
             raise type(type(error).__name__, (Exception,), {})(text + where_raised(error)) from None
@@ -122,7 +124,7 @@ def _renamed(value: object, old: str, new: str) -> object:
     if old == new:
         return value
     if isinstance(value, list | tuple):
-        return [_renamed(each, old, new) for each in value]
+        return [_renamed(item, old, new) for item in value]
     if isinstance(value, LeaseCreated | ListedLease):
         return replace(value, lease=_renamed(value.lease, old, new))
     if isinstance(value, LeaseFacts):

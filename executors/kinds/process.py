@@ -78,9 +78,9 @@ class _Process(Kind):
         )
 
     def check_group(
-        self, findings: Findings, place: Path, group: GroupTable, settings: Values
+        self, findings: Findings, key_path: Path, group: GroupTable, settings: Values
     ) -> None:
-        common_keys.check_workdir(findings, place, group, settings, is_remote=False)
+        common_keys.check_workdir(findings, key_path, group, settings, is_remote=False)
 
     def local_address(self, settings: Values) -> str:
         return str(settings.get("address", "127.0.0.1"))
@@ -103,8 +103,8 @@ def _state_dir(name: str, settings: Values) -> str:
     """
     from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
-    own = () if name == "process" else ("providers", name)
-    return str(settings.get("state_dir") or default_state_dir().joinpath(*own))
+    subfolder = () if name == "process" else ("providers", name)
+    return str(settings.get("state_dir") or default_state_dir().joinpath(*subfolder))
 
 
 KIND = _Process()

@@ -39,14 +39,14 @@ def _host(text: str) -> None:
     parse_host(text)
 
 
-def _check(findings: Findings, place: Path, value: object) -> None:
+def _check(findings: Findings, key_path: Path, value: object) -> None:
     readers = {"time": asked.minutes, "sbatch": asked.further_options, "login": _host}
     try:
         if text := as_text(value):  # "" undoes the provider's default.
-            readers.get(str(place[-1]), _name)(text)
+            readers.get(str(key_path[-1]), _name)(text)
     except ValueError as error:
         expected, hint = split_cause(str(error))
-        findings.fault(place, expected, quoted(as_text(value)), hint=hint or None)
+        findings.fault(key_path, expected, quoted(as_text(value)), hint=hint or None)
 
 
 _option = partial(Key, to=OPTION, check=_check)
@@ -106,21 +106,21 @@ class _Slurm(login.SchedulerKind):
                 findings.caution(path, f"{cause}; correct it, unless the compute nodes have it")
 
     def check_group(
-        self, findings: Findings, place: Path, group: GroupTable, settings: Values
+        self, findings: Findings, key_path: Path, group: GroupTable, settings: Values
     ) -> None:
-        common_keys.check_workdir(findings, place, group, settings)
+        common_keys.check_workdir(findings, key_path, group, settings)
         if re.search(r"(^|\s)--ch(d|di|dir)=", _text("sbatch", group, settings)):
             text = "--chdir in sbatch does not choose the folder in which the command runs"
-            findings.notice(place, f'{text}; write workdir = "FOLDER" in its place')
+            findings.notice(key_path, f'{text}; write workdir = "FOLDER" in its place')
         options = {name: _text(name, group, settings) for name in ("gpu", "memory", "sbatch")}
         with suppress(ValueError):  # The key itself has that fault.
             if cause := asked.clash(asked.SlurmOptions.of(options)):
-                findings.conflict(place, cause, "remove one of them")
+                findings.conflict(key_path, cause, "remove one of them")
         line = str(group.short.get("command") or group.boot.start_swactor_command)
         is_gang = group.of_lifecycle("together") and group.count > 1
         if is_gang and asked.runs_srun(line) and not _JOINS.search(line):
             findings.caution(
-                place,
+                key_path,
                 "in a gang, each member's `srun` has only that member's host, so each may train "
                 "alone; for one `srun` on all hosts, replace count and together by "
                 f'sbatch = "--nodes={group.count} --ntasks-per-node=1"',

@@ -49,10 +49,10 @@ class _Settings:
     ]
 
 
-def _check_choice(findings: Findings, place: Path, words: tuple[str, ...]) -> None:
+def _check_choice(findings: Findings, key_path: Path, words: tuple[str, ...]) -> None:
     from cluster_reconciler.executors.providers.ssh.host_list import HostsError, names_in
 
-    for path, word in entries(findings, place, words):
+    for path, word in entries(findings, key_path, words):
         try:
             if word.split() != [word]:
                 raise HostsError("one name, range, pattern or label", quoted(word))
@@ -92,16 +92,16 @@ class _Ssh(Kind):
         settings = {name: value for name, value in request.settings.items() if name != "hosts_file"}
         return SshProvider(owner=request.owner, **request.common(), **settings)
 
-    def completed(self, findings: Findings, place: Path, settings: Values) -> Values:
+    def completed(self, findings: Findings, key_path: Path, settings: Values) -> Values:
         """Expand ranges and `hosts_file` into one entry per host.
 
         A host without its own settings stays a string, which older releases can read.
         """
         from cluster_reconciler.executors.providers.ssh import host_list
 
-        given = dict(entries(findings, (*place, "hosts"), settings.get("hosts") or ()))
+        given = dict(entries(findings, (*key_path, "hosts"), settings.get("hosts") or ()))
         if file := settings.get("hosts_file"):
-            given[*place, "hosts_file"] = file
+            given[*key_path, "hosts_file"] = file
         hosts: dict[object, SshHost] = {}
         for path, entry in given.items():
             if findings.has_fault(path):
@@ -118,14 +118,14 @@ class _Ssh(Kind):
                 findings.fault(path, error.expected, error.found, hint=error.hint)
                 if len(hosts) > host_list.HOSTS_MAX:
                     break
-        plain = tuple(one.host if one == SshHost(one.host) else one for one in hosts.values())
-        has_fault = any(findings.has_fault((*place, key)) for key in ("hosts", "hosts_file"))
+        plain = tuple(host.host if host == SshHost(host.host) else host for host in hosts.values())
+        has_fault = any(findings.has_fault((*key_path, key)) for key in ("hosts", "hosts_file"))
         return {**settings, "hosts": ("",) if has_fault else plain}
 
     def compared(self, settings: Values) -> Values:
         from cluster_reconciler.executors.providers.ssh.host_list import line_of
 
-        lines = {name: line_of(replace(one, host=name)) for name, one in _hosts(settings).items()}
+        lines = {name: line_of(replace(host, host=name)) for name, host in _hosts(settings).items()}
         return {**settings, "hosts": lines}
 
     def check(self, findings: Findings, usage: Usage) -> None:
@@ -133,7 +133,7 @@ class _Ssh(Kind):
             return
         for path, group in usage.groups.items():
             _check_words(findings, path, group, hosts)
-        if any(findings.has_fault(_choice_at(*one)) for one in usage.groups.items()):
+        if any(findings.has_fault(_choice_at(*item)) for item in usage.groups.items()):
             return
         groups, settings = usage.groups, usage.settings
         chosen = {
@@ -141,7 +141,7 @@ class _Ssh(Kind):
             for path, group in groups.items()
             if not _has_no_limit(group, hosts, settings)
         }
-        capacities = {one: _capacity(one, hosts, settings) for one in chosen.values()}
+        capacities = {names: _capacity(names, hosts, settings) for names in chosen.values()}
         fit = [_fits(findings, path, groups[path], capacities[chosen[path]]) for path in chosen]
         if not all(fit):
             return
@@ -149,7 +149,9 @@ class _Ssh(Kind):
         remedy = f"give the jobs parallel or after, {_ADD_CAPACITY}" if has_jobs else _ADD_CAPACITY
         capacities.setdefault(frozenset(hosts), _capacity(hosts, hosts, settings))
         for names, capacity in capacities.items():
-            inside = _must_fit([groups[path] for path, its in chosen.items() if its <= names])
+            inside = _must_fit(
+                [groups[path] for path, allowed in chosen.items() if allowed <= names]
+            )
             if (nodes := usage.most_at_once(lambda g: g.group_id in inside)) > capacity:  # noqa: B023
                 choosy = (
                     _choice_at(path, groups[path]) for path in chosen if chosen[path] == names
@@ -160,9 +162,9 @@ class _Ssh(Kind):
                 findings.caution(at, text)
 
     def check_group(
-        self, findings: Findings, place: Path, group: GroupTable, settings: Values
+        self, findings: Findings, key_path: Path, group: GroupTable, settings: Values
     ) -> None:
-        common_keys.check_workdir(findings, place, group, settings)
+        common_keys.check_workdir(findings, key_path, group, settings)
 
     def shares_ports(self, settings: Values, group: GroupTable) -> bool:
         names = _chosen(group, hosts := _hosts(settings))
@@ -176,8 +178,8 @@ def _must_fit(groups: Collection[GroupTable]) -> set[str]:
 
     Jobs that are not gangs can take turns, unless they could keep a service waiting.
     """
-    has_service = any(one.count and one.of_lifecycle("restart") == "always" for one in groups)
-    return {one.group_id for one in groups if has_service or one.of_lifecycle("together")}
+    has_service = any(group.count and group.of_lifecycle("restart") == "always" for group in groups)
+    return {group.group_id for group in groups if has_service or group.of_lifecycle("together")}
 
 
 def _hosts(settings: Values) -> dict[str, SshHost]:
@@ -185,7 +187,7 @@ def _hosts(settings: Values) -> dict[str, SshHost]:
     from cluster_reconciler.executors.providers.ssh.host_list import name_of
 
     given = filter(None, settings.get("hosts") or ())
-    hosts = (SshHost(one) if isinstance(one, str) else one for one in given)
+    hosts = (SshHost(entry) if isinstance(entry, str) else entry for entry in given)
     return {name_of(host): host for host in hosts}
 
 

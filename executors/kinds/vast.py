@@ -27,26 +27,26 @@ from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.addresses import group_of, named_node, named_port
 
 
-def _check_image(findings: Findings, place: Path, image: str) -> None:
+def _check_image(findings: Findings, key_path: Path, image: str) -> None:
     if image and (image.split() != [image] or len(image) > requirements.IMAGE_MAX):
-        findings.fault(place, 'the name of an image, such as "pytorch/pytorch"', quoted(image))
+        findings.fault(key_path, 'the name of an image, such as "pytorch/pytorch"', quoted(image))
     elif prefixed := re.fullmatch(r"docker:(?!\d+/)(.*[:/].*)", image):  # "docker:24" is an image.
         hint = f"write {quoted(prefixed[1])}"
-        findings.fault(place, "the name of an image without `docker:`", quoted(image), hint=hint)
+        findings.fault(key_path, "the name of an image without `docker:`", quoted(image), hint=hint)
 
 
-def _check_ports(findings: Findings, place: Path, ports: tuple[str, ...]) -> None:
-    for path, text in entries(findings, place, ports):
+def _check_ports(findings: Findings, key_path: Path, ports: tuple[str, ...]) -> None:
+    for path, text in entries(findings, key_path, ports):
         if not requirements.is_port(text):
             hint = "name only the port inside; Vast.ai chooses the one outside"
             findings.fault(path, "a TCP port from 1 to 65535", quoted(text), hint=hint)
     if len(ports) > requirements.PORTS_MAX:
-        findings.fault(place, f"at most {requirements.PORTS_MAX} ports", str(len(ports)))
+        findings.fault(key_path, f"at most {requirements.PORTS_MAX} ports", str(len(ports)))
 
 
-def _check_login(findings: Findings, place: Path, text: str) -> None:
+def _check_login(findings: Findings, key_path: Path, text: str) -> None:
     if text and not is_reference(text):  # The file's text is stored with the run.
-        findings.fault(place, '"env:NAME" or "file:PATH"', "a login in plain text")
+        findings.fault(key_path, '"env:NAME" or "file:PATH"', "a login in plain text")
 
 
 def _expected_number(text: str) -> str | None:
@@ -198,46 +198,46 @@ class _Vast(login.CloudKind):
             for group in usage.groups.values()
         }
         for path, group in usage.all_groups.items():
-            place = (*path, "env") if "env" in group.short else (*path, "boot", "env")
+            key_path = (*path, "env") if "env" in group.short else (*path, "boot", "env")
             for name, value in (group.short.get("env") or group.boot.env).items():
                 if (node := named_node(value or "")) and group_of(node) in ports:
-                    _check_reference(findings, (*place, name), value, ports[group_of(node)])
+                    _check_reference(findings, (*key_path, name), value, ports[group_of(node)])
 
     def check_group(
-        self, findings: Findings, place: Path, group: GroupTable, settings: Values
+        self, findings: Findings, key_path: Path, group: GroupTable, settings: Values
     ) -> None:
         if group.of_lifecycle("together") and group.count > 1:
-            findings.conflict((*place, "together"), *requirements.NO_GANG)
+            findings.conflict((*key_path, "together"), *requirements.NO_GANG)
         if over := label.excess(f"{group.group_id}-{group.count}", group.shape.provider_labels):
             cause = f"the label of its machines would be {over} characters too long for Vast.ai"
-            findings.conflict(place, cause, "shorten the group's name or its provider_labels")
+            findings.conflict(key_path, cause, "shorten the group's name or its provider_labels")
         gpus = parse_gpus(as_text(group.option("gpu", settings) or ""))
         for model, _ in gpus:
             if model and group.shape.gpu_name not in {None, "", model}:
                 cause = f"gpu names another model, {quoted(model)}"
-                findings.conflict((*place, "shape", "gpu_name"), cause, "remove one of them")
+                findings.conflict((*key_path, "shape", "gpu_name"), cause, "remove one of them")
                 break
         if len(requirements.searches_for(gpus)) > requirements.SEARCHES_MAX:
-            findings.fault((*place, "gpu"), requirements.FEW_SEARCHES, "more")
+            findings.fault((*key_path, "gpu"), requirements.FEW_SEARCHES, "more")
         hosts = group.short.get("exclude_hosts", settings.get("exclude_hosts"))
         for host in as_text(hosts or "").split():
             if expected := requirements.expected_host(host):
-                findings.fault((*place, "exclude_hosts"), expected, quoted(host))
+                findings.fault((*key_path, "exclude_hosts"), expected, quoted(host))
         min_duration = requirements.positive(as_text(group.option("min_duration", settings)))
         limit = group.of_lifecycle("time_limit")
         if limit and limit.total_seconds() > (min_duration or requirements.DURATION_S):
             text = "the host may end the rental before this time has passed; raise min_duration"
-            findings.caution((*place, "time_limit"), text)
+            findings.caution((*key_path, "time_limit"), text)
 
 
-def _check_reference(findings: Findings, place: Path, value: str, mapped: list[str]) -> None:
+def _check_reference(findings: Findings, key_path: Path, value: str, mapped: list[str]) -> None:
     node, port = str(named_node(value)), named_port(value)
     if port is None:
         advice = f'write "{value}:PORT", and add PORT to the ports of group {group_of(node)}'
-        findings.caution(place, f"at Vast.ai the ports of {node} have other numbers; {advice}")
+        findings.caution(key_path, f"at Vast.ai the ports of {node} have other numbers; {advice}")
     elif str(port) not in mapped:
         advice = f"add {port} to the ports of group {group_of(node)}"
-        findings.caution(place, f"port {port} of {node} cannot be reached at Vast.ai; {advice}")
+        findings.caution(key_path, f"port {port} of {node} cannot be reached at Vast.ai; {advice}")
 
 
 KIND = _Vast()

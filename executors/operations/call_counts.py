@@ -73,4 +73,6 @@ class CallCounts:
     def read(self) -> dict[str, Calls]:
         """Return a copy of the statistics, by the name of the provider's method."""
         with self._lock:
-            return {name: replace(one, ended=[*one.ended]) for name, one in self._calls.items()}
+            return {
+                name: replace(calls, ended=[*calls.ended]) for name, calls in self._calls.items()
+            }

@@ -100,11 +100,11 @@ class CheckedProvider(msgspec.Struct, frozen=True):
             "create_lease", LeaseCreated, lambda: self.provider.create_lease(self.identity, spec)
         )
 
-    def lend(self, place: Place, spec: LogicalNodeSpec) -> LeaseCreated:
+    def lend(self, assignment: Place, spec: LogicalNodeSpec) -> LeaseCreated:
         """Assign a pool machine to this task, and return the task's lease."""
         provider = cast("LendsMachines", self.provider)
-        self._call("create_lease", NoneType, lambda: provider.lend(self.identity, place, spec))
-        return LeaseCreated(place.lease_of(self.kind, self.identity.attempt))
+        self._call("create_lease", NoneType, lambda: provider.lend(self.identity, assignment, spec))
+        return LeaseCreated(assignment.lease_of(self.kind, self.identity.attempt))
 
     def find_lease(self) -> LeaseCreated | None:
         """Return the attempt's machine, or None if the provider finds none."""

@@ -240,7 +240,7 @@ class Executors:
                     fresh, worker.spawning = not worker.spawning, True
         if worker is None:  # It was submitted before, or has its answer.
             if record.result is not None:
-                self._tell(record.result)
+                self._send(record.result)
         elif fresh:
             self._spawn(worker, record)
         elif worker.actor is not None:
@@ -369,13 +369,13 @@ class Executors:
     def _running(self) -> tuple[RunningOperation, ...]:
         return tuple(
             RunningOperation(
-                one.identity,
+                attempt.identity,
                 record.effect.operation,
                 kind_of(record.effect.command),
                 record.began_at,
             )
-            for one in self._attempts.values()
-            if (record := one.running)
+            for attempt in self._attempts.values()
+            if (record := attempt.running)
         )
 
     def _let_go(self, worker: Worker) -> bool:
@@ -431,7 +431,7 @@ class Executors:
             result = self._result(attempt, effect)
             with self._changed:
                 self._record_answer(attempt, record, result)
-            self._tell(result)
+            self._send(result)
             with self._changed:
                 idle = self._let_go(worker)
         if idle:
@@ -478,16 +478,16 @@ class Executors:
                 results.append(waiting.never_ran(f"executor died before it began: {reason}"))
         logger.error("{}: its executor died: {}", attempt.identity, reason)
         for result in results:
-            self._tell(result)
+            self._send(result)
 
     def _observed(self, message: NodeObserved) -> None:
         if type(ended := message.observation) is CommandEnded and not ended.needs_stop:
             with self._changed:
                 if attempt := self._attempts.get(message.attempt):
                     attempt.provisioner.over = ended
-        self._tell(message)
+        self._send(message)
 
-    def _tell(self, message: ExecutorResult | NodeObserved) -> None:
+    def _send(self, message: ExecutorResult | NodeObserved) -> None:
         try:
             self._reply(message)
         except Exception as error:  # noqa: BLE001  the other attempts go on

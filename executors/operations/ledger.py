@@ -116,10 +116,10 @@ class OperationLedger:
                 )
             return None
         if record.effect != effect:
-            was, found = kind_of(record.effect.command), kind_of(effect.command)
+            old_kind, new_kind = kind_of(record.effect.command), kind_of(effect.command)
             raise SubmissionRefused(
                 f"{effect.operation} of node {effect.node} was submitted before with other input "
-                f"({was} then, {found} now); use a new sequence for a new effect"
+                f"({old_kind} then, {new_kind} now); use a new sequence for a new effect"
             )
         return record
 

@@ -222,8 +222,8 @@ class Provisioner(Struct, eq=False):
 
     def _create(self, command: CreateLease) -> LeaseCreated | LeaseAbsent | CreateDeferred:
         spec, adopt_only = command.spec, command.adopt_only
-        if (place := command.place) is not None:  # Lending creates nothing to search for.
-            lent = _definite(lambda: self.provider.lend(place, spec))
+        if (assignment := command.place) is not None:  # Lending creates nothing to search for.
+            lent = _definite(lambda: self.provider.lend(assignment, spec))
             self.lease = self.lease.found(lent)
             return lent
         if self.lease.known is not None:
@@ -247,15 +247,15 @@ class Provisioner(Struct, eq=False):
     def _find_lease(self, *, adopt_only: bool) -> LeaseCreated | LeaseAbsent:
         asked_at = self.now()
         try:
-            found = self.provider.find_lease()
+            lease = self.provider.find_lease()
         except CallFailed as failed:
             if isinstance(failed.__cause__, Throttled):
                 self.lease = self.lease.interrupted(asked_at)
                 return LeaseAbsent(conclusive=False)
             raise _failed_look(failed, adopt_only=adopt_only) from failed
-        if found is not None:
-            self.lease = self.lease.found(found)
-            return found
+        if lease is not None:
+            self.lease = self.lease.found(lease)
+            return lease
         self.lease, conclusive = self.lease.not_seen(asked_at, self.settle_time)
         return LeaseAbsent(conclusive)
 
@@ -329,19 +329,21 @@ class Provisioner(Struct, eq=False):
     ) -> BootstrapStarted | BootstrapAbsent:
         asked_at = self.now()
         try:
-            found = self.provider.find_bootstrap()
-            if found is not None and (other := other_attempt(found, self.identity.attempt)):
+            session_id = self.provider.find_bootstrap()
+            if session_id is not None and (
+                other := other_attempt(session_id, self.identity.attempt)
+            ):
                 # Adopting the session could end the other attempt's node.
-                reason = f"the provider found session {found}, which is of attempt {other}"
+                reason = f"the provider found session {session_id}, which is of attempt {other}"
                 raise CallFailed(EffectError(f"{reason}, not of {self.identity}"))
         except CallFailed as failed:
             if adopt_only and self._lease_is_gone():
                 return BootstrapAbsent()
             raise _failed_look(failed, adopt_only=adopt_only) from failed
         # The session of an earlier life would report that life's end as the end of this one.
-        if found is not None and (found == self._latest_start or not has_lives):
-            self.session = self.session.found(found)
-            return BootstrapStarted(found)
+        if session_id is not None and (session_id == self._latest_start or not has_lives):
+            self.session = self.session.found(session_id)
+            return BootstrapStarted(session_id)
         self.session, conclusive = self.session.not_seen(asked_at, self.settle_time)
         if adopt_only and not conclusive:
             conclusive = self._lease_is_gone()

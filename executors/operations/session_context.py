@@ -63,9 +63,9 @@ class SessionIds:
     def next(self, attempt: NodeAttemptId, starts_before: int) -> BootstrapSessionId:
         """Return the session id for the attempt's next start,
         given the number of earlier starts."""
-        own = attempt * _SESSIONS_AN_ATTEMPT + starts_before + 1
-        if own < _SESSION_ID_END and starts_before + 1 < _SESSIONS_AN_ATTEMPT:
-            return BootstrapSessionId(own)
+        session_id = attempt * _SESSIONS_AN_ATTEMPT + starts_before + 1
+        if session_id < _SESSION_ID_END and starts_before + 1 < _SESSIONS_AN_ATTEMPT:
+            return BootstrapSessionId(session_id)
         return BootstrapSessionId(next(self._beyond))
 
 
@@ -150,8 +150,10 @@ def _output_line(stream: object, sequence: object, line: object) -> tuple[Stream
             msgspec.convert(value, kind)
         except Exception:  # noqa: BLE001  reading the value runs foreign code
             # A wrong stream name is shown, since it is no secret.  Other values may be.
-            held = repr(value[:40]) if isinstance(value, str) and kind is Stream else kind_of(value)
-            raise WrongType(f"its {name} to be {named(kind)}, found {held}") from None
+            shown = (
+                repr(value[:40]) if isinstance(value, str) and kind is Stream else kind_of(value)
+            )
+            raise WrongType(f"its {name} to be {named(kind)}, found {shown}") from None
     return Stream(str(stream)), cast("int", sequence), cast("str", line)
 
 
@@ -174,24 +176,24 @@ class _SessionReports(Struct):
         if self.listener.is_over():
             return
         try:
-            found = checked(observation, SessionObservation)
+            report = checked(observation, SessionObservation)
         except WrongType as wrong:
             self._drop("report", f"expected {wrong}")
             return
-        match found:
+        match report:
             case BootstrapFailed(_, reason):
-                found = replace(found, reason=mask(reason, self.secrets))
+                report = replace(report, reason=mask(reason, self.secrets))
             case CommandEnded(_, end):
-                found = replace(found, end=replace(end, reason=mask(end.reason, self.secrets)))
+                report = replace(report, end=replace(end, reason=mask(end.reason, self.secrets)))
             case BootstrapObserved(marker=str() as marker):
-                found = replace(found, marker=mask(marker, self.secrets))
-        session_id = getattr(found, "session_id", None)
+                report = replace(report, marker=mask(marker, self.secrets))
+        session_id = getattr(report, "session_id", None)
         if session_id != self.session_id:
             self._drop("report", f"it names session {session_id}, this is {self.session_id}")
             return
-        if type(found) is BootstrapFailed:
-            self._exit_code = found.exit_code
-        self._tell(cast("SessionObservation", found))
+        if type(report) is BootstrapFailed:
+            self._exit_code = report.exit_code
+        self._send(cast("SessionObservation", report))
 
     def lost(self, reason: str) -> None:
         """Report to the driver that the node is lost, with secrets masked in the reason."""
@@ -202,7 +204,7 @@ class _SessionReports(Struct):
         except WrongType as wrong:
             # The node is lost even if the reason is unusable.
             text = f"the provider reported it lost; its reason cannot be read, expected {wrong}"
-        self._tell(NodeLost(mask(text, self.secrets), self._exit_code))
+        self._send(NodeLost(mask(text, self.secrets), self._exit_code))
 
     def output(self, stream: Stream, sequence: int, line: str) -> None:
         """Check a line of the node's output, mask its secrets, and pass it on."""
@@ -218,16 +220,16 @@ class _SessionReports(Struct):
         except Exception as error:  # noqa: BLE001  the host's function failed, and the provider must not get that
             self._drop("output", f"the sink failed: {said(error)}")
 
-    def _tell(self, news: SessionObservation | NodeLost) -> None:
+    def _send(self, news: SessionObservation | NodeLost) -> None:
         try:
             self.listener.observed(NodeObserved(self.identity.node, self.identity.attempt, news))
         except Exception as error:  # noqa: BLE001  the provider must not get it
             self._drop("report", f"it could not be told: {said(error)}")
 
-    def _drop(self, what: str, why: str) -> None:
+    def _drop(self, kind: str, why: str) -> None:
         """Count a dropped report.  Warn only the 1st, 2nd, 4th, ... time, to keep the log short."""
         self._dropped += 1
         if self._dropped & (self._dropped - 1) == 0:
-            text = f"session {self.session_id}: a bad {what} was dropped ({self._dropped} so far): "
+            text = f"session {self.session_id}: a bad {kind} was dropped ({self._dropped} so far): "
             with suppress(Exception):  # The provider must not get it.
                 self.listener.dropped(self.identity, text + mask(why, self.secrets))

@@ -41,8 +41,8 @@ class _Refused(Exception):
 def variables_in(content: bytes, outer: Mapping[str, str]) -> dict[str, str]:
     """Parse a `.env` file, or raise BadLine.  `${NAME}` uses earlier lines first, then `outer`."""
     text, at, room = _decoded(content), 0, VALUES_BYTES_MAX
-    found: dict[str, str] = {}
-    known = ChainMap(found, dict(outer))
+    variables: dict[str, str] = {}
+    known = ChainMap(variables, dict(outer))
     while at < len(text):
         if blank := _BLANK.match(text, at):
             at = blank.end()
@@ -53,8 +53,8 @@ def variables_in(content: bytes, outer: Mapping[str, str]) -> dict[str, str]:
                 raise _too_large()
         except _Refused as refused:
             raise _at(text[:at], str(refused)) from None
-        found[name], at = value, end
-    return found
+        variables[name], at = value, end
+    return variables
 
 
 def _decoded(content: bytes) -> str:

@@ -76,10 +76,10 @@ def resolve(value: str) -> str:
     """
     if not is_read(value):
         return value.removeprefix(LITERAL)
-    found = _from_file(value) if value.startswith("file:") else _from_environment(value)
-    if "\0" in found:
+    resolved = _from_file(value) if value.startswith("file:") else _from_environment(value)
+    if "\0" in resolved:
         raise ReferenceUnresolved(f"{value}: its value holds a NUL character, no variable can")
-    return found
+    return resolved
 
 
 def resolve_env(env: Mapping[str, str], files: Sequence[str] = ()) -> HiddenValues:
@@ -133,12 +133,12 @@ def mask(text: str, secrets: Iterable[str]) -> str:
 
 def _from_environment(reference: str) -> str:
     name = reference.partition(":")[2]
-    if (found := environment().get(name)) is None:
+    if (value := environment().get(name)) is None:
         where = "you type the command" if is_controller() else "the reconciler runs"
         raise ReferenceUnresolved(
             f"{reference}: the variable {name} is not set where {where}; set it there"
         )
-    return found
+    return value
 
 
 def _from_file(reference: str) -> str:
@@ -175,7 +175,7 @@ def _on_disk(path: str, shown: str) -> bytes:
         raise ReferenceUnresolved(f"{shown}: is no usable path: {error}") from None
 
 
-_TELLING_NAME = re.compile(
+_SECRET_NAME = re.compile(
     r"pass(word|wd|phrase)|(^|_)(pass|pw)$|_pwd$|(^|_)sig(nature)?$|secret|token|api_?key|access_?key|private_?key|credential|_key$"
     r"|(^|_)auth$|authorization|cookie",
     re.IGNORECASE,
@@ -184,7 +184,7 @@ _PASSWORD_NAME = re.compile(
     r"(pass(word|wd|phrase)?|pwd?|secret|token|api[-_]?key)$", re.IGNORECASE
 )
 """Matches the names whose values are secret even if they are numbers, unlike `MAX_TOKENS`."""
-_TELLING_VALUE = re.compile(
+_SECRET_VALUE = re.compile(
     r"""-----BEGIN[ ][A-Z ]*PRIVATE[ ]KEY
     |\b[a-z][a-z0-9+.-]{0,30}+://[^/\s:@]*+:[^/\s@]++@      # a password in an address
     |^(sk|pk|rk)[-_](live|test|proj|ant|or)?[-_]?[A-Za-z0-9_-]{16,}
@@ -219,9 +219,9 @@ def looks_like_secret(literal: str, name: str = "") -> bool:
     if literal in {"", LITERAL} or is_read(literal) or named_node(literal):
         return False
     literal = literal.removeprefix(LITERAL)
-    if _TELLING_VALUE.search(literal):
+    if _SECRET_VALUE.search(literal):
         return True
-    if name and _TELLING_NAME.search(name.replace("-", "_")):
+    if name and _SECRET_NAME.search(name.replace("-", "_")):
         if literal.isdigit():
             return len(literal) >= MASKED_LENGTH_MIN and bool(_PASSWORD_NAME.search(name))
         return literal.lower() not in ("true", "false", "none", "null")

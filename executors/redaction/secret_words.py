@@ -19,7 +19,7 @@ from cluster_reconciler.executors.redaction.secret_references import (
 )
 from cluster_reconciler.messages import BootSpec
 
-Place = tuple[str | int, ...]
+KeyPath = tuple[str | int, ...]
 """The position of a value in a document, as a sequence of keys and list indexes."""
 
 _NAME_MAX = 100
@@ -38,7 +38,7 @@ _NAME_BEFORE = re.compile(
     """,
     re.VERBOSE,
 )
-_LEADS_TO_ONE = re.compile(r"(file|path|dir)$", re.IGNORECASE)
+_PATH_NAME = re.compile(r"(file|path|dir)$", re.IGNORECASE)
 """Matches names such as `--token-file`, whose value is a path and not a secret."""
 _QUOTES_MAX = 100
 """The deepest nesting of quotes that is examined.  Each escaped quote counts as one level."""
@@ -110,11 +110,11 @@ def literal_secrets(boot: BootSpec) -> tuple[str, ...]:
 @lru_cache(maxsize=64)
 def _literal_secrets(commands: tuple[str, ...], args: tuple[str, ...]) -> tuple[str, ...]:
     """Find the likely secrets in commands.  This is cached, as a group's nodes share commands."""
-    told = [
+    plain_and_masked = [
         *((command, without_secrets(command)) for command in commands),
         *zip(args, words_without_secrets(args), strict=True),
     ]
-    parts = {part for text, shown in told for part in _hidden_parts(text, shown)}
+    parts = {part for text, shown in plain_and_masked for part in _hidden_parts(text, shown)}
     passwords = {password for part in parts for password in _PASSWORD.findall(part)}
     return tuple(sorted(parts | passwords))
 
@@ -124,7 +124,7 @@ def without_secrets(text: str, name: str = "") -> str:
 
     `name` is the variable or option whose value the text is.
     """
-    named = name and not _LEADS_TO_ONE.search(name) and not _VARIABLE.fullmatch(text)
+    named = name and not _PATH_NAME.search(name) and not _VARIABLE.fullmatch(text)
     if named and looks_like_secret(text, name.lstrip("-")):
         return MASK
     shown = text
@@ -179,12 +179,12 @@ def words_without_secrets(words: Sequence[str]) -> tuple[str, ...]:
     return tuple(shown)
 
 
-def value_without_secrets(values: Mapping[Place, Any], place: Place) -> Any:  # noqa: ANN401
+def value_without_secrets(values: Mapping[KeyPath, Any], key_path: KeyPath) -> Any:  # noqa: ANN401
     """Return one value of a document, masked if it, its key or the entry before suggests
     a secret."""
-    value = values.get(place)
-    last = place[-1]
-    before = values.get((*place[:-1], last - 1), "") if isinstance(last, int) else f"--{last}"
+    value = values.get(key_path)
+    last = key_path[-1]
+    before = values.get((*key_path[:-1], last - 1), "") if isinstance(last, int) else f"--{last}"
     return words_without_secrets((str(before), value))[1] if isinstance(value, str) else value
 
 
@@ -217,6 +217,6 @@ def _word_shown(text: str, word: "re.Match[str]", depth: int) -> str:
     name = (named[1] or named[2]).lstrip("-") if named is not None else ""
     if _OPTION.fullmatch(inner) and inner.startswith("--"):
         name = ""
-    if looks_like_secret(inner, "" if _LEADS_TO_ONE.search(name) else name):
+    if looks_like_secret(inner, "" if _PATH_NAME.search(name) else name):
         return f"{quote}{MASK}{end}"
     return f"{quote}{_words_shown(inner, depth + 1)}{end}" if quote else inner

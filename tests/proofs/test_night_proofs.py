@@ -18,10 +18,10 @@ def give_up_a_stopped_machine(put):
 
 
 def trust_a_cut_fetch(put):
-    def wrong(node, life, fetched, right=lives._choose):
+    def wrong(node, life, fetched, right=lives._choose_resume_source):
         return right(node, life, replace(fetched, is_cut=False))
 
-    put(lives, "_choose", wrong)
+    put(lives, "_choose_resume_source", wrong)
 
 
 def mix_up_two_nodes(put):
