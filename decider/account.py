@@ -137,13 +137,17 @@ class Account(Struct, frozen=True, gc=False):
     ) -> "Account":
         """Return the account after a node's bill has changed from `old` to `new` (None:
         no bill)."""
-        share, closed = self.groups.get(group, Share()), self.closed
-        running, rate, prices = self.spent(now) - closed, self.rate, self.prices
+        share = self.groups.get(group, Share())
+        closed = self.closed
+        running = self.spent(now) - closed
+        rate, prices = self.rate, self.prices
         for sign, bill in (-1, old), (1, new):
             if bill is not None:
                 running += sign * bill.cost(now)
-                rate, price = rate + sign * micros(bill.rate), sign * micros(bill.price)
-                prices, share = prices + price, Share(share.machines + sign, share.prices + price)
+                rate += sign * micros(bill.rate)
+                price = sign * micros(bill.price)
+                prices += price
+                share = Share(share.machines + sign, share.prices + price)
         if new is None and old is not None and old.is_certain:
             closed += old.cost(now)
         groups = {

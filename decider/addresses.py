@@ -41,7 +41,8 @@ def value_for(reference: str, record: NodeRecord) -> str:
     if port is None:
         return host
     mapped = dict(record.connection.peer_ports) if type(record.connection) is HostEndpoint else {}
-    return f"{f'[{host}]' if ':' in host else host}:{mapped.get(port, port)}"
+    url_host = f"[{host}]" if ":" in host else host
+    return f"{url_host}:{mapped.get(port, port)}"
 
 
 def addresses_for(
@@ -62,7 +63,8 @@ def address_of(named: LogicalNodeId, observed: ClusterState, desired: ExpandedSh
     node is not ready in between.
     """
     node = observed.nodes.get(named)
-    if node is None or not node.record.ready or (spec := desired.nodes.get(named)) is None:
+    spec = desired.nodes.get(named)
+    if node is None or not node.record.ready or spec is None:
         return None
     stays = node.record.desired == spec or spec.group_id in desired.max_unavailable
     return host_of(node.record) if stays else None

@@ -52,7 +52,9 @@ class HourlyBudget:
 
     def take(self, group: NodeGroupId, price: float) -> bool:
         """Reserve a machine's hourly price if the budget allows it, and return whether it did."""
-        asked, share, size = micros(price), self._shares.get(group, Share()), self._gang_size(group)
+        asked = micros(price)
+        share = self._shares.get(group, Share())
+        size = self._gang_size(group)
         completes = 0 < share.machines < size
         needed = (
             asked
@@ -106,10 +108,15 @@ def price_share(
             count += group.at_once
         elif group.provider in paid and group.at_once and budget.per_hour:
             left -= group.at_once * (as_price(group.shape.options.get(MAX_PRICE)) or inf)
-    spans = None if MAX_PRICE in spec.shape.options else alone, budget.margin and 2 * budget.margin
-    if budget.total is not None and any(spans):
-        left = min(left, (budget.total - spent) / (max(filter(None, spans)) / HOUR))
-    return inf if left == inf else micros(max(left, 0)) * 100 // (max(count, 1) * MICRO) / 100
+    unattended_time = None if MAX_PRICE in spec.shape.options else alone
+    stop_time = budget.margin and 2 * budget.margin
+    spans = [span for span in (unattended_time, stop_time) if span]
+    if budget.total is not None and spans:
+        left = min(left, (budget.total - spent) / (max(spans) / HOUR))
+    if left == inf:
+        return inf
+    cents = micros(max(left, 0)) * 100 // (max(count, 1) * MICRO)
+    return cents / 100
 
 
 class BudgetStep(Enum):

@@ -225,7 +225,8 @@ class IncrementalReconciler:
         nodes.
         """
         gates = (g for g in self._contended if g[1] == CHANGE and self._queues[g].first())
-        return {(group := NodeGroupId(gate[0])): self._unavailable[group] for gate in gates}
+        groups = (NodeGroupId(gate[0]) for gate in gates)
+        return {group: self._unavailable[group] for group in groups}
 
     def overdue(self, observed: ClusterState, now: datetime) -> list[LogicalNodeId]:
         """Return the sorted ids of the nodes whose operation or join has passed its deadline."""
@@ -241,13 +242,16 @@ class IncrementalReconciler:
         nodes, specs = observed.nodes, desired.nodes
         if nodes is not self._nodes:
             return is_converged(observed, desired)
-        opened, kept, surplus = [*self._open], len(self._kept), len(nodes) - len(specs)
+        opened = [*self._open]
+        kept = len(self._kept)
+        surplus = len(nodes) - len(specs)
         groups = self._groups
         if desired.lives or groups:
             groups.update(opened, observed, desired, self._now)
             if not groups.are_settled(desired):
                 return False
-            opened, kept = [n for n in opened if n not in groups], kept - len(self._kept_lives)
+            opened = [node_id for node_id in opened if node_id not in groups]
+            kept -= len(self._kept_lives)
             surplus -= groups.total[Condition.EXISTS] - groups.total[Condition.WANTED]
         if surplus or kept > len(opened):
             return False
@@ -401,7 +405,8 @@ class IncrementalReconciler:
     ) -> list[LogicalNodeId]:
         """Return the nodes that get the free slots under one limit,
         and queue the other new ones."""
-        taken, none_waits = self._in_flight[gate], gate not in self._contended
+        taken = self._in_flight[gate]
+        none_waits = gate not in self._contended
         if gate[1] == CHANGE:
             taken = len(self._unavailable[NodeGroupId(gate[0])])
         if none_waits and taken + len(new) == 1:

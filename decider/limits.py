@@ -107,7 +107,9 @@ def turn_at(
         return 0, len(node_id), node_id
     if gate[1] != CHANGE:
         return node.retry.consecutive_failures, node.next_operation_sequence, node_id
-    rank = 0 if node_id in desired.named_by else 1 if node.failures_before_ready else 2
+    if node_id in desired.named_by:
+        return 0, len(node_id), node_id
+    rank = 1 if node.failures_before_ready else 2
     return rank, len(node_id), node_id
 
 

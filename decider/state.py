@@ -275,7 +275,8 @@ def place_of(node: ManagedNode) -> Place | None:
 
 def is_spoiled(node: ManagedNode) -> bool:
     """Return whether a pooled task can be cleaned up only by destroying its machine."""
-    return (assignment := place_of(node)) is not None and bool(assignment.spoiled)
+    assignment = place_of(node)
+    return assignment is not None and bool(assignment.spoiled)
 
 
 def is_billed(node: ManagedNode) -> bool:
@@ -335,12 +336,14 @@ def keeps_disk(node: ManagedNode) -> bool:
 
     Only the user gives up the results on such a machine.
     """
-    return (lease := node.record.lease) is not None and lease.metadata.stopped_price is not None
+    lease = node.record.lease
+    return lease is not None and lease.metadata.stopped_price is not None
 
 
 def may_stop_unseen(node: ManagedNode) -> bool:
     """Return whether the machine may stop while unobserved, and report its lower cost later."""
-    return (lease := node.record.lease) is not None and bool(lease.metadata.stopped_price)
+    lease = node.record.lease
+    return lease is not None and bool(lease.metadata.stopped_price)
 
 
 def owes_result(node: ManagedNode) -> bool:

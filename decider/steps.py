@@ -310,7 +310,9 @@ def _life_spec(life: Life, spec: LogicalNodeSpec) -> LifeSpec:
 
 def _gang_variables(life: Life, spec: LogicalNodeSpec) -> dict[str, str]:
     """Return a gang member's environment variables for `torch.distributed` and `torchrun`."""
-    rank, size, env = spec.logical_node_id.rpartition("-")[2], str(len(life.peers)), spec.boot.env
+    rank = spec.logical_node_id.rpartition("-")[2]
+    size = str(len(life.peers))
+    env = spec.boot.env
     # Gangs may share a host.  If the port is taken all the same, the next life gets another.
     port = PORTS[(crc32(f"{spec.run_id}/{spec.group_id}".encode()) + life.number) % len(PORTS)]
     rendezvous = {"MASTER_ADDR": life.peers[0], "MASTER_PORT": str(port), "NODE_RANK": rank}

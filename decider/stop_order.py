@@ -165,7 +165,8 @@ class StopOrder:
         held: dict[Unit, list[ManagedNode]] = {}
         for named in self._named_by.keys() & nodes.keys():
             held.setdefault(unit_of(nodes[named]), []).append(nodes[named])
-        before, self._held = self._held, {} if _is_circular(held, observed) else held
+        before = self._held
+        self._held = {} if _is_circular(held, observed) else held
         return before.keys() ^ self._held.keys()
 
     def holds(self, node: ManagedNode) -> bool:

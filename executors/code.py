@@ -81,7 +81,8 @@ def frozen_tree_in(
     with explained():
         into = tempfile.mkdtemp(prefix="cluster-reconciler-")
     try:
-        tree = saved_tree(path := snapshot(folder, into, left_out, stop=stop))
+        path = snapshot(folder, into, left_out, stop=stop)
+        tree = saved_tree(path)
     except BaseException:
         shutil.rmtree(into, ignore_errors=True)
         raise
@@ -130,7 +131,8 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
                 continue
             if not is_folder(sources.get("outputs", "")):
                 put("outputs", os.path.realpath(folder))  # Only its mode and time are used.
-            put(top := f"outputs/{os.path.basename(given)}", os.path.realpath(folder))
+            top = f"outputs/{os.path.basename(given)}"
+            put(top, os.path.realpath(folder))
             put_content(f"{top}/", folder)
         # A fetched file may be a hard link to that of a local node, which is removed meanwhile.
         lister = Lister(checks_ctime=False)
@@ -175,7 +177,8 @@ def snapshot(
                     name = reading.fingerprint() + SUFFIX
                 if not snapshot_store.is_whole(f"{into}/{name}"):
                     _store_content(reading, draft, stop)
-                    draft.commit(name := reading.fingerprint() + SUFFIX, reading.tree.entries)
+                    name = reading.fingerprint() + SUFFIX  # Files may have changed meanwhile.
+                    draft.commit(name, reading.tree.entries)
                 return os.path.join(into, name)
 
             return until_steady(save)  # A file may shrink or vanish.
@@ -244,7 +247,8 @@ def _convert(path: str) -> None:
     with open(path, "rb") as file, snapshot_store.draft(folder) as draft:
         if snapshot_store.has(path):
             return  # Another thread was first.
-        os.mkdir(unpacked := os.path.join(draft.scratch, ".unpacked"))
+        unpacked = os.path.join(draft.scratch, ".unpacked")
+        os.mkdir(unpacked)
         with tarfile.open(fileobj=file, mode="r:gz") as archive:
             archive.extraction_filter = lambda member, _path: member.replace(
                 mode=member.mode | 0o700 * member.isdir()

@@ -51,7 +51,8 @@ def paths_in(
                 rules = None
         for entry in entries:
             raise_if_set(stop)
-            if entry.name == ".git" or is_left_out(path := above + entry.name):
+            path = above + entry.name
+            if entry.name == ".git" or is_left_out(path):
                 continue
             is_dir = entry.is_dir(follow_symlinks=False)
             is_ignored = rules is None or _is_generated(entry) or gitignore.is_ignored(entry, rules)
@@ -157,7 +158,8 @@ class _Tracked:
         """Return the absolute paths of the tracked files and of their parent folders."""
         tracked = set(self._outer.paths if self._outer else ())
         with suppress(_Refused):  # See `Differences.refusals`.
-            for file in (_listed_by_git(self._folder) or ()) if self._folder else ():
+            files = _listed_by_git(self._folder) if self._folder else None
+            for file in files or ():
                 path = file
                 while path and (full_path := os.path.join(self._folder, path)) not in tracked:
                     tracked.add(full_path)
@@ -193,7 +195,8 @@ def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> Differ
 
     unjudged = set(ours)
     for top in sorted(tops, reverse=True):
-        unjudged -= (judged := {path for path in unjudged if path.startswith(top)})
+        judged = {path for path in unjudged if path.startswith(top)}
+        unjudged -= judged
         try:
             listed = _listed_by_git(f"{folder}/{top}", "--others", "--exclude-standard")
         except OSError as refused:

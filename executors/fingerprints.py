@@ -94,10 +94,13 @@ class Reading(Struct, frozen=True):
 def read(folder: str, paths: Iterable[str], stop: Event | None = None) -> Reading:
     """Scan and hash these paths, reusing the hashes of unchanged files and skipping
     vanished ones."""
-    lister, known, reading = Lister(), _known(folder), Reading(folder, Tree([], {}), {})
+    lister = Lister()
+    known = _known(folder)
+    reading = Reading(folder, Tree([], {}), {})
     for path in paths:
         try:
-            file_stat = os.lstat(full_path := f"{folder}/{path}")
+            full_path = f"{folder}/{path}"
+            file_stat = os.lstat(full_path)
             content = known.get(path)
             if stat.S_ISREG(file_stat.st_mode) and not (
                 content and content.version == version_of(file_stat)
@@ -136,7 +139,8 @@ class _Sum:
 
     def add(self, path: str, mode: int, content: bytes) -> None:
         kind = stat.S_IFMT(mode) | (mode & stat.S_IXUSR)
-        self._total.update(line := b"%s\0%o\0%s\0" % (os.fsencode(path), kind, content))
+        line = b"%s\0%o\0%s\0" % (os.fsencode(path), kind, content)
+        self._total.update(line)
         self._paths[path] = hash(line)
 
     def end(self) -> str:

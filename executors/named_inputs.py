@@ -42,7 +42,8 @@ def add_to(lister: Lister, inputs: Mapping[str, str], stop: Event | None = None)
             lister.tree.entries.append(
                 Entry(folder, stat.S_IFDIR | 0o755, 0, source_stat.st_mtime_ns)
             )
-        lister.add(name, real := os.path.realpath(source), source_stat)
+        real = os.path.realpath(source)
+        lister.add(name, real, source_stat)
         for path, child in content_of(real):
             if stop is not None and stop.is_set():
                 raise InterruptedError("it was stopped")
@@ -100,7 +101,8 @@ def link_in(workdir: str, inputs: Mapping[str, str]) -> None:
     """
     for name, source in inputs.items():
         _stat_of_input(source)
-        os.makedirs(os.path.dirname(destination := os.path.join(workdir, name)), exist_ok=True)
+        destination = os.path.join(workdir, name)
+        os.makedirs(os.path.dirname(destination), exist_ok=True)
         with suppress(FileExistsError):
             os.symlink(source, destination)
         if taken := in_the_way(workdir, name, source):

@@ -91,7 +91,8 @@ class Draft:
         for key in new:
             os.replace(f"{self.scratch}/{key}", f"{self._content}/{key}")
         sync_folder(self._content)
-        write_synced(listed := f"{self.scratch}/{LIST}", os.O_CREAT, records)
+        listed = f"{self.scratch}/{LIST}"
+        write_synced(listed, os.O_CREAT, records)
         os.replace(listed, _list_of(os.path.join(self._folder, name)))
         for folder in os.path.dirname(self._content), self._folder:
             sync_folder(folder)

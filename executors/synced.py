@@ -50,5 +50,6 @@ def _sync_file_system(descriptor: int) -> bool:
 
     syncfs = getattr(ctypes.CDLL(None, use_errno=True), "syncfs", None)
     if syncfs is not None and syncfs(descriptor):
-        raise OSError(number := ctypes.get_errno(), os.strerror(number))
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
     return syncfs is not None

@@ -121,13 +121,11 @@ def _between(
 
 def _circle(groups: Sequence["RunNodeGroupSpec"]) -> Iterator[Conflict]:
     """Yield a conflict if groups wait for each other in a cycle, through `after` or addresses."""
-    waits = {
-        g.group_id: [
-            *g.after,
-            *(name for _, n in references_in(g.boot.env) if (name := group_of(n)) != g.group_id),
-        ]
-        for g in groups
-    }
+    waits = {}
+    for group in groups:
+        referenced = (group_of(node) for _, node in references_in(group.boot.env))
+        others = [name for name in referenced if name != group.group_id]
+        waits[group.group_id] = [*group.after, *others]
     try:
         TopologicalSorter(waits).prepare()
     except CycleError as error:

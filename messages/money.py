@@ -75,8 +75,12 @@ class Spend(Struct, frozen=True, gc=False):
 
 def dollars(amount: float) -> str:
     """Format an amount of US dollars, such as "$1.25", or "$0.085" where cents are too coarse."""
-    text = f"{amount:,.4f}" if amount < 0.01 else f"{amount:,.3f}" if amount < 1 else ""
-    whole, _, part = (text.rstrip("0") or f"{amount:,.2f}").partition(".")
+    if amount < 1:
+        digits = 4 if amount < 0.01 else 3
+        text = f"{amount:,.{digits}f}".rstrip("0")
+    else:
+        text = f"{amount:,.2f}"
+    whole, _, part = text.partition(".")
     return f"${whole}.{part:0<2}"
 
 

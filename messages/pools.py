@@ -55,13 +55,11 @@ def served_by(group: str) -> NodeGroupId:
 
 def is_pool(spec: LogicalNodeSpec) -> bool:
     """Return whether the node belongs to a pool, and so holds a machine for tasks."""
-    return (
-        (lifecycle := spec.boot.lifecycle) is not None
-        and lifecycle.reuse
-        and spec.group_id.endswith(POOL)
-    )
+    lifecycle = spec.boot.lifecycle
+    return lifecycle is not None and lifecycle.reuse and spec.group_id.endswith(POOL)
 
 
 def is_pooled(spec: LogicalNodeSpec) -> bool:
     """Return whether the node is a task that takes its turn on a pool's machine."""
-    return (lifecycle := spec.boot.lifecycle) is not None and lifecycle.reuse and not is_pool(spec)
+    lifecycle = spec.boot.lifecycle
+    return lifecycle is not None and lifecycle.reuse and not is_pool(spec)

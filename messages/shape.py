@@ -325,7 +325,8 @@ class ClusterShape(Struct, frozen=True, gc=False):
         """Return the shape with `rows` filled in, so that known matrix rows keep their indexes."""
         if not (known or self.rows or any(group.matrix for group in self.groups)):
             return self
-        known, grids = {**self.rows, **known}, (group for group in self.groups if group.matrix)
+        known = {**self.rows, **known}
+        grids = (group for group in self.groups if group.matrix)
         rows = {g.group_id: extended(known.get(g.group_id, ()), g.matrix) for g in grids}
         return replace(self, rows=rows)
 
@@ -372,7 +373,8 @@ class ClusterShape(Struct, frozen=True, gc=False):
         except (UnicodeEncodeError, OverflowError) as error:
             # A lone surrogate, or a number beyond 64 bits: it could not be written to a trace.
             raise ShapeError(f"the shape has a value that cannot be written: {error}") from None
-        run, generation = copy.run_id, 1 if copy.generation == NEXT_GENERATION else copy.generation
+        run = copy.run_id
+        generation = 1 if copy.generation == NEXT_GENERATION else copy.generation
         groups = (replace(g, run_id=run) if g.run_id == OF_ITS_SHAPE else g for g in copy.groups)
         copy = replace(copy, generation=generation, groups=tuple(groups))
         _check(copy)

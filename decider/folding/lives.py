@@ -86,7 +86,8 @@ def fold_end(
     """Return the node after its running command has ended without being asked to."""
     life = _with_end(node, life, end, now)
     assert life.end is not None, "it has just been set"
-    reason, result, pause = life.end.reason, life.end.result, None
+    reason, result = life.end.reason, life.end.result
+    pause = None
     has_begun = not life.is_setup and end.ran is not None
     if end.cause is EndCause.STOPPED and end.is_last and not has_begun and is_rental(node):
         # Such an end uses up no try, so without this count the renting would never end.
@@ -106,12 +107,13 @@ def fold_end(
 
 def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Life:
     """Return the life with its end recorded, and with one more try counted if it has failed."""
-    lifecycle, result = lifecycle_of(node), None
+    lifecycle = lifecycle_of(node)
+    is_failure = end.cause in _FAILURES and not end.is_unfit
+    runs_only_once = lifecycle.restart == "never" and not life.is_setup
+    result = None
     if end.is_success and (life.is_setup or lifecycle.is_job):
         result = JobResult.SUCCEEDED
-    elif (end.cause in _FAILURES and not end.is_unfit) or (
-        end.cause is EndCause.ORPHANED and lifecycle.restart == "never" and not life.is_setup
-    ):
+    elif is_failure or (end.cause is EndCause.ORPHANED and runs_only_once):
         result = JobResult.FAILED
     set_up = "" if end.cause is EndCause.OUTDATED else life.set_up
     if life.is_setup and result is JobResult.SUCCEEDED:

@@ -45,6 +45,7 @@ from cluster_reconciler.decider.state import (
     is_billed,
     is_live,
     lifecycle_of,
+    place_of,
 )
 from cluster_reconciler.decider.steps import due
 from cluster_reconciler.messages import (
@@ -302,12 +303,8 @@ def _spoiled(node: ManagedNode, why: str) -> ManagedNode | None:
 
     Return None if there is nothing new to record.
     """
-    if (
-        not why
-        or node.life is None
-        or (assignment := node.life.place) is None
-        or assignment.spoiled
-    ):
+    assignment = place_of(node)
+    if not why or node.life is None or assignment is None or assignment.spoiled:
         return None
     return replace(node, life=replace(node.life, place=replace(assignment, spoiled=why)))
 
@@ -456,7 +453,8 @@ def _bill_of(lease: LeaseFacts, uncertain: Bill | None, now: datetime) -> Bill |
     price = lease.metadata.price
     if uncertain is not None:
         # The provider may have reported a lower rate before it has answered the create.
-        price, is_full = price or uncertain.price, uncertain.rate == uncertain.price
+        price = price or uncertain.price
+        is_full = uncertain.rate == uncertain.price
         return replace(
             uncertain, price=price, rate=price if is_full else uncertain.rate, is_certain=True
         )

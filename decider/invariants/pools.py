@@ -26,7 +26,8 @@ def check_places(observed: ClusterState, plan: ReconcilePlan) -> None:
         if not assignment.spoiled
     }
     for action in plan.actions:
-        if (node := nodes.get(name := action.node)) is None:
+        name = action.node
+        if (node := nodes.get(name)) is None:
             continue
         spec = node.record.desired
         command = action.effect.command if isinstance(action, Dispatch) else None

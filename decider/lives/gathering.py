@@ -107,7 +107,8 @@ def _released(
         everyone = members_with(Condition.WANTED, name, groups)
         return replace(gathering, released=everyone) if has_given_up(gathering) else gathering
     longest = max(PAUSE_MAX, limit)
-    whole = longest * min(1.0, limit / longest / 3 * 2 ** min(rounds - 1, _DOUBLINGS_MAX))
+    growth = 2 ** min(rounds - 1, _DOUBLINGS_MAX)
+    whole = longest * min(1.0, limit / longest / 3 * growth)
     # Two gangs that have blocked each other must not ask again at the same moment.
     share = 1 - sample(f"{shape.run_id}/{name}/{now.isoformat()}") / 2
     return Gathering(rounds=rounds, released=holders, pause=whole * share)

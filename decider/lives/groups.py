@@ -260,8 +260,10 @@ class Groups:
             if condition is Condition.POOLED:
                 self.pooled[group] ^= {node_id}
         self.changed.add(group)
-        is_needy = self._counts[group][Condition.NEEDS_MACHINE]
-        (self._needy.add if is_needy else self._needy.discard)(group)
+        if self._counts[group][Condition.NEEDS_MACHINE]:
+            self._needy.add(group)
+        else:
+            self._needy.discard(group)
         members[node_id], self._group[node_id] = new, group
         if not new:
             del members[node_id], self._group[node_id]
@@ -303,17 +305,14 @@ class Groups:
 
         The list includes the group's pool if the setup has failed for good on all its nodes.
         """
+        pool = desired.pools.get(group)
+        unfinished = [pool] if pool and self._has_pool_failed(pool, desired) else []
         after = desired.lives[group].after if group in desired.lives else ()
-        return [
-            pool
-            for pool in [desired.pools.get(group)]
-            if pool and self._has_pool_failed(pool, desired)
-        ] + [
-            job
-            for job in after
-            if self.count(job, Condition.SUCCEEDED) + self._left_out(job, desired)
-            < desired.lives[job].count
-        ]
+        for job in after:
+            done = self.count(job, Condition.SUCCEEDED) + self._left_out(job, desired)
+            if done < desired.lives[job].count:
+                unfinished.append(job)
+        return unfinished
 
     def _has_pool_failed(self, pool: NodeGroupId, desired: ExpandedShape) -> bool:
         """Return whether tasks need the pool, but all its nodes have failed."""
@@ -363,13 +362,14 @@ class Groups:
             return False  # Most passes end here, without a look at each group.
         jobs = [g for g in desired.shape.groups if g.boot.lifecycle and g.boot.lifecycle.is_job]
         skipped = self.skipped(desired)
-        return any(job.count for job in jobs) and all(
-            self.count(job.group_id, Condition.SUCCEEDED)
-            + self.count(job.group_id, Condition.FAILED)
-            == job.count
-            or (job.group_id in skipped and not self.count(job.group_id, Condition.HAS_MACHINE))
-            for job in jobs
-        )
+
+        def has_ended(name: NodeGroupId, size: int) -> bool:
+            ended = self.count(name, Condition.SUCCEEDED) + self.count(name, Condition.FAILED)
+            is_skipped = name in skipped and not self.count(name, Condition.HAS_MACHINE)
+            return ended == size or is_skipped
+
+        has_tasks = any(job.count for job in jobs)
+        return has_tasks and all(has_ended(job.group_id, job.count) for job in jobs)
 
 
 def _conditions(
@@ -379,15 +379,19 @@ def _conditions(
     if node is None:
         is_spare = spec is not None and is_pool(spec)  # `pools.py` says if it needs a machine.
         return [Condition.WANTED, *(() if is_spare else (Condition.NEEDS_MACHINE, Condition.LACKS))]
-    life, is_gone = node.life or Life(), node.record.stage is DESTROYED
-    wanted, lifecycle = spec or desired.stopped.get(node_id), spec.boot.lifecycle if spec else None
+    life = node.life or Life()
+    is_gone = node.record.stage is DESTROYED
+    wanted = spec or desired.stopped.get(node_id)
+    lifecycle = spec.boot.lifecycle if spec else None
     outdated = wanted is None or is_outdated(node, wanted, desired)
     concluded = life.result is not None and not outdated
-    rests, has_machine = concluded and is_gone, node.pending is not None or not holds_nothing(node)
+    rests = concluded and is_gone
+    has_machine = node.pending is not None or not holds_nothing(node)
     # A member whose machine has stopped by itself may just have finished before the others.
     is_on = life.runs or life.has_succeeded or is_unread(node)
     in_step = not outdated and not life.is_setup and is_on
-    done, is_removed = life.has_succeeded and not life.may_run, node_id in desired.removed
+    done = life.has_succeeded and not life.may_run
+    is_removed = node_id in desired.removed
     if spec is None:
         is_settled = is_gone and is_kept(node, desired)
     elif is_gone:
@@ -445,7 +449,8 @@ def _conditions(
 def _of_a_pool(
     node: ManagedNode, life: Life, desired: ExpandedShape, *, outdated: bool
 ) -> dict[Condition, bool]:
-    spec, is_gone = desired.nodes.get(node.record.logical_node_id), node.record.stage is DESTROYED
+    spec = desired.nodes.get(node.record.logical_node_id)
+    is_gone = node.record.stage is DESTROYED
     goes = not is_gone and (not is_live(node) or must_leave(node, life, desired))
     is_warm = spec is not None and not (is_gone or goes or needs_setup(node, life))
     is_kept_idle = spec is not None and is_warm and desired.lives[spec.group_id].idle_timeout

@@ -118,7 +118,8 @@ class Judge:
     def _withdraw(self, node_id: LogicalNodeId, life: Life) -> None:
         """Stop counting a job's failures against hosts, because it has failed on several."""
         for setback in life.setbacks:
-            (failed := self._hosts[setback.host].failed).discard(node_id)
+            failed = self._hosts[setback.host].failed
+            failed.discard(node_id)
             if len(failed) < STRIKES:
                 self._failing.discard(setback.host)
 
@@ -134,7 +135,8 @@ class Judge:
             self.due.update(*(host.debtors for host in self._hosts.values()))
         self._proven.add(life.host)
         for setback in life.setbacks:
-            (host := self._hosts[setback.host]).debtors.discard(node_id)
+            host = self._hosts[setback.host]
+            host.debtors.discard(node_id)
             if host.succeeded_at is None or host.succeeded_at < setback.at:
                 host.proof[node_id] = setback.tries
                 if setback.host not in self._bad and sum(host.proof.values()) >= STRIKES:
@@ -195,7 +197,8 @@ class Judge:
 def is_judged(node: ManagedNode) -> bool:
     """Return whether the rules for faulty hosts apply to the node: it is a job,
     and not in a gang."""
-    return (lifecycle := lifecycle_of(node)).is_job and not lifecycle.together
+    lifecycle = lifecycle_of(node)
+    return lifecycle.is_job and not lifecycle.together
 
 
 def unused_host(node: ManagedNode, life: Life) -> str:

@@ -112,11 +112,12 @@ def _concluded(
         for _, member_life in members
     ):
         return _with_result(members, JobResult.SUCCEEDED, "")
-    failures = [
-        (end.at, node.record.logical_node_id, end.reason, is_exhausted(node, member_life))
-        for node, member_life in members
-        if (end := member_life.end) and end.result is JobResult.FAILED and end.at <= until
-    ]
+    failures = []
+    for node, member_life in members:
+        end = member_life.end
+        if end and end.result is JobResult.FAILED and end.at <= until:
+            node_id = node.record.logical_node_id
+            failures.append((end.at, node_id, end.reason, is_exhausted(node, member_life)))
     has_no_try_left = any(is_last for *_, is_last in failures)
     if not (has_no_try_left and all(is_current(node, desired) for node, _ in members)):
         return []

@@ -172,7 +172,8 @@ class LifeRules:
         self, node: ManagedNode | None, spec: LogicalNodeSpec, alone: NodeDecision
     ) -> NodeDecision:
         """Adjust the decision of a pool's node to the tasks that use or need its machine."""
-        pool, name, action = self.pool(served_by(spec.group_id)), spec.logical_node_id, alone.action
+        pool = self.pool(served_by(spec.group_id))
+        name, action = spec.logical_node_id, alone.action
         if type(action) is Insert or type(action) is Restart:
             return alone if name in pool.needed else steps.NOTHING
         if node is None or node.life is None:

@@ -86,7 +86,8 @@ def laws_in_order(only: Sequence[str] = (), first: str | None = None) -> list[st
     """Return the laws to run, the most informative first.  An unknown name raises ValueError."""
     require_known([*only, first] if first else only, PAID_LAWS)
     laws = [*dict.fromkeys((*FIRST, *LAWS))]
-    return [law for law in laws[laws.index(first) if first else 0 :] if not only or law in only]
+    start = laws.index(first) if first else 0
+    return [law for law in laws[start:] if not only or law in only]
 
 
 class PaidRun:

@@ -84,7 +84,8 @@ class PaidTrial(Trial):
         """Why the law was aborted.  This is reported in place of the error that the law raises."""
 
         def make() -> Provider:
-            cast("Rents", made := subject.make()).watch_spending(meter)
+            made = subject.make()
+            cast("Rents", made).watch_spending(meter)
             if notices := Capabilities.of(cast("Provider", made)).notices:
                 notices.send_notices_to(self.heard)
             return cast("Provider", made)

@@ -162,7 +162,9 @@ def _check_fixed_ports(findings: Findings, key_path: Path, table: Values, nodes:
     from cluster_reconciler.executors.providers.docker.settings import port
 
     for number, text in enumerate(table.get("ports", ())):
-        if nodes > 1 and not _expected("ports", text) and (outer := int(port(text)[1] or 0)):
+        if nodes <= 1 or _expected("ports", text):
+            continue
+        if outer := int(port(text)[1] or 0):
             cause = f"{nodes} nodes cannot all have port {outer} of the host"
             advice = "name only the port inside, or set ports in a group of one node"
             findings.caution((*key_path, "ports", number), f"{cause}; {advice}")

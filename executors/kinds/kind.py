@@ -40,8 +40,10 @@ class GroupTable(RunNodeGroupSpec, frozen=True):
     @property
     def all_outputs(self) -> tuple[str, ...]:
         """Return the paths in the group's `outputs`, `checkpoints` and `summary`."""
-        lists = self.of_lifecycle("outputs") or (), self.of_lifecycle("checkpoints") or ()
-        return (*lists[0], *lists[1], *filter(None, [self.of_lifecycle("summary")]))
+        outputs = self.of_lifecycle("outputs") or ()
+        checkpoints = self.of_lifecycle("checkpoints") or ()
+        summary = self.of_lifecycle("summary")
+        return (*outputs, *checkpoints, summary) if summary else (*outputs, *checkpoints)
 
     def option(self, key: str, settings: Values) -> Any:  # noqa: ANN401
         """Return a key's value from the group, `shape.options` or the provider, or else None."""

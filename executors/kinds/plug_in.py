@@ -62,7 +62,8 @@ class _PlugIn(login.MachinesKind):
         if not IMPORT_PATH.fullmatch(usage.kind):
             return
         # Looking for a module inside a package would run the package.
-        top, folder = usage.kind.partition(":")[0].partition(".")[0], full_path(findings.file, "")
+        top = usage.kind.partition(":")[0].partition(".")[0]
+        folder = full_path(findings.file, "")
         if not (top in sys.modules or find_spec(top) or PathFinder.find_spec(top, [folder])):
             cause = f"there is no module {top} here and now"
             advice = f"install it, or put {top}.py beside this file"

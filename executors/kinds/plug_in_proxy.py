@@ -90,8 +90,10 @@ class PlugInProxy:
         except (Exception, SystemExit) as error:  # noqa: BLE001  # foreign code
             text = mask(str(error), self._secrets)
             if isinstance(error, ProviderError):
-                kinds, details = (OfferGone, Throttled, MachineOff, ProviderError), error.error
-                raise next(kind for kind in kinds if isinstance(error, kind))(
+                kinds = OfferGone, Throttled, MachineOff, ProviderError
+                error_type = next(kind for kind in kinds if isinstance(error, kind))
+                details = error.error
+                raise error_type(
                     text,
                     details.disposition,
                     details.retry_after,

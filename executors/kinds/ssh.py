@@ -167,7 +167,8 @@ class _Ssh(Kind):
         common_keys.check_workdir(findings, key_path, group, settings)
 
     def shares_ports(self, settings: Values, group: GroupTable) -> bool:
-        names = _chosen(group, hosts := _hosts(settings))
+        hosts = _hosts(settings)
+        names = _chosen(group, hosts)
         has_further_slots = len(names) < _capacity(names, hosts, settings)
         may_share = has_further_slots or _has_no_limit(group, hosts, settings)
         return may_share and len(names) < group.at_once
@@ -214,7 +215,8 @@ def _chosen(group: GroupTable, hosts: Mapping[str, SshHost]) -> frozenset[str]:
     from cluster_reconciler.executors.providers.ssh.host_list import HostsError, chosen_by
 
     try:
-        return frozenset(chosen_by(words, hosts) if (words := _words(group)) else hosts)
+        words = _words(group)
+        return frozenset(chosen_by(words, hosts) if words else hosts)
     except HostsError:  # `_check_choice` reports it.
         return frozenset()
 

@@ -49,7 +49,8 @@ def variables_in(content: bytes, outer: Mapping[str, str]) -> dict[str, str]:
             continue
         try:
             name, value, end = _assignment(text, at, known)
-            if (room := room - len(value.encode(errors="replace"))) < 0:
+            room -= len(value.encode(errors="replace"))
+            if room < 0:
                 raise _too_large()
         except _Refused as refused:
             raise _at(text[:at], str(refused)) from None
@@ -60,7 +61,8 @@ def variables_in(content: bytes, outer: Mapping[str, str]) -> dict[str, str]:
 def _decoded(content: bytes) -> str:
     """Decode a file as UTF-8, or as the UTF-16 that PowerShell writes, with Unix line ends."""
     is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    encoding, content = "utf-16" if is_wide else "utf-8", content.removeprefix(codecs.BOM_UTF8)
+    encoding = "utf-16" if is_wide else "utf-8"
+    content = content.removeprefix(codecs.BOM_UTF8)
     try:
         text = _with_newlines(content.decode(encoding))
     except UnicodeDecodeError as error:
@@ -118,7 +120,9 @@ def _expanded(value: str, quote: str, known: Mapping[str, str]) -> str:
 
     def replaced(match: re.Match[str]) -> str:
         nonlocal room
-        if (room := room - len(meant := _meaning(match, known))) < 0:
+        meant = _meaning(match, known)
+        room -= len(meant)
+        if room < 0:
             raise _too_large()
         return meant
 
