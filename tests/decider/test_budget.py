@@ -513,3 +513,12 @@ def test_a_price_limit_leaves_room_for_the_other_machines_and_for_an_absence(bud
     run = msg.ClusterShape(run_id=1, groups=groups, budget=budget)
 
     assert price_share(run, run.expand()["own-0"], {"cloud"}, 10 * HOUR, spent=1.0) == share
+
+
+def test_a_total_alone_sets_no_price_limit_for_a_machine_without_a_timer():
+    rented = msg.RunNodeGroupSpec(1, "rented", count=2, provider="cloud")
+    run = msg.ClusterShape(run_id=1, groups=(rented,), budget=Budget(total=41.0))
+
+    limit = price_share(run, run.expand()["rented-0"], {"cloud"}, alone=None, spent=1.0)
+
+    assert limit == inf
