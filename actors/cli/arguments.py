@@ -426,7 +426,8 @@ def _add_run(parser: Parser) -> None:
 
 
 def _add_exec_verbs(verb: _AddVerb, data: Parser) -> None:
-    run, run_of_cp = Parser(add_help=False), Parser(add_help=False)
+    run = Parser(add_help=False)
+    run_of_cp = Parser(add_help=False)
     for parser, names in (run, ["-r", "--run"]), (run_of_cp, ["--run"]):
         add = parser.add_argument
         add(*names, help="the name of the run; default: this project's")

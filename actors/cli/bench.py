@@ -47,7 +47,9 @@ PROFILE_COLUMNS = ("FUNCTION", "PLACE", "CALLS", "OWN", "WITH CALLED")
 def bench(options: Options, output: Output) -> int:
     """Measure and print the report; return 0, 2 if real nodes fail, or the exit code for Ctrl-C."""
     logger.remove()  # Writing a log would add to the measured times.
-    machine, measurements, interrupted = this_machine(), list[Found](), False
+    machine = this_machine()
+    measurements: list[Found] = []
+    interrupted = False
     measures = frozenset(map(Measure, options.only))
     wanted = Wanted(tuple(options.nodes), measures, options.quick, options.profile)
     try:

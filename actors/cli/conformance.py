@@ -79,7 +79,8 @@ def _run(
     Signals stay handled until `lasting` closes, so that the list of leftover machines is always
     printed.
     """
-    run, file = prepared.run, ReportFile(f"kind {prepared.kind}", *prepared.quote.lines[:2])
+    run = prepared.run
+    file = ReportFile(f"kind {prepared.kind}", *prepared.quote.lines[:2])
     verdicts: list[Verdict] = []
     signals: list[int] = []
 

@@ -108,7 +108,8 @@ def _redirect_page(address: str, stack: ExitStack) -> Path:
     This keeps the token off the browser's command line, which all users can read.
     """
     folder = stack.enter_context(TemporaryDirectory(prefix="dashboard-"))
-    page, target = Path(folder, "open.html"), html.escape(address)
+    page = Path(folder, "open.html")
+    target = html.escape(address)
     page.touch(0o600)
     page.write_text(
         f'<!doctype html><meta http-equiv="refresh" content="0;url={target}">'

@@ -58,7 +58,8 @@ def node_lines(
             break
         shown_count += 1
         lines.append((row, STYLES.get(_state(node), "yellow")))
-        if (cause := node.verdict or node.last_error) is not None and node.desired:
+        cause = node.verdict or node.last_error
+        if cause is not None and node.desired:
             lines.append((f"    {joined_lines(events.cause_of(cause))}", "red"))
     if shown_count < len(nodes):
         lines.append((f"and {counted(len(nodes) - shown_count, 'more node')}", "dim"))

@@ -50,7 +50,8 @@ def configure_log(options: Options, output: Output, inform: Callable[[str], None
         filter=lambda record: record["name"] != _EVENTS,
     )
     if options.log_file is not None:
-        sink, level = _log_file(options.log_file, inform), _LEVELS[max(1, verbose)]
+        sink = _log_file(options.log_file, inform)
+        level = _LEVELS[max(1, verbose)]
         logger.add(sink, level=level, format=_FILE_FORMAT, diagnose=False, backtrace=False)
 
 
@@ -75,7 +76,8 @@ def keep_log(path: Path, options: Options) -> None:
                 if path.stat().st_size > KEPT_MAX:
                     path.replace(f"{path}.1")
 
-    sink, level = Writer(append, lambda _: None), _LEVELS[max(1, min(options.verbose, 3))]
+    sink = Writer(append, lambda _: None)
+    level = _LEVELS[max(1, min(options.verbose, 3))]
     logger.add(sink, level=level, format=_FILE_FORMAT, diagnose=False, backtrace=False)
 
 

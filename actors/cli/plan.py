@@ -21,7 +21,8 @@ _COLOURS = {"+": "\x1b[32m", "-": "\x1b[31m", "~": "\x1b[33m"}
 def plan(options: Options, output: Output) -> int:
     """Print the plan.  Returns 2 for faults in either file, and 3 for changes with --exit-code."""
     old = shape_file.load(options.old) if options.old else None
-    report = plan_report(old, new := shape_file.load(options.new))
+    new = shape_file.load(options.new)
+    report = plan_report(old, new)
     if options.trace is not None and report.valid:
         from cluster_reconciler.actors.cli.trace.pending_restarts import with_waiting
 
@@ -65,7 +66,8 @@ def _hint_if_begun(loaded: shape_file.LoadedShape, output: Output) -> None:
     from cluster_reconciler.actors.control.run_dir.projects import full_name
     from cluster_reconciler.actors.service.resume.earlier_run import jobs_in, left_to_run
 
-    left, jobs = left_to_run(loaded), len(jobs_in(loaded.shape))
+    left = left_to_run(loaded)
+    jobs = len(jobs_in(loaded.shape))
     if left is not None and left < jobs:
         again = f"{rerun_command(full_name(loaded.file))} would run {left} of these {jobs} jobs"
         output.tell(f"this plan starts from nothing, as `up` does; {again}")

@@ -111,7 +111,8 @@ def offers(options: Options, output: Output) -> int:
     loading = load(first if is_file else PROJECT_FILE)
     report = OffersReport(loading.file, faults=loading.faults, exit_code=INVALID)
     if loading.loaded is not None:
-        groups, limit = options.names[is_file:], options.limit or None
+        groups = options.names[is_file:]
+        limit = options.limit or None
         timeout = options.timeout or ANSWER_TIMEOUT
         try:
             with _asking(output):

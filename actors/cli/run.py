@@ -88,7 +88,7 @@ def in_folder(here: Path) -> str:
 
 def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
     """Build the shape file's content, with absolute paths because the file is stored elsewhere."""
-    words = options.command[options.command[:1] == ["--"] :]
+    words = options.command[1:] if options.command[:1] == ["--"] else options.command
     if not words:
         raise RequestRefused("a command is missing, as in `run -n 4 -- python train.py`")
     if options.count < 1:
@@ -169,10 +169,13 @@ def _tasks(options: Options, words: list[str]) -> dict[str, object]:
         """
         is_code = _RUNS_CODE.search(" ".join(words[:number]))
         parts = [word] if is_code else variable.split(word)
-        return (
-            "".join(f'"{p}"' if n % 2 else p and shlex.quote(p) for n, p in enumerate(parts))
-            or "''"
+        # `split` puts the variables at the odd positions.
+        pieces = (
+            f'"{part}"' if index % 2 else shlex.quote(part)
+            for index, part in enumerate(parts)
+            if part
         )
+        return "".join(pieces) or "''"
 
     return {"matrix": matrix, "command": " ".join(["exec", *starmap(quoted, enumerate(words))])}
 
@@ -224,7 +227,9 @@ def _of_option(problem: Fault | Caution) -> str:
     """Reword an error or warning about the generated file in terms of the option that caused it."""
     key = problem.path.removeprefix(f"groups.{GROUP}").removeprefix("providers.hosts").lstrip(".")
     key = key.partition("[")[0].partition(".")[0].replace("_", "-")
-    option = "COMMAND" if key in {"command", "args"} else f"--{key}" if key else "run"
+    option = f"--{key}" if key else "run"
+    if key in {"command", "args"}:
+        option = "COMMAND"
     if isinstance(problem, Caution):
         return f"warning: {option}: {problem.text}"
     return f"{option}: {problem.text}"

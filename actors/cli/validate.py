@@ -68,6 +68,7 @@ def _report(new: Loading, old: Loading | None = None, *, strict: bool = False) -
     report = FileReport(file=new.file, valid=valid, faults=faults, warnings=new.cautions)
     if loaded is None:
         return report
-    shape, nodes = loaded.shape, sum(group.count for group in loaded.shape.groups)
+    shape = loaded.shape
+    nodes = sum(group.count for group in loaded.shape.groups)
     fields = {"run_id": loaded.run_id, "generation": shape.generation, "groups": len(shape.groups)}
     return replace(report, name=loaded.name, nodes=nodes, **fields)

@@ -77,10 +77,12 @@ def _refuse_taken(name: str, file: Path, content: str) -> None:
     """
     is_same = file.exists() and file.read_bytes() == content.encode(errors="replace")
     for folder in run_folders():
-        origin, is_free = folder.origin(), is_same or folder.pid() is None
+        origin = folder.origin()
+        is_free = is_same or folder.pid() is None
         is_free = is_free or (origin.name == name and folder.last_status().is_warm)
         if origin.name == name and not (origin.own_file == str(file) and is_free):
             end = hint(folder, "down", anywhere=True)
             raise RequestRefused(f"there is a run {name}; choose another --name, or end it: {end}")
-    if (project := current_project()) and declared_name(project) == name:
+    project = current_project()
+    if project and declared_name(project) == name:
         raise RequestRefused(f"{name} is the name in {project}; choose another --name")

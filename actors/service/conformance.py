@@ -68,7 +68,8 @@ class Prepared(Struct, frozen=True):
         self, file: str, laws: Sequence[str], verdicts: Sequence[Verdict]
     ) -> ConformanceReport:
         """Build the report from the verdicts so far, marking the remaining laws as not run."""
-        spent, stopped = self.meter.spent(), self.run.stopped
+        spent = self.meter.spent()
+        stopped = self.run.stopped
         rest = [Verdict(law, "not run", stopped or "", 0, spent) for law in laws[len(verdicts) :]]
         machines = self.meter.machines().items()
         return ConformanceReport(

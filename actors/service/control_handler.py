@@ -266,7 +266,8 @@ class ControlHandler:
         Other machines do not count: a new reconciler would only restart the wait for an unreachable
         host.
         """
-        latest, record = self._latest.copy().values(), self._run.record
+        latest = self._latest.copy().values()
+        record = self._run.record
         if not self._phase.is_ending or any(event.step is Step.FETCHING for event in latest):
             return False
         if record is not None and record.keeps_trying:
@@ -405,7 +406,8 @@ class ControlHandler:
     def _load(self, named: str, desired: DesiredShape) -> Loading:
         if not desired.file.file:
             raise RequestRefused("this run has no shape file; change it in its Python program")
-        if self._watched not in {None, file := full_name(named)}:
+        file = full_name(named)
+        if self._watched not in {None, file}:
             raise RequestRefused(
                 f"`up --watch` follows {self._watched}, whose next edit would undo this; "
                 "edit that file"

@@ -103,6 +103,7 @@ def launch_in(folder: RunFolder, arguments: Sequence[str], ask: Callable[[Quote]
         launch = Launch(arguments)
     except OSError as failure:
         raise RequestRefused(f"the reconciler cannot be started: {failure}") from None
-    if (error := launch.error(ANSWER_S, ask)) and folder.pid() in {None, launch.pid}:
+    error = launch.error(ANSWER_S, ask)
+    if error and folder.pid() in {None, launch.pid}:
         raise RequestRefused(error)
     return not error

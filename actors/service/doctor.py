@@ -221,7 +221,8 @@ def _offers(
     """Return findings about the provider's offers, or only errors if it has reported them
     itself.
     """
-    findings, is_reported = [], any(is_about_offers(finding.topic) for finding in earlier)
+    findings = []
+    is_reported = any(is_about_offers(finding.topic) for finding in earlier)
     for row in prices.groups if prices else ():
         if row.provider == provider and row.error:
             message, advice = f"{row.group}: {row.error}", "ask for less, or try again later"

@@ -119,7 +119,8 @@ def started(
     text = name if isinstance(name, str) else ""
     takes_id = bool(text) and shape.run_id == DEFAULT_RUN
     shape = in_run(shape, run_id_of(text, create=True)) if takes_id else shape
-    run_id, program = shape.run_id, os.path.realpath(path) if path else str(current_directory())
+    run_id = shape.run_id
+    program = os.path.realpath(path) if path else str(current_directory())
     unattended = max(filter(None, map(unattended_of, providers)), default=timedelta(0))
     finishes = any(map(finishes_jobs, providers))
 

@@ -98,7 +98,8 @@ class ExecRouter:
         return unknown_name(name, groups)
 
     def _why_not(self, node: NodeStatus) -> str:
-        name, word = node.node, state_word(node)
+        name = node.node
+        word = state_word(node)
         if word == "stopped":
             return f"{name} is stopped; {self._hint('start', name)} starts it"
         if word == "skipped":
@@ -111,7 +112,8 @@ class ExecRouter:
                 f"{name} has {word}, and its {'turn is over' if has_pool else 'machine is gone'}; "
                 f"{self._hint('logs', name)} shows what it printed{outputs}{hold}"
             )
-        waits = f": it waits for {reason}" if (reason := waits_for(node)) else ""
+        reason = waits_for(node)
+        waits = f": it waits for {reason}" if reason else ""
         error = f" (last error: {cause_of(node.last_error)})" if node.last_error else ""
         return (
             f"{name} is {word} and has no machine{waits}{error}; "

@@ -38,7 +38,11 @@ def check_given_up(folder: RunFolder, listed: Iterable[HostView] = ()) -> list[s
     Hosts are not contacted if a reconciler runs, or if `listed` shows that they have just failed to
     answer.
     """
-    if (record := folder.record()) is None or not (nodes := given_up(record.run_id)):
+    record = folder.record()
+    if record is None:
+        return []
+    nodes = given_up(record.run_id)
+    if not nodes:
         return []
     silent = {host.name for host in listed if host.cause and host.state != "gone"}
     untried = [node for node in nodes if node.login.host not in silent and folder.pid() is None]

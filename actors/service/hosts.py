@@ -33,7 +33,8 @@ def answer(request: HostRequest, cluster: Cluster) -> HostList:
     drain = cluster.internals.hosts
     if isinstance(request, protocol.MarkHosts) and request.mark is None:
         return _resume(request, cluster)
-    fleets, run_id = _fleets(cluster.internals.providers), cluster.shape.run_id
+    fleets = _fleets(cluster.internals.providers)
+    run_id = cluster.shape.run_id
     if isinstance(request, protocol.Hosts):
         return _listed(fleets, run_id, (), drain.staying)
     with drain.changing():
@@ -75,13 +76,17 @@ def answer_alone(request: HostRequest, folder: RunFolder | None) -> HostList:
 
     `folder` is None for the current project if it has never had a run.  Raises ControlError.
     """
-    if not (file := folder.origin().file if folder else str(current_project())):
+    file = folder.origin().file if folder else str(current_project())
+    if not file:
         raise RequestRefused("only the run's Python program knows its hosts; start that again")
     if folder is not None and not is_archived(folder):
-        if (loaded := as_started(record) if (record := folder.record()) else None) is None:
+        record = folder.record()
+        loaded = as_started(record) if record else None
+        if loaded is None:
             raise RequestRefused(damaged(folder))
         return _with_stored_nodes(_ask_providers(request, loaded), folder)
-    if (loading := load(file, starts=True)).loaded is None:
+    loading = load(file, starts=True)
+    if loading.loaded is None:
         raise RequestRefused("\n".join(map(str, loading.faults)))
     return _ask_providers(request, loading.loaded)
 
@@ -108,7 +113,8 @@ def _ask_providers(request: HostRequest, loaded: LoadedShape) -> HostList:
             made = [opened.enter_context(closing(loaded.make_provider(name))) for name in names]
         except ProviderError as error:
             raise ControlError(str(error)) from None
-        fleets, run_id = _fleets(made), loaded.shape.run_id
+        fleets = _fleets(made)
+        run_id = loaded.shape.run_id
         marked = _mark(fleets, run_id, request) if isinstance(request, protocol.MarkHosts) else ()
         return _listed(fleets, run_id, marked, {})
 
@@ -122,7 +128,8 @@ def _fleets(providers: Sequence[Provider]) -> dict[str, HasHosts]:
 def _mark(fleets: dict[str, HasHosts], run_id: RunId, request: protocol.MarkHosts) -> Sequence[str]:
     marked: list[str] = []
     for host in request.hosts:
-        before, errors = len(marked), []
+        before = len(marked)
+        errors = []
         for fleet in fleets.values():
             try:
                 marked += fleet.mark_host(run_id, host, request.mark)

@@ -126,7 +126,8 @@ def offers_for(
         if price != "free":
             offers.setdefault(group.group_id, ())
         rows.append(_row(group, price, offers, error, limit))
-    shape, per_hour = loaded.shape, estimates.highest_per_hour(loaded.shape, offers)
+    shape = loaded.shape
+    per_hour = estimates.highest_per_hour(loaded.shape, offers)
     lasts = estimates.time_paid_for(shape, per_hour)
     findings = (
         *_shortfalls(asked, rows, offers, shape.budget),
@@ -140,7 +141,8 @@ def _selected(loaded: LoadedShape, names: Sequence[str]) -> list[RunNodeGroupSpe
     known: list[str] = [group.group_id for group in loaded.shape.groups]
     for name in names:
         if name not in known:
-            meant = f" (did you mean {quoted(near)}?)" if (near := nearest(name, known)) else ""
+            near = nearest(name, known)
+            meant = f" (did you mean {quoted(near)}?)" if near else ""
             has = ", ".join(known) or "none"
             raise ShapeError(f"{loaded.file} has no group {quoted(name)}{meant}; it has {has}")
     return [group for group in loaded.shape.groups if not names or group.group_id in names]
@@ -214,7 +216,8 @@ def _row(
     error: str | None,
     limit: int | None,
 ) -> GroupOffers:
-    machines, group_offers = group.at_once, offers.get(group.group_id, ())
+    machines = group.at_once
+    group_offers = offers.get(group.group_id, ())
     taken = {offer.id: number for offer, number in estimates.chosen(group_offers, machines)}
     ranked = (
         ListedOffer(**asdict(offer), machines=taken.get(offer.id, 0), rank=rank)

@@ -147,7 +147,9 @@ class _Search(NoNotices):
     def _ask(
         self, provider: Provider, place: str, run_ids: set[RunId], shape: ClusterShape | None
     ) -> None:
-        who, asked, can = f"provider {provider.kind}", run_ids, Capabilities.of(provider)
+        who = f"provider {provider.kind}"
+        asked = run_ids
+        can = Capabilities.of(provider)
         try:
             if can.runs is not None:
                 run_ids = {*begin_call(LISTING_TIMEOUT, who, "list its runs", can.runs.list_runs)()}
@@ -174,7 +176,8 @@ class _Search(NoNotices):
 
         Raises RunHeld if a Python program manages the run without serving it.
         """
-        who, listing = f"provider {provider.kind}", partial(checked_listing, provider, run_id)
+        who = f"provider {provider.kind}"
+        listing = partial(checked_listing, provider, run_id)
         with ExitStack() as cleanup:
             if (locks := Capabilities.of(provider).locks) is not None:
                 cleanup.enter_context(closing(locks.lock_run(run_id)))
@@ -183,7 +186,8 @@ class _Search(NoNotices):
             if _is_known(run_id, place):
                 return
             for listed in leases:
-                machine, alive = listed.lease.lease_id, listed.state is LeaseState.LIVE
+                machine = listed.lease.lease_id
+                alive = listed.state is LeaseState.LIVE
                 orphan = Orphan(provider.kind, run_id, listed.identity.node, machine, alive)
                 self._found[place, machine] = orphan
             for first in range(0, len(leases) if self._removes else 0, AT_ONCE):
@@ -205,7 +209,8 @@ class _Search(NoNotices):
         self._found[key] = replace(self._found[key], removed=True)
 
     def _collect_foreign(self, provider: FindsNamesakes, place: str, shape: ClusterShape) -> None:
-        who, listing = f"provider {provider.kind}", partial(provider.list_namesakes, shape)
+        who = f"provider {provider.kind}"
+        listing = partial(provider.list_namesakes, shape)
         for namesake in begin_call(LISTING_TIMEOUT, who, "list other owners' machines", listing)():
             orphan = Orphan(
                 provider.kind, namesake.run_id, namesake.node, namesake.machine, namesake.alive

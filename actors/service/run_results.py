@@ -94,7 +94,8 @@ def _with_lives(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStat
         node = nodes.get(name)
         if view.state == view.result or node is None or (life := node.life) is None:
             return view
-        if (result := results.get(name)) and name not in outdated:
+        result = results.get(name)
+        if result and name not in outdated:
             return replace(with_result(view, node, result, versions), state="finishing")
         view = replace(view, checkpoint=life.saved_to or None, checkpoint_at=life.saved_at)
         view = replace(view, is_torn=life.is_torn)
@@ -177,8 +178,10 @@ class RunResults:
 
     def recover(self, folder: RunFolder) -> RunStatus | None:
         """Rebuild the results of a run whose reconciler was killed, from the run's folder."""
-        saved_results, status = folder.results(), folder.last_status()
-        stored, now = stored_in(folder), datetime.now(UTC)
+        saved_results = folder.results()
+        status = folder.last_status()
+        stored = stored_in(folder)
+        now = datetime.now(UTC)
         spend = view_of(stored.spend(now)) if stored else None
         if not (jobs_of(status) or any(group.outputs_to for group in status.groups) or spend):
             return None

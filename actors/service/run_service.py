@@ -173,7 +173,8 @@ class RunService:
 
     def _warn_of_stopping_jobs(self) -> None:
         """Warn about each plug-in provider that does not support `unattended = "finish"`."""
-        if (desired := self.desired) and desired.finishes_jobs and not self._is_sealed:
+        desired = self.desired
+        if desired and desired.finishes_jobs and not self._is_sealed:
             for provider in desired.cluster.internals.providers:
                 if Capabilities.of(provider).finishing is None:
                     self._report(
@@ -291,7 +292,8 @@ class RunService:
 
     def begin(self, desired: DesiredShape) -> None:
         """Start serving control requests and sending notifications for the started cluster."""
-        settings, record = self._settings, self._run and self._run.record
+        settings = self._settings
+        record = self._run and self._run.record
         is_kept = settings.keep or bool(record and record.keep)
         desired.ends_with_jobs = not (settings.in_program or is_kept)
         desired.stays_warm = desired.ends_with_jobs and settings.background
@@ -350,7 +352,8 @@ class RunService:
         return run_status(self._info(desired), desired, details=False)
 
     def _info(self, desired: DesiredShape) -> RunInfo:
-        run, name = self._run, desired.file.name or str(desired.file.shape.run_id)
+        run = self._run
+        name = desired.file.name or str(desired.file.shape.run_id)
         info = run.folder.info() if run else RunInfo(name, name, "", "running", None)
         return replace(info, state="running")
 
@@ -399,7 +402,8 @@ class RunService:
         self.outcome.begin(results)
         if results is not None and self._run is not None:
             try:
-                if (spend := results.run.spend) and spend.is_spent and self._run.record:
+                spend = results.run.spend
+                if spend and spend.is_spent and self._run.record:
                     earlier_run.remember_spent(self._run.record, spend)
                 self._run.folder.write_results(results)
             except OSError as error:
@@ -411,7 +415,8 @@ class RunService:
         if self._notifier is not None:
             self._notifier.keep_trying(left, self.outcome.status, self.machines_last)
         if self._run is not None:
-            names, is_detached = tuple(map(str, left)), self._settings.is_detached
+            names = tuple(map(str, left))
+            is_detached = self._settings.is_detached
             self._run.update(left=names, error=error, keeps_trying=True, is_detached=is_detached)
 
     def leave(self, why: str | None) -> None:
@@ -422,7 +427,8 @@ class RunService:
 
     def remains(self, cluster: Cluster) -> tuple[tuple[Unchecked, ...], tuple[str, ...]]:
         """Return what the drain could not check, and the folders with unfetched outputs."""
-        unchecked, kept = [], {*cluster.internals.kept_outputs()}
+        unchecked = []
+        kept = {*cluster.internals.kept_outputs()}
         if (search := self._search) is not None:
             search.end(tries=True)
             unchecked, kept = search.unchecked(), kept | search.kept
@@ -431,7 +437,8 @@ class RunService:
     def send_last_notices(self, left: Sequence[object] | None, error: str | None) -> None:
         """Send the run's final notifications, and wait a limited time for their delivery."""
         if self._notifier is not None:
-            results, down = self.outcome.status, self.hint("down")
+            results = self.outcome.status
+            down = self.hint("down")
             self._notifier.end(left, results, error, self.machines_last, down)
 
     def end(self, left: Sequence[object] | None, error: str | None) -> None:

@@ -191,7 +191,8 @@ class Supervisor:
         if self.service.desired is not None:
             ending = self._close(ending)
         caller.stopped()
-        left, cause = self.left(), self.reporter.report.error
+        left = self.left()
+        cause = self.reporter.report.error
         self.service.send_last_notices(left, cause)
         if self.results is None:
             self.service.end(left, cause)
@@ -231,7 +232,8 @@ class Supervisor:
 
         Call it before `stop` or `interrupt`, as for a closed terminal or a shutdown.
         """
-        if (desired := self.service.desired) is not None and self._phase.now is Phase.RUNNING:
+        desired = self.service.desired
+        if desired is not None and self._phase.now is Phase.RUNNING:
             self._leaves_jobs = desired.finishes_jobs and has_jobs(desired.file.shape)
 
     def left(self) -> tuple[errors.LeftLease, ...] | None:
@@ -365,7 +367,8 @@ class Supervisor:
 
     def _hear_events(self) -> None:
         """Dispatch the cluster's events on a worker thread.  When they stop, raise the reason."""
-        cluster, failures = self._cluster, Failures()
+        cluster = self._cluster
+        failures = Failures()
         for event in cluster.internals.subscriptions.gathered():
             if not self.service.outcome.is_noise(event):
                 self._listener.event(event)
@@ -430,7 +433,8 @@ class Supervisor:
         with self._desired.lock:  # A `scale` may have come since the wait.
             if not self._desired.ends_with_jobs or not has_nothing_to_run(self._cluster.shape):
                 return None
-            if (status := self._cluster.status(details=False)).nodes:
+            status = self._cluster.status(details=False)
+            if status.nodes:
                 # These nodes are from an intermediate shape.  Another wait will follow.
                 return None
             self._phase.advance(Phase.ENDING)
@@ -459,7 +463,8 @@ class Supervisor:
         if not limit.is_for_jobs:
             cluster.wait_converged(timedelta(0))  # It raises NotConverged.
             return None
-        status, shape = cluster.status(), cluster.shape
+        status = cluster.status()
+        shape = cluster.shape
         if status.finished or not has_jobs(shape) or not limit.is_missed(status, shape):
             return None
         return self._late("services are running" if limit.is_default else "jobs have ended", status)
@@ -512,7 +517,9 @@ class Supervisor:
 
     def _settle(self, ending: RunEnd) -> RunEnd:
         """Take the results, and report what the drain has left."""
-        service, reporter, left = self.service, self.reporter, self._cluster.possibly_left()
+        service = self.service
+        reporter = self.reporter
+        left = self._cluster.possibly_left()
         self.results = service.settle(self._cluster, {lease.node for lease in left})
         if left:
             if ending is not RunEnd.FAILED:
@@ -532,13 +539,15 @@ class Supervisor:
 
     def _drain(self) -> bool:
         """Remove all nodes, and leave the cluster open.  Return False after an unexpected error."""
-        cluster, limit = self._cluster, self._cluster.drain_timeout()
+        cluster = self._cluster
+        limit = self._cluster.drain_timeout()
         with suppress(errors.ClusterError):  # The drain meets the same error, and reports it.
             self.service.seal(self._desired)
         self._announce_drain(limit)
         if self.reporter.report.counts is None:
             with suppress(Exception):  # As above.
-                if (before := cluster.internals.before_drain) and before.status:
+                before = cluster.internals.before_drain
+                if before and before.status:
                     self.reporter.observe(before.status)
                 else:
                     self.reporter.observe(self._threads.submit(cluster.status).result(4.0))
@@ -569,7 +578,8 @@ class Supervisor:
                 machines = counted(len(left), "machine")
                 self.service.warn(f"{machines} not removed in time; the reconciler keeps trying")
             if left != reported:
-                self.service.keep_trying(reported := left, errors.why_left(left))
+                reported = left
+                self.service.keep_trying(left, errors.why_left(left))
             sleep(RETRY_POLL_S)
             self._cluster.status(details=False)  # It raises if the driver has died.
         if reported and not left:
@@ -578,7 +588,8 @@ class Supervisor:
 
     def _billing(self) -> list[errors.LeftLease]:
         """Return the machines that may cost money, and that the cluster still tries to remove."""
-        providers, left = self._cluster.internals.providers, self._cluster.possibly_left()
+        providers = self._cluster.internals.providers
+        left = self._cluster.possibly_left()
         paid = {provider.kind for provider in providers if Capabilities.of(provider).is_paid}
         return [
             lease
@@ -612,7 +623,8 @@ class Supervisor:
         return f"{bills or 'rented machines bill until they are removed'}\n{how}"
 
     def _announce_drain(self, limit: timedelta) -> None:
-        status, most = self.service.outcome.status, f"for at most {format_duration(limit)}"
+        status = self.service.outcome.status
+        most = f"for at most {format_duration(limit)}"
         if status is not None and all(node.state == node.result for node in status.nodes):
             return
         if not self.fetches():
@@ -620,13 +632,15 @@ class Supervisor:
             return
         if self._settings.drain_timeout is DRAIN_TIMEOUT:
             most += ", or longer while outputs arrive"
-            if (budget := self._cluster.shape.budget) and budget.total is not None:
+            budget = self._cluster.shape.budget
+            if budget and budget.total is not None:
                 most += " and budget.total lasts"
         self._listener.say(f"stopping all nodes and fetching their outputs, {most}")
 
     def _report_drain_waits(self, drained: threading.Event, limit: timedelta) -> None:
         """Report at growing intervals which nodes a slow drain is waiting for."""
-        began, pause = monotonic(), 2.0
+        began = monotonic()
+        pause = 2.0
         while not drained.wait(pause):
             status = self._cluster.status(details=False)
             left = limit - timedelta(seconds=monotonic() - began)

@@ -52,8 +52,11 @@ def _link_to(run: Controlled, output: Output) -> Iterator[Link]:
 
 def of_runs(words: list[str], runs: list[Controlled], options: Options, output: Output) -> int:
     """Forward a subcommand for a running or ended run to its controller; return the exit code."""
-    run, verb, overrides = runs[0], str(options.verb), dict[str, Any]()
-    names, is_own = getattr(options, "names", []), run.file == str(whereabouts()[1])
+    run = runs[0]
+    verb = str(options.verb)
+    overrides = dict[str, Any]()
+    names = getattr(options, "names", [])
+    is_own = run.file == str(whereabouts()[1])
     is_named = bool(options.run) or (verb != "cp" and any(map(run.is_called, names[:1])))
     # Inside the run's project, the controller selects the run by itself, and its hints then need no
     # `-r`.
@@ -61,9 +64,13 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
         options.run = overrides["run"] = run.name
     if verb in _SESSIONS or verb == "dashboard":
         return _with_sessions(run, options, output)
-    project, paths, files = None, dict[str, str | list[str]](), list[str]()
+    project = None
+    paths = dict[str, str | list[str]]()
+
     name = options.run or (names[0] if is_named else None)
-    if verb == "apply" and (files := names[is_named and not options.run :]):
+    arguments = names[1:] if is_named and not options.run else names
+    files = arguments if verb == "apply" else []
+    if files:
         overrides["run"], paths["names"] = name, [*map(full_name, files)]
     if files or (verb in _READS_FILE and run.file):
         project = _to_change((files or [run.file])[0], run, options)
@@ -141,9 +148,12 @@ def _to_change(file: str, run: Controlled, options: Options) -> "Project | None"
     If the shape file is refused, `apply` raises RequestRefused.  Other subcommands get None, and
     use the version that was applied last.
     """
-    with suppress(*(() if options.verb == "apply" else (RequestRefused,))):
+    try:
         return _project(file, run, starts=False)
-    return None
+    except RequestRefused:
+        if options.verb == "apply":
+            raise
+        return None
 
 
 def _with_sessions(run: Controlled, options: Options, output: Output) -> int:
@@ -168,7 +178,8 @@ def of_file(
     words: list[str], file: str, runs: list[Controlled], options: Options, output: Output
 ) -> int:
     """Forward `up`, `doctor`, `offers` or `gc` to the controller that the shape file names."""
-    starts, verb = options.verb == "up", options.verb
+    starts = options.verb == "up"
+    verb = options.verb
     if starts:
         _refuse_options(options)
     earlier = next((run for run in runs if run.is_of(full_name(file)) and run.is_open), None)
@@ -214,7 +225,8 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
     """Mirror the project, forward the subcommand, and download the outputs of a finished run."""
     from cluster_reconciler.actors.cli.controller.outputs import awaits_fetch, look
 
-    starts, run = options.verb in {"up", "run"}, project.run
+    starts = options.verb in {"up", "run"}
+    run = project.run
     with _link_to(run, output) as link, ExitStack() as start_lock:
         _hold(link, project, output)
         is_named = starts and getattr(options, "run", None)
@@ -267,10 +279,13 @@ def _project(file: str, earlier: Controlled | None, *, starts: bool) -> "Project
     from cluster_reconciler.actors.shapes.faults import told
     from cluster_reconciler.actors.shapes.shape_file import load
 
-    if (loading := load(file)).loaded is None:
+    loading = load(file)
+    if loading.loaded is None:
         raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
     path = full_name(file)
-    loaded = (loading := loading if os.path.abspath(file) == path else load(path)).loaded
+    if os.path.abspath(file) != path:
+        loading = load(path)
+    loaded = loading.loaded
     assert loaded is not None, "it is the same file"
     if earlier and loaded.controller != earlier.host:
         cause = f"{file} does not name the controller {earlier.host}, and a run cannot move"
@@ -355,7 +370,9 @@ def _download_outputs(
     from cluster_reconciler.actors.cli.log import logging_to
     from cluster_reconciler.actors.cli.running.command import print_fetched
 
-    is_asked, folders, errors = options.verb == "fetch", list[str](), lacks.splitlines()
+    is_asked = options.verb == "fetch"
+    folders: list[str] = []
+    errors = lacks.splitlines()
     inform = (lambda _: None) if options.quiet else output.tell
     for run in runs:
         with logging_to(output):

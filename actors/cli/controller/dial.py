@@ -78,7 +78,7 @@ def _release(run: Controlled) -> str:
     plug-ins.
     """
     files = [full for _, full in own_files(run.plug_ins)]
-    versions = [((about := os.stat(file)).st_size, about.st_mtime_ns) for file in sorted(files)]
+    versions = [(stat.st_size, stat.st_mtime_ns) for stat in map(os.stat, sorted(files))]
     beside = [n for n in os.listdir(f"{msgspec.__path__[0]}/..") if n.endswith("-info")]
     text = ascii((versions, sorted(beside), run.python, run.extras, run.plug_ins)).encode()
     return f"{crc32(text):08x}{adler32(text):08x}"
@@ -200,7 +200,8 @@ def _line_from(peer: socket.socket, deadline: float) -> str:
     line = bytearray()
     while not line.endswith(b"\n"):
         is_ready = select.select([peer], [], [], max(0, deadline - time.monotonic()))[0]
-        if not (is_ready and (byte := peer.recv(1))):
+        byte = peer.recv(1) if is_ready else b""
+        if not byte:
             raise Broken
         line += byte
     return line.decode(errors="replace").strip()

@@ -110,7 +110,8 @@ class _Host:
         """
         above = {str(parent) for path in paths for parent in Path(path).parents}
         for path in sorted({*above, *paths}):
-            file, mode = Path(self._records("locks", path)), LOCK_EX if path in paths else LOCK_SH
+            file = Path(self._records("locks", path))
+            mode = LOCK_EX if path in paths else LOCK_SH
             try:
                 MIRROR_LOCKS.enter_context(locked(file, mode | LOCK_NB))
             except BlockingIOError:
@@ -144,13 +145,17 @@ class _Host:
             files = {origin.own_file, origin.first_file, origin.file}
             return origin.name in request.names or self.mirror.of(request.file) in files
 
-        is_up, results = any(map(is_meant, run_folders())), []
+        is_up = any(map(is_meant, run_folders()))
+        results = []
         for folder in (path for top in request.outputs for path in folders_in(self.mirror.of(top))):
             key, origin = key_of(folder), self._shown(origins.read(folder))
             record = origin if isinstance(origin, dict) else None
             results.append(requests.Result(folder[len(self.mirror.root) :], key, record))
-        ended = filter(is_meant, ended_runs())
-        ends = (ended_at(run) for run in ended if (last := run.results()) and last.run.succeeded)
+        ends = []
+        for run in filter(is_meant, ended_runs()):
+            status = run.results()
+            if status and status.run.succeeded:
+                ends.append(ended_at(run))
         return requests.Found(is_up, results, time.time() - max(ends, default=0))
 
     def _ask(self, ask: requests.Ask, stream: Stream) -> None:
@@ -208,7 +213,9 @@ def main() -> None:
     Subcommands run on the main thread.  The link moves to other descriptors, so that child
     processes cannot read or write it.
     """
-    source, sink, nowhere = os.dup(0), os.dup(1), os.open(os.devnull, os.O_RDWR)
+    source = os.dup(0)
+    sink = os.dup(1)
+    nowhere = os.open(os.devnull, os.O_RDWR)
     os.write(sink, f"\n{requests.MARK}ready:{_own_id()}\n".encode())
     for number in range(3):
         os.dup2(nowhere, number)

@@ -131,11 +131,13 @@ def _run(shape: dict[str, Any], mirror: Mirror, options: Options, output: Output
     from cluster_reconciler.actors.cli.up import detached
     from cluster_reconciler.actors.service.command_file import command_file
 
-    group, here = shape["groups"][GROUP], Path(mirror.of(mirror.directory))
+    group = shape["groups"][GROUP]
+    here = Path(mirror.of(mirror.directory))
     group |= {key: mirror.of(group[key]) for key in ("copy", "outputs_to") if key in group}
     group["env_file"] = [*map(mirror.of, group.get("env_file", ()))]
     group["inputs"] = {name: mirror.of(path) for name, path in group.get("inputs", {}).items()}
-    before, after = in_folder(Path(mirror.directory)), in_folder(here)
+    before = in_folder(Path(mirror.directory))
+    after = in_folder(here)
     shape["notify"] = [target.replace(before, after, 1) for target in shape["notify"]]
 
     @reported
@@ -155,9 +157,12 @@ def _attached(options: Options, output: Output) -> int:
     from cluster_reconciler.actors.control.client.selection import find_run
     from cluster_reconciler.actors.control.errors import ControlError
 
-    began, start, later = time.monotonic(), copy(options), copy(options)
+    began = time.monotonic()
+    start = copy(options)
+    later = copy(options)
     start.logs = False
-    if (code := detached.up(start, output)) or output.last_step is not None:
+    code = detached.up(start, output)
+    if code or output.last_step is not None:
         return code
     vars(later).update(run=start.run, names=[], abandon_outputs=False)
     vars(later).update(tail=None, previous=False, follow=True, timestamps=False, all=False)

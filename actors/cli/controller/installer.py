@@ -70,7 +70,8 @@ def _finish(folder: str, site: str, tree: Tree) -> None:
     with open(f"{folder}/pyvenv.cfg", "w") as file:
         file.write(f"home = {os.path.dirname(python)}\ninclude-system-site-packages = false\n")
     trial = [f"{folder}/bin/python", "-I", "-c", "import cluster_reconciler, msgspec, yaml"]
-    if (done := subprocess.run(trial, input=b"", capture_output=True, check=False)).returncode:
+    done = subprocess.run(trial, input=b"", capture_output=True, check=False)
+    if done.returncode:
         last_line = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         raise OSError(f"{python} cannot run it: {last_line}")
     sync_files([file.name, *(f"{site}/{entry.path}" for entry in tree.entries if entry.size)])

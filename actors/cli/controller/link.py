@@ -33,7 +33,8 @@ def in_background(work: Callable[..., object], *arguments: object) -> threading.
         with suppress(Broken):
             work(*arguments)
 
-    (thread := threading.Thread(target=run, name="controller", daemon=True)).start()
+    thread = threading.Thread(target=run, name="controller", daemon=True)
+    thread.start()
     return thread
 
 

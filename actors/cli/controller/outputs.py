@@ -101,7 +101,8 @@ def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None
         return path != "/" and bool(is_result or is_in_result(os.path.dirname(path)))
 
     for entry in tree.entries if is_data else ():
-        if entry.size and is_in_result(full := f"{work}/{entry.path}"):
+        full = f"{work}/{entry.path}"
+        if entry.size and is_in_result(full):
             about = os.lstat(full) if os.path.lexists(full) else None
             is_same = about and stat.S_ISREG(about.st_mode) and about.st_size == entry.size
             if not (about and is_same and abs(about.st_mtime - entry.mtime) <= 2):  # As FAT rounds.
@@ -117,7 +118,8 @@ def send_folder(folder: str, stream: Stream) -> None:
 
     Raises OSError, BadStream and Broken.
     """
-    lister, reader = Lister(checks_ctime=False), Reader(stream.pieces())
+    lister = Lister(checks_ctime=False)
+    reader = Reader(stream.pieces())
     for path in copied_files.all_in(folder):
         lister.add(path, f"{folder}/{path}", os.lstat(f"{folder}/{path}"))
     entries = lister.tree.entries
@@ -130,7 +132,8 @@ def send_folder(folder: str, stream: Stream) -> None:
 
 def key_of(folder: str) -> str:
     """Return an id for an output folder that survives its move to `earlier/`.  Raises OSError."""
-    origin, about = origins.read(folder), os.stat(folder)
+    origin = origins.read(folder)
+    about = os.stat(folder)
     return origin.ids[0] if origin else f"{about.st_ino}-{about.st_mtime_ns}"
 
 
@@ -226,10 +229,12 @@ def _remove_older_copies(result: Result, kept: set[str]) -> None:
     """
     above, name = os.path.split(result.folder)
     home = above if _CHECKPOINT.search(result.folder) else f"{above}/{CHECKPOINTS}/{name}"
-    if not (new := origins.read(result.folder)) or not (home == above or _is_success(result)):
+    new = origins.read(result.folder)
+    if not new or not (home == above or _is_success(result)):
         return
     for copy in _copies_in(home):
-        old = origins.read(folder := f"{home}/{copy}")
+        folder = f"{home}/{copy}"
+        old = origins.read(folder)
         is_own = old and origins.job_of(old) == origins.job_of(new)
         if old and is_own and old.fetched_at < new.fetched_at and old.ids[0] not in kept:
             staging.remove_copy(folder)
@@ -272,7 +277,8 @@ def _bring(link: Link, result: Result, transfers: list[Transfer]) -> str:
             if requests.reply_in(stream, str) != result.key:
                 raise ControlError(f"{result.folder} was replaced meanwhile")
             reader = Reader(stream.pieces())
-            entries, sender = unpacked(reader.section()), _Sender(stream, reader)
+            entries = unpacked(reader.section())
+            sender = _Sender(stream, reader)
             with transfer.listed(entries, {}, {}, sender=sender) as receiver:
                 if receiver is not None:
                     write_blocks(receiver.request(), stream.write)

@@ -42,7 +42,8 @@ def release_tree(
     `plug_ins` names top-level modules.  Libraries that need another build are downloaded into
     `scratch`.  Raises RequestRefused.
     """
-    files, lacking = dict(own_files(plug_ins)), list[str]()
+    files = dict(own_files(plug_ins))
+    lacking: list[str] = []
     owners = metadata.packages_distributions() if plug_ins else {}
     roots = [f"{PROGRAM}[{','.join(extras)}]", *(n for m in plug_ins for n in owners.get(m, ()))]
     roots += _offering(plug_ins)
@@ -57,7 +58,8 @@ def release_tree(
         inform(f"downloading {', '.join(lacking)} for Python {host['python']} on {host['machine']}")
         _download(lacking, host, scratch)
         files |= {path[2:]: full for path, full in files_in(scratch, ".")}
-    lister, folders = Lister(checks_ctime=False), {""}
+    lister = Lister(checks_ctime=False)
+    folders = {""}
     for path, full in sorted(files.items()):
         for end in (slash.start() for slash in re.finditer("/", path)):
             if path[:end] not in folders:
@@ -95,7 +97,8 @@ def _closure(roots: Sequence[str], host: Facts) -> dict[str, metadata.Distributi
                 distributions[name] = None
             continue
         for text in {*(distribution.requires or ())} - seen:
-            if not (needed_for := _EXTRA.findall(text)) or {*needed_for} & {*extras}:
+            needed_for = _EXTRA.findall(text)
+            if not needed_for or {*needed_for} & {*extras}:
                 seen.add(text)
                 waiting.append(text)
     return distributions
@@ -103,7 +106,8 @@ def _closure(roots: Sequence[str], host: Facts) -> dict[str, metadata.Distributi
 
 def _files_of(distribution: metadata.Distribution, *, is_own: bool) -> Iterator[tuple[str, str]]:
     for file in distribution.files or ():
-        top, is_editable = file.parts[0], file.suffix == ".pth" or "__editable__" in file.name
+        top = file.parts[0]
+        is_editable = file.suffix == ".pth" or "__editable__" in file.name
         is_code = not (is_own or is_editable or top in {"..", "/"} or file.suffix == ".pyc")
         if is_code or top.endswith(".dist-info"):
             yield str(file), str(distribution.locate_file(file))

@@ -62,7 +62,9 @@ class Project(Struct, frozen=True):
             with suppress(OSError):
                 barred.add(os.stat(path)[1:3])
         for top in sorted(self.code | self.data):
-            lister, name, folders = Lister(checks_ctime=False), os.path.basename(top), {""}
+            lister = Lister(checks_ctime=False)
+            name = os.path.basename(top)
+            folders = {""}
             is_code = top not in self.data and os.path.isdir(top)
             paths = self._code_in(top) if is_code else [p for p, _ in named_inputs.content_of(top)]
             for path in (
@@ -123,9 +125,12 @@ def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> 
     written = {full(path): path for path in referred + texts * bool(run.file) if is_rooted(path)}
     rooted = [text for _, text in paths_of_controller(tree) if run.file]
     of_host = {full(path) for text in rooted for path in (text, text.partition(":")[0])}  # A mount.
-    code, data = {run.directory} if _runs_a_command(loaded) and not run.file else set(), {*files}
+    code = {run.directory} if _runs_a_command(loaded) and not run.file else set()
+    data = {*files}
     secret_files = {*map(full, referred)}
-    outputs, extras, plug_ins = set[str](), {*run.extras}, set[str]()
+    outputs = set[str]()
+    extras = {*run.extras}
+    plug_ins = set[str]()
     for group in loaded.shape.groups:
         code.add(group.shape.options.get("copy", ""))
         for mount in (mount for mount in group.boot.mounts if mount.host_path[:1] == "/"):

@@ -178,7 +178,8 @@ def send(stream: Stream, message: object) -> None:
 
 def begin(link: Link, request: Request) -> Stream:
     """Open a stream, send the request on it, and return the stream.  Raises Broken."""
-    send(stream := link.open(), request)
+    stream = link.open()
+    send(stream, request)
     return stream
 
 
@@ -190,9 +191,8 @@ def reply_in(stream: Stream, kind: type[T]) -> T:
     reply = msgspec.convert(json.loads(stream.read()), Reply)
     if reply.error:
         known = errors.NotUp, errors.RequestRefused, errors.NoAnswer, errors.NodeError
-        raise {error.__name__: error for error in known}.get(reply.kind, errors.ControlError)(
-            reply.error
-        )
+        by_name = {error.__name__: error for error in known}
+        raise by_name.get(reply.kind, errors.ControlError)(reply.error)
     return msgspec.convert(reply.value, kind)
 
 

@@ -75,7 +75,8 @@ def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | 
     if options.verb == "gc" and not options.files and _lacks_nodes_on(options.forget):
         options.run, options.names = None, []  # So the controller of this folder's run is asked.
     if "run" in options and options.verb != "up":
-        chosen, names = _chosen(options, runs), options.names if options.verb == "apply" else []
+        chosen = _chosen(options, runs)
+        names = options.names if options.verb == "apply" else []
         files = [word for word in names if word.lower().endswith(_SUFFIXES)]
         if files and not options.run and len(options.names) == 1:
             runs_of_file = [run for run in runs if run.file == full_name(files[0]) and run.is_open]
@@ -212,7 +213,10 @@ def _of_folder(runs: list[Controlled], here: Path | None, project: Path | None) 
         lambda run: not project and Path(run.directory) == here,
         lambda run: bool(here and not project and run.file) and run.is_open,
     ]
-    return next(filter(None, ([*filter(rule, runs)] for rule in rules)), [])
+    for rule in rules:
+        if matches := [*filter(rule, runs)]:
+            return matches
+    return []
 
 
 def _is_local(first: str, name: str | None, remote: list[Controlled], project: Path | None) -> bool:

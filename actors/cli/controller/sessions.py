@@ -37,7 +37,8 @@ class HostedRun(Connection):
         try:
             if not isinstance(request, protocol.Open):
                 return requests.ask(self._link, ask, protocol.Answer)  # type: ignore[arg-type]
-            requests.reply_in(stream := requests.begin(self._link, ask), type(None))
+            stream = requests.begin(self._link, ask)
+            requests.reply_in(stream, type(None))
         except Broken:
             cause = f"the connection to the controller {self._host} has broken"
             raise NoAnswer(f"{cause}; repeat the command") from None

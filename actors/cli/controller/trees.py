@@ -45,7 +45,9 @@ def receive_tree(
     `records` is a bookkeeping folder for this tree alone.  `before` and `after` are called around
     the change, and an OSError from them is reported to the sender.  Raises BadStream.
     """
-    entries, error, files = unpacked(reader.section()), "", f"{records}/cache"
+    entries = unpacked(reader.section())
+    error = ""
+    files = f"{records}/cache"
     blocks: Iterable[bytes] = ()
     try:
         with locked(files):

@@ -81,7 +81,8 @@ def _is_a_line(command: Sequence[str]) -> bool:
 
 
 def _run_and_node(options: Options) -> tuple[str | None, str]:
-    run, words = options.run, list(options.names)
+    run = options.run
+    words = list(options.names)
     if run is None and words[1:] and any(is_called(folder, words[0]) for folder in run_folders()):
         run = words.pop(0)
     if not words:
@@ -130,9 +131,11 @@ def _on_one(sessions: ExecSessions, node: str, options: Options) -> ExecResult:
 
 
 def _on_all(sessions: ExecSessions, nodes: Sequence[str], options: Options) -> list[ExecResult]:
-    request, shared = command_of(options.command), terminal.SharedInput()
+    request = command_of(options.command)
+    shared = terminal.SharedInput()
     source = shared if options.stdin and not os.isatty(STDIN) else ()
-    width, writing = max(map(len, nodes)), threading.Lock()
+    width = max(map(len, nodes))
+    writing = threading.Lock()
 
     def work(node: str) -> ExecResult:
         try:

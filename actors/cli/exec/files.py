@@ -75,9 +75,12 @@ def cp(options: Options, output: Output) -> int:
     if options.json:
         output.data(as_json(CopyReport(tuple(results), code, idle)))
     elif (done := [result for result in results if not result.error]) and not options.quiet:
-        files, size = sum(copy.files for copy in done), sum(copy.size for copy in done)
-        way, names = "to" if target.name else "from", [*dict.fromkeys(copy.node for copy in done)]
-        same = f" ({count} unchanged)" if (count := sum(copy.unchanged for copy in done)) else ""
+        files = sum(copy.files for copy in done)
+        size = sum(copy.size for copy in done)
+        way = "to" if target.name else "from"
+        names = [*dict.fromkeys(copy.node for copy in done)]
+        unchanged = sum(copy.unchanged for copy in done)
+        same = f" ({unchanged} unchanged)" if unchanged else ""
         output.tell_lines(
             f"copied {counted(files, 'file')}, {_amount(size)}, {way} {listed(names)}{same}"
         )
@@ -131,12 +134,15 @@ def _copy(
 @contextmanager
 def _progress_line(options: Options, output: Output) -> Iterator[dict[object, int]]:
     """Show the total progress on a terminal, and yield a dict for each copy's bytes so far."""
-    sizes, ended, began = dict[object, int](), threading.Event(), monotonic()
+    sizes = dict[object, int]()
+    ended = threading.Event()
+    began = monotonic()
 
     def draw() -> None:
         wipe = ""
         while not ended.wait(PROGRESS_S):
-            size, seconds = sum(sizes.copy().values()), monotonic() - began
+            size = sum(sizes.copy().values())
+            seconds = monotonic() - began
             text = f"{_amount(size)} in {seconds:.0f}s, {_amount(size / seconds)}/s"
             output.say(f"\r{text:<36}", end="", fit=False)
             wipe = f"\r{'':<36}\r"

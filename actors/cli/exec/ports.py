@@ -49,7 +49,8 @@ def port_forward(options: Options, output: Output) -> int:
 
 def _parsed(options: Options) -> tuple[str | None, str, list[tuple[int, int]]]:
     """Parse the arguments into the run's name, the node, and (local port, node port) pairs."""
-    run, words = options.run, list(options.names)
+    run = options.run
+    words = list(options.names)
     if run is None and words[2:] and not _PORTS.fullmatch(words[1]) and ":" not in words[1]:
         run = words.pop(0)
     if not words[1:]:
@@ -58,5 +59,8 @@ def _parsed(options: Options) -> tuple[str | None, str, list[tuple[int, int]]]:
     for word in words[1:]:
         if (match := _PORTS.fullmatch(word)) is None:
             raise RequestRefused(f"expected [LOCAL:]PORT, such as 8888 or 9999:8888, found {word}")
-        ports.append((int(match[2] if match[1] is None else match[1] or 0), int(match[2])))
+        local, remote = match.groups()
+        if local is None:
+            local = remote
+        ports.append((int(local or 0), int(remote)))
     return run, words[0], ports

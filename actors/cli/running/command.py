@@ -70,7 +70,8 @@ def status(options: Options, output: Output) -> int:
     """Show the run or one node.  Return 1 if the run has not ended but has no reconciler."""
     run, words = _run_and_words(options, output, most=1, results=True, kind=RunWithEnds)
     redraws = options.watch and output.stdout_is_terminal and not options.json
-    current, shown = run.status(*words), None
+    current = run.status(*words)
+    shown = None
     while True:
         is_node = bool(words) and [node.node for node in current.nodes] == words
         of_node = partial(tables.node_lines, verbose=options.verbose > 0)
@@ -80,7 +81,9 @@ def status(options: Options, output: Output) -> int:
             for n in current.nodes
         ]
         # Reprint for the spend only once per dollar, not on every poll.
-        spend = (s := current.run.spend) and replace(s, total=s.total // 1, stops_in=0, ends_in=0)
+        spend = current.run.spend
+        if spend:
+            spend = replace(spend, total=spend.total // 1, stops_in=0, ends_in=0)
         news = (
             current.run.state,
             nodes,
@@ -130,7 +133,8 @@ def logs(options: Options, output: Output) -> int:
     values = run.node_values(*names)
     width = max(map(len, values), default=0)
     for line in lines:
-        if (row := values.pop(line.node, None)) and not options.json:
+        row = values.pop(line.node, None)
+        if row and not options.json:
             output.say(printable(f"{line.node}: {row_text(row)}"))
         width = max(width, len(line.node))
         head = "" if names == [line.node] else f"{printable(line.node):<{width}} | "
@@ -313,7 +317,8 @@ def _print_rate(run: Run, output: Output) -> None:
 
     Both are read from the run's files, so an unresponsive reconciler causes no delay.
     """
-    if (spend := run._run.folder.stored_spend()) and spend.machines:
+    spend = run._run.folder.stored_spend()
+    if spend and spend.machines:
         output.say(cost_line(spend))
     with suppress(ControlError):
         warnings = [event.text for event in run.events() if event.step == Step.NAME_COLLISION]
@@ -395,9 +400,11 @@ def _run_and_words(
     The first argument names the run if there are more than `most`, or if a run has that name and
     the current project has no such node or group.  See `find_run` for `ended` and `results`.
     """
-    name, words = options.run, list(options.names)
+    name = options.run
+    words = list(options.names)
     if name is None and len(words) > least:
-        changes, past = least > 0 or options.verb == "restart", ended or results
+        changes = least > 0 or options.verb == "restart"
+        past = ended or results
         is_run = len(words) > most or _starts_with_run(options, changes=changes, ended=past)
         name = words.pop(0) if is_run else None
     if not least <= len(words) <= most:

@@ -41,5 +41,7 @@ def gc(options: Options, output: Output) -> int:
 
 
 def _row(orphan: Orphan, more: str = "") -> tuple[object, ...]:
-    state = "removed" if orphan.removed else "alive" if orphan.alive else "ended"
+    state = "alive" if orphan.alive else "ended"
+    if orphan.removed:
+        state = "removed"
     return orphan.provider, orphan.run_id, orphan.node, state + more, orphan.machine

@@ -36,7 +36,8 @@ Request = protocol.Hosts | protocol.MarkHosts
 def hosts(options: Options, output: Output) -> int:
     """List hosts or change their state.  This works even without a reconciler or a run."""
     name, request = _parsed(options)
-    folder, listing = _folder(name), HostList(())
+    folder = _folder(name)
+    listing = HostList(())
     try:
         if folder is None or folder.pid() is None:
             listing = _alone(request, folder, options, output)
@@ -62,7 +63,8 @@ def hosts(options: Options, output: Output) -> int:
 
 def _parsed(options: Options) -> tuple[str | None, Request]:
     """Parse the arguments into the run's name and the request to send."""
-    name, words = options.run, list(options.names)
+    name = options.run
+    words = list(options.names)
     is_action = bool(words) and words[0] in control.ACTIONS
     if name is None and words and not is_action and {*words[1:2]} <= control.ACTIONS.keys():
         name = words.pop(0)

@@ -83,7 +83,8 @@ def _print_results(status: RunStatus, output: Output) -> None:
 
 
 def _print_rerun(status: RunStatus, output: Output) -> None:
-    run, folder = status.run, RunFolder(Path(status.run.folder))
+    run = status.run
+    folder = RunFolder(Path(status.run.folder))
     if run.state != "ended" and not status.is_warm:
         output.tell(results.rerun_hint(hint(folder, "restart --failed")))
     elif run.file and not is_superseded(folder):
@@ -99,7 +100,8 @@ def _print_late(status: RunStatus, output: Output) -> None:
         output.data("\n".join(tables.nodes_lines(late, status.at)))
     output.tell(*tables.warning_lines(status))
     folder = RunFolder(Path(status.run.folder))
-    more, down = hint(folder, "status", *(node.node for node in late[:1])), hint(folder, "down")
+    more = hint(folder, "status", *(node.node for node in late[:1]))
+    down = hint(folder, "down")
     output.tell(f"the reconciler goes on: {more} tells more, {down} ends the run")
 
 

@@ -45,7 +45,8 @@ _DEFAULT_DETAILS = ("gpus", "time_left", "directory", "container")
 
 def runs_table(runs: Sequence[RunInfo]) -> str:
     """Format the table that `ps` prints."""
-    names, now = [run.name for run in runs], datetime.now(UTC)
+    names = [run.name for run in runs]
+    now = datetime.now(UTC)
     money = 2 * any(run.spend and costs.is_priced(run.spend) for run in runs)
     rows = [
         (
@@ -123,7 +124,8 @@ def cost_lines(run: RunInfo) -> list[str]:
 def warm_lines(status: RunStatus) -> list[str]:
     """Return a line about the idle machines that keep the run up, if there are any."""
     down = hint(RunFolder(Path(status.run.folder)), "down") if status.is_warm else ""
-    return [printable(text)] if (text := costs.warm_text(status, down)) else []
+    text = costs.warm_text(status, down)
+    return [printable(text)] if text else []
 
 
 def _nodes_of(run: RunInfo) -> str:
@@ -229,7 +231,8 @@ def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
 def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
     """Yield the output of `status NODE`, for a status that holds a single node."""
     node, now = status.nodes[0], status.at
-    usage, cells = node.usage or UsageView(), _usage_cells(node)
+    usage = node.usage or UsageView()
+    cells = _usage_cells(node)
     failure = node.last_failure and f"{_age(node.last_failure_at, now)} ago: {node.last_failure}"
     facts = {
         "node": node.node,
@@ -372,7 +375,8 @@ def _idle_text(node: NodeView) -> str:
     usage = node.usage or UsageView()
     span = format_duration(timedelta(minutes=(usage.idle_for or 0) // 60))
     price = "" if node.price is None else f", at {dollars(node.price)} per hour"
-    silent = f", no output for {silence}" if (silence := _silence(usage)) else ""
+    silence = _silence(usage)
+    silent = f", no output for {silence}" if silence else ""
     return f"{'CPU' if usage.gpu is None else 'GPU'} idle for {span}{silent}{price}"
 
 

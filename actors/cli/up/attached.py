@@ -107,7 +107,8 @@ class AttachedSession:
                 ended.set_exception(error)
 
         threading.Thread(target=await_end, name="wait", daemon=True).start()
-        events, lines = EventReader(run.folder.path), OutputReader(run.folder.path)
+        events = EventReader(run.folder.path)
+        lines = OutputReader(run.folder.path)
         while True:
             is_last = bool(wait([ended], POLL_S).done)
             for event in sorted(self._news(run, events, lines), key=lambda event: event.at):

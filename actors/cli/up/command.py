@@ -48,7 +48,8 @@ def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
     if options.handed_over:
         take_secrets()
     rerun = rerun or rerun_command(options.file)
-    if (loading := _with_idle_timeout(options)) and loading.loaded:
+    loading = _with_idle_timeout(options)
+    if loading and loading.loaded:
         from cluster_reconciler.actors.cli.up import attached  # noqa: PLC0415 - rarely needed
 
         return attached.AttachedSession(options, output, rerun).run(loading, loading.loaded)
@@ -69,7 +70,8 @@ def _with_idle_timeout(options: Options) -> Loading | None:
     with suppress(OSError, ValueError, RequestRefused):  # The session reports these.
         _check_options(options)
         if os.path.isfile(options.file) and b"idle_timeout" in Path(options.file).read_bytes():
-            loaded = (loading := load(options.file, starts=True)).loaded
+            loading = load(options.file, starts=True)
+            loaded = loading.loaded
             groups = loaded.shape.groups if loaded else ()
             return loading if any(group.idle_timeout and group.count for group in groups) else None
     return None

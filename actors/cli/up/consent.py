@@ -25,7 +25,8 @@ def agree(
 
     Raises RequestRefused if the user declines, or if `is_over()` becomes true before an answer.
     """
-    is_managed, has_agreed = getattr(options, "service", False), getattr(options, "yes", False)
+    is_managed = getattr(options, "service", False)
+    has_agreed = getattr(options, "yes", False)
     asks = not (has_agreed or is_managed) and bool(quote.machines or quote.repeats)
     # A question that nobody sees, or that stops a job of the shell's background, would hang.
     asks = asks and sys.stdin.isatty() and sys.stderr.isatty()
@@ -33,7 +34,9 @@ def agree(
     if quote.repeats and not asks and (is_managed or not has_agreed):
         by_hand = "start it once with `up -d --yes`" if is_managed else "add --yes"
         raise BudgetUsedUp(f"{quote.repeats}; change budget.total, or {by_hand}")
-    lines = quote_lines(quote)[0 if asks or not options.quiet else len(quote.lines) :]
+    lines = quote_lines(quote)
+    if not asks and options.quiet:
+        lines = lines[len(quote.lines) :]  # Keep only the warnings.
     if quote.repeats:
         lines.append(f"warning: {quote.repeats}")
     for line in lines:

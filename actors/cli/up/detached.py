@@ -44,7 +44,8 @@ def up(options: Options, output: Output) -> int:
         output.say(str(caution))
     if (loaded := loading.loaded) is None:
         raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
-    began, timeout = monotonic(), options.timeout
+    began = monotonic()
+    timeout = options.timeout
     caller = _Caller(loaded, options, output)
     if ended := caller.settle_last_run(caller.agree):
         return reporting.print_success(successful(ended), options, output)
@@ -65,7 +66,8 @@ def up(options: Options, output: Output) -> int:
             output.say(f"Ctrl-C ends only the wait; {_next_steps(folder)}")
         raise
     if status.run.jobs and not options.quiet:
-        if (record := folder.record()) and (text := offline_queue_warning(loaded, record, status)):
+        record = folder.record()
+        if record and (text := offline_queue_warning(loaded, record, status)):
             output.say(printable(text))
         # The next `run` in this folder would change what a command without the name means.
         named = partial(hint, Connection(folder, None).readable(), anywhere=options.verb == "run")
@@ -111,10 +113,12 @@ def take_over_to_wait(folder: RunFolder, options: Options, output: Output) -> No
     None is started if the shape file was edited, because that could replace the jobs.  Raises
     ControlError.
     """
-    if (record := folder.record()) is None or not record.file:
+    record = folder.record()
+    if record is None or not record.file:
         return
     file = record.first_file
-    loaded, before = load(file).loaded, run_identity.stored_file(record, file)
+    loaded = load(file).loaded
+    before = run_identity.stored_file(record, file)
     if loaded is None or before is None or not run_identity.is_same(before, loaded):
         output.say(printable(f"{file} is not as it was at the start, so `wait` does not take over"))
         return
@@ -193,13 +197,15 @@ class _Caller:
     def found(self, folder: RunFolder, run: RunInfo) -> None:
         if self.has_repeated:
             return
-        options, record = self._options, folder.record()
+        options = self._options
+        record = folder.record()
         where = "" if run.background else ", in a terminal"
         where = ", a Python program" if record and record.program else where
         self.say(printable(f"run {run.name} is up already (process {run.pid}{where})"))
         last = run_identity.stored_file(record) if record else None
         if last and not run_identity.is_same(last, self._loaded):
-            file, apply = printable(options.file), printable(hint(folder, "apply", options.file))
+            file = printable(options.file)
+            apply = printable(hint(folder, "apply", options.file))
             self.say(f"{file} differs from what runs, and is not used; {apply} changes the run")
         given = options.watch, options.trace, options.log_file, options.keep, options.metrics
         if any(given) or options.unattended is not None:

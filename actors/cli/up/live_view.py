@@ -61,7 +61,8 @@ class LiveView:
     def _table(self, status: ClusterStatus, at: float) -> list[Text]:
         now = status.at + timedelta(seconds=time.monotonic() - at)
         lines = [(summary(status), "bold"), *((text, "red") for text in status.warnings[:2])]
-        if (spend := view_of(status.spend)) and is_priced(spend):
+        spend = view_of(status.spend)
+        if spend and is_priced(spend):
             lines.insert(1, (cost_line(spend), ""))
         height = max(4, self.console.height * 3 // 4 - len(lines))
         return [Text(*line) for line in (*lines, *node_lines(status.nodes, now, height))]

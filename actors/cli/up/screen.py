@@ -172,7 +172,9 @@ class UpScreen(RunListener):
                 self.say(printable(f"any output of {name} is kept in {folder}/{pattern}/"))
 
     def _print_event(self, event: ClusterEvent) -> None:
-        options, logs, is_bulk = self._options, self._logs, is_about_output(event)
+        options = self._options
+        logs = self._logs
+        is_bulk = is_about_output(event)
         if logs is not None and event.node is not None:
             logs.meet(event.node)  # All nodes are inserted before one prints, so lines align.
         if (EventKind.OUTPUT if is_bulk else event.kind) not in self._shown_kinds:
@@ -279,7 +281,8 @@ class UpScreen(RunListener):
             self.warn(f"not checked: {joined_lines(text)}")
         if report.spend is not None and is_priced(report.spend):
             self.say(cost_line(report.spend))
-        last, timeout = [as_json(report)] if self._options.json else [], self.timeout_s
+        last = [as_json(report)] if self._options.json else []
+        timeout = self.timeout_s
         if not self._data.end(timeout / 5, *last):
             self.warn(f"stdout's reader does not read; what is left is lost in {timeout:g} s")
         is_read = self._data.end(timeout) and self._output.failure is None

@@ -45,12 +45,17 @@ def stored_spend(store: Path, lasts: float | None, alone: float) -> SpendView | 
     except file.StoreRefused:
         return None
     span = None if lasts is None else timedelta(seconds=lasts)
-    if stored is None or (spend := view_of(stored.spend(datetime.now(UTC), span))) is None:
+    if stored is None:
+        return None
+    spend = view_of(stored.spend(datetime.now(UTC), span))
+    if spend is None:
         return None
     have_ended = not (spend.machines or spend.unpriced) and any(
         attempt.bill for attempt in stored.attempts
     )
-    return unattended(spend, 0.0 if have_ended else None if lasts is None else lasts - alone)
+    if have_ended:
+        return unattended(spend, 0.0)
+    return unattended(spend, None if lasts is None else lasts - alone)
 
 
 def unattended(spend: SpendView, left: float | None) -> SpendView:
@@ -66,7 +71,12 @@ def unattended(spend: SpendView, left: float | None) -> SpendView:
 
 def about(seconds: float) -> str:
     """Format an estimated duration, rounding longer ones to minutes or hours."""
-    step = 3600 if seconds >= 36_000 else 60 if seconds >= 600 else 1
+    if seconds >= 36_000:
+        step = 3600
+    elif seconds >= 600:
+        step = 60
+    else:
+        step = 1
     most = timedelta(days=3650).total_seconds()
     return format_duration(timedelta(seconds=max(1, round(min(seconds, most) / step)) * step))
 
@@ -111,7 +121,8 @@ def warm_text(status: RunStatus, down: str) -> str:
     seconds = max((node.until - status.at).total_seconds() for node in machines if node.until)
     stay, them = ("stays", "it") if len(machines) == 1 else ("stay", "them")
     text = f"{counted(len(machines), 'machine')} {stay} for {about(seconds)} for the next `up`"
-    if (spend := status.run.spend) and spend.per_hour:
+    spend = status.run.spend
+    if spend and spend.per_hour:
         most = dollars(spend.per_hour * seconds / 3600)
         text += f", at {dollars(spend.per_hour)} per hour ({most} in all)"
     return f"{text}; {down} ends {them}"

@@ -154,7 +154,9 @@ def short_path(path: str) -> str:
 def rerun_command(file: str, *, background: bool = False) -> str:
     """Return the `up --failed` command for this shape file, in backticks."""
     file = short_path(file)
-    named = [] if file == PROJECT_FILE else ["--", file] if file.startswith("-") else [file]
+    named = [] if file == PROJECT_FILE else [file]
+    if file.startswith("-"):
+        named.insert(0, "--")
     flags = ["-d"] if background else []
     return f"`{shlex.join(['up', *flags, '--failed', *named])}`"
 

@@ -229,10 +229,12 @@ def send(peer: socket.socket, message: Struct, seconds: float) -> None:
 
 def receive(peer: socket.socket, seconds: float, size_max: int = 2**31) -> bytearray:
     """Read one line within `seconds`.  Raises OSError, including TimeoutError."""
-    line, deadline = bytearray(), monotonic() + seconds
+    line = bytearray()
+    deadline = monotonic() + seconds
     while not line.endswith(b"\n"):
         peer.settimeout(max(0.001, deadline - monotonic()))
-        line += (part := peer.recv(65536))
+        part = peer.recv(65536)
+        line += part
         if not part or len(line) > size_max:
             raise ConnectionError("the line is cut off or too long")
     return line

@@ -45,7 +45,8 @@ def _info(folder: RunFolder) -> RunInfo | None:
     try:
         return Run(folder).status(details=False).run
     except ControlError:
-        if (run := folder.info()).state == "needs upgrade":
+        run = folder.info()
+        if run.state == "needs upgrade":
             return run
         return replace(run, state="not answering") if folder.path.exists() else None
 

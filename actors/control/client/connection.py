@@ -140,7 +140,8 @@ class Connection:
                     f"log in to {host}, and repeat the command"
                 )
             if time.monotonic() > deadline:
-                where = f" on {host}" if (host := self.folder.host()) else ""
+                host = self.folder.host()
+                where = f" on {host}" if host else ""
                 raise NoAnswer(
                     f"the reconciler of run {self.name} does not answer: it may be paused; "
                     f"continue it with `kill -CONT {pid or 'PID'}`{where}, "

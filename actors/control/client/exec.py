@@ -116,7 +116,9 @@ class ExecSessions:
 
         An exception closes all sessions and is raised again.
         """
-        waiting, results, errors = iter(nodes), dict[str, T](), list[BaseException]()
+        waiting = iter(nodes)
+        results = dict[str, T]()
+        errors: list[BaseException] = []
 
         def serve(ended: threading.Event) -> None:
             try:
@@ -224,7 +226,8 @@ class ExecSessions:
     ) -> CopyResult | None:
         from cluster_reconciler.actors.control.client import sync  # noqa: PLC0415 - slow for `exec`
 
-        began, limit = monotonic(), self._timeout or timedelta.max
+        began = monotonic()
+        limit = self._timeout or timedelta.max
 
         def may_retry() -> bool:
             return not self._is_closed and monotonic() - began < limit.total_seconds()
@@ -306,7 +309,8 @@ def _limited(
     if timeout is None:
         yield
         return
-    is_up, has_ended = threading.Event(), threading.Event()
+    is_up = threading.Event()
+    has_ended = threading.Event()
 
     def end() -> None:
         is_up.set()

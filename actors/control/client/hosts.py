@@ -58,7 +58,8 @@ def set_cordon(
     """Mark hosts as drained or gone, and with `wait`, wait until their nodes have moved."""
     limit = None if timeout is None else duration("timeout", timeout)
     before = status_of(run) if wait and request.mark == "drained" else None
-    news, answer = run.news(), ask(run, request)
+    news = run.news()
+    answer = ask(run, request)
     if not wait or request.mark is None:
         return answer
     moves = _Moves(run, news, answer)
@@ -86,7 +87,8 @@ class _Moves:
 
         There is no default time limit, because a job may run for days.
         """
-        run, reported = self._run, set[str]()
+        run = self._run
+        reported = set[str]()
         force = run.hint("hosts drain --force", *self._answer.marked)
         while full := not_empty(self._answer):
             if (status := status_of(run)) is None:

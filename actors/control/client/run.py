@@ -81,7 +81,8 @@ def connect(
     """
     project = str(current_project())
     for run in (record for record in controlled_runs() if record.is_open):
-        if name in run.names if name else run.file == project:
+        is_meant = (name in run.names) if name else (run.file == project)
+        if is_meant:
             cause = f"run {run.name} is on the controller {run.host}, which `connect` cannot reach"
             raise RequestRefused(f"{cause}; use the command line with --json")
     return Run(find_run(name, ended=ended, results=True), progress)
@@ -269,7 +270,8 @@ class Run:
         `logs`.
         """
         folder = self._run.readable()
-        reader, status = EventReader(folder.path), folder.last_status()
+        reader = EventReader(folder.path)
+        status = folder.last_status()
 
         def read() -> list[RunEvent]:
             reader.folder = self._run.readable().path
@@ -343,7 +345,8 @@ class Run:
         self, *names: str, wait: bool = True, timeout: Span | None = None
     ) -> RunStatus:
         """Run the jobs again that have failed: all, or those among these nodes or groups."""
-        if self.has_ended() and (results := self._run.readable().results()) and results.run.jobs:
+        results = self._run.readable().results() if self.has_ended() else None
+        if results and results.run.jobs:
             run = results.run
             if run.file and not is_superseded(self._run.readable()):
                 again = rerun_of(self._run.readable(), run.file, background=run.background)
@@ -415,7 +418,8 @@ class Run:
         Its output is in the result as text, or goes unchanged to the files `stdout` and `stderr`.
         Raises CommandFailed at the timeout, and with `check` unless the exit code is 0.
         """
-        sessions, request = self._exec_sessions(timeout), _request(command)
+        sessions = self._exec_sessions(timeout)
+        request = _request(command)
         result = sessions.capture(node, request, _pieces(input), stdout, stderr)
         if result.timed_out or (check and not result.ok):
             last = "".join(f": {line}" for line in result.stderr.strip().splitlines()[-1:])
@@ -433,7 +437,8 @@ class Run:
         parallel: int = PARALLEL,
     ) -> list[ExecResult]:
         """Run the command on each node of a group.  Failures are in the results, not raised."""
-        sessions, request = self._exec_sessions(timeout), _request(command)
+        sessions = self._exec_sessions(timeout)
+        request = _request(command)
 
         def work(node: str) -> ExecResult:
             try:
@@ -454,7 +459,9 @@ class Run:
     ) -> list[CopyResult]:
         """Copy a file or folder to a node, or to each node of a group, as `cp` does.  Raises
         NodeError after all nodes were tried, if any has failed."""
-        sessions, local, remote = self._exec_sessions(timeout), os.fspath(source), os.fspath(target)
+        sessions = self._exec_sessions(timeout)
+        local = os.fspath(source)
+        remote = os.fspath(target)
         refuse_missing(local)
         work = partial(sessions.upload, source=local, target=remote)
         return _all_copied(sessions, sessions.members(name).nodes, work, parallel)
@@ -472,7 +479,9 @@ class Run:
 
         Raises NodeError after all nodes were tried, if any has failed.
         """
-        sessions, remote, local = self._exec_sessions(timeout), os.fspath(source), os.fspath(target)
+        sessions = self._exec_sessions(timeout)
+        remote = os.fspath(source)
+        local = os.fspath(target)
 
         def work(node: str) -> CopyResult:
             return sessions.download(

@@ -64,7 +64,8 @@ def local_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
     The run of a `cluster.toml` takes precedence over the runs of other files beside it.
     """
     origins = [(folder, run) for folder in folders if not (run := folder.origin()).is_command]
-    here, project = current_directory(), current_project()
+    here = current_directory()
+    project = current_project()
     if here is None:
         return []
     if project is not None:
@@ -120,27 +121,28 @@ def candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolder
 
 
 def _own_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
-    if (local := local_runs(folders)) or current_project() or local_runs(ended_runs()):
+    local = local_runs(folders)
+    if local or current_project() or local_runs(ended_runs()):
         return local
     return _commands_here(folders)
 
 
 def _guests(folders: Sequence[RunFolder]) -> list[RunFolder]:
     """Return the runs that were started here from a shape file that belongs elsewhere."""
-    return [
-        folder
-        for folder in folders
-        if _was_started_here(run := folder.origin())
-        and not run.is_command
-        and not local_runs([folder])
-    ]
+    guests = []
+    for folder in folders:
+        origin = folder.origin()
+        if _was_started_here(origin) and not origin.is_command and not local_runs([folder]):
+            guests.append(folder)
+    return guests
 
 
 def _was_started_here(run: Origin) -> bool:
     """Return whether the run was started in the current directory or anywhere in its project."""
     if not run.directory or run.is_displaced:
         return False
-    start, project = Path(run.directory), current_project()
+    start = Path(run.directory)
+    project = current_project()
     return project_of(start) == project.parent if project else start == current_directory()
 
 
@@ -160,7 +162,8 @@ def still_up_here(besides: RunFolder | None = None) -> list[str]:
     for folder in run_folders():
         if besides is not None and id_of(folder) == id_of(besides):
             continue
-        is_unknown = _has_unknown_directory(run := folder.origin())
+        run = folder.origin()
+        is_unknown = _has_unknown_directory(run)
         if is_unknown or _was_started_here(run):
             lines.append(
                 f"run {unique_name(folder)} {'may have been' if is_unknown else 'was'} started "
@@ -185,7 +188,8 @@ def _has_unknown_directory(run: Origin) -> bool:
 def _commands_here(folders: Sequence[RunFolder]) -> list[RunFolder]:
     """Return the runs that the `run` subcommand has started in the current directory."""
     here = str(current_directory())
-    return [f for f in folders if (run := f.origin()).is_command and run.directory == here]
+    origins = ((folder, folder.origin()) for folder in folders)
+    return [folder for folder, origin in origins if origin.is_command and origin.directory == here]
 
 
 def find_run(name: str | None, *, ended: bool = False, results: bool = False) -> RunFolder:
@@ -206,7 +210,8 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
         if ended or results:
             return last
         raise RequestRefused(f"run {name} has ended; {hint(last, 'status')} shows how")
-    if last and (ended or (results and (status := last.results()) and is_of_jobs(status))):
+    status = last.results() if last and results and not ended else None
+    if last and (ended or (status and is_of_jobs(status))):
         return last
     if name is not None:
         cause = f"there is no run {name}"
@@ -243,7 +248,8 @@ def way_to_continue(ended: RunFolder, *, background: bool = True) -> str:
 
 def rerun_of(ended: RunFolder, file: str, *, background: bool) -> str:
     """Describe the command that reruns the unsuccessful jobs of this ended run."""
-    if (origin := ended.origin()).is_command:
+    origin = ended.origin()
+    if origin.is_command:
         return f"the same `run` with `{shlex.join(['--name', origin.name, '--failed'])}`"
     return rerun_command(file, background=background)
 
@@ -257,7 +263,8 @@ def _way_up(project: Path, folders: Sequence[RunFolder]) -> str:
     file = project.name if project.parent == current_directory() else str(project)
     name = declared_name(project)
     for folder in folders:
-        if (origin := folder.origin()).name == name and is_called(folder, name or "1"):
+        origin = folder.origin()
+        if origin.name == name and is_called(folder, name or "1"):
             if not origin.own_file:
                 return id_taken(folder, "give this file a `name` of its own")
             return belongs_elsewhere(folder, file)
@@ -267,7 +274,8 @@ def _way_up(project: Path, folders: Sequence[RunFolder]) -> str:
 
 def belongs_elsewhere(folder: RunFolder, file: str) -> str:
     """Return the error message for a shape file that would take over another file's run."""
-    run, origin = folder.info(), folder.origin()
+    run = folder.info()
+    origin = folder.origin()
     move = hint(folder, "up -d" if run.pid is None else "apply", file, anywhere=True)
     is_gone = origin.is_displaced or not os.path.exists(origin.own_file)
     gone = ", which was moved or removed" if is_gone else ""
@@ -281,7 +289,8 @@ def belongs_elsewhere(folder: RunFolder, file: str) -> str:
 
 def id_taken(folder: RunFolder, remedy: str) -> str:
     """Return the error message for a new run that has the same id as this existing run."""
-    run, origin = folder.info(), folder.origin()
+    run = folder.info()
+    origin = folder.origin()
     owner = origin.own_file or f"a Python program in {origin.directory or 'another directory'}"
     kept = f" and is kept by process {run.pid}" if run.pid else ""
     kept += f" on {run.other_host}" if run.other_host else ""

@@ -112,10 +112,8 @@ class NodeCopy:
         try:
             with opened(request) as session, _beating(session):
                 self._has_begun = True
-                pieces, send = (
-                    self._passed(d for _, d in session.output()),
-                    partial(self._send, session),
-                )
+                pieces = self._passed(d for _, d in session.output())
+                send = partial(self._send, session)
                 if request.name:
                     self._sender = self._sender or Sender(
                         self._local, is_lenient=request.is_lenient

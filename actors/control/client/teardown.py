@@ -39,7 +39,9 @@ def down(
     With `replaces`, a reconciler whose drain is stuck is replaced by one with this process's
     environment, which may have the missing credentials.
     """
-    folder, record, news = run.folder, run.folder.record(), run.news()
+    folder = run.folder
+    record = run.folder.record()
+    news = run.news()
     default = (record.drain_seconds if record else 0) + ANSWER_S
     limit = duration("timeout", default if timeout is None else timeout)
     if run.has_ended():
@@ -74,8 +76,11 @@ def _await_end(
     With `grows`, the time limit is extended while outputs arrive or machines are removed.
     `is_next` means that the old reconciler has exited so that this process can start the next one.
     """
-    folder, record = run.folder, run.folder.record()
-    deadline, tries, error = time.monotonic() + limit.total_seconds(), 0, None
+    folder = run.folder
+    record = run.folder.record()
+    deadline = time.monotonic() + limit.total_seconds()
+    tries = 0
+    error = None
     asked: int | None = None
     has_failed_before = bool(record and record.left and folder.pid() is not None)
     # Keeping the lock file open distinguishes this run from a later one at the same path.
@@ -125,7 +130,8 @@ def _awaited_hosts(run: Connection) -> list[str]:
 
 
 def _incomplete(run: Connection, error: str) -> DownReport:
-    record, spend = run.folder.record(), run.folder.stored_spend()
+    record = run.folder.record()
+    spend = run.folder.stored_spend()
     return DownReport(run.name, False, record.left if record else (), error, spend=spend)
 
 
@@ -144,7 +150,8 @@ def _ended(run: Connection, news: Cursor[RunEvent]) -> DownReport:
 
 
 def _report_of_end(run: Connection, ended: RunFolder) -> DownReport:
-    unchecked = record.unchecked if (record := ended.record()) else ()
+    record = ended.record()
+    unchecked = record.unchecked if record else ()
     unconfirmed = "\n".join(entry.text for entry in unchecked if entry.is_doubtful)
     texts = tuple(entry.text for entry in unchecked)
     kept = record.kept_outputs if record else ()
@@ -213,7 +220,9 @@ def complete_teardown(run: Connection, timeout: timedelta | None = None) -> RunS
     """
     run.folder.mark_unreported()
     report = down(run, timeout, abandon_outputs=False)
-    if report.left or not run.has_ended() or (results := run.readable().results()) is None:
+    is_complete = not report.left and run.has_ended()
+    results = run.readable().results() if is_complete else None
+    if results is None:
         lines = report.error or "the results are lost", *(f"  {machine}" for machine in report.left)
         raise ControlError("\n".join([*lines, way_out(run.folder)]))
     return results
@@ -221,14 +230,16 @@ def complete_teardown(run: Connection, timeout: timedelta | None = None) -> RunS
 
 def way_out(folder: RunFolder) -> str:
     """Return advice for when a drain has left machines that may hold outputs."""
-    again, abandon = hint(folder, "down"), hint(folder, "down --abandon-outputs")
+    again = hint(folder, "down")
+    abandon = hint(folder, "down --abandon-outputs")
     first = keeps_trying(folder) or f"{again} tries again"
     return f"{first}\n{abandon} ends the machines without their outputs"
 
 
 def keeps_trying(folder: RunFolder) -> str:
     """Return advice if the reconciler is still retrying a failed drain, or else ""."""
-    pid, record = folder.pid(), folder.record()
+    pid = folder.pid()
+    record = folder.record()
     if not (pid and record and record.keeps_trying):
         return ""
     again = f"{hint(folder, 'down')} tries again, with the keys of the terminal in which you run it"

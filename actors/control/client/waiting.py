@@ -45,14 +45,16 @@ QUEUE_S = 10.0
 def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
     """Wait until all jobs have ended, or without jobs until all nodes run.  See `Run.wait`."""
     limit = None if timeout is None else duration("timeout", timeout)
-    news, began = run.news(), time.monotonic()
+    news = run.news()
+    began = time.monotonic()
     while True:
         left = None if limit is None else limit - timedelta(seconds=time.monotonic() - began)
         if status := _wait_for_jobs(run, news, left):
             if status.run.state == "ended":
                 RunFolder(Path(status.run.folder)).mark_reported()
             return successful(status)
-        if not (status := wait_after(run, news, left)).run.jobs:
+        status = wait_after(run, news, left)
+        if not status.run.jobs:
             return status
 
 
@@ -160,12 +162,14 @@ def wait_after(
 
     deadline = time.monotonic() + (default if timeout is None else timeout).total_seconds()
     failures = Failures(only_waits=True)
-    barred, reported = set[str](), set[str]()
+    barred = set[str]()
+    reported = set[str]()
     queued_at = inf
     while True:
         began = time.monotonic()
         status = run.status()
-        pause, why = max(POLL_S, 5 * (time.monotonic() - began)), status.stalled
+        pause = max(POLL_S, 5 * (time.monotonic() - began))
+        why = status.stalled
         jobs = {node.node for node in status.nodes if node.is_job}
         for event in run.report_events(news):
             # A job has its own count of tries, and may wait for the machine of another.

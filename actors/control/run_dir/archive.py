@@ -89,7 +89,9 @@ def id_of(folder: RunFolder) -> str:
 def ended_id(folder: RunFolder) -> str:
     """Return an id of the form NAME@HASH that distinguishes this ended run from all others."""
     number = id_of(folder).rpartition("-")[0]
-    name = name if (name := folder.origin().name).isprintable() else ""
+    name = folder.origin().name
+    if not name.isprintable():
+        name = ""
     return f"{name or number}@{crc32(folder.path.name.encode()) % 16**6:06x}"
 
 
@@ -104,7 +106,8 @@ def _unexpired(root: Path) -> list[Path]:
 
     Readers do the cleanup because no background process exists for it.
     """
-    kept, oldest = [], (time.time() - KEPT_FOR.total_seconds()) * 1e9
+    kept = []
+    oldest = (time.time() - KEPT_FOR.total_seconds()) * 1e9
     with suppress(OSError):
         for path in sorted(root.iterdir(), reverse=True):
             if not (stamp := path.name.partition(".")[0]).isdecimal():

@@ -271,7 +271,8 @@ class RunFolder:
 
         All fields are empty if neither can be read.
         """
-        if (origin := self._read("run.json", Origin)) and (origin.own_file or origin.directory):
+        origin = self._read("run.json", Origin)
+        if origin and (origin.own_file or origin.directory):
             return origin
         status = self._read("status.json", _StatusHead)
         return status.run if status else Origin()
@@ -283,7 +284,8 @@ class RunFolder:
         from cluster_reconciler.actors.store import file as store  # noqa: PLC0415  # slow
 
         for name, known in ("run.json", VERSION), (self.store.name, store.VERSION):
-            if (stored := self._read(name, _Versioned)) and stored.version > known:
+            stored = self._read(name, _Versioned)
+            if stored and stored.version > known:
                 return store.too_new(self.path / name, stored.version, known)
         return None
 
@@ -314,18 +316,21 @@ class RunFolder:
 
         Check `other_host` before sending a signal to the pid.
         """
-        return holder.pid if (holder := self._holder()) else None
+        holder = self._holder()
+        return holder.pid if holder else None
 
     def host(self) -> str | None:
         """Return the reconciler's host name, or None if none runs or its host is not recorded."""
-        return (holder.host or None) if (holder := self._holder()) else None
+        holder = self._holder()
+        return (holder.host or None) if holder else None
 
     def other_host(self) -> str | None:
         """Return the reconciler's host name if that is not this host, or else None.
 
         This happens on login nodes, which share their home folders.
         """
-        return host if (host := self.host()) != socket.gethostname() else None
+        host = self.host()
+        return host if host != socket.gethostname() else None
 
     def _holder(self) -> _Holder | None:
         with suppress(OSError), self.lock.open("rb") as file:
@@ -400,11 +405,14 @@ class RunFolder:
         return replace(run, id=key, state="ended", pid=None, unattended_left=None, left=0)
 
     def _stored_info(self) -> RunInfo:
-        record, pid, key = self.record(), self.pid(), self.path.name
+        record = self.record()
+        pid = self.pid()
+        key = self.path.name
         is_newer = pid is None and self.why_too_new() is not None
         if record is None or is_newer:
             state: RunState = "damaged" if pid is None else "starting"
-            origin, number = self.origin(), key.rpartition("-")[0]
+            origin = self.origin()
+            number = key.rpartition("-")[0]
             return RunInfo(
                 origin.name or number,
                 key,
@@ -421,7 +429,12 @@ class RunFolder:
         spend = stored_spend(self.store, record.machines_last, alone) if pid is None else None
         if left and spend and spend.ends_in is not None and len(record.providers) == 1:
             left = min(left, spend.ends_in)  # All nodes end with their rented machines.
-        state = "unattended" if pid is None else "stopping" if self.is_ending() else "starting"
+        if pid is None:
+            state = "unattended"
+        elif self.is_ending():
+            state = "stopping"
+        else:
+            state = "starting"
         return RunInfo(
             record.name or str(record.run_id),
             key,
@@ -462,7 +475,8 @@ class RunFolder:
         """Return the nodes that were in a scheduler's queue, according to the last stored
         status.
         """
-        nodes = last.nodes if (last := self._status_in("status.json")) else ()
+        last = self._status_in("status.json")
+        nodes = last.nodes if last else ()
         return [node for node in nodes if node.machine and node.wait_kind == WaitKind.QUEUE]
 
     def last_status(self) -> RunStatus:

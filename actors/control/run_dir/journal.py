@@ -150,7 +150,8 @@ class _Unwritten:
         self._numbers, self._size = [0, 0], 0
 
     def add(self, at: datetime, is_error: bool, number: int, line: str) -> None:
-        block, stands_alone = self._open, number <= 0 or "\n" in line
+        block = self._open
+        stands_alone = number <= 0 or "\n" in line
         if (
             block is None
             or stands_alone
@@ -305,7 +306,8 @@ class Journal:
         self._lost_events = 0
 
     def _write_restart(self, event: RunEvent) -> None:
-        if (node := event.node) is None or (attempt := event.attempt) is None:
+        node = event.node
+        if node is None or (attempt := event.attempt) is None:
             return
         folder = output_folder(self._folder, node)
         if node not in self._lives:
@@ -318,9 +320,11 @@ class Journal:
         append(folder / _LIVES, 0, [line], LIVES_PART)
 
     def _write_output(self, node: str, attempt: int, records: list[_OutputRecord]) -> None:
-        folder, position = output_folder(self._folder, node), self._position(node, attempt)
+        folder = output_folder(self._folder, node)
+        position = self._position(node, attempt)
         lines: list[bytes] = []
-        filled, limit = position.filled, self._limit(node)
+        filled = position.filled
+        limit = self._limit(node)
         for record in records:
             if filled >= limit.part_size:
                 append_to_part(
@@ -358,7 +362,8 @@ class Journal:
             return positions
         size_of = self._limit(node).size_of
         for part, _, kept in _latest_attempts(folder).pieces():
-            last, before = kept[-1], positions.get(kept[-1].attempt)
+            last = kept[-1]
+            before = positions.get(kept[-1].attempt)
             filled = sum(map(size_of, kept), before.filled if before and before.part == part else 0)
             positions[last.attempt] = _Position(last.numbers, last.numbers, part, filled)
         return positions
@@ -450,7 +455,8 @@ class OutputReader:
         if record.count is None and is_stored_gap_note(record.text):
             return  # The next record's number gives the same note.
         at, attempt, is_error = record.at, record.attempt, record.is_error
-        count, before = 1 if record.count is None else record.count, [*record.numbers]
+        count = 1 if record.count is None else record.count
+        before = [*record.numbers]
         before[is_error] -= count
         read_to = self._read_to.get((node, attempt), (0, 0))
         self._read_to[node, attempt] = record.numbers
@@ -471,7 +477,8 @@ def _as_drawn_last(lines: Iterable[LogLine]) -> Iterator[LogLine]:
     bars: dict[str, LogLine] = {}
     start = None
     for line in lines:
-        if start != (start := (line.attempt, line.life)):
+        if start != (line.attempt, line.life):
+            start = line.attempt, line.life
             yield from bars.values()
             bars.clear()
         bars.pop(line.stream, None)
@@ -496,7 +503,8 @@ class EventReader:
         self._cursor.folder, new_events = self.folder / "events", []
         for part, size, events in self._cursor.pieces():
             if (missing := part * EVENTS_PART - self._read_to) > 0:
-                count, kib = max(1, round(missing * len(events) / size)), -(-missing // 1024)
+                count = max(1, round(missing * len(events) / size))
+                kib = -(-missing // 1024)
                 text = f"earlier events that were not kept: about {count} ({kib} KiB)"
                 new_events.append(RunEvent(events[0].at, "dropped", None, None, text))
             self._read_to = part * EVENTS_PART + size

@@ -24,7 +24,8 @@ def current_outputs_folder(
     view: NodeView, listed: origins.Listing = origins.names_in
 ) -> str | None:
     """Return the folder that holds the node's outputs now, or None if there is none."""
-    if (folder := original_outputs_folder(view)) and view.origin:
+    folder = original_outputs_folder(view)
+    if folder and view.origin:
         return origins.find(folder, view.origin, listed)
     return folder if os.path.isdir(folder) else None
 

@@ -36,7 +36,8 @@ def project_file(directory: Path | None) -> Path | None:
 
 def project_of(directory: Path | None) -> Path | None:
     """Return the root of the project that contains this directory, or None if there is none."""
-    return file.parent if (file := project_file(directory)) else None
+    file = project_file(directory)
+    return file.parent if file else None
 
 
 def changes_hands(owner: Path, file: Path) -> bool:
@@ -44,7 +45,8 @@ def changes_hands(owner: Path, file: Path) -> bool:
 
     A project keeps its run when it applies a file that is part of no project.
     """
-    old, new = project_of(owner.parent), project_of(file.parent)
+    old = project_of(owner.parent)
+    new = project_of(file.parent)
     if new is not None:
         return new != old
     return old is None and not file.is_relative_to(owner.parent)

@@ -51,9 +51,11 @@ def with_stored_results(views: tuple[NodeView, ...], store: Path) -> tuple[NodeV
     if stored is None or not stored.shape.groups:
         return views
     now = datetime.now(UTC)
-    nodes, resting = stored.nodes_with_lives(now), {attempt.node for attempt in stored.resting}
+    nodes = stored.nodes_with_lives(now)
+    resting = {attempt.node for attempt in stored.resting}
     desired = expand_shape(stored.shape)
-    results, versions = results_of(nodes.values(), desired, now), Versions(desired)
+    results = results_of(nodes.values(), desired, now)
+    versions = Versions(desired)
 
     def updated(view: NodeView) -> NodeView:
         name = LogicalNodeId(view.node)

@@ -119,7 +119,8 @@ class Cursor(Generic[T]):
                     if lines:
                         yield key[1], self._read[key], lines
             except FileNotFoundError:
-                folder, now = self.folder, self._parts(find)
+                folder = self.folder
+                now = self._parts(find)
                 remaining = [
                     other
                     for other in now
@@ -131,7 +132,8 @@ class Cursor(Generic[T]):
             remaining = remaining[1:] if key < last else []
 
     def _parts(self, find: Callable[[], Path] | None) -> list[tuple[int, int]]:
-        if not (files := parts(self.folder)) and find is not None:
+        files = parts(self.folder)
+        if not files and find is not None:
             self.folder = find()
             files = parts(self.folder)
         return [key for key in files if key[0] >= self._first_series]
@@ -140,7 +142,9 @@ class Cursor(Generic[T]):
         """Return the next lines of this part, and whether it may have more."""
         with open(self.folder / f"{key[0]}.{key[1]}", "rb") as file:
             file.seek(self._read.get(key, 0))
-            if is_full := len(data := file.read(PIECE_BYTES)) == PIECE_BYTES:
+            data = file.read(PIECE_BYTES)
+            is_full = len(data) == PIECE_BYTES
+            if is_full:
                 data += file.readline()
             *lines, unfinished = data.split(b"\n")
             self._read[key] = file.tell() - len(unfinished)

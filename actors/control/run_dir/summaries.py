@@ -53,10 +53,8 @@ class Summaries:
 
         An invalid summary file gives a note in its row, never an exception.
         """
-        groups, jobs = (
-            {group.group: group for group in status.groups if group.summary},
-            jobs_of(status),
-        )
+        groups = {group.group: group for group in status.groups if group.summary}
+        jobs = jobs_of(status)
         if names:
             jobs = [job for job in jobs if job.node in names or job.group in names]
         else:
@@ -97,7 +95,8 @@ class Summaries:
                 "note": "; ".join(filter(None, notes)) or None,
             }
 
-        setting_columns, number_columns = tuple(settings.values()), tuple(numbers.values())
+        setting_columns = tuple(settings.values())
+        number_columns = tuple(numbers.values())
         columns = ("node", *setting_columns, "state", "duration", "cost", *number_columns, "note")
         return ResultTable(
             status.run.name, columns, setting_columns, number_columns, tuple(map(row, jobs))
@@ -108,11 +107,15 @@ class Summaries:
 
         A job that is running again is skipped, because its outputs are from its previous try.
         """
-        before, known, by_node, listed = self._known, {}, {}, cache(origins.names_in)
+        before = self._known
+        known = {}
+        by_node = {}
+        listed = cache(origins.names_in)
         for job in jobs:
             if job.group in groups and job.state in {"succeeded", "failed", "stopped"}:
                 key = job.outputs, job.origin, groups[job.group].summary
-                if not (summary := before.get(key)) or not _is_current(summary):
+                summary = before.get(key)
+                if not summary or not _is_current(summary):
                     summary = _read(job, groups[job.group], listed)
                 known[key] = by_node[job.node] = summary
         self._known = known
@@ -144,14 +147,16 @@ def _read(job: NodeView, group: GroupView, listed: origins.Listing) -> _Summary:
         return _Summary(fault="its outputs are gone" if is_gone else f"{group.summary} is missing")
     path, version = f"{folder}/{group.summary}", None
     try:
-        version = _version(about := os.stat(path))
+        about = os.stat(path)
+        version = _version(about)
         if not stat.S_ISREG(about.st_mode):
             raise _Unusable("is no regular file")
         is_direct = "/" not in str(group.summary) and not os.path.islink(path)
         if not (is_direct or os.path.realpath(path).startswith(f"{os.path.realpath(folder)}/")):
             raise _Unusable("is a link that leads out of its folder")
         # From a folder that outlasts the job, the file of an earlier run is fetched too.
-        began = group.workdir and (origin := origins.read(folder)) and origin.began_at
+        origin = origins.read(folder) if group.workdir else None
+        began = origin.began_at if origin else None
         if began and about.st_mtime < began.timestamp() - CLOCK_ERROR_S:
             raise _Unusable("is older than the job's last start")
         if about.st_size > BYTES_MAX:

@@ -59,7 +59,8 @@ def successor(running: ClusterShape, new: ClusterShape) -> ClusterShape:
     generation.
     """
     same = replace(new.with_orders_of(running).with_rows({}), generation=running.generation)
-    return replace(same, generation=max(new.generation, running.generation + (same != running)))
+    generation = running.generation if same == running else running.generation + 1
+    return replace(same, generation=max(new.generation, generation))
 
 
 def scales(file: ClusterShape, running: ClusterShape) -> list[str]:
@@ -207,7 +208,8 @@ class DesiredShape:
             started = live_settings.following(self.started, new)
             # New nodes need the new hosts.  But the shape may be refused, and then nothing changes.
             live_settings.update_providers(self.cluster, self.started, started)
-            if (is_new := shape != self.cluster.shape) or update:
+            is_new = shape != self.cluster.shape
+            if is_new or update:
                 corrected = self._corrected(shape)
                 try:
                     (update or self.cluster.update_desired)(shape)
@@ -234,7 +236,8 @@ class DesiredShape:
         status = self.cluster.status(details=False)
         if not status.counts.backing_off:
             return []
-        old, new = self.cluster.shape.expand(), shape.expand()
+        old = self.cluster.shape.expand()
+        new = shape.expand()
         soon = status.at + timedelta(seconds=2)  # Skip nodes that are about to restart anyway.
         waiting = (n for n in status.nodes if n.stage is NodeStage.DESTROYED and n.desired)
         late = (n.node for n in waiting if n.until is not None and n.until > soon)
@@ -262,7 +265,8 @@ class DesiredShape:
     def plan(self, loading: Loading) -> RunPlan:
         """Return the changes that `apply` would make with this file.  Raises RequestRefused."""
         with self.lock:
-            report, running = self.compare(loading, keeps_scales=False), self.cluster.shape
+            report = self.compare(loading, keeps_scales=False)
+            running = self.cluster.shape
             file = self.file
         if report.faults or loading.loaded is None:
             raise RequestRefused("\n".join(map(str, report.faults)))
@@ -273,8 +277,10 @@ class DesiredShape:
             )
         started_files.note(loading.file)  # It may be another file than the run's, in its `copy`.
         at_once, later = settings_of(report)
-        new, shape = loading.loaded.shape, self.shape_for(loading.loaded, keeps_scales=False)
-        edited, repeated = self._edited_code(report), self._repeated(report)
+        new = loading.loaded.shape
+        shape = self.shape_for(loading.loaded, keeps_scales=False)
+        edited = self._edited_code(report)
+        repeated = self._repeated(report)
         with_new_code = {node for edit in edited.values() for node in edit.nodes}
         more = sum(node.node in with_new_code and not node.restarted for node in report.nodes)
         report = replace(report, restarted=report.restarted + more)

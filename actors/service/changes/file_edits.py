@@ -22,7 +22,8 @@ def warning_for_restart(desired: DesiredShape, folder: RunFolder) -> str:
     """Return a warning that a restart ignores the file's edits, or "" if it was not edited."""
     if _edited(desired) is None:
         return ""
-    name, how = os.path.basename(desired.file.file), hint(folder, "apply", anywhere=True)
+    name = os.path.basename(desired.file.file)
+    how = hint(folder, "apply", anywhere=True)
     return f"{name} was edited, and a restart does not use that edit; {how} does"
 
 
@@ -75,7 +76,8 @@ def with_edited_code(status: RunStatus, desired: DesiredShape, folder: RunFolder
 
 def differences(desired: DesiredShape, folder: RunFolder) -> tuple[str, ...]:
     """Describe how the shape file on disk differs from what is running."""
-    file, started = settled(desired.file), desired.started
+    file = settled(desired.file)
+    started = desired.started
     if (now := load(file.file).loaded) is None:
         return ("it is gone, or has faults",)
     if not is_same(file, now):

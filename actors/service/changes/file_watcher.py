@@ -99,7 +99,8 @@ class FileWatcher:
         if others := load(self._file).files:
             # They were not known before the start, and may have been edited since.
             self._others, old = others, desired.file
-            seen, now = self._read(), load(self._file).loaded
+            seen = self._read()
+            now = load(self._file).loaded
             if now is not None and (now.providers, now.groups) == (old.providers, old.groups):
                 self.used = self._content = (*self.used, *seen[1:])
         for loading in self.edits():
@@ -116,7 +117,8 @@ class FileWatcher:
         last, rested = self._content, 0
         while not self.ended.wait(INTERVAL_S):
             seen = self._read()
-            last, rested = seen, rested + 1 if seen == last else 0
+            rested = rested + 1 if seen == last else 0
+            last = seen
             is_shorter = any(len(new) < len(old) for new, old in zip(seen, self.used, strict=False))
             rests = SHORTER_RESTS if is_shorter else RESTS
             if seen != self._content and rested >= rests:

@@ -76,7 +76,8 @@ def _moving_key(old: ProviderEntry, new: ProviderEntry) -> str | None:
         return "kind"
     if not (old.kind in BUILT_IN and kind_of(old.kind).machines_stay):
         return None
-    was, now = old.whereabouts(), new.pinning(old).whereabouts()
+    was = old.whereabouts()
+    now = new.pinning(old).whereabouts()
     return next((key for key in kind_of(old.kind).settings if was.get(key) != now.get(key)), None)
 
 
@@ -91,7 +92,8 @@ def update_providers(cluster: Cluster, old: LoadedShape, new: LoadedShape) -> No
 
 def displaced(cluster: Cluster, started: LoadedShape, new: LoadedShape) -> Displaced:
     """Map each host that the new file removes to the nodes that run on it."""
-    before, after = _hosts(started), _hosts(following(started, new))
+    before = _hosts(started)
+    after = _hosts(following(started, new))
     by_host = defaultdict(list)
     if removed := before - after:
         for node in cluster.status(details=False).nodes:

@@ -45,7 +45,8 @@ class ProvisioningErrors:
         if event.kind in {EventKind.READY, EventKind.SUCCEEDED}:
             self.goes_on = True
         elif event.kind is EventKind.BLOCKED and event.node is not None:
-            since = old.since if (old := self._errors.get(event.node)) else monotonic()
+            old = self._errors.get(event.node)
+            since = old.since if old else monotonic()
             generation = cluster.internals.generation
             self._errors[event.node] = _ProvisioningError(
                 event.text, event.attempt, generation, since, event.step
@@ -53,7 +54,8 @@ class ProvisioningErrors:
 
     def why_stalled(self, status: ClusterStatus) -> str | None:
         """Explain which nodes get no machine, if there are any and the run continues regardless."""
-        return _why(blocked) if self.goes_on and (blocked := self._blocked(status)) else None
+        blocked = self._blocked(status) if self.goes_on else {}
+        return _why(blocked) if blocked else None
 
     def look(self, cluster: Cluster, warn: Callable[[str], None]) -> None:
         """Check the blocked nodes, and either set `refusal` or warn.  Call this regularly."""
@@ -83,16 +85,18 @@ class ProvisioningErrors:
 
     def _blocked(self, status: ClusterStatus) -> dict[str, _ProvisioningError]:
         errors = self._errors.copy()
-        return {
-            node.node: error
-            for node in (status.nodes if errors else ())
-            if (error := errors.get(node.node))
-            and node.desired
-            and (node.last_error is not None or node.wait_kind is WaitKind.NEVER_STARTS)
-            and not (node.result or _has_machine(node) or _is_over(error, node))
+        blocked: dict[str, _ProvisioningError] = {}
+        for node in status.nodes if errors else ():
+            error = errors.get(node.node)
+            if error is None or not node.desired:
+                continue
+            is_failing = node.last_error is not None or node.wait_kind is WaitKind.NEVER_STARTS
+            if not is_failing or node.result or _has_machine(node) or _is_over(error, node):
+                continue
             # A changed shape may ask for machines that are available.
-            and (node.attempt == error.attempt or status.generation == error.generation)
-        }
+            if node.attempt == error.attempt or status.generation == error.generation:
+                blocked[node.node] = error
+        return blocked
 
 
 def _why(blocked: dict[str, _ProvisioningError]) -> str:

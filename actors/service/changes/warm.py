@@ -77,7 +77,8 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
     Returns lines that say whether each setup is repeated.  The caller must hold `desired.lock`.
     Raises RequestRefused if the change needs a new run.
     """
-    cluster, lines = desired.cluster, dict[str, None]()
+    cluster = desired.cluster
+    lines = dict[str, None]()
     pools = {
         n: node
         for n, node in cluster.internals.state().nodes.items()

@@ -32,7 +32,8 @@ def per_hour_of(wanted: Sequence[tuple[RunNodeGroupSpec, int]], offers: Offers) 
 
     A machine for which no offer is left counts with the highest price of its group.
     """
-    total, gone = 0.0, set[tuple[str, str]]()
+    total = 0.0
+    gone = set[tuple[str, str]]()
     for group, machines in wanted:
         if not machines or (group_offers := offers.get(group.group_id)) is None:
             continue

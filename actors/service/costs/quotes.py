@@ -99,7 +99,8 @@ def quote_start(
         return None
     refuse_unlimited(shape, providers, finishes=loaded.finishes_jobs)
     stored = stored and _as_listed(stored, providers)
-    now, lasts = datetime.now(UTC), machines_last(shape, providers)
+    now = datetime.now(UTC)
+    lasts = machines_last(shape, providers)
     gone = None if lasts is None else now - lasts
     known = [*_known_in_store(stored, gone, reruns=reruns)] if stored else []
     is_takeover = bool(stored and any(attempt.lease or attempt.bill for attempt in stored.attempts))
@@ -198,10 +199,8 @@ def _as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
         for provider in providers
         if provider.kind in rented and not stored.draining
     }
-    alive, keeping = (
-        {},
-        {attempt.attempt for attempt in stored.attempts if attempt.stopped_price is not None},
-    )
+    alive = {}
+    keeping = {attempt.attempt for attempt in stored.attempts if attempt.stopped_price is not None}
     for kind, answer in answers.items():
         with suppress(StartFailed):
             alive[kind] = {
@@ -209,13 +208,12 @@ def _as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
                 for lease in answer()
                 if lease.state is LeaseState.LIVE or lease.identity.attempt in keeping
             }
-    attempts = (
-        attempt
-        if (listed := alive.get(stored.spec_of(attempt).provider)) is None
-        or AttemptIdentity(run_id, attempt.node, attempt.attempt) in listed
-        else replace(attempt, ending=True)
-        for attempt in stored.attempts
-    )
+    attempts = []
+    for attempt in stored.attempts:
+        listed = alive.get(stored.spec_of(attempt).provider)
+        identity = AttemptIdentity(run_id, attempt.node, attempt.attempt)
+        is_gone = listed is not None and identity not in listed
+        attempts.append(replace(attempt, ending=True) if is_gone else attempt)
     return replace(stored, attempts=tuple(attempts))
 
 
@@ -255,9 +253,11 @@ def _needs_of(
     shape: ClusterShape, groups: Iterable[RunNodeGroupSpec], known: Sequence[_Known]
 ) -> Iterator[Need]:
     """Yield, for each group, which machines it keeps and which nodes need a new one."""
-    by_node, stopped = {node.spec.logical_node_id: node for node in known}, {*shape.stopped}
+    by_node = {node.spec.logical_node_id: node for node in known}
+    stopped = {*shape.stopped}
     for group in groups:
-        kept, waiting = list[float | None](), list[str]()
+        kept = list[float | None]()
+        waiting: list[str] = []
         for spec in shape.specs_of(group):
             node = by_node.get(spec.logical_node_id)
             change = change_between(node.spec, spec) if node else SpecChange.NEW_MACHINE
@@ -362,7 +362,8 @@ class _Bill:
         for stage in self._stages:
             services = [(n, n.machines) for n in stage if not lifecycle_of(n.group).is_job]
             for need in (need for need in stage if need.machines):
-                name, lifecycle = need.group.group_id, lifecycle_of(need.group)
+                name = need.group.group_id
+                lifecycle = lifecycle_of(need.group)
                 least = (need, need.machines) if lifecycle.together else (replace(need, kept=()), 1)
                 subject = f"the gang {name}" if lifecycle.together else f"one machine of {name}"
                 price = self._price([least]) or 0
@@ -429,7 +430,8 @@ class _Bill:
             yield text
 
     def _budget_line(self, spent: float) -> str:
-        budget, so_far = self._budget, f"about {dollars(spent)} is spent" if spent else ""
+        budget = self._budget
+        so_far = f"about {dollars(spent)} is spent" if spent else ""
         if budget == Budget():
             return "; ".join(filter(None, ("budget: none, so nothing limits the bill", so_far)))
         parts = [] if budget.per_hour is None else [f"{dollars(budget.per_hour)} per hour"]
@@ -496,9 +498,11 @@ class _Bill:
         lead = f"if {own_machine()}, which runs the reconciler, is off, asleep or offline"
         if (lasts := machines_last(self._shape, providers)) is None:
             return [f"{lead}, the machines never end by themselves, and bill until `down`"]
-        span, costs = about(lasts.total_seconds()), ""
+        span = about(lasts.total_seconds())
+        costs = ""
         if self._rate:
-            worst, total = self._rate * (lasts / timedelta(hours=1)), self._budget.total
+            worst = self._rate * (lasts / timedelta(hours=1))
+            total = self._budget.total
             if total is not None and total - spent < worst:
                 worst, span = max(0.0, total - spent), f"{span}, or when the budget is spent"
             costs = f"; that costs at most {dollars(worst)}"

@@ -117,14 +117,13 @@ class Alerts:
             yield Alert("stalled", (*map(str, stalls), *hosts), dict.fromkeys(keys, 1), nodes)
 
     def _crash_loop(self, status: RunStatus) -> Iterator[Alert]:
-        looping = {
-            node.node: failures
-            for node in status.nodes
-            if (failures := self._failures.get(node.node))
-            and not (node.result or node.state == "finishing")
-            and failures.count >= LOOP_FAILURES
-            and status.at - failures.latest[0] <= LOOP_TIME
-        }
+        looping: dict[str, _Failures] = {}
+        for node in status.nodes:
+            failures = self._failures.get(node.node)
+            if failures is None or node.result or node.state == "finishing":
+                continue
+            if failures.count >= LOOP_FAILURES and status.at - failures.latest[0] <= LOOP_TIME:
+                looping[node.node] = failures
         if looping:
             name, last = max(looping.items(), key=lambda item: item[1].latest[-1])
             head = f"{listed([*looping])} {'keeps' if len(looping) == 1 else 'keep'} failing"
@@ -250,13 +249,13 @@ def _price(nodes: Sequence[NodeView]) -> str:
 
 
 def _silence(nodes: Sequence[NodeView]) -> str:
-    known = [
-        seconds for node in nodes if node.usage and (seconds := node.usage.silent_for) is not None
-    ]
+    usages = (node.usage for node in nodes if node.usage)
+    known = [usage.silent_for for usage in usages if usage.silent_for is not None]
     if len(known) < len(nodes):
         return ""
     return f", with no output for {format_duration(timedelta(seconds=min(known)))}"
 
 
 def _tally(status: RunStatus) -> str:
-    return tally(job.result or job.state for job in jobs) if (jobs := jobs_of(status)) else ""
+    jobs = jobs_of(status)
+    return tally(job.result or job.state for job in jobs) if jobs else ""

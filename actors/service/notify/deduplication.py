@@ -43,7 +43,8 @@ class Deduplicator(Struct):
         holding = {alert.event: alert for alert in alerts}
         if self.settles_at is None or now >= self.settles_at:
             for event in LIMITED.intersection(self.gates):
-                gate, counts = self.gates[event], holding[event].counts if event in holding else {}
+                gate = self.gates[event]
+                counts = holding[event].counts if event in holding else {}
                 gate.seen = {key: count for key, count in gate.seen.items() if key in counts}
         for event, alert in holding.items():
             news, gate = self._news(alert), self.gates[event]

@@ -72,7 +72,8 @@ def deliver(
     is_given_up: Callable[[], bool] = lambda: False,
 ) -> Failure | None:
     """Try once to deliver the notification.  Return the failure, or None on success."""
-    body, deadline = msgspec.json.encode(notification), monotonic() + target.timeout.total_seconds()
+    body = msgspec.json.encode(notification)
+    deadline = monotonic() + target.timeout.total_seconds()
 
     def is_over() -> bool:
         return monotonic() >= deadline or is_given_up()
@@ -169,7 +170,8 @@ def _run(
                 code = process.poll()
                 for key, _ in pipes.select(_LOOK_S if code is None else 0):
                     if key.fileobj is process.stderr:
-                        stderr = (stderr + (more := os.read(key.fd, 1 << 16)))[-_KEPT_BYTES:]
+                        more = os.read(key.fd, 1 << 16)
+                        stderr = (stderr + more)[-_KEPT_BYTES:]
                     else:
                         more = given = _unwritten(key.fd, given)
                     if not more:

@@ -107,7 +107,8 @@ class Notifier:
             self._hear()
             last: list[Alert] = []
             if left:
-                names, advice = [*map(str, left)], f"{down} tries again"
+                names = [*map(str, left)]
+                advice = f"{down} tries again"
                 last.append(alerts.machines_left(names, results, lasts, advice))
             if left is not None:
                 last += self._alerts.of_end(results, None if left else error)

@@ -80,7 +80,8 @@ def complete_ending(
         folder = run_identity.folder_of(loaded)
     except ProviderError:
         return None  # Without a state directory no run is stored.
-    results, record = folder.results(), folder.record()
+    results = folder.results()
+    record = folder.record()
     is_own = record is not None and not run_identity.is_foreign(loaded, record)
     was_spent = is_own and _end_if_spent(folder)
     if reruns and folder.pid() is not None and not folder.is_ending():
@@ -111,16 +112,19 @@ def last_results(loaded: LoadedShape, folder: RunFolder) -> tuple[list[RunFolder
 
     Raises RequestRefused if `up --failed` cannot continue from them.
     """
-    results = runs[0].results() if (runs := [*_ended_runs(loaded, folder)]) else None
+    runs = [*_ended_runs(loaded, folder)]
+    results = runs[0].results() if runs else None
     if results is None or not jobs_of(results):
         raise RequestRefused(
             f"--failed: no results of an earlier run of {loaded.file} are kept; "
             "without --failed all jobs run"
         )
-    before, now = len(results.nodes), sum(group.count for group in loaded.shape.groups)
+    before = len(results.nodes)
+    now = sum(group.count for group in loaded.shape.groups)
     if is_command(loaded.file) and before != now and not loaded.shape.rows:
         raise RequestRefused(f"--failed: the earlier run had -n {before}; give the same options")
-    spend, total = results.run.spend, loaded.shape.budget and loaded.shape.budget.total
+    spend = results.run.spend
+    total = loaded.shape.budget and loaded.shape.budget.total
     used_up = (spend.budget_total or 0) if spend and spend.is_spent else 0
     if spend and total and total <= max(spend.total, used_up):
         raise BudgetUsedUp(
@@ -186,7 +190,8 @@ def carry_over(
     """
     results, spared = with_spared(runs, last, shape)
     shape = with_rows_of(results, shape)
-    done, earlier = _done(results, shape), (*results.nodes, *results.removed)
+    done = _done(results, shape)
+    earlier = (*results.nodes, *results.removed)
     jobs = {
         node.node: EarlierJob(
             node.attempt,
@@ -306,7 +311,8 @@ def finish_down(
     folder.mark_reported()
     retry_timeout = timedelta(seconds=RETRY_TIMEOUT_S) if _retrying(folder) else None
     limit = min((span for span in (retry_timeout, timeout) if span is not None), default=None)
-    run, began = Connection(folder, None), time.monotonic()
+    run = Connection(folder, None)
+    began = time.monotonic()
     with folder.hurried():
         # This start replaces a retrying reconciler itself, because its file may have the fix.
         report = down(run, limit, abandon_outputs=False, replaces=retry_timeout is None)
@@ -330,7 +336,8 @@ def finish_down(
 
 def _retrying(folder: RunFolder) -> int | None:
     """Return the reconciler's pid if it is only retrying a failed drain, or else None."""
-    return folder.pid() if (record := folder.record()) and record.keeps_trying else None
+    record = folder.record()
+    return folder.pid() if record and record.keeps_trying else None
 
 
 def _stop_retrying(folder: RunFolder, pid: int) -> None:
@@ -392,6 +399,8 @@ def _end_if_spent(folder: RunFolder) -> bool:
 
     The reconciler may have been killed before it could write that marker.
     """
-    if is_spent := bool((stored := stored_in(folder)) and stored.used_up and stored.draining):
+    stored = stored_in(folder)
+    is_spent = bool(stored and stored.used_up and stored.draining)
+    if is_spent:
         folder.mark_ending()
     return is_spent

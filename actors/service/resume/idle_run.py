@@ -24,7 +24,8 @@ def idle_run(loaded: LoadedShape, named: str | None) -> Connection | None:
     """
     with suppress(ProviderError):
         folder = run_identity.folder_of(loaded)
-        before = run_identity.stored_file(record) if (record := folder.record()) else None
+        record = folder.record()
+        before = run_identity.stored_file(record) if record else None
         if before and any(group.idle_timeout for group in before.shape.groups):
             run_identity.refuse_other_run(loaded, folder, named)
             run = Connection(folder, None)

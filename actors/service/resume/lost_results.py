@@ -35,7 +35,9 @@ def restore_results(folder: RunFolder, shape: ClusterShape, inform: Callable[[st
     Call it with the folder locked, before the cluster reads the store.  `shape` is the run's last
     shape, which is used if the whole store is lost.
     """
-    store, stored, is_refused = RunStore(folder.store), None, False
+    store = RunStore(folder.store)
+    stored = None
+    is_refused = False
     try:
         stored = store.read()
         loss = store.loss if stored else f"{store.path} is missing"
@@ -88,18 +90,20 @@ def _successes(events: Iterable[RunEvent]) -> dict[str, _Success]:
 def _lacking(stored: Stored, successes: dict[str, _Success]) -> dict[str, _Success]:
     """Return the successes that the store lacks, except where outputs may be unfetched."""
     known: dict[str, int] = {entry.node: entry.attempt for entry in stored.resting}
-    known |= {
-        entry.node: entry.attempt - (not (entry.life and entry.life.result))
-        for entry in stored.attempts
-    }
+    for entry in stored.attempts:
+        has_result = entry.life and entry.life.result
+        known[entry.node] = entry.attempt if has_result else entry.attempt - 1
     specs = {str(node): spec for node, spec in stored.shape.expand().items()} if successes else {}
-    return {
-        node: success
-        for node, success in successes.items()
-        if success.attempt > known.get(node, 0) and node in specs
-        if (lifecycle := specs[node].boot.lifecycle) and lifecycle.is_job
-        if success.is_destroyed or success.is_fetched or not lifecycle.outputs
-    }
+    lacking = {}
+    for node, success in successes.items():
+        if success.attempt <= known.get(node, 0) or node not in specs:
+            continue
+        lifecycle = specs[node].boot.lifecycle
+        if not (lifecycle and lifecycle.is_job):
+            continue
+        if success.is_destroyed or success.is_fetched or not lifecycle.outputs:
+            lacking[node] = success
+    return lacking
 
 
 def _with(stored: Stored, lost: dict[str, _Success], folder: RunFolder) -> Stored:
@@ -114,7 +118,8 @@ def _with(stored: Stored, lost: dict[str, _Success], folder: RunFolder) -> Store
         return EarlierJob(success.attempt, True, None, outputs, values=values.get(node, {}))
 
     jobs = {node: job(node, success) for node, success in lost.items()}
-    rebuilt, shift = continued(stored.shape, jobs, datetime.now(UTC)), max(stored.specs, default=0)
+    rebuilt = continued(stored.shape, jobs, datetime.now(UTC))
+    shift = max(stored.specs, default=0)
     done = {entry.node: replace(entry, spec=entry.spec + shift) for entry in rebuilt.resting}
     resting = [entry for entry in stored.resting if entry.node not in done]
     # An attempt keeps its lease and its bill until its machine is known to be gone.

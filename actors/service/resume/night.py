@@ -19,15 +19,18 @@ def offline_warning(loaded: LoadedShape, record: RunRecord) -> str:
 
     Rented machines are left out, because the price quote covers them.
     """
-    period, pods = timedelta(seconds=record.unattended), outputs_in_pods(loaded)
-    jobs = [
-        group.group_id
-        for group in loaded.shape.groups
-        if (job := group.boot.lifecycle) and job.is_job
-        if _is_elsewhere(entry := loaded.providers[group.provider], record)
-        if not kind_of(entry.kind).rents
-        if group.group_id in pods or not job.time_limit or job.time_limit > period
-    ]
+    period = timedelta(seconds=record.unattended)
+    pods = outputs_in_pods(loaded)
+    jobs = []
+    for group in loaded.shape.groups:
+        job = group.boot.lifecycle
+        if not (job and job.is_job):
+            continue
+        entry = loaded.providers[group.provider]
+        if not _is_elsewhere(entry, record) or kind_of(entry.kind).rents:
+            continue
+        if group.group_id in pods or not job.time_limit or job.time_limit > period:
+            jobs.append(group.group_id)
     if record.finishes_jobs:
         pods = {name: time for name, time in pods.items() if name not in jobs}
         jobs = []

@@ -30,7 +30,9 @@ from cluster_reconciler.messages import ProviderKind
 
 def folder_of(loaded: LoadedShape) -> RunFolder:
     """Return the folder of this file's run, which may not exist yet.  Raises ProviderError."""
-    run_id, places, file = loaded.shape.run_id, places_of(loaded), full_name(loaded.file)
+    run_id = loaded.shape.run_id
+    places = places_of(loaded)
+    file = full_name(loaded.file)
     stored = [(f, r) for f in run_folders() if (r := f.record()) and r.run_id == run_id]
     matches = [folder for folder, record in stored if {*places} & {*record.places}]
     matches += [f for f, r in stored if (r.background or r.leaves_nodes) and file in r.files]
@@ -44,7 +46,10 @@ def folder_of(loaded: LoadedShape) -> RunFolder:
 def _stored_run_of(file: str) -> RunFolder | None:
     """Return the folder of the stored run with this file's name or number, if there is one."""
     loaded = load(file).loaded if run_folders() else None
-    return folder if loaded and (folder := folder_of(loaded)).path.exists() else None
+    if loaded is None:
+        return None
+    folder = folder_of(loaded)
+    return folder if folder.path.exists() else None
 
 
 def may_be_up_here() -> bool:
@@ -54,7 +59,8 @@ def may_be_up_here() -> bool:
     """
     if selection.may_have_started_here():
         return True
-    folder = _stored_run_of(str(project)) if (project := selection.current_project()) else None
+    project = selection.current_project()
+    folder = _stored_run_of(str(project)) if project else None
     return folder is not None and not any(map(os.path.exists, folder.origin().files))
 
 
@@ -69,7 +75,8 @@ def run_to_apply(file: str) -> RunFolder:
     faults = "\n".join(map(str, load(file).faults))
     cause = f"{file} is not up; `up -d {shlex.quote(file)}` starts it"
     past = (run for run in ended_runs() if Path(full_name(file)) in run.origin().files)
-    if (last := next(past, None)) and (way := selection.way_to_continue(last)):
+    last = next(past, None)
+    if last and (way := selection.way_to_continue(last)):
         cause += f"\na plain `up` runs all jobs anew; {way}"
     raise RequestRefused(faults or cause)
 
@@ -86,7 +93,8 @@ def is_of_another_project(file: str, folder: RunFolder, *, applies: bool = False
     An equal name proves nothing, because projects get copied.  With `applies`, the file was given
     to `apply`, so it need not be in the same directory as the run's own file.
     """
-    origin, path = folder.origin(), Path(full_name(file))
+    origin = folder.origin()
+    path = Path(full_name(file))
     parents = {run_file.parent for run_file in origin.files}
     if not origin.own_file or path.parent in parents:
         return False

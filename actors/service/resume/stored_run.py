@@ -67,8 +67,10 @@ class StoredRun:
         if why := folder.why_too_new():
             raise RequestRefused(why)
         if not folder.acquire(create=create):
-            holder, end = folder.pid() or "unknown", hint(folder, "down", anywhere=True)
-            where = f" on {host}" if (host := folder.other_host()) else ""
+            holder = folder.pid() or "unknown"
+            end = hint(folder, "down", anywhere=True)
+            host = folder.other_host()
+            where = f" on {host}" if host else ""
             raise RunKept(
                 f"process {holder}{where} keeps this run already ({folder.info().name}): "
                 f"end it with {end}, or give this cluster a `run_id` or a name of its own"
@@ -90,7 +92,8 @@ class StoredRun:
             raise RequestRefused(damaged(self.folder))
         run_identity.use_engine_of(loaded, self.record.environment)
         self.update(error=None, left=(), keeps_trying=False)
-        shape, unattended = replace(loaded.shape, groups=()), timedelta(0, self.record.unattended)
+        shape = replace(loaded.shape, groups=())
+        unattended = timedelta(0, self.record.unattended)
         # The old address may be in use, and no node needs it.
         loaded = replace(loaded, shape=shape, swarm=type(loaded.swarm)())
         return replace(loaded, unattended=unattended, finishes_jobs=self.record.finishes_jobs)
@@ -125,7 +128,8 @@ class StoredRun:
         """
         typed = projects.typed_name(given.file)
         start = file = given = run_identity.settled(given)
-        record, stored = self._earlier, stored_in(self.folder)
+        record = self._earlier
+        stored = stored_in(self.folder)
         if record is None and not self._is_new:
             inform(f"{self.folder.path}/run.json cannot be read; it is written anew from the file")
         if record and record.owner and projects.changes_hands(Path(record.owner), Path(given.file)):
@@ -356,7 +360,8 @@ def _resumed(
     `was` is the store, or else the last stored status.
     """
     last = (record and run_identity.stored_file(record)) or given
-    file, before = given, run_identity.stored_file(record, given.file) if record else None
+    file = given
+    before = run_identity.stored_file(record, given.file) if record else None
     if last.file != given.file and before is not None:
         if run_identity.is_same(before, given):
             file = last
@@ -416,9 +421,12 @@ def _with_earlier_providers(
         }
     if holding and stored is not None and start.owner != earlier.owner:
         raise _hidden("owner has changed")
-    places, needed, providers = run_identity.places_of(start), {}, dict(start.providers)
+    places = run_identity.places_of(start)
+    needed = {}
+    providers = dict(start.providers)
     for name in sorted(used & earlier.providers.keys()):
-        old, new = earlier.providers[name], start.providers.get(name)
+        old = earlier.providers[name]
+        new = start.providers.get(name)
         if old.place(name) not in places:
             needed[name] = old
         elif new is None:
@@ -429,9 +437,11 @@ def _with_earlier_providers(
             # Also without a lease: the answer to a create may have been lost.
             if new.whereabouts() == old.whereabouts():
                 providers[name] = new
-        if name in holding if kind.machines_stay else record.leaves_nodes:
+        may_have_machines = (name in holding) if kind.machines_stay else record.leaves_nodes
+        if may_have_machines:
             run_identity.use_engine(record.environment, kind.variables)
-            was, now = old.whereabouts(), (new or old).whereabouts()
+            was = old.whereabouts()
+            now = (new or old).whereabouts()
             if key := next((key for key in was | now if was.get(key) != now.get(key)), None):
                 raise _hidden(f"providers.{name}.{key} has changed")
     return replace(start, providers=needed | providers)

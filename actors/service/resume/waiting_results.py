@@ -40,20 +40,23 @@ def with_waiting_results(folder: RunFolder, status: RunStatus) -> RunStatus:
 
 
 def _ends(folder: RunFolder) -> Iterator[tuple[str, LifeEnd]]:
-    record, stored = folder.record(), stored_in(folder)
+    record = folder.record()
+    stored = stored_in(folder)
     if record is None or stored is None or (loaded := run_identity.as_started(record)) is None:
         return
     for name in loaded.providers:
-        lives = {
-            AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt): (
-                entry.lease,
-                entry.life.number,
-            )
-            for entry in stored.attempts
-            if entry.lease and entry.lease.metadata.is_free and entry.life and entry.life.runs
-            if (spec := stored.spec_of(entry)).provider == name and not is_pooled(spec)
-            if spec.boot.lifecycle and spec.boot.lifecycle.is_job and not entry.life.is_setup
-        }
+        lives = {}
+        for entry in stored.attempts:
+            if not (
+                entry.lease and entry.lease.metadata.is_free and entry.life and entry.life.runs
+            ):
+                continue
+            spec = stored.spec_of(entry)
+            if spec.provider != name or is_pooled(spec):
+                continue
+            if spec.boot.lifecycle and spec.boot.lifecycle.is_job and not entry.life.is_setup:
+                identity = AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt)
+                lives[identity] = entry.lease, entry.life.number
         if not lives:
             continue
         with closing(loaded.make_provider(name)) as provider:
