@@ -38,7 +38,8 @@ def seconds_waited(monkeypatch):
 
     def wait(*nodes, timeout=None, leaves_queues=True):
         run = SimpleNamespace(
-            status=lambda: status_of(*nodes, converged=clock.now >= RUNS_AT), tell=lambda _: []
+            status=lambda: status_of(*nodes, converged=clock.now >= RUNS_AT),
+            report_events=lambda _: [],
         )
         waiting.wait_after(run, None, timeout, leaves_queues=leaves_queues)
         return clock.now
