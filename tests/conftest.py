@@ -7,12 +7,13 @@ import fcntl
 import gc
 import os
 import random
+import re
 import shutil
 import signal
 import subprocess
 import sys
 import time
-from collections import Counter
+import urllib.request
 from pathlib import Path
 
 import loguru
@@ -20,8 +21,11 @@ import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
+from cluster_reconciler.actors.shapes.checks import variables
 from cluster_reconciler.executors.log import logger
 from tests.kits.seeds import DEFAULT_SEED, SEED, seed_variables
+
+pytest_plugins = ["tests.kits.suites"]
 
 # No deadline for a single example: the machine that tests is shared, and a slow moment is no fault.
 # No database either, so that a run does not depend on earlier ones.
@@ -37,6 +41,21 @@ providers._get_local_constants = providers.Constants
 # For the workers of xdist and for subprocesses.  This process has its hash seed already.
 os.environ.update(seed_variables(SEED))
 
+# The user's own terminal, accounts, GPUs and training settings would change what the product does
+# or prints.  A test that needs such a variable sets it.
+USER_SETTING = re.compile(
+    r"COLUMNS|LINES|(NO|FORCE)_COLOR|PYTHON_COLORS|TTY_\w+|CUDA_VISIBLE_DEVICES|VAST_(API_KEY|URL)"
+    r"|KUBECONFIG|(AWS|CLUSTER_RECONCILER|DOCKER|KUBERNETES_SERVICE|SBATCH|SLURM_JOB)_\w+"
+)
+for name in list(os.environ):
+    if USER_SETTING.fullmatch(name) or name in variables._SETTINGS + variables._FOLDER_VARIABLES:
+        del os.environ[name]
+os.environ["TERM"] = "xterm"
+
+# Requests to the stand-ins must not go to the user's proxy.
+if proxies := urllib.request.getproxies_environment():
+    os.environ["no_proxy"] = f"127.0.0.1,localhost,{proxies.get('no', '')}"
+
 # Without credentials, boto3 would ask the metadata service of the machine that tests.
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
@@ -50,18 +69,8 @@ sys.dont_write_bytecode = False
 def pytest_configure(config):
     if SEED != DEFAULT_SEED:
         config.option.hypothesis_seed = SEED
-    if config.option.markexpr == "slow":  # A proof stays one in a module of slow tests.
-        config.option.markexpr = "slow and not proof"
-        if config.option.dist == "load":  # Each worker would start a file's servers again.
-            config.option.dist, config.option.loadscopereorder = "loadfile", False
-
-
-def pytest_xdist_auto_num_workers(config):
-    """Many tests wait for real nodes, so more workers than cores are faster.  The slow ones wait
-    for about two thirds of their time."""
-    if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ:
-        return None
-    return len(os.sched_getaffinity(0)) + (3 if config.option.markexpr.startswith("slow") else 2)
+    if os.environ.get("CI"):
+        config.addinivalue_line("filterwarnings", r"error:::(cluster_reconciler|tests)\b")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -89,16 +98,8 @@ def pytest_make_collect_report(collector):
         return (yield)
 
 
-def pytest_collection_modifyitems(config, items):
-    """The walk is kept for each process, and neighbours mostly run in the same worker.  Of the slow
-    tests, the longest files begin, so that none of them runs alone at the end."""
-    if config.option.markexpr.startswith("slow"):
-        lengths = Counter()
-        for item in items:
-            if item.get_closest_marker("slow") and not item.get_closest_marker("proof"):
-                limit = item.get_closest_marker("timeout")  # Most others take about a second.
-                lengths[item.path] += limit.args[0] / 10 if limit else 1
-        items.sort(key=lambda item: -lengths[item.path])
+def pytest_collection_modifyitems(items):
+    """Put the two tests that need the cached walk side by side, so that one worker runs both."""
     names = [item.name for item in items]
     walks = "test_the_walk_ends_and_meets_every_row_and_stage"
     draws = "test_what_the_code_draws_is_up_to_date[design.md]"
@@ -122,10 +123,6 @@ if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda _number, _frame: None)
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-# The terminals that tests open state their own width.
-os.environ.pop("COLUMNS", None)
 
 
 @pytest.fixture

@@ -56,6 +56,7 @@ def digest_of_many_traces():
     return digest.hexdigest()
 
 
+@pytest.mark.process
 def test_no_outcome_depends_on_the_order_of_hashes(repository):
     found = {digest_of_many_traces()}
     script = "from tests.decider.test_random import digest_of_many_traces as d; print(d())"

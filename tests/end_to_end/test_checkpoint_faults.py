@@ -14,7 +14,7 @@ from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.slow_line import SlowLine
 from tests.kits.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.proof]
+pytestmark = [pytest.mark.server, pytest.mark.proof]
 
 KEYS = 'checkpoints = ["ckpt"]\ncheckpoint_every = "1s"'
 START = """mkdir -p ckpt

@@ -9,8 +9,6 @@ import pytest
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.slow
-
 TRAIN = """import os, time
 os.makedirs("ckpt", exist_ok=True)
 first = int(open("ckpt/step").read()) if os.path.exists("ckpt/step") else 0
@@ -53,6 +51,7 @@ def saved_step(project):
         return 0
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("outbids", [1, pytest.param(4, marks=pytest.mark.proof)])
 def test_an_outbid_spot_job_resumes_from_its_checkpoint_without_using_a_retry(tmp_path, outbids):
     steps = 12 if outbids > 1 else 30
@@ -103,6 +102,7 @@ def copies(project):
     return sorted(project.folder.glob("outputs/checkpoints/worker-0/2*"))
 
 
+@pytest.mark.server
 def test_the_last_two_copies_are_kept_and_share_unchanged_files_across_a_takeover(project):
     start_saving(project, steps=3)
     project.until(lambda: saved_step(project) == 1, "it is saved")
@@ -117,6 +117,7 @@ def test_the_last_two_copies_are_kept_and_share_unchanged_files_across_a_takeove
     assert [(copy / "ckpt/base").stat().st_ino for copy in copies(project)] == [inode] * 2
 
 
+@pytest.mark.server
 def test_status_shows_the_latest_checkpoint_copy_and_its_age(project):
     start_saving(project, steps=1)
     project.until(lambda: saved_step(project) == 1, "it is saved")
@@ -127,6 +128,7 @@ def test_status_shows_the_latest_checkpoint_copy_and_its_age(project):
     assert re.search(r"CHECKPOINT.*\n.* ago", project.run("status")[1])
 
 
+@pytest.mark.server
 def test_up_failed_resumes_from_the_last_complete_copy_after_down_interrupts_a_save(project):
     # given
     start_saving(project, steps=2)
@@ -145,6 +147,7 @@ def test_up_failed_resumes_from_the_last_complete_copy_after_down_interrupts_a_s
     assert not copies(project)
 
 
+@pytest.mark.process
 def test_every_rank_of_a_retried_gang_gets_the_checkpoint_files_of_all_ranks(user):
     (user.folder / "code").mkdir()
     (user.folder / "code/rank.sh").write_text(RANK)

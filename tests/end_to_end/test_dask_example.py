@@ -17,6 +17,9 @@ from tests.kits.ports import free_port
 from tests.kits.ssh.hosts import QUICK, Lab, lacks
 from tests.kits.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.process
+
+
 __all__ = ["up"]
 
 JOB = """
@@ -93,7 +96,6 @@ def assert_a_job_survives(running, scheduler, folder):
     assert running.wait() in (0, 130)
 
 
-@pytest.mark.slow
 def test_a_dask_job_gives_the_right_result_when_a_local_worker_is_killed(
     example, port, tmp_path, up
 ):
@@ -109,7 +111,7 @@ def test_a_dask_job_gives_the_right_result_when_a_local_worker_is_killed(
     running.await_nothing_left()
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_dask_job_gives_the_right_result_when_a_worker_on_an_ssh_host_is_killed(
     example, port, tmp_path, up
 ):
@@ -135,7 +137,7 @@ def test_a_dask_job_gives_the_right_result_when_a_worker_on_an_ssh_host_is_kille
 @pytest.mark.parametrize(
     "retire",
     [
-        pytest.param("together", marks=pytest.mark.slow),
+        "together",
         pytest.param("in turn", marks=pytest.mark.proof),
         pytest.param("not", marks=pytest.mark.proof),
     ],

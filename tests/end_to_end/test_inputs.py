@@ -11,7 +11,7 @@ from tests.kits.docker.engines import IMAGE, own_engine
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 TOKEN, MODE = "hunter2-of-the-hub", "mode-of-the-file"
 FILES = {
@@ -55,6 +55,7 @@ def stored():
     return b"".join(path.read_bytes() for path in files)
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("provider", ["process", "ssh", "docker"], indirect=True)
 def test_a_job_gets_its_inputs_before_setup_and_its_variables_from_env_file(user, provider):
     command = 'cat seen models/base.pt; echo "$HF_TOKEN ${#HF_TOKEN} $MODE $WORD"; ! test -e .env'
@@ -155,6 +156,7 @@ def test_a_setup_goes_on_through_a_change_of_setup_time_and_a_takeover(user):
     user("down")
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("provider", ["docker"], indirect=True)
 def test_a_job_fails_if_a_mount_would_hide_one_of_its_inputs(user, provider):
     (user.folder / "cluster.toml").write_text(

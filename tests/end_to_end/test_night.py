@@ -16,7 +16,7 @@ from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 
 FINISH = 'unattended = "finish"'
 SHAPE = """\
@@ -155,6 +155,7 @@ def test_a_job_outlasts_a_frozen_reconciler(night, kind):
     assert night.has_the_model_made_once()
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("kind", ["ssh"])
 def test_an_ssh_job_runs_once_although_one_reconciler_is_killed_and_the_next_is_frozen(night):
     # given a job that has lost its first reconciler, and gets "finish" from an option

@@ -17,8 +17,8 @@ from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.waiting import DEADLINE_S, until
 
-slow, proof = pytest.mark.slow, pytest.mark.proof
-pytestmark = pytest.mark.timeout(300)
+proof = pytest.mark.proof
+pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 CLOUDS = pytest.mark.parametrize("cloud", ["vast", "ec2"], indirect=True)
 STATED_S = 5
 BUDGET = "budget = { total = 5.00 }"
@@ -154,7 +154,7 @@ def slow_link(box):
 @pytest.mark.parametrize(
     ("cloud", "how"),
     [
-        pytest.param(cloud, how, marks=slow if is_quick else proof)
+        pytest.param(cloud, how, marks=() if is_quick else proof)
         for cloud, quick in (("vast", "frozen"), ("ec2", "up"))
         for how in ("frozen", "up", "wait", "down")
         for is_quick in [how == quick]
@@ -503,7 +503,6 @@ def test_a_machine_destroys_itself_and_stops_adding_cost_after_the_api_key_expir
     assert estimate() == pytest.approx(cloud.cost(), abs=0.1)
 
 
-@slow
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 def test_an_unattended_job_without_a_total_budget_or_time_limit_is_refused(cloud):
     cloud.write("unattended = 'finish'\nbudget = { per_hour = 1.00 }", JOB + RETRIES)

@@ -17,7 +17,7 @@ from tests.kits.waiting import DEADLINE_S, until
 
 __all__ = ["shop", "user"]
 
-slow, proof = pytest.mark.slow, pytest.mark.proof
+proof = pytest.mark.proof
 pytestmark = pytest.mark.timeout(300)
 IMAGE, BUDGET = "image = 'pytorch/pytorch'\n", "budget = { total = 5.00 }"
 TWO = f"{IMAGE}count = 2\nparallel = 1\nreuse = true\nrestart = 'on-failure'\noutputs = ['model']\n"
@@ -44,7 +44,7 @@ def first_task(project, top=BUDGET):
     return project.fake.running()[0]
 
 
-@slow
+@pytest.mark.server
 def test_tasks_reuse_vast_machines_without_seeing_each_others_files(project):
     write_code(project.folder)
     project.write(IMAGE + GRID, BUDGET)
@@ -59,7 +59,7 @@ def test_tasks_reuse_vast_machines_without_seeing_each_others_files(project):
     assert 0 < sum(row["cost"] for row in rows) < project.fake.cost()
 
 
-@slow
+@pytest.mark.server
 def test_tasks_reuse_their_machines_on_ssh_hosts(tmp_path, monkeypatch):
     (folder := tmp_path / "project").mkdir()
     monkeypatch.chdir(folder)
@@ -76,7 +76,7 @@ def test_tasks_reuse_their_machines_on_ssh_hosts(tmp_path, monkeypatch):
         assert host.places() == []
 
 
-@slow
+@pytest.mark.process
 def test_tasks_reuse_the_machines_of_a_plug_in_provider(user, shop):
     (folder := user.folder / "code").mkdir()
     write_code(folder)
@@ -104,7 +104,7 @@ def test_tasks_reuse_ec2_instances(tmp_path):
         assert (len(project.cloud.instances), project.cloud.billing()) == (2, [])
 
 
-@slow
+@pytest.mark.server
 def test_a_takeover_fetches_from_a_stopped_machine_and_runs_the_remaining_task(project):
     machine = first_task(project, f"unattended = 'finish'\n{BUDGET}")
     project.kill()
@@ -147,9 +147,10 @@ def lose_state_file(project):
     paths_under(project.folder.parent / "state", "store.json")[0].unlink()
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     "keys",
-    [pytest.param(TWO.replace("reuse = true", ""), marks=slow), pytest.param(TWO, marks=proof)],
+    [pytest.param(TWO.replace("reuse = true", "")), pytest.param(TWO, marks=proof)],
     ids=["own machine", "pool"],
 )
 def test_down_without_the_state_file_still_fetches_the_outputs(project, keys):
@@ -168,7 +169,7 @@ def notes(project):
     return paths_under(project.folder.parent / "state", "turn-*")
 
 
-@slow
+@pytest.mark.server
 def test_without_the_state_file_no_task_runs_twice(project):
     began = "echo $CLUSTER_RECONCILER_NODE | tee -a model"
     waits = "test $CLUSTER_RECONCILER_INDEX != 1 || until test -e /run/go; do sleep 0.1; done"

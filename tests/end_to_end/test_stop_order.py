@@ -4,6 +4,9 @@ import pytest
 
 from tests.kits.waiting import until
 
+pytestmark = pytest.mark.process
+
+
 SHAPE = """
 name = "job"
 [groups.scheduler]
@@ -35,7 +38,6 @@ def taken_over(user, _keys):
     user("down")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "keys"),
     [

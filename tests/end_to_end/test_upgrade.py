@@ -27,7 +27,7 @@ from tests.kits.waiting import until
 
 __all__ = ["no_settings_of_the_user"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 
 RELEASE = "cfbb0b7"
 # A job goes on when the test ends its `sleep`.  One that ran again would therefore never finish.

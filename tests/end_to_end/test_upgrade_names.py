@@ -120,7 +120,7 @@ READY = 'ready.command = "test -s $STARTS"\n'
 DB = '[groups.db]\ncommand = "exec sleep 300"\n'
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("text", "takes_over"),
     [

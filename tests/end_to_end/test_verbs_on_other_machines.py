@@ -11,7 +11,7 @@ from tests.kits.docker.engines import IMAGE, own_engine
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 
 class Site(NamedTuple):

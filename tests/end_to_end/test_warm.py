@@ -8,7 +8,7 @@ import pytest
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 GROUP = """
 image = 'pytorch/pytorch'
 reuse = true

@@ -8,6 +8,9 @@ from cluster_reconciler.executors.copied_files import Differences, differences_f
 from tests.kits.file_trees import write
 from tests.kits.ssh.hosts import run
 
+pytestmark = pytest.mark.process
+
+
 NONE = Differences([], [], [])
 
 

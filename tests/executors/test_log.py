@@ -137,7 +137,7 @@ os.wait()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("sink", "then", "told"),
     [

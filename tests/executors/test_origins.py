@@ -26,6 +26,7 @@ def run_job(tmp_path, provider, **keys):
         return cluster.wait_finished(DEADLINE_S).nodes[0]
 
 
+@pytest.mark.process
 def test_a_folder_has_its_record_before_it_has_its_name(tmp_path, monkeypatch):
     rename, seen = os.rename, []
 
@@ -41,6 +42,7 @@ def test_a_folder_has_its_record_before_it_has_its_name(tmp_path, monkeypatch):
     assert [origin.ids for origin in seen] == [(node.origin,)]
 
 
+@pytest.mark.process
 def test_a_plug_in_that_fetches_in_its_own_way_gets_a_record_too(tmp_path):
     class Own(ProcessProvider):
         def fetch_outputs(self, identity, lease, paths, folder):
@@ -76,6 +78,7 @@ def test_a_record_of_any_length_moves_with_its_folder(tmp_path):
     assert origins.find(str(tmp_path / "n-0"), "i" * 100_000) == str(moved)
 
 
+@pytest.mark.process
 def test_an_env_file_is_recorded_by_its_path_alone(tmp_path):
     (tmp_path / ".env").write_text("RATE=0.125\n")
 

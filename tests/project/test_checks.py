@@ -12,6 +12,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.process
+
+
 PURE = ("decider", "messages")
 FOLDERS = ("actors", "executors", *PURE)
 IMPURE = {
@@ -63,7 +66,6 @@ def plant(copy, place, text):
     (copy / place).write_text(f'"""A fault."""\n\n{text}\n')
 
 
-@pytest.mark.slow
 def test_ruff_names_each_fault(copy):
     expected = []
     for folder in (*FOLDERS, "tests"):
@@ -83,7 +85,6 @@ def test_ruff_names_each_fault(copy):
     ] == []
 
 
-@pytest.mark.slow
 def test_import_linter_names_each_step_up_the_floors(copy):
     for lower, higher in UPWARDS.items():
         package, name = f"cluster_reconciler.{higher}".rsplit(".", 1)
@@ -119,7 +120,6 @@ def test_mypy_sees_every_module(copy):
     assert {(copy / name).resolve() for name in named} == set(modules)
 
 
-@pytest.mark.slow
 def test_the_coverage_gate_names_a_line_that_no_test_reaches(copy):
     plant(copy, "decider/planted.py", 'def f() -> int:\n    """Never called."""\n    return 1')
     test = "from cluster_reconciler.decider.planted import f\n\ndef test_it():\n    assert f"

@@ -19,6 +19,7 @@ def private_names(source):
     return [name for name in names if re.match(r"pykka(\.\w+)*\._(?!_)", name)]
 
 
+@pytest.mark.process
 def test_no_private_name_of_pykka_is_imported(repository, committed_files):
     sources = ((repository / path).read_text() for path in committed_files if path.suffix == ".py")
 

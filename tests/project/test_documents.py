@@ -63,7 +63,7 @@ def program(document):
 
 
 def run_of(document, language, words):
-    marks = () if document == "README.md" else pytest.mark.slow
+    marks = pytest.mark.smoke if document == "README.md" else ()
     return pytest.param(document, words, id=f"{document} {language}", marks=marks)
 
 
@@ -73,6 +73,7 @@ RUNS = [
 ]
 
 
+@pytest.mark.process
 @pytest.mark.timeout(SECONDS_MAX + 30)
 @pytest.mark.parametrize(("document", "words"), RUNS)
 def test_commands_and_snippets_run_and_leave_no_lease(document, words, tmp_path):
@@ -143,6 +144,7 @@ def test_every_path_and_module_that_a_page_names_exists():
     assert missing == []
 
 
+@pytest.mark.process
 def test_every_name_of_the_code_in_the_design_exists(committed_files):
     text = re.sub(r"<!-- (.+) -->.*<!-- /\1 -->", "", read("docs/design.md"), flags=re.DOTALL)
     named = {*NAME.findall(text)}
@@ -158,6 +160,7 @@ def test_every_name_of_the_code_in_the_design_exists(committed_files):
     assert missing == set()
 
 
+@pytest.mark.process
 def test_the_code_names_only_pages_and_headings_that_exist(committed_files):
     elsewhere = re.compile(r"(?:spec|design) §|design rul[e]|case [F]\d")
     wrong, known = [], {page: {"", *headings(page)} for page in PAGES}

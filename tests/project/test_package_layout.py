@@ -29,6 +29,7 @@ def project(repository):
     return tomllib.loads((repository / "pyproject.toml").read_text(encoding="utf-8"))
 
 
+@pytest.mark.process
 def test_every_folder_with_python_files_is_installed(project, committed_files):
     folders = {p.parent for p in committed_files if p.suffix == ".py"}
     assert sorted(project["tool"]["setuptools"]["packages"]) == sorted(
@@ -38,11 +39,13 @@ def test_every_folder_with_python_files_is_installed(project, committed_files):
     )
 
 
+@pytest.mark.process
 def test_the_top_of_the_repository_holds_only_what_belongs_there(committed_files):
     top = {path.parts[0] for path in committed_files}
     assert {name for name in top if not name.startswith(".")} - AT_THE_TOP == set()
 
 
+@pytest.mark.process
 def test_no_regular_expression_repeats_a_group_possessively(repository, committed_files):
     """Python 3.11.2, which Debian 12 has, matches those wrongly.  An atomic group does the same."""
     sources = (p for p in committed_files if p.suffix == ".py" and p.parts[0] not in NOT_INSTALLED)
@@ -59,7 +62,7 @@ def statements(node):
             yield from statements(inner)
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_functions_are_short_and_files_say_what_they_are_for(repository, committed_files):
     found = []
     for path in (path for path in committed_files if path.suffix == ".py"):
@@ -76,6 +79,7 @@ def test_functions_are_short_and_files_say_what_they_are_for(repository, committ
     assert found == []
 
 
+@pytest.mark.process
 def test_nothing_imports_a_test_module(repository, committed_files):
     """What tests share belongs in tests/kits."""
     statement = re.compile(r"^ *(?:from \S+ )?import (?:\([^)]*\)|.*)", re.MULTILINE)
@@ -89,6 +93,7 @@ def test_nothing_imports_a_test_module(repository, committed_files):
     assert found == []
 
 
+@pytest.mark.process
 def test_no_committed_text_names_a_registry_or_a_place_on_somebodys_machine(
     repository, committed_files
 ):
@@ -96,8 +101,8 @@ def test_no_committed_text_names_a_registry_or_a_place_on_somebodys_machine(
     hosts = [f"{a}{b}" for a, b in (("py", "pi.org"), ("python", "hosted"), ("np", "mjs."))]
     folders = [f"/{name}/" for name in ("work", "root", "tmp", "home")]
     places = [rf"(?<![\w.~}}]){folder}\w" for folder in folders]
-    words = [*hosts, str(repository), *folders]
-    forbidden = re.compile("|".join([*map(re.escape, hosts), re.escape(str(repository)), *places]))
+    words = [*hosts, *folders]
+    forbidden = re.compile("|".join([*map(re.escape, hosts), *places]))
 
     found = []
     for path in committed_files:

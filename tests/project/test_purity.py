@@ -52,6 +52,7 @@ def test_a_pure_package_calls_nothing_that_reaches_outside(folder, repository):
     ] == []
 
 
+@pytest.mark.process
 @both
 def test_importing_a_pure_package_loads_nothing_impure(folder):
     # given an interpreter that has loaded only what the pure packages use

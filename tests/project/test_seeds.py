@@ -27,7 +27,12 @@ def test_draw():
 @pytest.mark.proof
 def test_only_the_seed_decides_hashes_random_numbers_and_examples(repository, tmp_path):
     (tmp_path / "tests" / "kits").mkdir(parents=True)
-    for name in ("tests/conftest.py", "tests/kits/seeds.py", "pyproject.toml"):
+    for name in (
+        "tests/conftest.py",
+        "tests/kits/seeds.py",
+        "tests/kits/suites.py",
+        "pyproject.toml",
+    ):
         shutil.copy(repository / name, tmp_path / name)
     (tmp_path / "tests" / "test_drawing.py").write_text(DRAWING)
     plain = {k: v for k, v in os.environ.items() if k not in ("CI", "TEST_SEED", "PYTHONHASHSEED")}

@@ -5,8 +5,9 @@ import pytest
 from tests.kits.seeds import SEED
 from tests.proofs.checkpoints import WAYS, prove
 
+pytestmark = pytest.mark.server
 
-@pytest.mark.slow
+
 def test_no_copy_contains_a_partly_written_checkpoint(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 

@@ -5,6 +5,9 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.process
+
+
 PROOFS = {
     "simulation": ("--seeds", "1"),
     "dispatch_points": ("--case", "one-node/2/pass-lost"),
@@ -12,7 +15,6 @@ PROOFS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("proof", PROOFS)
 def test_a_proof_refuses_to_run_when_assertions_are_disabled(repository, proof):
     command = [sys.executable, "-O", "-m", f"tests.proofs.{proof}", *PROOFS[proof]]

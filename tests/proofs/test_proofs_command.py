@@ -15,6 +15,7 @@ def proofs(monkeypatch):
     monkeypatch.setattr(command, "PROOFS", {"one": failing, "two": passing})
 
 
+@pytest.mark.process
 def test_a_failure_is_shown_and_the_next_proof_runs(proofs, capsys):
     assert command.main([]) == 1
     said = capsys.readouterr().out

@@ -72,7 +72,7 @@ def test_an_incomplete_search_reports_which_limit_it_reached(capsys):
     assert "NOT closed: --states was reached" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_search_is_the_same_whatever_the_hash_seed(repository):
     program = (
         "from tests.proofs.search.place import one_node; from tests.proofs.search.search import Search\n"

@@ -30,7 +30,7 @@ def test_a_simulated_run_passes_its_safety_and_liveness_checks(seed, mode):
     assert outcome.failure is None, f"{outcome.failure}\n{replay_command(outcome)}"
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_seed_gives_the_same_simulation_in_every_process(repository):
     found = set()
     for hash_seed, workers in (("0", 1), ("1", 2)):

@@ -107,6 +107,7 @@ def test_a_value_keeps_the_released_keys_for_aims_and_leaves_them_empty():
     assert (found.aim, found.aim_is, found.met) == (None, None, None)
 
 
+@pytest.mark.process
 def test_the_work_is_done_without_assertions_too():
     done = subprocess.run(
         [sys.executable, "-O", "-m", "cluster_reconciler.actors", "bench", "--nodes", "300",

@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from cluster_reconciler import ProviderError
 from cluster_reconciler.actors.bench import local
 from cluster_reconciler.actors.bench.figures import FIGURES
@@ -12,6 +14,7 @@ from tests.kits.cli.process_kit import command
 __all__ = ["command"]
 
 
+@pytest.mark.process
 def test_it_gives_every_figure_and_leaves_nothing(command, tmp_path):
     (folder := tmp_path / "state").mkdir()
 

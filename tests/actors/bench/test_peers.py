@@ -133,7 +133,7 @@ def test_our_side_makes_every_node_ready_and_its_full_pass_looks_at_every_node()
     assert (driver.state, ours.loop.executors.effects) == (state, [])
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize("after", range(8))
 def test_dask_can_be_interrupted_at_any_time_and_says_nothing_more(after):
     pytest.importorskip("distributed")
@@ -159,7 +159,7 @@ def test_dask_can_be_interrupted_at_any_time_and_says_nothing_more(after):
     assert loop.is_closed()
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize("peer", PEERS, ids=lambda peer: peer.name)
 def test_a_peer_that_is_installed_does_the_work_and_leaves_nothing(peer):
     pytest.importorskip(peer.name)

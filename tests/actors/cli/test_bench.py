@@ -180,6 +180,7 @@ def test_ctrl_c_shows_what_was_measured_but_prints_no_part_of_a_document(
         assert (out, errors) == ("", "")
 
 
+@pytest.mark.process
 def test_a_real_ctrl_c_ends_the_measure():
     words = [sys.executable, "-m", "cluster_reconciler.actors", "bench", "--nodes", "1000000"]
     with subprocess.Popen(

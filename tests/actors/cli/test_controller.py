@@ -179,6 +179,7 @@ def test_a_stream_that_is_not_read_holds_no_other_up_and_a_break_ends_both():
             read.read()
 
 
+@pytest.mark.process
 def test_the_way_of_status_imports_nothing_slow():
     program = "import sys, cluster_reconciler.actors.cli.controller.commands; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()

@@ -15,6 +15,7 @@ def test_a_verb_of_other_tools_gets_a_hint(verb, hint, capsys):
     assert hint in capsys.readouterr().err
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(("head", "group"), [("", "w"), ('name = "training"', "w+")])
 def test_up_says_once_where_the_logs_of_a_failed_node_are(up, tmp_path, head, group):  # noqa: F811
     text = f'{head}\nretry.initial_delay = "10ms"\n[groups."{group}"]\ncommand = "echo oh; exit 3"'

@@ -20,6 +20,7 @@ LATE = (
 )  # fmt: skip
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
@@ -47,7 +48,7 @@ sys.exit(code or " ".join(name for name in {LATE!r} if name in sys.modules))
     assert done.stderr.split() == expected
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize("words", [["up", "--once", "local.toml"], ["validate", "far.toml"]])
 def test_only_up_with_other_machines_imports_their_providers(tmp_path, monkeypatch, words):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))

@@ -161,6 +161,7 @@ def assert_documented(lines, kind):
     assert [json.loads(text) for text in again] == [json.loads(text) for text in lines]
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(("words", "kind", "code"), [*DOCUMENTS, *STREAMS])
 def test_stdout_has_documents_of_the_documented_shape_and_nothing_else(here, words, kind, code):
     told = said([*words.split(), "--json"])
@@ -188,6 +189,7 @@ def test_every_verb_is_checked():
     }
 
 
+@pytest.mark.process
 def test_a_followed_trace_prints_the_same_lines_until_ctrl_c(here, command, tmp_path):
     text = (here / "run.jsonl").read_text()
     half = text.index("\n", len(text) // 2) + 1

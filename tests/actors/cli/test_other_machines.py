@@ -57,6 +57,7 @@ assert [main([verb, "run"]) for verb in ("trace", "replay")] == [0] * 2
 BENCH = "sys.exit(main('bench --quick --nodes 20'.split()))"
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("program", [VERBS, *proofs(BENCH)], ids=["verbs", "bench"])
 def test_it_works_without_the_calls_of_linux(command, program):
     running = command(program=("-c", NO_LINUX + IMPORT_START_WITH + program))

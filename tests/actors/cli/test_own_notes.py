@@ -39,6 +39,7 @@ def printed(line):
     return ClusterEvent(T0, EventKind.OUTPUT, "job-0", 1, line, stream="stderr", line=line)
 
 
+@pytest.mark.process
 def test_the_note_about_a_killed_background_process_stays_off_stdout(user):
     note = "[keeper] killed what still ran"
 

@@ -29,6 +29,7 @@ def test_signals_count_as_one_unless_they_are_apart(monkeypatch, apart_s, expect
     assert signal.getsignal(SIGTERM) is before
 
 
+@pytest.mark.process
 def test_a_signal_while_python_ends_does_not_replace_the_exit_code():
     words = """
 import atexit, os, signal, sys
@@ -40,6 +41,7 @@ with on_signals(print):
     assert subprocess.run([sys.executable, "-c", words], check=False).returncode == 130
 
 
+@pytest.mark.process
 def test_ctrl_c_while_the_program_is_imported_ends_it_whatever_a_module_catches():
     words = """
 import signal, cluster_reconciler.actors.cli.program

@@ -55,6 +55,7 @@ def typed(line, folder):
     return (folder.parent / "told").read_text().split("\0")[:-1]
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("line", "words"),
     [

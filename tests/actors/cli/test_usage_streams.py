@@ -10,6 +10,9 @@ import pytest
 from tests.kits.cli.shape_file_kit import TOML
 from tests.kits.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.process
+
+
 NO_MORE = "stdout takes no more data: "
 
 

@@ -24,6 +24,7 @@ def on_login1(tmp_path, monkeypatch):
     folder.release()
 
 
+@pytest.mark.process
 def test_the_verbs_name_the_host_and_down_works(user, monkeypatch):
     user("up -d")
     folder, host = find_run(None), socket.gethostname()

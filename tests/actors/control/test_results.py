@@ -172,7 +172,7 @@ def test_chosen_columns_stand_between_the_settings_and_the_note():
     assert as_text(table).split("\n")[0].split()[-1] == "duration"
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_sweep_names_the_command_that_ranks_its_settings(user):
     Path("code").mkdir()
     Path("code/t").write_text('echo "{\\"loss\\": $((seed - lr)), \\"n\\": 1}" > m')
@@ -266,7 +266,7 @@ def test_a_mistake_in_the_key_is_named(keys, cause):
     assert cause in str(fault)
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_the_table_grows_during_a_run_and_stays_after_it(user):
     # given three jobs: one writes no summary, and one waits
     command = """i=$CLUSTER_RECONCILER_INDEX; [ $i = 1 ] && exit

@@ -10,6 +10,8 @@ from cluster_reconciler import RequestRefused, connect, list_runs
 from cluster_reconciler.actors.control.client.launch import PROGRAM
 from tests.kits.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.process
+
 
 def test_nodes_are_shown_scaled_restarted_stopped_and_started(user):
     user("up -d")
@@ -72,7 +74,6 @@ def test_apply_asks_and_refuses_an_old_plan_and_reports_a_stall(user, monkeypatc
     user.commands(2)
 
 
-@pytest.mark.slow
 def test_a_failing_node_ends_the_wait_and_can_be_looked_into(user):
     user.write(count=1, command="echo no such model >&2; exit 3")
     assert "5 times the same way" in user("up -d", 4)
@@ -85,7 +86,6 @@ def test_a_failing_node_ends_the_wait_and_can_be_looked_into(user):
     assert "waiting for w-0" in user("wait --timeout 0", 4)
 
 
-@pytest.mark.slow
 def test_an_edit_under_watch_keeps_a_scale_and_down_ends_the_foreground(user):
     with subprocess.Popen([*PROGRAM, "up", "--watch", "-q"]) as up:
         try:
@@ -102,7 +102,6 @@ def test_an_edit_under_watch_keeps_a_scale_and_down_ends_the_foreground(user):
             up.kill()
 
 
-@pytest.mark.slow
 def test_runs_of_one_number_in_different_places_are_told_apart(user):
     for name in "ab":
         user.write(f"{name}.toml", top=f'providers.process.state_dir = "{name}"', count=1)

@@ -188,6 +188,7 @@ def test_the_spend_and_the_budget_are_in_dollars_and_seconds(rented):
     assert page("budget_remaining_seconds") / 3600 == pytest.approx(50, abs=1)
 
 
+@pytest.mark.process
 def test_promtool_accepts_the_metrics_of_several_clusters(rented):
     with started(shape=shape(group(run=8), run=8)) as other:
         collector = MetricsCollector(rented)

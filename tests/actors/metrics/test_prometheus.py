@@ -22,9 +22,10 @@ from tests.kits.metrics_kit import (
 )
 from tests.kits.ports import free_port
 from tests.kits.runtime.cluster_kit import started
+from tests.kits.suites import starts_server
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
+pytestmark = [pytest.mark.server, pytest.mark.usefixtures("quiet_log")]
 
 
 @contextmanager
@@ -49,6 +50,7 @@ def prometheus(folder, manual, target):
     with (folder / "log").open("w") as log:
         words = ["--config.file=prometheus.yml", "--storage.tsdb.path=data"]
         words = [program("prometheus"), *words, f"--web.listen-address=127.0.0.1:{port}"]
+        starts_server("Prometheus")
         with subprocess.Popen(words, cwd=folder, stdout=log, stderr=log) as process:
             try:
                 yield ask

@@ -53,6 +53,7 @@ def holders_of(port, pids):
     return found
 
 
+@pytest.mark.process
 def test_a_crashing_node_shows_in_the_metrics_of_up(command, tmp_path):
     (tmp_path / "cluster.toml").write_text(STEADY + CRASHING)
     up = command("up", "--metrics", "127.0.0.1:0", SECRET="hunter2-hunter2")
@@ -122,7 +123,7 @@ def test_a_free_port_that_nobody_would_learn_is_refused(project, capfd):
     assert "expected a port other than 0" in capfd.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize("ends", ["down", pytest.param("service", marks=pytest.mark.proof)])
 def test_a_background_run_serves_metrics_and_ends_although_its_port_is_lost(
     command, tmp_path, taken, ends
@@ -150,7 +151,7 @@ def test_a_background_run_serves_metrics_and_ends_although_its_port_is_lost(
     up.await_nothing_left()
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_run_serves_the_metrics_of_its_job(command, tmp_path):
     waits = "until [ -e go ]; do sleep 0.05; done"
     run = command("run", "--name", "sweep", "--metrics", "0", "--", "sh", "-c", waits)

@@ -39,6 +39,7 @@ async def cancelled_at(hang, task):
         await task
 
 
+@pytest.mark.process
 def test_real_nodes_are_started_changed_and_followed(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     file = tmp_path / "cluster.toml"

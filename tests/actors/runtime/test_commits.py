@@ -8,6 +8,8 @@ import pytest
 from cluster_reconciler.actors.runtime.commits import commit_of, note_commit
 from cluster_reconciler.executors.origins import Commit
 
+pytestmark = pytest.mark.process
+
 
 def git(folder, *words):
     who = "-c", "user.name=n", "-c", "user.email=n@example.org"

@@ -66,11 +66,13 @@ def test_every_public_name_can_be_imported():
     assert all(getattr(cluster_reconciler, name) for name in cluster_reconciler.__all__)
 
 
+@pytest.mark.process
 def test_the_example_runs_and_logs_nothing(tmp_path):
     done = run("-c", EXAMPLE, env={"XDG_STATE_HOME": str(tmp_path), "PATH": "/usr/bin:/bin"})
     assert (done.stdout[:31], done.stderr) == ("StatusCounts(wanted=3, ready=3,", "")
 
 
+@pytest.mark.process
 def test_the_embedded_host_example_runs(repository):
     done = run(repository / "examples" / "embedded_host.py")
     assert (done.stdout.splitlines(), done.stderr) == (
@@ -116,7 +118,7 @@ say()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("before", "after", "variables", "shown"),
     [

@@ -46,6 +46,7 @@ def until(cluster, kind, node=None):
     return next(e for e in cluster.events(past=True) if e.kind == kind and node in {None, e.node})
 
 
+@pytest.mark.process
 def test_a_gang_resumes_from_its_checkpoints_and_the_next_step_gets_its_outputs(project):
     Path("train.sh").write_text(
         "echo try >> checkpoint\n"
@@ -74,6 +75,7 @@ def test_a_gang_resumes_from_its_checkpoints_and_the_next_step_gets_its_outputs(
     assert subprocess.run(replay, capture_output=True, check=False).returncode == 0
 
 
+@pytest.mark.process
 def test_retries_keep_their_code_and_an_edit_reaches_only_what_has_not_succeeded(project):
     Path("task.sh").write_text('[ "$CLUSTER_RECONCILER_INDEX" = 0 ] || { echo bug >&2; exit 3; }')
     task = Group("task", count=2, parallel=1, copy=".", command="sh task.sh", restart="never")
@@ -89,6 +91,7 @@ def test_retries_keep_their_code_and_an_edit_reaches_only_what_has_not_succeeded
         assert Path("../fixed").read_text() == "task-1\n" and not cluster.edited_code()
 
 
+@pytest.mark.process
 def test_an_edit_is_rolled_out_to_a_group_without_a_lifecycle_too(project):
     Path("serve.sh").write_text("exec sleep 100")
 
@@ -105,6 +108,7 @@ def test_an_edit_is_rolled_out_to_a_group_without_a_lifecycle_too(project):
             cluster.wait_finished()
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("loses_the_file", [False, True])
 def test_a_job_that_ends_without_a_reconciler_does_not_run_again(project, loses_the_file):
     witness, go, store = (project.parent / name for name in ("witness", "go", "store.json"))
@@ -130,6 +134,7 @@ def test_a_job_that_ends_without_a_reconciler_does_not_run_again(project, loses_
     assert not Path(f"{store}.code").exists()
 
 
+@pytest.mark.process
 def test_a_machine_stays_until_its_success_is_stored(project, monkeypatch):
     store, write = RunStore(project.parent / "store.json"), RunStore.write
 
@@ -148,6 +153,7 @@ def test_a_machine_stays_until_its_success_is_stored(project, monkeypatch):
         cluster.wait_finished(DEADLINE_S)
 
 
+@pytest.mark.process
 def test_a_drain_keeps_a_machine_whose_outputs_cannot_be_fetched_until_they_are_abandoned(project):
     cluster = start(Group("web", command="echo 1 > log; exec sleep 100", outputs="log"))
     cluster.wait_converged(DEADLINE_S)
@@ -164,6 +170,7 @@ def test_a_drain_keeps_a_machine_whose_outputs_cannot_be_fetched_until_they_are_
     ]
 
 
+@pytest.mark.process
 def test_asyncio_waits_for_jobs_and_runs_the_failed_ones_again(project):
     task = Group("task", workdir=".", command="[ -e again ] || ! touch again", restart="never")
 

@@ -105,6 +105,7 @@ def test_a_providers_own_subclass_survives(error):
     assert_survives(error)
 
 
+@pytest.mark.process
 def test_a_pool_of_processes_hands_over_the_error_and_goes_on(tmp_path, repository, monkeypatch):
     (tmp_path / "pool.py").write_text(POOL)
     monkeypatch.setenv("PYTHONPATH", str(repository))

@@ -204,6 +204,7 @@ def test_a_node_whose_lease_is_gone_is_replaced_although_a_listing_has_failed():
         assert first(events, EventKind.READY).node == "g-0"
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     "command", ["exec sleep 1000 >/dev/null 2>&1", "exec >&- 2>&-; sleep 1000"]
 )

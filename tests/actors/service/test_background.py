@@ -25,7 +25,7 @@ from cluster_reconciler.messages.codes import WaitKind
 from tests.kits.waiting import DEADLINE_S, until
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_two_starts_at_once_make_one_run_and_hold_no_pipe(user):
     def start(_):
         return subprocess.run(
@@ -47,6 +47,7 @@ def test_two_starts_at_once_make_one_run_and_hold_no_pipe(user):
     until(lambda: not user.processes() and not [*runs_dir().iterdir()])
 
 
+@pytest.mark.process
 def test_changes_nodes_and_output_outlast_the_reconciler(user):
     # given a run that differs from the file of its start
     user("up -d")
@@ -79,7 +80,7 @@ def test_changes_nodes_and_output_outlast_the_reconciler(user):
     assert user.commands(1) < before
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_another_unnamed_file_gets_no_nodes_and_down_needs_no_file(user):
     user.write(top="")
     user.write("other.toml", top="")
@@ -95,7 +96,7 @@ def test_another_unnamed_file_gets_no_nodes_and_down_needs_no_file(user):
     assert (user.commands(0), list_runs()) == (set(), ())
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_down_wins_over_a_pause_a_kill_and_a_restart_of_the_service(user, monkeypatch):
     user("up -d")
     os.kill(list_runs()[0].pid, signal.SIGSTOP)
@@ -109,13 +110,14 @@ def test_down_wins_over_a_pause_a_kill_and_a_restart_of_the_service(user, monkey
     assert (user.commands(0), list_runs()) == (set(), ())
 
 
+@pytest.mark.process
 def test_a_failed_start_is_reported_and_leaves_no_run(user):
     assert "--trace: " in user("up -d --trace nowhere/t", 2)
     assert "nothing there" in user.json("up -d none.toml", 2)["error"]
     assert "there is no run" in user("status", 2)
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_nodes_stop_after_their_unattended_time(user):
     user.write(top='unattended = "500ms"')
     user("up -d")
@@ -126,7 +128,7 @@ def test_nodes_stop_after_their_unattended_time(user):
     assert "only in the node's own log files" in user("logs w-0")
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_gc_removes_only_the_machines_of_a_lost_run(user):
     # given a run without a reconciler, and the cluster of a program
     user("up -d")

@@ -10,6 +10,9 @@ from cluster_reconciler.executors.providers import started_files
 from tests.kits.file_trees import write
 from tests.kits.ssh.hosts import run
 
+pytestmark = pytest.mark.process
+
+
 MODEL = "groups: 32\nimage: {}\n"
 
 
@@ -27,7 +30,6 @@ def write_shape(name, count=1, more=""):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("more", ["", 'restart = "never"'], ids=["live folder", "snapshot"])
 def test_only_files_that_a_run_was_started_from_are_no_code(user, project, more):
     write_shape("cluster", 1, more)

@@ -17,6 +17,7 @@ from tests.kits.runtime.cluster_kit import nodes, start, started, wait_for_threa
 from tests.kits.waiting import DEADLINE_S, until
 
 
+@pytest.mark.process
 def test_a_file_is_run_with_its_providers_and_has_the_faults_of_validate(user):
     user.write(more='provider = "own"\n[providers.own]\nkind = "process"\nstate_dir = "nodes"')
     with Cluster.from_file(user.folder / "cluster.toml") as cluster:
@@ -31,6 +32,7 @@ def test_a_file_is_run_with_its_providers_and_has_the_faults_of_validate(user):
     assert str(refused.value) == user("validate", 2).strip()
 
 
+@pytest.mark.process
 def test_a_served_cluster_is_seen_and_leaves_no_thread(user):
     threads, shape = threading.active_count(), load_shape("cluster.toml").shape
 
@@ -46,7 +48,7 @@ def test_a_served_cluster_is_seen_and_leaves_no_thread(user):
     wait_for_threads(threads)
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_program_and_the_command_line_take_over_from_each_other(user):
     user.write(top='name = "job"\nunattended = "1h"')
     user("up -d")

@@ -26,6 +26,7 @@ def loaded(**keys):
     return load("c.json", starts=True)
 
 
+@pytest.mark.process
 def test_run_names_what_it_leaves_out(user):
     said = user("run -- sh -c 'echo [$HF_HOME]'")
 
@@ -34,6 +35,7 @@ def test_run_names_what_it_leaves_out(user):
     assert SECRET not in said and "/big/disk" not in said
 
 
+@pytest.mark.process
 def test_inherited_values_arrive_and_are_not_stored(user, monkeypatch):
     monkeypatch.setenv("UNPRINTED", "never-on-a-disk\udcff")
     monkeypatch.setenv("MINE", "shell")

@@ -13,6 +13,9 @@ from tests.kits.control.jobs import SERVICE, spawn, starts, write_jobs
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.process
+
+
 UNTIL_GO = "until [ -e {here}/go ]; do sleep 0.01; done; echo 1 > out; "
 NEVER = 'restart = "never"\n'
 GANG = NEVER + "together = true\n"
@@ -49,7 +52,6 @@ def test_down_keeps_the_results_that_only_the_machines_know(user):
     assert "task-0 stopped" not in said and "task-2 stopped" in said
 
 
-@pytest.mark.slow
 def test_a_success_that_down_has_found_does_not_run_again(user):
     # given a success that no reconciler saw before `down`
     end_unseen(user, "true", NEVER, count=1, ends=1)
@@ -59,7 +61,6 @@ def test_a_success_that_down_has_found_does_not_run_again(user):
     assert starts() == ["task-0"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "more", "ends", "state"),
     [
@@ -79,7 +80,6 @@ def test_down_finds_one_result_for_a_whole_gang(user, command, more, ends, state
     assert [node["state"] for node in user.json("status")["nodes"]] == [state] * 2
 
 
-@pytest.mark.slow
 def test_a_stopped_job_is_waited_for_and_has_not_succeeded(user):
     # given a sweep with a step after it
     step = '[groups.then]\ncommand = "true"\nrestart = "never"\nafter = "task"'
@@ -117,7 +117,6 @@ def test_a_file_whose_jobs_have_no_node_ends_at_once(user, verb):
     assert user.json("ps")["runs"] == []
 
 
-@pytest.mark.slow
 def test_a_run_ends_when_its_jobs_and_services_are_scaled_to_nothing(user):
     # given a run that goes on for its service after its job is taken away
     write_jobs(user, "exec sleep 300", NEVER + SERVICE)

@@ -15,7 +15,7 @@ from tests.kits.control.jobs import SERVICE, spawn, starts, write_jobs
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 TRAINING = f"""
 name = "train"
@@ -45,6 +45,7 @@ def rows(text):
     return [line.split() for line in text.splitlines()]
 
 
+@pytest.mark.smoke
 def test_a_training_runs_to_its_end_and_its_results_stay_readable(user, monkeypatch):
     # given a gang of which one rank crashes once
     (project := user.folder / "project").mkdir()
@@ -68,6 +69,7 @@ def test_a_training_runs_to_its_end_and_its_results_stay_readable(user, monkeypa
     assert "fetched 1 file" in user("events")
 
 
+@pytest.mark.smoke
 def test_only_what_has_not_succeeded_runs_again(user):
     # given a sweep in which task N needs N fixes, and a step after it
     command = "echo 1 > out; [ $CLUSTER_RECONCILER_INDEX -le $(cat {here}/fixes) ] || exit 3"

@@ -11,7 +11,7 @@ from cluster_reconciler.actors.reports.life_events import lost_outputs
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 
 def write(user, word):

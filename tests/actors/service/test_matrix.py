@@ -10,7 +10,7 @@ from cluster_reconciler.actors.control.client.selection import find_run
 from tests.kits.control.jobs import starts
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 
 def write_grid(user, values, line="true", more=""):
@@ -161,6 +161,7 @@ def test_a_removed_row_that_a_drain_overtakes_keeps_its_outputs(user):
 
 
 @pytest.mark.parametrize("loses_store", [False, True])
+@pytest.mark.smoke
 def test_an_applied_grid_keeps_its_tasks_through_a_kill(user, loses_store):
     # given a run whose grid has got a value in front
     write_grid(user, "ab")

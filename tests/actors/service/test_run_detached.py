@@ -7,7 +7,7 @@ import pytest
 
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 JOB = (
     "--outputs out -- sh -c 'echo on; until [ -e go ]; do sleep 0.05; done; echo $A >out; exit $A'"

@@ -41,6 +41,7 @@ def test_files_that_outputs_keep_out_of_the_copy_are_named(user, project):
     assert "notice" not in user("validate --strict")
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("others", [(), ("train.py",)], ids=["empty copy", "other files"])
 def test_a_file_that_a_copy_lacks_gets_the_hint_for_copies(user, project, others):
     # given an input that is left out of the copy
@@ -82,7 +83,7 @@ def test_no_run_begins_if_its_outputs_have_no_place(user, project, monkeypatch, 
     assert [found in each.text for each in load_shape("cluster.toml").warnings] == [True]
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize("in_the_way", ["results", "results/new"])
 def test_a_stored_run_is_taken_over_and_ended_without_a_place_for_outputs(
     user, project, in_the_way
@@ -158,6 +159,7 @@ def test_a_workdir_in_a_checkpoint_copy_that_the_run_may_delete_is_refused(user,
     assert "is in a copy of the checkpoints of j-0" in user("up", 2)
 
 
+@pytest.mark.process
 def test_run_warns_before_its_nodes_share_a_folder(user, project):
     # given two nodes that write the same file, when they run here
     said = user("run -n 2 --outputs m -- touch m")
@@ -166,6 +168,7 @@ def test_run_warns_before_its_nodes_share_a_folder(user, project):
     assert said.index("add `--copy .`") < said.index("2 nodes")
 
 
+@pytest.mark.process
 def test_runs_keep_their_outputs_apart_with_outputs_to(user, project):
     # given two runs with the same outputs, when each has a folder of its own
     for name in "xy":

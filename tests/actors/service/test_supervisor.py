@@ -39,6 +39,7 @@ def supervisor_of(tmp_path, monkeypatch):
     return make
 
 
+@pytest.mark.process
 def test_a_run_ends_with_its_jobs_and_prints_nothing(supervisor_of, capfd):
     supervisor, caller = supervisor_of(JOB), Caller()
 
@@ -50,6 +51,7 @@ def test_a_run_ends_with_its_jobs_and_prints_nothing(supervisor_of, capfd):
     assert (supervisor.report().drained, capfd.readouterr().out) == (True, "")
 
 
+@pytest.mark.process
 def test_the_first_reason_to_stop_is_the_ending(supervisor_of):
     supervisor = supervisor_of(SERVICE)
 

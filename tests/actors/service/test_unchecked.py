@@ -37,6 +37,7 @@ def flaky(user, monkeypatch):
     return 'provider = "process"\n[providers.process]\nkind = "flaky_kind:Flaky"'
 
 
+@pytest.mark.process
 def test_up_says_what_it_could_not_check(user, flaky):
     user.write(count=1, more=flaky)
 
@@ -45,13 +46,14 @@ def test_up_says_what_it_could_not_check(user, flaky):
     assert (report["drained"], report["left"], len(report["unchecked"])) == (False, [], 1)
 
 
+@pytest.mark.process
 def test_jobs_keep_their_exit_code(user, flaky):
     user.write(count=1, command="echo up", more=f'restart = "never"\n{flaky}')
 
     assert NOT_CHECKED in user("up")
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_down_does_not_take_it_for_clean(user, flaky):
     user.write(count=1, more=flaky)
     user("up -d")
@@ -61,6 +63,7 @@ def test_down_does_not_take_it_for_clean(user, flaky):
     assert (NOT_CHECKED in said, "nothing is left" in said) == (True, False)
 
 
+@pytest.mark.process
 def test_an_end_names_the_local_folders_of_its_run_whose_outputs_were_not_fetched(user):
     user.write(top="", count=1)
     own, other = (default_state_dir() / "unfetched" / f"run-{n}-w-0-1-abc" for n in (1, 12))
@@ -72,6 +75,7 @@ def test_an_end_names_the_local_folders_of_its_run_whose_outputs_were_not_fetche
     assert "nothing is left" not in said
 
 
+@pytest.mark.process
 def test_the_end_by_an_earlier_release_is_not_taken_for_checked(user):
     user.write(count=1, command="echo up", more='restart = "never"')
     assert "not checked" not in user("up")

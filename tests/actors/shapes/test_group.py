@@ -114,6 +114,7 @@ def test_a_group_is_a_plain_spec():
     assert len(expand_node_group(replace(group, count=2))) == 2
 
 
+@pytest.mark.process
 def test_a_cluster_from_a_file_keeps_its_node_when_it_gets_the_same_group_from_python():
     command = "echo up; exec sleep 60"
     file = loaded(f'[groups.w]\ncommand = "{command}"\nready.output = "up"')

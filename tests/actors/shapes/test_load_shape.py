@@ -36,6 +36,7 @@ def test_warnings_are_returned_but_neither_stored_nor_compared(file):
     assert run_identity.is_same(run_identity.settled(load(str(file)).loaded), loaded)
 
 
+@pytest.mark.process
 def test_the_error_says_what_validate_prints_also_in_another_process(file):
     file.write_text(f"{WITH_A_WARNING}cuont = 2\nstop_time = true\n")
     command = [sys.executable, "-m", "cluster_reconciler", "validate", file]

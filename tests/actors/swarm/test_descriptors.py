@@ -8,8 +8,13 @@ import sys
 import time
 from contextlib import ExitStack
 
+import pytest
+
 from cluster_reconciler.actors.swarm.frames import Hello, encode
 from tests.kits.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.process
+
 
 CROWD = 80
 LISTENER = """

@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.executors.log import logger
 from tests.kits.log_kit import logged
@@ -22,6 +24,7 @@ assert logger.wants("INFO")
 """
 
 
+@pytest.mark.process
 def test_details_are_not_wanted_until_the_program_sets_up_a_log():
     plain = {name: value for name, value in os.environ.items() if not name.startswith("LOGURU_")}
     subprocess.run([sys.executable, "-c", PROGRAM], env=plain, check=True, timeout=DEADLINE_S)

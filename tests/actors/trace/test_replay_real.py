@@ -62,6 +62,7 @@ def runs(pid, *words):
         return Path(f"/proc/{pid}/cmdline").read_text().split("\0")[:-1] == [*words]
 
 
+@pytest.mark.process
 def test_a_run_of_up_replays_equal(log):
     ran, lines = proved(log), lines_of(log)
     passes = [line for line in lines if isinstance(line.message, RunPass)]
@@ -79,6 +80,7 @@ def test_a_run_of_up_replays_equal(log):
     assert (found.nodes, found.defects, found.run_id) == (0, 0, 41)
 
 
+@pytest.mark.process
 def test_trace_tells_each_node_s_life(log):
     summary = msgspec.json.decode(trace(log, "--summary", "--json").out, type=TraceSummary)
     assert [(node["node"], node["phase"]) for node in summary.nodes] == [
@@ -90,6 +92,7 @@ def test_trace_tells_each_node_s_life(log):
     assert {phase["phase"] for phase in summary.phases} >= {"ready", "deleting"}
 
 
+@pytest.mark.process
 def test_no_literal_secret_is_printed(log):
     assert "a-literal-secret" in log.read_text()
     lines = lines_of(log)

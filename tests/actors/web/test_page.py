@@ -19,7 +19,7 @@ from tests.kits.waiting import until
 from tests.kits.web.page_kit import Desk, chromium, expect, own_network, tab
 from tests.kits.web.web_kit import Site, dashboard, simulated
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 MARKUP = "<img src=x onerror=alert(1)><b>bold</b>"
 SWEEP = r"""[groups.trial]

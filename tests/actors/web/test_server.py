@@ -22,7 +22,6 @@ from tests.kits.web.web_kit import simulated
 
 __all__ = ["shop"]
 
-slow = pytest.mark.slow
 SECRET = "hunter2-9f8e7d6c5b4a"
 
 
@@ -111,6 +110,7 @@ def test_output_is_followed_and_searched_in_bounded_answers(site, monkeypatch):
         ]  # fmt: skip
 
 
+@pytest.mark.process
 def test_a_secret_that_a_node_prints_is_in_no_answer(site, user, monkeypatch):
     monkeypatch.setenv("KEY", SECRET)
     script = "echo key $WORD; [ -e once ] || { touch once; exit 3; }; echo up; exec sleep 300"
@@ -130,7 +130,7 @@ def test_a_secret_that_a_node_prints_is_in_no_answer(site, user, monkeypatch):
         assert site.get(f"{run}/logs", search=SECRET[:7])["lines"] == []
 
 
-@slow
+@pytest.mark.process
 def test_a_paused_or_dead_reconciler_is_named_and_down_works_without_one(site, user, monkeypatch):
     user("up -d")
     run, pid = site.run("job"), find_run("job").pid()
@@ -155,7 +155,7 @@ def test_a_paused_or_dead_reconciler_is_named_and_down_works_without_one(site, u
     user.commands(0)
 
 
-@slow
+@pytest.mark.process
 def test_renting_needs_a_yes_to_the_present_price_and_a_failed_down_shows(
     site, user, shop, monkeypatch
 ):

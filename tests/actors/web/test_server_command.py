@@ -18,7 +18,7 @@ from tests.kits.web.web_kit import Site
 __all__ = ["command"]
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_it_opens_a_browser_without_showing_the_token_and_ctrl_c_leaves_the_run(user, command):
     # given two runs, and a browser that notes its command line
     user("up -d")

@@ -81,7 +81,7 @@ def served(user, text):
     return Cluster.from_file("cluster.toml", serve=True)
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_jobs_wait_their_turn_fail_with_a_cause_and_are_run_again(site, user):
     with served(user, JOBS):
         line = Timeline(site, "job")
@@ -101,7 +101,7 @@ def test_jobs_wait_their_turn_fail_with_a_cause_and_are_run_again(site, user):
         line.becomes("unready-0", f"{once} {once}")
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_gang_shows_who_has_failed_and_who_waits_for_the_rest(site, user):
     with served(user, GANG) as cluster:
         line = Timeline(site, "job")
@@ -117,7 +117,7 @@ def test_a_gang_shows_who_has_failed_and_who_waits_for_the_rest(site, user):
         line.becomes("gang-1", f"{second}:succeeded finishing")
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_service_goes_on_through_a_takeover(site, user):
     once = f"{user.folder}/once"
     user.write(count=1, command=f"[ -e {once} ] || {{ touch {once}; exit 3; }}; echo up; sleep 300")
@@ -134,7 +134,7 @@ def test_a_service_goes_on_through_a_takeover(site, user):
     assert "code 3" in texts[0]
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_job_on_a_rented_machine_has_the_same_phases(site, user, shop):
     shop.write('setup = "true"\ncommand = "true"\nrestart = "never"', count=1)
     user("up --yes")

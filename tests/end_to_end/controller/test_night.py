@@ -14,6 +14,9 @@ from tests.kits.ssh.controller import laptop_in
 from tests.kits.waiting import until
 from tests.kits.webhook import webhook
 
+pytestmark = pytest.mark.server
+
+
 SWEEP = """
 name = "sweep"
 controller = "h0"
@@ -78,7 +81,6 @@ def run_sweep_without_the_laptop(laptop, tmp_path):
     return lines
 
 
-@pytest.mark.slow
 class TestSweepThatEndedWithoutTheLaptop:
     @pytest.fixture(scope="class")
     @staticmethod

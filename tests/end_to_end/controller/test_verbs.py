@@ -17,7 +17,7 @@ from tests.kits.ports import free_port
 from tests.kits.ssh.controller import PROGRAM, laptop_in
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 SERVICE = """
 name = "web"

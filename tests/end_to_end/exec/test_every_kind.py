@@ -13,7 +13,7 @@ from tests.kits.exec_streams import SLEEP, sleepers
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 ODD = "-a $(touch no) 'b\" *;\n\\é"
 

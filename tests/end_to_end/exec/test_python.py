@@ -36,12 +36,14 @@ def run(tmp_path_factory):
             yield connect("lab")
 
 
+@pytest.mark.process
 def test_exec_returns_the_exit_code_stdout_and_stderr(run):
     result = run.exec("w-1", ["sh", "-c", "cat mark -; echo fault >&2; exit 3"], input="é")
 
     assert result == ExecResult("w-1", 3, "w-1\né", "fault\n")
 
 
+@pytest.mark.process
 def test_exec_streams_binary_data_from_and_to_file_objects(run):
     data, copy = bytes(range(256)) * 1000, io.BytesIO()
 
@@ -49,6 +51,7 @@ def test_exec_streams_binary_data_from_and_to_file_objects(run):
     assert copy.getvalue() == data
 
 
+@pytest.mark.process
 def test_exec_raises_if_its_input_cannot_be_read(run):
     (closed := io.BytesIO()).close()
 
@@ -56,6 +59,7 @@ def test_exec_raises_if_its_input_cannot_be_read(run):
         run.exec("w-0", ["cat"], input=closed)
 
 
+@pytest.mark.process
 def test_a_failed_or_timed_out_command_raises_an_error_that_holds_the_result(run):
     with pytest.raises(CommandFailed, match="w-0: sh has ended with exit code 1: why") as failed:
         run.exec("w-0", ["sh", "-c", "echo why >&2; false"], check=True)
@@ -65,10 +69,12 @@ def test_a_failed_or_timed_out_command_raises_an_error_that_holds_the_result(run
     assert (failed.value.result.exit_code, late.value.result.timed_out) == (1, True)
 
 
+@pytest.mark.process
 def test_exec_all_returns_a_result_for_each_node(run):
     assert [one.stdout for one in run.exec_all("w", ["cat", "mark"])] == ["w-0\n", "w-1\n"]
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("node", "command", "error", "told"),
     [
@@ -83,6 +89,7 @@ def test_exec_refuses_invalid_arguments(run, node, command, error, told):
         run.exec(node, command)
 
 
+@pytest.mark.process
 def test_an_uploaded_file_can_be_downloaded_and_a_node_without_it_is_reported(run, tmp_path):
     (tmp_path / "a").write_text("text")
 
@@ -93,6 +100,7 @@ def test_an_uploaded_file_can_be_downloaded_and_a_node_without_it_is_reported(ru
     assert (tmp_path / "w-0/b").read_text() == "text"
 
 
+@pytest.mark.process
 def test_port_forward_closes_its_connections_when_the_with_block_ends(run):
     with echo_server() as port, socket.socket() as idle:
         with run.port_forward("w-0", port) as forward:

@@ -19,7 +19,7 @@ from tests.kits.exec_kit import echo_server, rest_of, user_with_run
 from tests.kits.ports import free_port
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 MORE = """
 [groups.job]
@@ -113,6 +113,7 @@ def test_exec_on_a_group_skips_nodes_without_a_machine_and_does_not_wait_for_std
         assert b"left out 2 nodes without a machine: 1 succeeded, 1 queued" in process.stderr.read()
 
 
+@pytest.mark.server
 def test_exec_and_cp_on_a_group_skip_nodes_that_wait_for_a_slot(tmp_path):
     with user_with_run(tmp_path, "ssh") as user:
         user("scale w=3 --no-wait")
@@ -122,6 +123,7 @@ def test_exec_and_cp_on_a_group_skip_nodes_that_wait_for_a_slot(tmp_path):
             assert "left out 1 node without a machine: 1 starting" in user(line).said
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("kind", ["process", "ssh", "docker"])
 def test_following_the_hint_for_a_failed_job_makes_exec_possible(tmp_path, kind):
     command = "echo trace >core; false"

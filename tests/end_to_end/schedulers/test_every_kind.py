@@ -15,6 +15,9 @@ from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.trees import as_rsync_brings, described, random_tree
 from tests.proofs.scheduler_kills import kills_on
 
+pytestmark = pytest.mark.server
+
+
 JOB = """
 name = "sum"
 
@@ -107,7 +110,6 @@ def table(request, tmp_path, monkeypatch):
         yield text
 
 
-@pytest.mark.slow
 def test_a_gang_succeeds_and_files_return_unchanged_locally_over_ssh_and_in_docker(table, tmp_path):
     write_code(tmp_path)
     write_trees(tmp_path)
@@ -119,7 +121,6 @@ def test_a_gang_succeeds_and_files_return_unchanged_locally_over_ssh_and_in_dock
     assert_trees_are_back(tmp_path, tmp_path, is_container="docker" in table.splitlines()[0])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", CLUSTERS)
 def test_a_gang_succeeds_and_files_return_unchanged_on_a_scheduler_without_root(kind, tmp_path):
     with alice_on(kind, tmp_path) as alice:

@@ -25,7 +25,7 @@ from tests.kits.schedulers.queued_jobs import (
 from tests.kits.schedulers.slurm_cluster import Slurm
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 proof = pytest.mark.proof
 
 

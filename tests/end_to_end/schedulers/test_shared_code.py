@@ -8,7 +8,7 @@ from tests.kits.schedulers.alice import alice_on
 from tests.kits.schedulers.box import HOME
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 STATE = ".local/state/cluster-reconciler"
 NOISE = random.Random(0).randbytes(10**7)
 SWEEP = """
@@ -38,7 +38,6 @@ def bytes_to_hosts(slurm):
     return sum(int(one.split("eth0:")[1].split()[0]) for one in lines)
 
 
-@pytest.mark.slow
 def test_the_code_is_sent_once_and_no_task_sees_the_files_of_another(tmp_path):
     with alice_on("slurm", tmp_path, hosts=3) as alice:
         write_app(alice)

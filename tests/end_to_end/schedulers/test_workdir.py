@@ -10,11 +10,10 @@ from tests.kits.workdir_kit import STEPS, assert_ran_in_place, files_in, write_s
 
 # ruff: noqa: F811  # `project` is a fixture
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 JOB = "name = 'here'\n[groups.w]\nprovider = 'cluster'\nworkdir = '.'\nrestart = 'on-failure'\n"
 
 
-@pytest.mark.slow
 def test_steps_run_in_the_project_and_only_their_own_files_are_results(tmp_path):
     with alice_on("slurm", tmp_path) as alice:
         before = write_steps(alice.folder, UID)

@@ -26,13 +26,13 @@ def test_a_lawful_provider_keeps_every_law_that_another_breaks():
     assert held == BROKEN.keys() == LAWS.keys() - {TAGS, *BROKEN_PROCESSES}
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize("law", BROKEN_PROCESSES)
 def test_a_broken_exec_or_stop_is_caught_by_its_law(law, tmp_path):
     assert outcome(law, broken_processes.subject(BROKEN_PROCESSES[law], tmp_path)) == "BROKEN"
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize(
     "law",
     [

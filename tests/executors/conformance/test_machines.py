@@ -8,6 +8,8 @@ from tests.kits.conformance.cloud import Cloud
 from tests.kits.conformance.matrix import TAGS, catching
 from tests.kits.conformance.subjects import Here, IgnoresTags, machines
 
+pytestmark = pytest.mark.process
+
 
 @pytest.fixture(autouse=True)
 def state_home(tmp_path, monkeypatch):

@@ -16,6 +16,7 @@ class TestProcess(ProviderLaws):
         return subjects.process(tmp_path)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     "law", ["an_ended_command_is_not_run_again", "a_running_life_is_taken_over"]
 )

@@ -27,8 +27,6 @@ from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_kit import PROGRAM, project_at_vast
 from tests.kits.waiting import DEADLINE_S, until
 
-slow = pytest.mark.slow
-
 GROUP = "image = 'pytorch/pytorch'\ngpu = 'RTX 4090:1'\ncommand = 'echo started; exec sleep 1000'"
 KIT = ("doctor", "--conformance", "--spend")
 
@@ -101,7 +99,7 @@ def test_it_stops_before_the_amount_names_the_rest_and_spares_the_real_run(proje
     assert project.fake.cost() - real.cost() <= estimate < 0.06
 
 
-@slow
+@pytest.mark.server
 def test_at_ec2_the_chosen_laws_hold_and_nothing_is_left(tmp_path):
     with project_at_ec2(tmp_path) as project:
         project.write("[groups.worker]\ncommand = 'true'\ncopy = '.'")
@@ -116,7 +114,7 @@ def test_at_ec2_the_chosen_laws_hold_and_nothing_is_left(tmp_path):
         assert not project.cloud.billing()
 
 
-@slow
+@pytest.mark.server
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_a_signal_during_a_boot_leaves_nothing_or_what_has_a_timer_and_gc_finds(project, number):
     project.fake.load = 600
@@ -136,7 +134,7 @@ def test_a_signal_during_a_boot_leaves_nothing_or_what_has_a_timer_and_gc_finds(
     assert not project.fake.existing()
 
 
-@slow
+@pytest.mark.server
 def test_a_broken_law_is_told_and_its_machine_destroyed(project):
     project.fake.load = 600
 
@@ -147,7 +145,7 @@ def test_a_broken_law_is_told_and_its_machine_destroyed(project):
     assert project.fake.rentals and not project.fake.existing()
 
 
-@slow
+@pytest.mark.server
 def test_a_machine_that_cannot_be_destroyed_is_named(project):
     project.fake.load = 600
     with started(project, "1", "--from", "outputs_are_fetched") as process:
@@ -163,7 +161,7 @@ def test_a_machine_that_cannot_be_destroyed_is_named(project):
     assert re.search(r"may be left, and billed: .* of run \d+; run `.* gc cluster.toml`", said)
 
 
-@slow
+@pytest.mark.server
 def test_on_a_terminal_it_asks_first(project):
     ours, theirs = pty.openpty()
     with open(ours, "wb", 0) as keys, started(project, "1", stdin=theirs, stderr=theirs) as process:
@@ -175,7 +173,7 @@ def test_on_a_terminal_it_asks_first(project):
     assert not project.fake.rentals
 
 
-@slow
+@pytest.mark.server
 @pytest.mark.parametrize(
     ("words", "cause"),
     [
@@ -191,7 +189,7 @@ def test_what_cannot_work_is_refused_before_renting(project, words, cause):
     assert not project.fake.rentals
 
 
-@slow
+@pytest.mark.server
 def test_an_unknown_price_is_refused(project):
     (project.folder / "mine.py").write_text(
         "class Mine:\n    create = list = address = destroy = print\n"
@@ -226,7 +224,7 @@ def report_in(said):
     return Path(re.search(r"without secrets and addresses: (.*)", said)[1]).read_text()
 
 
-@slow
+@pytest.mark.server
 def test_at_vast_the_machines_end_with_their_own_keys_and_one_starts_again(project):
     with_cuda(project.fake)
 

@@ -86,6 +86,7 @@ def test_each_ignored_option_gets_a_warning_with_the_way_to_use_it(capsys):
     assert "to use it, write hosts in the group itself" in told
 
 
+@pytest.mark.process
 def test_a_released_program_runs_its_local_node():
     options = {"gpu": "all", "copy": "/absent", "workdir": "inside", "join_after": "0.05"}
     group = RunNodeGroupSpec(

@@ -186,6 +186,7 @@ print(fetch().size)
 """
 
 
+@pytest.mark.process
 def test_a_full_disk_is_named_and_the_fetch_succeeds_when_there_is_room(tmp_path):
     write(tmp_path, {"work/a": "x" * 600_000, "disk/hidden": ""})
     if subprocess.run(["unshare", "-rm", "true"], check=False).returncode:

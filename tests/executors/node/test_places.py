@@ -12,6 +12,9 @@ from cluster_reconciler.executors.node.files import note_start
 from cluster_reconciler.executors.node.places import begin_turn
 from cluster_reconciler.executors.node.trees.delivery import deliver, delivered
 
+pytestmark = pytest.mark.process
+
+
 SETUP = "mkdir -p env/lib empty; echo library >env/lib/a.py; touch env/lock"
 AFTER_SETUP = {"env/lib/a.py": "library\n", "env/lock": "", "src/train.py": "code", "link": "code"}
 

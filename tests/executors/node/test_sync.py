@@ -65,7 +65,7 @@ def folder(tmp_path):
     return made
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_random_folder_is_copied_as_rsync_does_also_a_second_time(tmp_path):
     folder = random_tree(tmp_path / "from/tree", random.Random(5), 30)
     expected = as_rsync_brings(folder, tmp_path / "rsync")

@@ -7,6 +7,8 @@ import pytest
 from cluster_reconciler.executors.providers import run_lock
 from cluster_reconciler.executors.providers.run_lock import RunHeld, lock_run
 
+pytestmark = pytest.mark.process
+
 
 def test_a_closed_lock_is_free_although_a_starting_child_has_its_descriptors(tmp_path, monkeypatch):
     lock = lock_run(tmp_path, 7)

@@ -39,6 +39,7 @@ import yaml
 
 from tests.kits.clouds.rack import Rack
 from tests.kits.ssh.hosts import lacks, make_bridge
+from tests.kits.suites import starts_server
 from tests.kits.waiting import DEADLINE_S
 
 REGION, KEY_ID, SECRET = "us-east-1", "FAKEKEYFOREC2TESTS", "fake-secret-for-ec2-tests"
@@ -97,6 +98,7 @@ def documented_policy():
 @functools.cache
 def _moto_port():
     """One server for the process.  Each fake has an account of its own there."""
+    starts_server("moto")
     if find_spec("moto") is None:
         lacks("moto (the extra test-clouds)")
     os.environ.setdefault("MOTO_EC2_LOAD_DEFAULT_AMIS", "false")

@@ -21,6 +21,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from tests.kits.ssh.hosts import IP, QUICK, SSHD, lacks, make_bridge, new_key, run
+from tests.kits.suites import starts_server
 from tests.kits.waiting import DEADLINE_S
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -92,6 +93,7 @@ class Rack(ExitStack):
 
     def __init__(self, folder):
         super().__init__()
+        starts_server("sshd")
         if SSHD is None:
             lacks("sshd (openssh-server)")
         self.folder, self.boxes = Path(folder).resolve(), []

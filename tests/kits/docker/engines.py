@@ -18,6 +18,7 @@ from pathlib import Path
 import docker
 import pytest
 
+from tests.kits.suites import starts_server
 from tests.kits.waiting import DEADLINE_S, until
 
 IMAGE = "localhost/busybox:test"
@@ -142,6 +143,7 @@ def _command(program, folder, own_network):
 def own_engine(program="dockerd", *, own_network=False):
     """Containers need `network="host"` to reach anything.  With `own_network` the engine sees no
     network of this machine, and has its default bridge."""
+    starts_server(program)
     need(program, "busybox", "unshare")
     unshare = [
         "unshare",

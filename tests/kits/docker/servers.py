@@ -15,6 +15,7 @@ from socketserver import ThreadingUnixStreamServer
 
 from tests.kits.docker.engines import need, root_files
 from tests.kits.ports import free_port
+from tests.kits.suites import starts_server
 from tests.kits.waiting import until
 
 
@@ -134,6 +135,7 @@ class _Answer(BaseHTTPRequestHandler):
 @contextmanager
 def own_sshd(folder):
     """Puts an `ssh` into the folder that knows this server as `box`."""
+    starts_server("sshd")
     need("sshd", "ssh", "docker")
     Path("/run/sshd").mkdir(exist_ok=True)
     port, key = free_port(), folder / "key"

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.kits.docker.engines import GOGC, children, lacking, need
+from tests.kits.suites import starts_server
 from tests.kits.waiting import DEADLINE_S, until
 
 NETWORK, ADDRESS, USER, UID = "198.18.0.0/24", "198.18.0.1", "alice", 1500
@@ -109,6 +110,7 @@ class Box(ExitStack):
 
     def __init__(self, folder, shown=(), over_usr=""):
         super().__init__()
+        starts_server("a scheduler")
         need("unshare", "nsenter", "ip", "bash")
         if not os.path.exists("/usr/bin/python3"):
             lacking("not installed: /usr/bin/python3, which the nodes use")

@@ -21,6 +21,7 @@ import pytest
 
 from cluster_reconciler.executors.node.machine import descendants, read
 from tests.kits.ports import free_port
+from tests.kits.suites import starts_server
 from tests.kits.waiting import DEADLINE_S, until
 
 SSHD, IP = (shutil.which(name, path="/usr/sbin:/usr/bin:/sbin:/bin") for name in ("sshd", "ip"))
@@ -67,6 +68,7 @@ class Lab(ExitStack):
         """`settings`: lines for each sshd."""
         super().__init__()
         self._settings = settings
+        starts_server("sshd")
         if SSHD is None:
             lacks("sshd (openssh-server)")
         if os.getuid() == 0:

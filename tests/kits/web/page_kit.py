@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 from tests.kits.cli.process_kit import MODULE, Command
 from tests.kits.ssh.hosts import IP, lacks, run
+from tests.kits.suites import starts_server
 from tests.kits.waiting import DEADLINE_S
 
 OFFLINE = (
@@ -48,6 +49,7 @@ def chromium():
         from playwright.sync_api import expect, sync_playwright  # an extra
     except ImportError:
         lacks("the extra test-browser")
+    starts_server("a browser")
     program = shutil.which("chromium") or shutil.which("chromium-browser") or lacks("chromium")
     expect.set_options(timeout=PATIENCE_MS)
     with sync_playwright() as driver:

@@ -14,7 +14,8 @@ from tests.kits.trace.trace_kit import Recording, damage_header, run_verb, trace
 from tests.kits.waiting import DEADLINE_S
 
 TORN = b'{"type":"message","sequence":99,"at":"2026-01-0'
-DEEP = b',"deep":' + b'{"a":' * 100_000 + b"1" + b"}" * 100_001 + b"\n"
+# From Python 3.14 on, only the size of the stack limits the depth.
+DEEP = b',"deep":' + b"[" * 5_000_000 + b"]" * 5_000_000 + b"}\n"
 NONE = " is no trace of cluster-reconciler: "
 
 READERS = [
@@ -147,6 +148,7 @@ def test_a_pipe_is_read(log, tmp_path, verb):
     assert (said.code, said.out) == (0, run_verb(verb, log).out.replace(str(log), str(pipe)))
 
 
+@pytest.mark.process
 def test_a_reader_that_goes_away_ends_it(log):
     line = log.read_bytes().splitlines(keepends=True)[-1]
     with log.open("ab") as file:

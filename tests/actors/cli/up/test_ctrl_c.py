@@ -6,10 +6,14 @@ import signal
 import subprocess
 
 import msgspec
+import pytest
 
 from cluster_reconciler.actors.service.report import UpReport
 from tests.kits.cli.fake_internals import IMPORT_START_WITH
 from tests.kits.cli.process_kit import command
+
+pytestmark = pytest.mark.process
+
 
 __all__ = ["command"]
 

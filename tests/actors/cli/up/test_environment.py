@@ -4,6 +4,11 @@ import os
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.process
+
+
 SHAPE = """
 name = "training"
 [groups.gpu-worker]

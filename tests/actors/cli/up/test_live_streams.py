@@ -8,6 +8,9 @@ import pytest
 from tests.kits.cli.cli_kit import insist
 from tests.kits.cli.terminal_kit import on_pty, scene
 
+pytestmark = pytest.mark.process
+
+
 __all__ = ["on_pty", "scene"]
 
 

@@ -7,7 +7,7 @@ from tests.kits.waiting import until
 
 __all__ = ["scene", "terminal"]
 
-pytestmark = needs_tmux
+pytestmark = [pytest.mark.process, needs_tmux]
 
 UP = '"$PY" program.py up shape.yaml'
 

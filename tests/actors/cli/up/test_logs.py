@@ -28,6 +28,7 @@ def output_in(text):
     return sorted(line for line in text.splitlines() if " | " in line)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("flags", [[], ["-v"], ["-q"]])
 def test_a_pipe_gets_every_line_once_from_the_start_to_the_drain(up, tmp_path, flags):
     write_shape(tmp_path, db=POLITE, worker=POLITE)
@@ -41,6 +42,7 @@ def test_a_pipe_gets_every_line_once_from_the_start_to_the_drain(up, tmp_path, f
     assert (running.out + running.errors).count("hello") == 2
 
 
+@pytest.mark.process
 def test_once_keeps_stdout_for_its_report(up, tmp_path):
     write_shape(tmp_path, db=POLITE, worker=POLITE)
 
@@ -50,6 +52,7 @@ def test_once_keeps_stdout_for_its_report(up, tmp_path):
     assert output_in(running.errors) == LINES
 
 
+@pytest.mark.process
 def test_json_has_the_lines_as_events(up, tmp_path):
     write_shape(tmp_path, db=POLITE)
     running = up("--logs", "--json")
@@ -63,6 +66,7 @@ def test_json_has_the_lines_as_events(up, tmp_path):
     assert texts == {"hello", "oops", "bye"}
 
 
+@pytest.mark.process
 def test_a_reader_that_stops_does_not_hold_up_the_drain(up, tmp_path):
     write_shape(tmp_path, db=f"yes {'x' * 999} | head -n 1000; exec sleep 1000")
     unread, written = os.pipe()
@@ -92,6 +96,7 @@ def test_control_characters_are_harmless(printed, shown):
     assert NodeOutput(is_coloured=False).line(event) == f"w-0 | {shown}"
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("plain", [{}, {"NO_COLOR": "1"}, {"TERM": "dumb"}])
 def test_a_terminal_has_a_colour_for_each_name_and_whole_lines(on_pty, scene, plain):
     long = "word " * 40
@@ -103,6 +108,7 @@ def test_a_terminal_has_a_colour_for_each_name_and_whole_lines(on_pty, scene, pl
     assert ("\x1b[33mw-1 |" in written) == (not plain)
 
 
+@pytest.mark.process
 @needs_tmux
 def test_the_lines_stand_above_the_live_view(terminal, scene):
     scene.set(groups={"web": 1}, events=[["output", "web-0", "hello"]])

@@ -39,6 +39,7 @@ def test_the_page_shows_the_whole_example():
     assert blocks(PAGE, "python") == [read("examples/my_cloud.py")]
 
 
+@pytest.mark.process
 def test_each_node_gets_one_machine_and_none_is_left(up_once, tmp_path):
     done = up_once()
     assert done.wait() == 0, done.errors
@@ -48,6 +49,7 @@ def test_each_node_gets_one_machine_and_none_is_left(up_once, tmp_path):
     done.await_nothing_left()
 
 
+@pytest.mark.process
 def test_an_error_that_quotes_the_token_is_shown_without_it(up_once):
     done = up_once(token="wrong-one")
     assert done.wait() == 2
@@ -55,6 +57,7 @@ def test_an_error_that_quotes_the_token_is_shown_without_it(up_once):
     assert "wrong-one" not in done.out + done.errors
 
 
+@pytest.mark.process
 def test_once_gives_up_when_no_machine_can_be_made(up_once):
     done = up_once(region="full")
     assert done.wait() == 4

@@ -12,6 +12,9 @@ from tests.kits.cli.process_kit import command
 from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
+pytestmark = pytest.mark.process
+
+
 __all__ = ["command"]
 
 UNSHARE = "unshare --fork --pid --mount-proc" + " --map-root-user" * (os.getuid() != 0)

@@ -13,6 +13,9 @@ import pytest
 
 from tests.kits.cli.process_kit import up
 
+pytestmark = pytest.mark.process
+
+
 __all__ = ["up"]
 
 STUBBORN = """\
@@ -49,7 +52,6 @@ def test_once_json_prints_one_document_with_every_node_ready(example, up):
     assert_nothing_left(running)
 
 
-@pytest.mark.slow
 def test_a_second_signal_ends_nodes_that_ignore_term_and_the_next_run_cleans_up(tmp_path, up):
     shape = tmp_path / "stubborn.toml"
     shape.write_text(STUBBORN + 'stop_time = "1h"\n')
@@ -76,7 +78,6 @@ def test_a_stdout_that_takes_no_data_drains(example, up):
     assert_nothing_left(running)
 
 
-@pytest.mark.slow
 def test_a_stderr_that_nobody_reads_holds_up_neither_the_cluster_nor_the_drain(example, up):
     # given a small pipe, which the first lines of the log fill
     read_end, write_end = os.pipe()
@@ -98,7 +99,6 @@ FAILING = STUBBORN.replace("trap '' TERM; while :; do sleep 1; done", "{}") + (
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "env", "cause"),
     [

@@ -7,10 +7,12 @@ import pytest
 from tests.kits.cli.cli_kit import report_of, run
 from tests.kits.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.process
+
+
 __all__ = ["run"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "reader_s", "told"),
     [

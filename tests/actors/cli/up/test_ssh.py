@@ -1,7 +1,12 @@
 """The keys of an ssh provider reach a host with a real sshd."""
 
+import pytest
+
 from tests.kits.cli.process_kit import up
 from tests.kits.ssh.hosts import Lab
+
+pytestmark = pytest.mark.server
+
 
 __all__ = ["up"]
 

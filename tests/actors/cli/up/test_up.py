@@ -83,6 +83,7 @@ class TestOnce:
 
 
 class TestSignals:
+    @pytest.mark.process
     @pytest.mark.parametrize(
         ("number", "code", "converges", "name"),
         [
@@ -103,6 +104,7 @@ class TestSignals:
         if converges:  # One line for each event, and no output of nodes.
             assert out.splitlines() == [EVENT]
 
+    @pytest.mark.process
     def test_with_json_each_event_is_a_line_and_the_report_is_the_last(self, run):
         up = run("--json", "-v")
         up.wait_for("converged")
@@ -113,6 +115,7 @@ class TestSignals:
         assert decoded == ["ready\nindeed \x1b[31m", "hello"]
         assert (code, report_of(out).exit_code, report_of(out).signal) == (130, 130, "SIGINT")
 
+    @pytest.mark.process
     def test_during_the_start_it_drains_as_soon_as_there_is_a_cluster(self, run, tmp_path):
         up = run(start_waits=True)
         up.wait_for("started")
@@ -122,6 +125,7 @@ class TestSignals:
         assert code == 130
         assert "drained: nothing is left" in errors
 
+    @pytest.mark.process
     def test_during_the_drain_of_once_it_changes_nothing(self, run):
         up = run("--once", drain="hangs")
         up.wait_for("stopping all nodes")
@@ -129,6 +133,7 @@ class TestSignals:
         up.wait_for("Ctrl-C: stopping")
         assert up.process.poll() is None
 
+    @pytest.mark.process
     def test_the_second_ends_at_once_even_if_nobody_reads_stdout(self, run):
         up = run(floods=True, drain="hangs")  # The next write to the full pipe blocks.
         up.wait_for("converged")

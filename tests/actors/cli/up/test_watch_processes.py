@@ -3,9 +3,14 @@
 import signal
 from pathlib import Path
 
+import pytest
+
 from tests.kits.cli.cli_watch_kit import json_lines
 from tests.kits.cli.process_kit import up
 from tests.kits.waiting import until
+
+pytestmark = pytest.mark.process
+
 
 __all__ = ["up"]
 

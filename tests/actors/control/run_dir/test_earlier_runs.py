@@ -4,8 +4,12 @@ import json
 import os
 from pathlib import Path
 
+import pytest
+
 from cluster_reconciler import connect, list_runs
 from cluster_reconciler.actors.web.runs import _folders
+
+pytestmark = pytest.mark.process
 
 
 def test_each_run_of_a_name_has_its_own_command_outputs_logs_and_results(user):

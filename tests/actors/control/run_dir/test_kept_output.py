@@ -79,7 +79,7 @@ def logs(last, node="w-0", streams=("stdout",)):
     return [[line.text for line in lines if line.stream == stream] for stream in streams]
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_bursts_are_whole_on_both_streams_also_if_the_command_exits(user, place):
     # given two nodes, of which one exits right after its burst
     wait = f"until [ -e {user.folder}/go ]; do sleep 0.05; done"
@@ -93,7 +93,7 @@ def test_bursts_are_whole_on_both_streams_also_if_the_command_exits(user, place)
     user("down")
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_too_much_output_keeps_its_end_and_is_counted_also_across_a_takeover(user, place):
     # given more than is kept
     lines = "for i in $(seq 6000); do printf '%999s\\n' $i; done"
@@ -122,7 +122,7 @@ def job(user, place, command):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @pytest.mark.parametrize("place", ["ssh"], indirect=True)
 def test_the_log_of_a_job_is_whole_after_the_end_of_its_run(user, place):
     job(user, place, BURST)
@@ -132,7 +132,7 @@ def test_the_log_of_a_job_is_whole_after_the_end_of_its_run(user, place):
     assert [line.text for line in connect("job").logs()] == ["0" * 99] * 20000
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @pytest.mark.parametrize(
     ("place", "verb"), [("local", "down"), ("ssh", "up"), ("docker", "up")], indirect=["place"]
 )
@@ -151,7 +151,7 @@ def test_the_log_of_a_job_that_ran_without_a_reconciler_is_whole(user, place, ve
     assert texts == ["1", *["0" * 99] * 20000, "2"]
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_progress_bar_keeps_one_line(user):
     go = user.folder / "go"
     draw = "seq 30000 | tr '\\n' '\\r'"
@@ -187,6 +187,7 @@ def test_the_logs_of_jobs_do_not_fill_the_disk_that_the_run_is_stored_on(tmp_pat
     assert texts(OutputReader(tmp_path)) == [*seq(1099, 1000), gap, *seq(2999, 2800)]
 
 
+@pytest.mark.process
 def test_a_slow_follower_gets_the_last_lines_of_an_ended_run(user):
     up(user, "", "trap 'echo bye; exit' TERM; echo hello; sleep 99 & wait")
     lines = connect().logs(follow=True)
@@ -251,7 +252,7 @@ def print_in(kept, node, attempt, lines, seconds=0):
     kept.flush()
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_logs_streams_in_the_order_of_time_also_while_the_run_ends(user, stored):
     run, kept = stored
     for index in 0, 1:
@@ -271,7 +272,7 @@ def test_logs_streams_in_the_order_of_time_also_while_the_run_ends(user, stored)
     assert peak < 2_000_000  # Of 16 MB.
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_logs_chooses_among_the_attempts_that_a_job_keeps(user, stored):
     run, kept = stored
     for attempt in range(10, 35):

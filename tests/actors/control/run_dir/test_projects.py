@@ -11,6 +11,9 @@ import pytest
 from cluster_reconciler import RequestRefused, connect, list_runs
 from tests.kits.variants import proofs
 
+pytestmark = pytest.mark.process
+
+
 VERBS = (
     "status", "status w-0", "logs", "events", "wait", "apply -y", "apply cluster.toml -y",
     "scale w=0", "restart w", "stop w", "start w",
@@ -33,7 +36,6 @@ def hints(text):
     return re.findall(r"`([^`]+)`", text)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "names", [('name = "copy"',) * 2, *proofs(['name = "a"', 'name = "b"'], ["", ""])],
     ids=["a copied project", "own names", "no names"],
@@ -62,7 +64,6 @@ def test_no_verb_reaches_the_run_of_another_project(user, go, names):
     assert (user.commands(1), user("logs w-0")) == (before, "up b\n")
 
 
-@pytest.mark.slow
 def test_a_copy_takes_a_run_over_only_when_it_is_named(user, go):
     user.write("b/cluster.toml", count=1)
     user("up -d b/cluster.toml")
@@ -100,7 +101,6 @@ def test_each_project_gets_its_own_run_and_hints_can_be_pasted(user, go):
     assert [run.name for run in list_runs()] == ["a"]
 
 
-@pytest.mark.slow
 def test_a_run_is_found_where_it_was_started_although_that_project_is_not_up(user, go):
     user.write("a/cluster.toml", top='name = "a"', count=1)
     user.write("b/cluster.toml", top='name = "b"')
@@ -113,7 +113,6 @@ def test_a_run_is_found_where_it_was_started_although_that_project_is_not_up(use
     assert not list_runs()
 
 
-@pytest.mark.slow
 def test_down_ends_the_projects_own_run_and_names_the_other_that_was_started_there(user, go):
     for name in "ab":
         user.write(f"{name}/cluster.toml", top=f'name = "{name}"', count=1)

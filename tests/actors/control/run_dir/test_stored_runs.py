@@ -14,6 +14,7 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder, runs_dir
 LAST_WORDS = "trap 'echo saved; exit' TERM; echo up; sleep 300 & wait"
 
 
+@pytest.mark.process
 def test_logs_and_events_outlast_down(user):
     user.write(command=LAST_WORDS, word="spelt-out")
     user("up -d")
@@ -31,6 +32,7 @@ def test_logs_and_events_outlast_down(user):
     assert not any("spelt-out" in file.read_text() for file in kept.path.glob("*.json"))
 
 
+@pytest.mark.process
 def test_each_project_keeps_the_output_of_its_latest_run(user):
     for project, word in "a1", "a2", "b3":
         user.write(f"{project}/cluster.toml", top="", count=1, word=word)
@@ -57,7 +59,7 @@ def test_ended_runs_are_kept_within_limits(user, monkeypatch, limit, value, kept
     assert "".join(map(archive.id_of, archive.ended_runs())) == kept
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_run_of_a_newer_release_is_left_alone(user):
     user("up -d")
     nodes, folder = user.commands(2), find_run(None).path

@@ -15,6 +15,7 @@ LAB = '[providers.lab]\nkind = "process"\n'
 FIRST_ENDS = "test $CLUSTER_RECONCILER_INDEX = 0 || exec sleep 300"
 
 
+@pytest.mark.process
 def test_a_run_does_not_move_and_keeps_successes_through_new_resources(user):
     # given a sweep whose first task has succeeded
     write_jobs(user, FIRST_ENDS, JOB + LAB, count=2)

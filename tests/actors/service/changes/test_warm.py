@@ -78,7 +78,7 @@ def test_jobs_that_are_skipped_for_a_failed_setup_are_no_success():
 KEPT = 'reuse = true\nidle_timeout = "10m"\nrestart = "never"\n'
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_each_round_is_notified_however_soon_the_next_one_begins(user, shop):
     # given a reconciler that never looks for news by itself, as if the next `up` came before that
     with (user.folder / "shop_kind.py").open("a") as plug_in:

@@ -19,7 +19,6 @@ from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 __all__ = ["shop"]
 
-slow = pytest.mark.slow
 
 GANG = f"{JOB}\ntogether = true"
 CHECKPOINTS = """restart = "never"
@@ -34,7 +33,7 @@ command = "echo ran >> FOLDER/quick"
 DOLLAR_A_SECOND = 3600
 
 
-@slow
+@pytest.mark.process
 def test_a_run_shows_its_price_and_its_spend_from_the_question_to_the_end(user, shop):
     # given a budget, and machines that destroy themselves
     shop.write(budget="per_hour = 2, total = 25", timed=True)
@@ -80,7 +79,7 @@ def test_a_run_shows_its_price_and_its_spend_from_the_question_to_the_end(user, 
     assert shop.machines == 0
 
 
-@slow
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("line", "answer", "expected"), [("up", "", 2), ("up -d", "no", 2), ("up", signal.SIGINT, 130)]
 )
@@ -110,7 +109,7 @@ def test_what_cannot_start_is_refused_before_renting(user, shop, group, budget, 
     assert (shop.orders, run_folders()) == (0, [])
 
 
-@slow
+@pytest.mark.process
 def test_the_question_names_what_is_uploaded(user, shop, monkeypatch):
     monkeypatch.setattr(uploads, "COUNT_S", NEVER_S)
     for name, text in {"code/a.py": "12", "code/.env": "A=1", "set/x": "1" * 2000}.items():
@@ -139,7 +138,7 @@ def test_the_question_does_not_wait_for_a_huge_folder(tmp_path, monkeypatch):
     assert re.search(r"as data: (at least \d+ file|not counted)", line)
 
 
-@slow
+@pytest.mark.process
 def test_the_key_of_the_account_travels_neither_in_an_env_file_nor_in_an_input(user, shop):
     shop.knobs(account_keys=[key := "0123456789abcdef0123"])
     (user.folder / ".env").write_text(f"SHOP={key}\nOTHER=b")
@@ -153,7 +152,7 @@ def test_the_key_of_the_account_travels_neither_in_an_env_file_nor_in_an_input(u
     assert "e of the inputs holds the key of the account" in shown
 
 
-@slow
+@pytest.mark.process
 def test_the_question_names_the_bid_limit_and_the_time_limit(shop):
     shop.write(f"{JOB}\nspot = true", budget="total = 10", timed=True)
 
@@ -163,7 +162,7 @@ def test_the_question_names_the_bid_limit_and_the_time_limit(shop):
     assert 'to keep the results of jobs, set unattended = "finish" at the top of the file' in shown
 
 
-@slow
+@pytest.mark.process
 def test_the_price_minds_parallel_after_and_per_hour(shop):
     later = f'[groups.later]\nprovider = "shop"\ncount = 4\nafter = ["w"]\n{JOB}'
     shop.write(f"{JOB}\nparallel = 3\n{later}", count=10, budget="per_hour = 1.75")
@@ -175,7 +174,7 @@ def test_the_price_minds_parallel_after_and_per_hour(shop):
     assert "would cost $2.00 per hour, but budget.per_hour is $1.75, so some jobs wait" in shown
 
 
-@slow
+@pytest.mark.process
 @pytest.mark.parametrize("is_killed", [False, True], ids=["in a terminal", "killed in its drain"])
 def test_jobs_that_the_budget_stops_go_on_from_their_outputs(user, shop, is_killed):
     # given a job that has succeeded, and one that has written a checkpoint
@@ -215,7 +214,7 @@ def test_jobs_that_the_budget_stops_go_on_from_their_outputs(user, shop, is_kill
     assert (step.read_text(), (shop.folder / "quick").read_text()) == ("first\nresumed\n", "ran\n")
 
 
-@slow
+@pytest.mark.process
 def test_a_served_cluster_ends_with_its_budget_and_starts_again_only_when_asked(user, shop):
     shop.write(JOB, count=1, budget="total = 2")
     shop.knobs(price=DOLLAR_A_SECOND)
@@ -236,7 +235,7 @@ def test_a_served_cluster_ends_with_its_budget_and_starts_again_only_when_asked(
     assert "raise budget.total and start it again" in user("wait", 6)
 
 
-@slow
+@pytest.mark.process
 @pytest.mark.parametrize(("line", "group", "quota"), [("up", SERVICE, 0), ("up -d", GANG, 1)])
 def test_a_first_start_without_quota_ends_and_leaves_nothing(user, shop, line, group, quota):
     shop.write(group)
@@ -246,7 +245,7 @@ def test_a_first_start_without_quota_ends_and_leaves_nothing(user, shop, line, g
     assert (shop.orders, shop.machines, run_folders()) == (quota, 0, [])
 
 
-@slow
+@pytest.mark.slow
 def test_a_first_start_whose_machines_never_start_ends_and_leaves_nothing(user, shop):
     shop.knobs(never_starts="no such image")
 
@@ -254,7 +253,7 @@ def test_a_first_start_whose_machines_never_start_ends_and_leaves_nothing(user, 
     assert (shop.orders, shop.machines, run_folders()) == (2, 0, [])
 
 
-@slow
+@pytest.mark.process
 def test_a_watched_edit_is_priced_in_the_events_and_refused_if_it_can_never_start(user, shop):
     user("up -d --watch")
 
@@ -267,7 +266,7 @@ def test_a_watched_edit_is_priced_in_the_events_and_refused_if_it_can_never_star
     user("down")
 
 
-@slow
+@pytest.mark.process
 def test_a_start_takes_over_from_a_reconciler_that_only_retries_its_drain(user, shop, monkeypatch):
     monkeypatch.setattr(earlier_run, "RETRY_TIMEOUT_S", 1.0)
     user("up -d --drain-timeout 1s")
@@ -282,7 +281,7 @@ def test_a_start_takes_over_from_a_reconciler_that_only_retries_its_drain(user, 
     assert (shop.orders, shop.machines) == (4, 0)
 
 
-@slow
+@pytest.mark.process
 def test_a_run_that_works_outlasts_a_lack_of_quota(user, shop):
     shop.knobs(quota=1)
 
@@ -295,7 +294,7 @@ def test_a_run_that_works_outlasts_a_lack_of_quota(user, shop):
     user("down")
 
 
-@slow
+@pytest.mark.process
 def test_a_gang_that_stays_blocked_stops_renting_in_a_run_that_goes_on(user, shop):
     shop.write(f'{GANG}\ngather_timeout = "100ms"')
     shop.knobs(quota=1)
@@ -308,7 +307,7 @@ def test_a_gang_that_stays_blocked_stops_renting_in_a_run_that_goes_on(user, sho
     user("down")
 
 
-@slow
+@pytest.mark.process
 def test_a_background_run_outlasts_a_service_that_undeletable(user, shop):
     # given a service that refuses every destroy
     user("up -d --drain-timeout 1s")
@@ -326,7 +325,7 @@ def test_a_background_run_outlasts_a_service_that_undeletable(user, shop):
     until(lambda: (shop.machines, run_folders()) == (0, []))
 
 
-@slow
+@pytest.mark.process
 def test_a_foreground_run_says_what_its_leftovers_cost(user, shop):
     shop.write(timed=True)
     shop.knobs(undeletable="w")
@@ -340,7 +339,7 @@ def test_a_foreground_run_says_what_its_leftovers_cost(user, shop):
     assert shop.machines == 0
 
 
-@slow
+@pytest.mark.process
 def test_machines_from_a_lost_state_directory_are_shown_and_ended_only_when_named(
     user, shop, monkeypatch
 ):
@@ -364,7 +363,7 @@ def test_machines_from_a_lost_state_directory_are_shown_and_ended_only_when_name
     assert ([one["machine"] for one in found if one["removed"]], shop.machines) == (lost, 0)
 
 
-@slow
+@pytest.mark.process
 @pytest.mark.parametrize("lifecycle", ['restart = "never"', ""], ids=["job", "service"])
 @pytest.mark.parametrize("rest", ["", "; exec sleep 300"], ids=["ended", "running"])
 def test_down_keeps_what_was_printed_without_a_reconciler(user, shop, lifecycle, rest):
@@ -384,7 +383,7 @@ def test_down_keeps_what_was_printed_without_a_reconciler(user, shop, lifecycle,
     assert sorted(user("logs w-0").splitlines()) == ["accuracy 0.93", "careful", "up"]
 
 
-@slow
+@pytest.mark.process
 def test_each_way_to_a_new_start_names_the_one_that_keeps_finished_work(user, shop):
     # given a run that has ended with one of its two jobs done
     shop.write(CHECKPOINTS, count=1)
@@ -400,7 +399,7 @@ def test_each_way_to_a_new_start_names_the_one_that_keeps_finished_work(user, sh
     assert "anew" not in shop.asked("up -d --failed", "n")[1]
 
 
-@slow
+@pytest.mark.process
 @pytest.mark.parametrize("is_late", [False, True], ids=["in its drain", "after its drain"])
 def test_a_later_down_tries_with_its_own_keys(user, shop, monkeypatch, is_late):
     # given a reconciler whose environment lacks the key
@@ -416,7 +415,7 @@ def test_a_later_down_tries_with_its_own_keys(user, shop, monkeypatch, is_late):
     assert (shop.machines, run_folders()) == (0, [])
 
 
-@slow
+@pytest.mark.process
 def test_down_does_not_replace_a_service_whose_manager_would_rent_again(user, shop):
     service = shop.command("up --service --drain-timeout 1s")
     until(lambda: shop.machines == 2 and connect().status(details=False).converged)
@@ -430,7 +429,7 @@ def test_down_does_not_replace_a_service_whose_manager_would_rent_again(user, sh
     user("down --timeout 1h")
 
 
-@slow
+@pytest.mark.process
 def test_a_takeover_asks_before_it_replaces_machines_that_are_gone(user, shop):
     shop.write(timed=True)
     user("up -d")
@@ -444,7 +443,7 @@ def test_a_takeover_asks_before_it_replaces_machines_that_are_gone(user, shop):
     user("down")
 
 
-@slow
+@pytest.mark.process
 def test_without_a_reconciler_the_spend_and_the_time_end_with_the_total(user, shop):
     # given a total that lasts for far less than `unattended`
     shop.write(JOB, count=1, budget='total = 6, margin = "1s"', timed=True)
@@ -464,7 +463,7 @@ def test_without_a_reconciler_the_spend_and_the_time_end_with_the_total(user, sh
     assert "its nodes" not in said
 
 
-@slow
+@pytest.mark.process
 def test_down_tells_the_spend_of_a_drain_that_was_killed_after_its_last_machine(user, shop):
     shop.write(JOB, count=0, budget="total = 25")
     user("up -d --keep --yes")
@@ -476,7 +475,7 @@ def test_down_tells_the_spend_of_a_drain_that_was_killed_after_its_last_machine(
     assert "nothing is left; about $1.25" in user("down")
 
 
-@slow
+@pytest.mark.process
 def test_down_tells_no_spend_if_that_is_lost_with_the_state_file(user, shop):
     shop.write(JOB, count=1, budget="total = 25")
     user("up -d --yes")

@@ -22,7 +22,9 @@ from tests.kits.control.customer import JOB, SERVICE, shop  # noqa: F401  # a fi
 from tests.kits.waiting import DEADLINE_S, until
 from tests.kits.webhook import TOKEN, webhook
 
-slow = pytest.mark.slow
+pytestmark = pytest.mark.process
+
+
 TO_FILE = 'notify = "cat >> notifications"'
 QUICK = 'command = "true"\nrestart = "never"'
 
@@ -236,7 +238,6 @@ def test_a_hanging_command_is_killed_with_its_children(user):
     assert late == Failure("it was killed, because it had not ended within 50ms")
 
 
-@slow
 def test_a_dripping_server_is_left_at_the_limit(user, hook):
     hook.answers = ["drips"]
     failure = tried(user, 'notify = { url = "env:HOOK", timeout = "2s" }')
@@ -273,7 +274,6 @@ def test_doctor_checks_the_targets_and_sends_a_test_only_when_asked(user, hook, 
     assert user("doctor", 1).count("the variable HOOK is not set") == 1
 
 
-@slow
 def test_apply_adds_a_target_whose_url_is_shown_and_stored_nowhere(user, hook):
     # given a run without `notify`
     user.write(count=1)
@@ -307,7 +307,6 @@ def test_apply_adds_a_target_whose_url_is_shown_and_stored_nowhere(user, hook):
     user("down")
 
 
-@slow
 def test_a_takeover_delivers_what_was_under_way_and_repeats_nothing(user, hook):
     # given a reconciler that is killed while a webhook does not answer
     write(user, 'notify = [{ url = "env:HOOK", timeout = "1m" }, "cat >> notifications"]', QUICK)
@@ -332,7 +331,6 @@ def test_a_takeover_delivers_what_was_under_way_and_repeats_nothing(user, hook):
     assert hook.got == notifications(user) * 2
 
 
-@slow
 def test_the_reconciler_that_down_starts_finds_a_url_that_is_not_stored(user, hook):
     write(user, f'notify = "{hook.url}"', JOB)
     user("up -d")
@@ -344,7 +342,6 @@ def test_the_reconciler_that_down_starts_finds_a_url_that_is_not_stored(user, ho
     assert "the run was ended; 0 of 1 job succeeded" in hook.got[0]["text"]
 
 
-@slow
 def test_a_budget_is_told_before_it_stops_the_run_and_when_it_does(user, shop):  # noqa: F811
     shop.knobs(price=3600)
     shop.write(JOB, count=1, budget="total = 4")
@@ -357,7 +354,6 @@ def test_a_budget_is_told_before_it_stops_the_run_and_when_it_does(user, shop): 
     assert notifications(user)[1]["spend"]["budget_total"] == 4
 
 
-@slow
 def test_a_run_that_gets_no_machines_says_why(user, shop):  # noqa: F811
     shop.knobs(quota=0)
     add_notify(user)
@@ -366,7 +362,6 @@ def test_a_run_that_gets_no_machines_says_why(user, shop):  # noqa: F811
     assert "the quota is used up" in notifications(user)[0]["text"]
 
 
-@slow
 def test_machines_that_are_left_are_told_of_and_so_is_their_end(user, shop):  # noqa: F811
     # given a machine that outlasts the drain
     shop.write(count=1)
@@ -386,7 +381,6 @@ def test_machines_that_are_left_are_told_of_and_so_is_their_end(user, shop):  # 
     assert events(user) == ["machines_left", "stopped"]
 
 
-@slow
 def test_a_gang_that_prints_a_line_and_hangs_is_told_of(user, monkeypatch):
     monkeypatch.setattr(usage, "IDLE_AFTER", timedelta(0))
     Path("cluster.toml").write_text(
@@ -402,7 +396,6 @@ def test_a_gang_that_prints_a_line_and_hangs_is_told_of(user, monkeypatch):
     assert events(user).count("idle") == 1
 
 
-@slow
 def test_an_idle_paid_machine_is_told_of(user, shop, monkeypatch):  # noqa: F811
     monkeypatch.setattr(usage, "IDLE_AFTER", timedelta(0))
     shop.write(SERVICE, count=1)

@@ -9,6 +9,8 @@ from cluster_reconciler.actors.control.run_dir.journal import EventReader
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.waiting import until
 
+pytestmark = pytest.mark.process
+
 
 def killed_sweep(user):
     """Two jobs have succeeded and the third runs.  Also returns the files from before that."""
@@ -38,7 +40,6 @@ until [ -e {here}/go-$i ]; do sleep 0.02; done'''
     return folder, early
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["is older", "is missing", "is damaged"])
 def test_a_loss_is_told_and_no_job_that_has_succeeded_runs_again(user, fault):
     folder, early = killed_sweep(user)
@@ -67,7 +68,6 @@ def test_status_counts_the_stored_results_and_a_plain_takeover_tells_no_loss(use
     assert "store.json" not in user("up -d")
 
 
-@pytest.mark.slow
 def test_only_a_run_that_version_0_2_cannot_read_is_covered_for_it(user):
     user("up -d")
     folder = find_run(None)

@@ -15,6 +15,9 @@ from cluster_reconciler.executors.node.trees.stream import Receiver
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.kits.ssh.hosts import QUICK, Lab
 
+pytestmark = pytest.mark.process
+
+
 TRAIN = 'echo "$WHO" >> ckpt; test -e "$WHO_DIR/$WHO.fixed"'
 
 
@@ -45,7 +48,6 @@ def refuse_attributes(monkeypatch):
     monkeypatch.setattr(os, "setxattr", refuse, raising=False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_attributes", [True, False])
 def test_a_job_gets_back_its_own_checkpoint_after_another_run(user, monkeypatch, has_attributes):
     # given a run that has failed, and another that has then taken its folder
@@ -70,7 +72,6 @@ def test_a_job_gets_back_its_own_checkpoint_after_another_run(user, monkeypatch,
     assert os.path.exists("outputs/.origins") is not has_attributes
 
 
-@pytest.mark.slow
 def test_a_removed_folder_starts_from_scratch_even_if_another_run_fills_it(user):
     train(user, "a", code=5)
     shutil.rmtree("outputs/job-0")
@@ -81,7 +82,6 @@ def test_a_removed_folder_starts_from_scratch_even_if_another_run_fills_it(user)
     assert checkpoint() == ["a"] and "starts from scratch" in said
 
 
-@pytest.mark.slow
 def test_a_folder_without_a_record_is_put_back(user):
     train(user, "a", code=5)
     shutil.rmtree("outputs/job-0")
@@ -93,7 +93,6 @@ def test_a_folder_without_a_record_is_put_back(user):
     assert checkpoint() == ["mine", "a"]
 
 
-@pytest.mark.slow
 def test_an_earlier_checkpoint_of_its_own_run_that_the_user_moves_back_is_put_back(user):
     # given a job whose second checkpoint is bad
     train(user, "a", code=5)
@@ -123,7 +122,6 @@ def write_steps(name, step=""):
     """)
 
 
-@pytest.mark.slow
 def test_a_step_gets_the_outputs_of_its_own_run(user):
     # given a failed step, whose inputs another run has moved
     for name in "ab":
@@ -141,7 +139,6 @@ def test_a_step_gets_the_outputs_of_its_own_run(user):
     assert "use needs the outputs of make-0" in user("up --failed b.toml", code=2)
 
 
-@pytest.mark.slow
 def test_a_step_in_a_workdir_neither_reads_nor_overwrites_the_result_of_another_run(user):
     for name in "ab":
         write_steps(name, 'workdir = "."')
@@ -153,7 +150,6 @@ def test_a_step_in_a_workdir_neither_reads_nor_overwrites_the_result_of_another_
     assert "holds what run b fetched" in said and Path("outputs/make-0/who").read_text() == "b\n"
 
 
-@pytest.mark.slow
 def test_a_job_without_files_does_not_claim_the_folder_of_another_run(user):
     fix("a")
     train(user, "a")
@@ -164,7 +160,6 @@ def test_a_job_without_files_does_not_claim_the_folder_of_another_run(user):
     assert origin_of(user, "outputs/job-0")["run"] == "a"
 
 
-@pytest.mark.slow
 def test_a_folder_names_its_code_and_variables_without_any_state(user, monkeypatch):
     # given a repository with an edit, and a secret in each form
     Path("code").mkdir()
@@ -192,7 +187,6 @@ def test_a_folder_names_its_code_and_variables_without_any_state(user, monkeypat
     assert "has no record" in user("origin code", code=2)
 
 
-@pytest.mark.slow
 def test_equal_files_of_two_runs_belong_to_both(user):
     Path("code").mkdir()
     Path("code/train").write_text("echo step >> ckpt; false")
@@ -206,7 +200,7 @@ def test_equal_files_of_two_runs_belong_to_both(user):
         assert checkpoint() == ["step", "step"]
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_resumed_job_on_a_host_sends_only_its_new_outputs(user, monkeypatch):
     sent, receive = [], Receiver.receive
 
@@ -244,7 +238,6 @@ def write_sweep(count, script, value=1):
     )
 
 
-@pytest.mark.slow
 def test_an_empty_list_of_outputs_ends_the_notice_and_still_loses_no_file(user):
     write_sweep(1, "echo weights > model")
 
@@ -260,7 +253,6 @@ def older(user):
     return [(node["has_old_code"], node["has_old_command"]) for node in nodes]
 
 
-@pytest.mark.slow
 def test_the_results_name_the_successes_of_older_code_and_commands(user):
     write_sweep(1, "true")
     assert "older" not in user("up")
@@ -275,7 +267,6 @@ def test_the_results_name_the_successes_of_older_code_and_commands(user):
     assert older(user) == [(True, True), (False, True), (False, False)]
 
 
-@pytest.mark.slow
 def test_a_restart_with_new_code_leaves_the_other_successes_marked(user):
     write_sweep(2, "true")
     user("up -d --keep")
@@ -288,7 +279,7 @@ def test_a_restart_with_new_code_leaves_the_other_successes_marked(user):
     assert older(user) == [(True, False), (False, False)]
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @pytest.mark.parametrize("summary", ["", "--summary m.json"])
 def test_a_job_without_outputs_is_warned_of_and_its_files_stay_on_the_host(
     user, monkeypatch, summary
@@ -310,7 +301,6 @@ def test_a_job_without_outputs_is_warned_of_and_its_files_stay_on_the_host(
         assert [one.read_text() for one in host.home.glob("**/kept/*/model.pt")] == ["weights\n"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("bound", "value"), [("KEPT_MAX", 1), ("KEPT_BYTES_MAX", 50_000)])
 def test_only_so_much_of_jobs_without_outputs_is_kept(user, monkeypatch, bound, value):
     monkeypatch.setattr(files, bound, value)
@@ -323,7 +313,6 @@ def test_only_so_much_of_jobs_without_outputs_is_kept(user, monkeypatch, bound, 
     assert "were removed with its working folder (model.pt)" in second
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("outputs", "kept"), [("", 2), ("--outputs log", 0)])
 def test_a_summary_alone_counts_as_no_outputs(user, monkeypatch, outputs, kept):
     monkeypatch.setattr(files, "KEPT_MAX", 2)
@@ -336,7 +325,6 @@ def test_a_summary_alone_counts_as_no_outputs(user, monkeypatch, outputs, kept):
     assert said.count("were removed with its working folder") == 1
 
 
-@pytest.mark.slow
 def test_the_kept_folders_of_a_sweep_are_summed_up_and_no_failure(user):
     write_sweep(6, "touch small")
 

@@ -191,6 +191,7 @@ def test_a_run_follows_only_the_link_that_it_was_started_through(released):
     assert not is_of_another_project("current/cluster.toml", folder)
 
 
+@pytest.mark.process
 def test_a_run_that_is_handed_over_has_one_owner(user):
     user.write("a/cluster.toml", count=0)
     shutil.copytree("a", "b")
@@ -219,6 +220,7 @@ def start(**options):
     return Cluster.start(SHAPE, providers=[ProcessProvider(unattended=60)], **options)
 
 
+@pytest.mark.process
 def test_a_program_that_is_gone_keeps_its_nodes(user):
     user.write("b/cluster.toml", top="")
     cluster = start(store=Path("own.json"), serve=True)
@@ -239,6 +241,7 @@ def test_a_program_that_is_gone_keeps_its_nodes(user):
         assert "w-0 stopped" in user("down")
 
 
+@pytest.mark.process
 def test_a_name_gives_a_served_cluster_its_id(user):
     user.write("job.toml")
     with start(serve="job") as one, start(serve="other"), start(trace="trace") as plain:
@@ -249,6 +252,7 @@ def test_a_name_gives_a_served_cluster_its_id(user):
             plain.update_desired(one.shape)
 
 
+@pytest.mark.process
 def test_status_shows_what_a_program_has_changed(user):
     user.write("job.toml", count=0, more="[limits.process]\nin_flight = 1")
 

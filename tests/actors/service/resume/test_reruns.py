@@ -21,7 +21,7 @@ command = "cat outputs/task-*/score > all"
 """
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_job_continues_from_its_fetched_checkpoints_only_with_failed(user):
     # given a job that has saved a step, and then failed
     line = "echo step >> saved; test -e {here}/fixed"
@@ -38,7 +38,7 @@ def test_a_job_continues_from_its_fetched_checkpoints_only_with_failed(user):
     assert Path("outputs/task-0/saved").read_text() == "step\n"
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_down_and_a_plain_start_name_the_way_back_to_a_checkpoint(user):
     # given a job that has saved a step
     line = "echo 7 >saved; touch {here}/begun; exec sleep 1000"
@@ -52,7 +52,7 @@ def test_down_and_a_plain_start_name_the_way_back_to_a_checkpoint(user):
     assert user("up -d").count(f"this start runs all jobs anew; {way}") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_repeated_command_names_the_way_back_to_the_checkpoint_of_its_failure(user):
     Path("train").write_text("echo 7 >saved; exit 1")
     run, way = "run --name a --copy . --outputs saved -- sh train", "`--name a --failed` gives"
@@ -61,7 +61,7 @@ def test_a_repeated_command_names_the_way_back_to_the_checkpoint_of_its_failure(
     assert way in user(run, code=5)
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_command_on_ssh_hosts_continues_from_its_outputs(user, monkeypatch):
     with Lab(user.folder / "lab", QUICK) as lab:
         # given two hosts in the user's SSH configuration, and a job that fails on them
@@ -83,7 +83,7 @@ def test_a_command_on_ssh_hosts_continues_from_its_outputs(user, monkeypatch):
     assert saved == [["first", "0"], ["first", "1"]]
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_grown_sweep_repeats_its_last_step_and_keeps_the_logs(user):
     line, more = "echo $CLUSTER_RECONCILER_INDEX | tee score", NEVER + 'outputs = ["score"]' + BEST
     write_jobs(user, line, more)
@@ -103,12 +103,14 @@ def test_a_grown_sweep_repeats_its_last_step_and_keeps_the_logs(user):
     assert starts() == ["task-0", "task-1"]
 
 
+@pytest.mark.process
 def test_a_command_is_continued_only_with_its_count(user):
     user("run --name a -n 2 -- false", code=5)
 
     assert "the earlier run had -n 2" in user("run --name a --failed -- true", code=2)
 
 
+@pytest.mark.process
 def test_a_mistyped_output_does_not_cost_the_result(user):
     write_jobs(user, "echo weights > model.pt", NEVER + 'outputs = ["modle.pt"]')
 
@@ -117,6 +119,7 @@ def test_a_mistyped_output_does_not_cost_the_result(user):
     assert Path(kept, "model.pt").read_text() == "weights\n"
 
 
+@pytest.mark.process
 def test_a_workdir_does_not_fetch_its_earlier_outputs(user):
     line = "mkdir -p outputs/checkpoint-5; echo $$ | tee r.txt > outputs/checkpoint-5/own.txt"
     write_jobs(user, line, NEVER + 'workdir = "."\noutputs = ["**/*.txt"]')
@@ -139,10 +142,8 @@ def write_project(script, batch=512, count=1):
     )
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "again", ["restart --failed", pytest.param("restart t-0", marks=pytest.mark.slow)]
-)
+@pytest.mark.process
+@pytest.mark.parametrize("again", ["restart --failed", "restart t-0"])
 def test_a_skipped_step_gets_the_corrected_code_too(user, again):
     write_project("exit 1")
     user("up -d --keep")
@@ -158,7 +159,7 @@ def test_a_skipped_step_gets_the_corrected_code_too(user, again):
     assert "queued or done" not in user("events") and "queued or done" in user("events -v")
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_failed_job_is_not_run_in_vain_after_its_group_was_edited(user):
     script = 'echo start >> o; test "${BATCH:-32}" = 32'
     write_project(script)
@@ -175,7 +176,7 @@ def test_a_failed_job_is_not_run_in_vain_after_its_group_was_edited(user):
     assert "a restart does not use that edit" in user("restart b")
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_sweep_goes_on_without_its_failed_trial_also_under_a_new_reconciler(user):
     # given a sweep whose last step is skipped, and which would wait for a file
     trial = 'touch o; test "$CLUSTER_RECONCILER_NODE" != t-1; exit'
@@ -197,6 +198,7 @@ def test_a_sweep_goes_on_without_its_failed_trial_also_under_a_new_reconciler(us
     assert Path("outputs/b-0/o").read_text().split() == ["t-0", "t-2"]
 
 
+@pytest.mark.process
 def test_the_job_of_init_runs_once_and_keeps_its_results_without_an_edit(user):
     Path("project").mkdir()
     os.chdir("project")
@@ -208,6 +210,7 @@ def test_the_job_of_init_runs_once_and_keeps_its_results_without_an_edit(user):
     assert tomllib.loads(Path("cluster.toml").read_text())["unattended"] == "finish"
 
 
+@pytest.mark.process
 def test_the_job_of_init_delivers_from_a_copy_as_its_comments_say(user):
     Path("project").mkdir()
     os.chdir("project")
@@ -237,7 +240,7 @@ def test_groups_that_write_one_file_at_the_same_time_are_pointed_out(user, secon
     assert ("the group task runs in the same folder" in user("validate --strict")) == is_told
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_the_logs_have_every_run_of_a_job_that_was_continued(user):
     write_jobs(user, "echo step >> saved; wc -l < saved; false", NEVER + 'outputs = ["saved"]')
     user("up", code=5)

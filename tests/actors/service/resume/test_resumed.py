@@ -12,7 +12,7 @@ from cluster_reconciler.actors.shapes.shape_file import load
 from tests.kits.waiting import until
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_scale_and_stop_outlast_the_loss_of_either_file(user):
     for line in ("up -d", "scale w=3", "stop w-1"):
         user(line)
@@ -27,7 +27,7 @@ def test_scale_and_stop_outlast_the_loss_of_either_file(user):
         assert user.commands(2) == before
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_harmful_starts_are_refused_and_an_old_provider_is_never_forgotten(user, monkeypatch):
     def write(name, folder):
         table = f'[providers.{name}]\nkind = "process"\nstate_dir = "{folder}"'
@@ -71,6 +71,7 @@ def test_a_plug_in_may_get_a_new_token_but_no_other_region(user):
         start("second-secret", "south")
 
 
+@pytest.mark.process
 def test_a_corrected_command_does_not_wait_for_the_old_backoff(user):
     file = user.folder / "cluster.toml"
     text = "[retry]\ninitial_delay = '1h'\nmax_delay = '1h'\n[groups.w]\ncommand = '{}'"
@@ -83,6 +84,7 @@ def test_a_corrected_command_does_not_wait_for_the_old_backoff(user):
     assert "1 of 1" in user("apply -y --timeout 1h")
 
 
+@pytest.mark.process
 def test_the_node_of_another_machine_with_this_home_is_named_and_holds_nothing_up(user):
     user.write(count=1)
     user("up -d --unattended 0")

@@ -83,6 +83,7 @@ def test_nodes_elsewhere_need_the_address_of_this_machine():
     assert warned(text + '[providers.process]\naddress = "here.test"\n') == []
 
 
+@pytest.mark.process
 def test_real_nodes_get_the_address_of_their_provider(tmp_path, up):
     command = '"echo $TOKEN_SERVER and $CLUSTER_RECONCILER_ADDRESS.; exec sleep 600"'
     text = FILE.replace('"serve"', command).replace('"work"', command)
@@ -121,6 +122,7 @@ def test_the_notice_about_such_a_text_has_the_nearest_node():
     assert 'did you mean "address:server-0:80"?' in notice.text
 
 
+@pytest.mark.process
 def test_a_real_node_gets_such_a_text_beside_an_address(tmp_path, up):
     text = FILE.replace('"serve"', '"exec sleep 600"').replace(" }", ', A = "address:db-0:1" }')
     command = '"echo $A and $TOKEN_SERVER.; exec sleep 600"'

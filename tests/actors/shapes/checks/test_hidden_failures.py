@@ -19,6 +19,7 @@ def notices(**keys):
     return [one.text for one in loading.cautions]
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("shell", ["sh", "bash"])
 @pytest.mark.parametrize(
     "command",

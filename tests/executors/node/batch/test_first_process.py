@@ -59,6 +59,7 @@ def as_nobody():
         os.seteuid(0)
 
 
+@pytest.mark.process
 def test_a_command_runs_below_it_with_its_environment_and_the_steps_streams(stack, name):
     first = first_process(stack, name)
     script = 'cat; echo "$PPID $HELD $0" >&2; exit 7'
@@ -69,6 +70,7 @@ def test_a_command_runs_below_it_with_its_environment_and_the_steps_streams(stac
     assert done.stderr.decode() == f"{first.pid} {name} a b\n$(c)\n"
 
 
+@pytest.mark.process
 def test_a_signal_and_a_missing_program_give_the_exit_codes_of_a_shell(stack, name):
     first_process(stack, name)
 
@@ -78,6 +80,7 @@ def test_a_signal_and_a_missing_program_give_the_exit_codes_of_a_shell(stack, na
     assert (missing.returncode, missing.stderr) == (127, b"nothing: No such file or directory\n")
 
 
+@pytest.mark.process
 def test_a_step_that_is_killed_takes_its_command_along(stack, name):
     command = [*words.handover_words(PYTHON, name), "sh", "-c", "echo; exec sleep 1000"]
     step = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
@@ -90,6 +93,7 @@ def test_a_step_that_is_killed_takes_its_command_along(stack, name):
     until(lambda: not children(first.pid), "the command has ended, and is collected")
 
 
+@pytest.mark.process
 def test_it_ends_if_no_reconciler_ever_comes(stack, name):
     first = first_process(stack, name, timeout=0.1)
 
@@ -98,6 +102,7 @@ def test_it_ends_if_no_reconciler_ever_comes(stack, name):
     assert "no reconciler" in words.cause_of_exit(first.returncode)
 
 
+@pytest.mark.process
 def test_the_patience_of_the_latest_reconciler_counts_once_nobody_is_left(stack, name):
     first, address = first_process(stack, name), address_of(name)
     earlier, latest = connected(stack, address, b"r600"), connected(stack, address, b"r0")
@@ -112,6 +117,7 @@ def test_the_patience_of_the_latest_reconciler_counts_once_nobody_is_left(stack,
     assert first.wait(DEADLINE_S) == program.UNATTENDED
 
 
+@pytest.mark.process
 def test_it_ends_soon_after_a_keeper_has_given_it_back(stack, name):
     first, address = first_process(stack, name), address_of(name)
     keeper, agent = connected(stack, address, b"k"), connected(stack, address, b"r600")
@@ -151,6 +157,7 @@ def test_its_wait_depends_on_what_has_run_and_on_what_it_holds(stack, packets, m
     assert round(first.time_left() / 60) == minutes
 
 
+@pytest.mark.process
 def test_its_successor_after_a_kill_waits_as_long_as_it_would_have(stack, name, tmp_path):
     command = [*words.first_command(PYTHON, name, 900), str(tmp_path / "wait")]
     first = stack.enter_context(subprocess.Popen(command))
@@ -164,6 +171,7 @@ def test_its_successor_after_a_kill_waits_as_long_as_it_would_have(stack, name, 
     assert (successor.returncode, successor.stderr) == (0, b"no reconciler was there for 0.5 s\n")
 
 
+@pytest.mark.process
 def test_after_term_it_tells_keepers_and_agents_and_serves_until_they_have_ended(stack, name):
     first, address = first_process(stack, name), address_of(name)
     peers = connected(stack, address, b"k"), connected(stack, address, b"r600")

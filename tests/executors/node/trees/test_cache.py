@@ -73,6 +73,7 @@ def test_files_of_an_earlier_boot_are_not_trusted(tmp_path, monkeypatch):
     assert held(tmp_path) == [1000]
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("first", "second", "sent"),
     [("echo A", "echo A", 0), ("echo A", "echo B", 1), ("false", "false", 1), ("true", "true", 1)],

@@ -47,7 +47,7 @@ def fetch(lease, *paths):
     return Transfer(str(lease / "out/n-0")).run(bringing(lease, *paths))
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize("seed", range(2))
 def test_random_outputs_of_a_local_node_arrive_as_rsync_brings_them(tmp_path, seed):
     random_tree(tmp_path / "work/deep/tree", random.Random(seed))
@@ -293,7 +293,7 @@ print(os.listdir("disk"), open("disk/n-0/b").read() == open("work/b").read())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_fetch_that_has_filled_the_disk_goes_on_when_there_is_room(tmp_path):
     write(tmp_path, {"work/a": "a" * 300_000, "work/b": "bc" * 150_000, "disk/hidden": ""})
     if subprocess.run(["unshare", "-rm", "true"], check=False).returncode:

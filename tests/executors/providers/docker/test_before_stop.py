@@ -7,6 +7,9 @@ from tests.kits.docker.docker_kit import Lives, Node, seconds
 from tests.kits.docker.engines import root_files
 from tests.kits.log_kit import logged
 
+pytestmark = pytest.mark.server
+
+
 LONG = seconds(600)
 SERVER = "trap 'echo TERM; exit' TERM; echo on; sleep 1000 & wait"
 
@@ -14,7 +17,7 @@ SERVER = "trap 'echo TERM; exit' TERM; echo on; sleep 1000 & wait"
 @pytest.mark.parametrize(
     "shell",
     [
-        pytest.param("busybox", marks=pytest.mark.slow),
+        "busybox",
         pytest.param("sh", marks=pytest.mark.proof),
         pytest.param("bash", marks=pytest.mark.proof),
     ],

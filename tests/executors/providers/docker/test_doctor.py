@@ -22,7 +22,7 @@ def test_an_engine_that_does_not_answer_is_an_error():
     assert found.level == "error" and found.advice.startswith("start it")
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_it_names_what_the_engine_lacks(make, engine, tmp_path):
     assert levels(make()) == {"engine": "ok", "image": "ok"}
 
@@ -32,7 +32,7 @@ def test_it_names_what_the_engine_lacks(make, engine, tmp_path):
     assert engine.containers() == []
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_it_asks_the_registry_and_pulls_nothing(make, tmp_path):
     provider = make()
     # Podman cannot ask a registry.

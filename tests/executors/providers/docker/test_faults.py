@@ -21,8 +21,6 @@ from tests.kits.docker.servers import Registry, Relay, own_sshd, serving
 from tests.kits.ports import free_port
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.slow
-
 COUNT = "n=0; while :; do echo $((n += 1)); sleep 0.05; done"
 
 
@@ -40,6 +38,7 @@ def relay(engine):
         yield relay
 
 
+@pytest.mark.server
 def test_nodes_share_one_pull_that_no_call_waits_for(make, registry, told, monkeypatch):
     monkeypatch.setattr(pull, "REPORT_EVERY_S", 0)
     provider = make(image=registry.image)
@@ -55,6 +54,7 @@ def test_nodes_share_one_pull_that_no_call_waits_for(make, registry, told, monke
     assert " MB" in told.lines[-2] and told.lines[-1].startswith("pulled ")
 
 
+@pytest.mark.server
 def test_a_drain_does_not_wait_for_a_pull(make, registry):
     provider = make(image=registry.image)
     with Cluster.start(shape(), providers=[provider]) as cluster:
@@ -77,6 +77,7 @@ def test_a_pull_may_take_longer_than_every_timeout(make, registry):
         assert cluster.wait_converged(DEADLINE_S).counts.ready == 1
 
 
+@pytest.mark.server
 def test_a_pull_without_a_login_says_what_to_do(make, registry, tmp_path):
     (tmp_path / "config.json").write_text("{}")
 
@@ -84,6 +85,7 @@ def test_a_pull_without_a_login_says_what_to_do(make, registry, tmp_path):
         Node(make(image=registry.image)).start()
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("state", ["cut", pytest.param("silent", marks=pytest.mark.proof)])
 def test_a_node_outlasts_a_break_and_no_line_is_lost(relay, make, told, state):
     ready = ReadyCheck(command="true", every=seconds(0.1), failures=1)
@@ -100,6 +102,7 @@ def test_a_node_outlasts_a_break_and_no_line_is_lost(relay, make, told, state):
     assert node.reasons == []
 
 
+@pytest.mark.server
 def test_a_container_that_hears_nobody_stops_and_says_so_later(relay, make, engine):
     Node(make(unattended=600)).start().ready().provider.close()
     node = Node(make(host=relay.host, lost_after=1)).start().ready()
@@ -124,6 +127,7 @@ def test_a_paused_container_is_lost_and_its_neighbour_stays(make, engine):
     assert (other.reasons, len(engine.containers(ended=False))) == ([], 1)
 
 
+@pytest.mark.server
 def test_a_new_provider_attaches_and_its_close_ends_the_node(make, engine, tmp_path):
     command, ready = f"echo >>/t/starts; echo up; seq 200; {IDLE}", ReadyCheck(output="up")
     first = make(unattended=600, mounts=[f"{tmp_path}:/t"])
@@ -136,6 +140,7 @@ def test_a_new_provider_attaches_and_its_close_ends_the_node(make, engine, tmp_p
     assert (tmp_path / "starts").read_text() == "\n"
 
 
+@pytest.mark.server
 def test_a_node_that_is_found_and_not_wanted_keeps_its_stop_time(make, tmp_path):
     command = "trap 'sleep 0.3; echo >/t/saved; exit' TERM; echo on; sleep 1000 & wait"
     first = make(unattended=600, mounts=[f"{tmp_path}:/t"])
@@ -150,6 +155,7 @@ def test_a_node_that_is_found_and_not_wanted_keeps_its_stop_time(make, tmp_path)
     assert (tmp_path / "saved").exists()
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("last", ["made", "started", "verifying"])
 def test_a_start_that_was_cut_off_is_finished_once(make, tmp_path, monkeypatch, last):
     first, command = make(unattended=600, mounts=[f"{tmp_path}:/t"]), f"echo on; {IDLE}"
@@ -168,6 +174,7 @@ def test_a_start_that_was_cut_off_is_finished_once(make, tmp_path, monkeypatch, 
     assert (tmp_path / "starts").read_text() == "\n"
 
 
+@pytest.mark.server
 def test_containers_end_with_a_killed_reconciler(engine, repository):
     program = (
         "import os; from cluster_reconciler import DockerProvider\n"
@@ -185,6 +192,7 @@ def test_containers_end_with_a_killed_reconciler(engine, repository):
     until(lambda: [one["State"] for one in engine.containers()] == ["exited"])
 
 
+@pytest.mark.server
 def test_an_engine_is_reached_by_ssh_if_its_key_is_known(make, engine, tmp_path, monkeypatch):
     with own_sshd(tmp_path):
         monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
@@ -199,6 +207,7 @@ def test_an_engine_is_reached_by_ssh_if_its_key_is_known(make, engine, tmp_path,
             make(host=host).list_leases(1)
 
 
+@pytest.mark.server
 def test_a_node_reaches_another_at_its_endpoint():
     with own_engine(own_network=True) as engine:
         engine.api.create_network("ours")
@@ -227,6 +236,7 @@ def test_a_node_reaches_another_at_its_endpoint():
             assert f"{chosen['HostIp']}:{chosen['HostPort']}->80/tcp" in server.endpoint().ports
 
 
+@pytest.mark.server
 def test_the_example_runs_and_ctrl_c_leaves_nothing(repository, tmp_path, monkeypatch):
     log, command = tmp_path / "log", ["up", "examples/docker.toml", "--logs"]
     with own_engine(own_network=True) as engine, log.open("w") as out:
@@ -243,6 +253,7 @@ def test_the_example_runs_and_ctrl_c_leaves_nothing(repository, tmp_path, monkey
         assert log.read_text().count(" hello\n") >= 2
 
 
+@pytest.mark.server
 def test_an_engine_that_shuts_down_gives_one_warning(relay):
     heard = []
     with closing(Engine(Location(relay.host), heard.append)) as engine:
@@ -260,6 +271,7 @@ def test_an_engine_that_shuts_down_gives_one_warning(relay):
         assert engine.version().text and heard[-1] is None
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     ("status", "advice"),
     [(429, "limits pulls; wait"), (503, "is down; try again"), (None, "cannot reach its registry")],
@@ -272,6 +284,7 @@ def test_the_advice_for_a_failed_pull_follows_its_cause(make, registry, status, 
         Node(make(image=image)).start()
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("helper", "fault"),
     [
@@ -298,6 +311,7 @@ def test_a_credential_helper_has_a_limit(tmp_path, monkeypatch, helper, fault):
         assert {"me", "word"} <= {*json.loads(base64.urlsafe_b64decode(header)).values()}
 
 
+@pytest.mark.server
 def test_nodes_that_fail_for_a_silent_engine_do_not_repeat_its_warning(relay, make):
     logged, retry = [], RetryPolicy(initial_delay=seconds(0.02), max_delay=seconds(0.05))
     with Cluster.start(shape(count=2), providers=[make(host=relay.host)], retry=retry) as cluster:

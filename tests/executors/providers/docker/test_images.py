@@ -14,6 +14,9 @@ from tests.kits.docker.engines import IMAGE
 from tests.kits.ssh.outage_kit import released_build
 from tests.kits.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.server
+
+
 TAG = "localhost/app:latest"
 NOTE = "echo $CLUSTER_RECONCILER_NODE=$V >>/t/starts; echo up"
 SERVICE = f"provider = 'docker'\ncommand = '{NOTE}; exec sleep 1000'\nready.output = 'up'\n"
@@ -44,7 +47,6 @@ def pids(engine):
     return sorted(pid for top in tops for pid, words in top if words == "sleep 1000")
 
 
-@pytest.mark.slow
 def test_containers_of_b118468_are_taken_over_and_get_a_new_image(user, engine, tmp_path):  # noqa: F811
     if (old := released_build("b118468", tmp_path / "old")) is None:
         pytest.skip("needs the repository's history")
@@ -99,7 +101,6 @@ def test_a_gang_is_retried_with_the_image_that_it_began_with(user, engine):  # n
     user("down")
 
 
-@pytest.mark.slow
 def test_nodes_that_would_keep_their_container_get_a_new_one(make, engine, tmp_path, monkeypatch):
     # given a service, and a job that has succeeded, one that has failed and one that runs
     build(engine, 1)

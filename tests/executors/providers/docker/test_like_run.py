@@ -13,7 +13,7 @@ from tests.kits.docker.engines import root_files
 from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 GREEDY = "dd if=/dev/zero of=/dev/null bs=200M"
 LIMIT = "ran out of memory (the limit is 32 MiB); raise memory"

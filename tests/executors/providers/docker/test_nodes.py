@@ -15,8 +15,9 @@ from tests.kits.ports import free_port
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.server
 
-@pytest.mark.slow
+
 def test_a_cluster_replaces_a_removed_container_and_leaves_nothing(make, engine):
     with Cluster.start(shape(count=2), providers=[make()]) as cluster:
         cluster.wait_converged(DEADLINE_S)
@@ -71,7 +72,6 @@ def test_without_a_command_that_of_the_image_runs(make, engine):
     Node(make(), "", image=image).start().prints("b /bin")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "more", "reason"),
     [

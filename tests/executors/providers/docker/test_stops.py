@@ -35,7 +35,7 @@ def test_a_signal_has_its_number_on_linux(text, found):
     assert linux_signal(text) == found
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @pytest.mark.parametrize(
     ("shell", "own", "name", "command"),
     [
@@ -57,7 +57,7 @@ def test_the_main_process_ends_first(make, engine, tmp_path, shell, own, name, c
     assert node.lines == ["on", f"server got {name}", "server ends", "worker got TERM"]
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @pytest.mark.skipif(not shutil.which("nginx"), reason="nginx is not installed")
 def test_nginx_finishes_a_download(make, engine, tmp_path):
     files = root_files(programs=("nginx",))

@@ -11,7 +11,7 @@ from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_ec2 import KEY_ID, SECRET
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 SERVICE = "[groups.worker]\ncommand = 'echo started; exec sleep 1000'\nstop_time = '1s'"
 MEET = """import os, socket, time

@@ -14,7 +14,7 @@ from tests.kits.clouds.rack import Rack
 from tests.kits.conformance.shares import OF_A_KIND, others
 from tests.kits.variants import proofs
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 
 def hasty_machines():

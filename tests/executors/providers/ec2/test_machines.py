@@ -18,7 +18,7 @@ from tests.kits.clouds.ec2_kit import cloud_in, shape_of
 from tests.kits.clouds.fake_ec2 import REGION, Refusal
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 LOCAL_ZONE = (
     "<R><subnetSet><item><subnetId>subnet-1</subnetId><vpcId>vpc-1</vpcId><availabilityZone>"

@@ -17,10 +17,10 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import Lifecycle, LifeSpec
 from tests.kits.docker.engines import IMAGE, own_engine, root_files
 from tests.kits.ssh.hosts import QUICK, Lab
-from tests.kits.variants import proofs, slow_variants
+from tests.kits.variants import proofs
 
 SECRET = "a secret, 'quoted'\nin two lines"
-KINDS = [*slow_variants("process", "ssh", "docker"), *proofs("subreaper", "docker-without-tar")]
+KINDS = ["process", "ssh", "docker", *proofs("subreaper", "docker-without-tar")]
 
 
 class Node:

@@ -22,8 +22,6 @@ from tests.kits.exec_streams import all_of, is_gone, read_until, send_all
 from tests.kits.ports import free_port
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def container(engine, tmp_path, monkeypatch):
@@ -57,6 +55,7 @@ def does_all(node, folder):
     assert (folder / "f").read_bytes() == data + b"more\n"
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("shell", ["dash", "bash"])
 def test_any_shell_of_an_image_serves_any_user(container, engine, shell, tmp_path):
     image = engine.add_image(f"localhost/{shell}:test", root_files(shell))
@@ -67,6 +66,7 @@ def test_any_shell_of_an_image_serves_any_user(container, engine, shell, tmp_pat
         does_all(node, tmp_path)
 
 
+@pytest.mark.server
 def test_gnu_tar_copies_odd_names_and_tells_what_it_cannot_read(container, engine, tmp_path):
     files = io.BytesIO()
     with tarfile.open(fileobj=files, mode="w") as image:
@@ -95,12 +95,14 @@ def test_gnu_tar_copies_odd_names_and_tells_what_it_cannot_read(container, engin
             node.get("d", tmp_path)
 
 
+@pytest.mark.server
 def test_an_engine_behind_ssh_does_all(container, engine, tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     with own_sshd(tmp_path), container(host=f"ssh://box{engine.socket}") as node:
         does_all(node, tmp_path)
 
 
+@pytest.mark.server
 def test_an_engine_with_tls_does_all(container, tmp_path, monkeypatch):
     key, certificate, port = tmp_path / "key.pem", tmp_path / "cert.pem", free_port()
     new = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=x -addext subjectAltName=IP:127.0.0.1"
@@ -121,6 +123,7 @@ def test_an_engine_with_tls_does_all(container, tmp_path, monkeypatch):
             does_all(node, tmp_path)
 
 
+@pytest.mark.process
 def test_python_reaches_a_port_and_passes_on_the_end_of_input():
     with socket.create_server(("127.0.0.1", 0)) as server:
         job = ["/bin/sh", "-c", exec_scripts.connect(server.getsockname()[1])]
@@ -133,6 +136,7 @@ def test_python_reaches_a_port_and_passes_on_the_end_of_input():
             assert relay.stdout.read() == b"\0ASKED"
 
 
+@pytest.mark.server
 def test_a_port_on_the_containers_own_loopback_is_reached_by_what_the_image_has(container, engine):
     image = engine.add_image("localhost/bash:test", root_files("bash"))
     serve = "echo page >index.html; exec httpd -f -p 127.0.0.1:8000"
@@ -152,6 +156,7 @@ def test_a_port_on_the_containers_own_loopback_is_reached_by_what_the_image_has(
             page()
 
 
+@pytest.mark.server
 def test_files_come_out_of_a_container_that_has_stopped(container, engine, tmp_path):
     with container() as node:
         node.sh("echo result >model")

@@ -56,7 +56,7 @@ def test_the_sender_chooses_neither_the_name_nor_a_setuid_bit(tmp_path):
     assert stat.S_IMODE((tmp_path / "asked").stat().st_mode) == 0o755
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_random_folder_is_copied_as_rsync_does(tmp_path):
     folder = random_tree(tmp_path / "tree", random.Random(5), 30)
 
@@ -65,7 +65,7 @@ def test_a_random_folder_is_copied_as_rsync_does(tmp_path):
     assert described(tmp_path / "copy") == as_rsync_brings(folder, tmp_path / "rsync")
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_other_programs_read_the_same_from_the_stream(tmp_path):
     folder = random_tree(tmp_path / "from/tree", random.Random(6), 15)
 

@@ -14,6 +14,9 @@ from tests.executors.providers.exec.conftest import SECRET
 from tests.kits.exec_streams import SLEEP, STUBBORN, all_of, is_gone, read_until, send_all, sleepers
 from tests.kits.waiting import until
 
+pytestmark = pytest.mark.server
+
+
 NAMES = [
     "a b",
     "'q\"",
@@ -149,7 +152,6 @@ def test_a_client_that_reads_nothing_holds_up_neither_others_nor_a_stop(start):
             assert len(all_of(visit)) < 20_000_000
 
 
-@pytest.mark.slow
 def test_a_slow_client_gets_all_that_an_ended_command_has_printed(node):
     with node.start("head -c 1000000 /dev/zero") as visit:
         received = 0

@@ -26,7 +26,7 @@ from tests.executors.providers.exec.conftest import Node, trial_of
 from tests.kits.docker.engines import IMAGE
 from tests.kits.exec_streams import SLEEP, STUBBORN, all_of, read_until, sleepers
 from tests.kits.ssh.hosts import QUICK, Lab, run
-from tests.kits.variants import proofs, slow_variants
+from tests.kits.variants import proofs
 from tests.kits.waiting import until
 from tests.proofs.ssh_start import unpacked
 
@@ -39,7 +39,7 @@ def lab(tmp_path, monkeypatch):
         yield made
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_visit_needs_no_login_and_ends_with_the_link_but_the_node_does_not(lab):
     host = lab.host()
     with trial_of(partial(SshProvider, [host.name], ssh_config=lab.config)) as trial:
@@ -57,7 +57,7 @@ def test_a_visit_needs_no_login_and_ends_with_the_link_but_the_node_does_not(lab
         assert host.processes("sleep") and not node.session.ends()
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_large_copy_has_its_own_connection_and_goes_on_after_a_break(lab, tmp_path):
     host, data = lab.host(), os.urandom(40_000_000)
     (tmp_path / "d").mkdir()
@@ -86,7 +86,7 @@ def test_a_large_copy_has_its_own_connection_and_goes_on_after_a_break(lab, tmp_
         assert (tmp_path / "new/model").read_bytes() == data
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_large_copy_tells_its_fault_and_takes_the_link_if_no_login_works(
     lab, tmp_path, monkeypatch
 ):
@@ -113,8 +113,8 @@ DETACH = f"{STUBBORN}; setsid {SLEEP} >/dev/null 2>&1 & echo $PPID"
 
 @pytest.fixture(
     params=[
-        pytest.param("ssh", marks=pytest.mark.slow),
-        pytest.param("subreaper", marks=pytest.mark.slow),
+        "ssh",
+        "subreaper",
     ]
 )
 def without_namespace(request, lab):
@@ -124,6 +124,7 @@ def without_namespace(request, lab):
     return partial(ProcessProvider, containment="subreaper")
 
 
+@pytest.mark.server
 def test_a_session_outlasts_a_crash_but_not_the_stop_of_the_next_life(without_namespace):
     with trial_of(without_namespace) as trial:
         node = Node(
@@ -143,7 +144,7 @@ def test_a_session_outlasts_a_crash_but_not_the_stop_of_the_next_life(without_na
                 all_of(visit)
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_what_is_detached_ends_with_a_node_that_nobody_takes_over(without_namespace):
     with trial_of(partial(without_namespace, unattended=1)) as trial:
         Node(trial).sh(DETACH)
@@ -154,7 +155,7 @@ def test_what_is_detached_ends_with_a_node_that_nobody_takes_over(without_namesp
         until(lambda: not sleepers())
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_stop_finds_what_a_killed_warden_has_left(lab):
     with trial_of(partial(ProcessProvider, containment="subreaper")) as trial:
         node = Node(trial)
@@ -189,7 +190,8 @@ def test_term_just_after_a_frame_is_out_still_lets_the_visitor_say_why(monkeypat
             all_of(visit)
 
 
-@pytest.mark.parametrize("way", [*slow_variants("tar"), *proofs("tree")])
+@pytest.mark.server
+@pytest.mark.parametrize("way", ["tar", *proofs("tree")])
 def test_copies_that_fill_a_slow_link_for_longer_than_its_patience_do_not_break_it(
     lab, tmp_path, monkeypatch, way
 ):
@@ -211,7 +213,7 @@ def test_copies_that_fill_a_slow_link_for_longer_than_its_patience_do_not_break_
         assert host.logins() == logins + own_connections and not node.session.ends()
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_client_that_reads_for_longer_than_the_nodes_patience_is_no_break(
     lab, tmp_path, monkeypatch
 ):
@@ -229,8 +231,8 @@ def test_a_client_that_reads_for_longer_than_the_nodes_patience_is_no_break(
         assert Node(trial).put(tmp_path / "sent", ".") == (1, 500_000)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("user", [(), spawning._USER], ids=["as root", "as any user"])
-@pytest.mark.slow
 def test_a_command_is_in_the_namespaces_of_its_node(user, tmp_path, monkeypatch):
     prefix = (*spawning.unshare_command()[:-1], *user, "--")
     monkeypatch.setattr(spawning, "_prefix_for", lambda _containment: prefix)
@@ -252,7 +254,7 @@ trial.provider.close()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @pytest.mark.parametrize("name", ["ProcessProvider", "SshProvider", "DockerProvider"])
 def test_a_node_of_the_last_release_can_be_visited(name, lab, engine, tmp_path):
     settings = {"unattended": 60} | {

@@ -25,6 +25,7 @@ def holders():
     return [one["holder"] and one["holder"]["title"] for one in Ledger().survey()["devices"]]
 
 
+@pytest.mark.process
 def test_the_use_of_a_device_shows_in_its_processes_or_its_memory(machine):
     machine.set(0, processes=[{"pid": 7, "process_name": "/opt/a, b/python"}])
     machine.set(1, **{"memory.used": 3000})
@@ -38,6 +39,7 @@ def test_the_use_of_a_device_shows_in_its_processes_or_its_memory(machine):
     assert variables(machine.uuids[2:], survey)["CUDA_VISIBLE_DEVICES"] == "2,3"
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("change", "faults"),
     [
@@ -56,12 +58,14 @@ def test_beside_an_unusable_device_the_others_are_named_by_uuid(machine, change,
     assert variables(machine.uuids[1:2], survey)["CUDA_VISIBLE_DEVICES"] == machine.uuids[1]
 
 
+@pytest.mark.process
 def test_a_driver_from_before_mig_is_read(machine):
     machine.set(unknown_fields=["mig.mode.current"])
 
     assert [one["uuid"] for one in Ledger().survey()["devices"]] == machine.uuids
 
 
+@pytest.mark.process
 def test_a_hang_is_a_fault_that_may_pass(machine, monkeypatch):
     monkeypatch.setattr(nvidia_smi, "ANSWER_S", 0.05)
     machine.set(fault="hang")
@@ -71,6 +75,7 @@ def test_a_hang_is_a_fault_that_may_pass(machine, monkeypatch):
     assert ("gave no answer" in survey["fault"], survey["lasts"]) == (True, False)
 
 
+@pytest.mark.process
 def test_of_many_who_ask_at_once_one_gets_the_devices(machine, tmp_path):
     def take(number):
         return ledgers[number].take(claim(tmp_path / f"n{number}"), machine.uuids[number % 2 : 3])
@@ -84,6 +89,7 @@ def test_of_many_who_ask_at_once_one_gets_the_devices(machine, tmp_path):
     ledgers[taken.index(True)].let_go(f"n{taken.index(True)}")
 
 
+@pytest.mark.process
 def test_a_claim_counts_exactly_while_its_node_is_there(machine, tmp_path):
     ledger, folders = Ledger(), [tmp_path / name for name in ("keeper", "life", "stray", "none")]
     for folder, uuid in zip(folders, machine.uuids, strict=True):
@@ -203,6 +209,7 @@ def test_without_a_reconciler_only_a_node_that_may_run_again_holds(
     assert (holder_of_one() or {}).get("way_out") == ("down -r 'a b'" if holds else None)
 
 
+@pytest.mark.process
 def test_a_damaged_claim_holds_nothing(bench, machine):
     (ledger := bench.home / ".local/state/cluster-reconciler/gpus").mkdir(parents=True)
     for uuid, text in zip(machine.uuids, ("", "[1]", '{"key": 1}', "\0"), strict=True):

@@ -27,6 +27,7 @@ def run(bench, monkeypatch):
         yield made
 
 
+@pytest.mark.process
 def test_a_node_waits_for_what_other_runs_and_programs_use_and_names_them(machine, run):
     machine.set(1, processes=[{"pid": 7, "process_name": "python"}])
     first, second = run("first", gpu="A100:2"), run("second", gpu=2)
@@ -41,6 +42,7 @@ def test_a_node_waits_for_what_other_runs_and_programs_use_and_names_them(machin
     until(lambda: second.ask() == "0,2", "it gets them")
 
 
+@pytest.mark.process
 def test_a_service_keeps_its_devices_between_attempts_until_it_leaves_the_shape(run):
     first, second = run("first", gpu=2), run("second", gpu=2)
     assert [first.ask(0), first.ask(1)] == ["0,1", "2,3"]
@@ -54,6 +56,7 @@ def test_a_service_keeps_its_devices_between_attempts_until_it_leaves_the_shape(
     until(lambda: second.ask() == "0,1", "the kept devices are let go")
 
 
+@pytest.mark.process
 def test_two_gangs_that_ask_in_turns_never_hold_half_each(run):
     one, two = (run(name, gpu=1, count=3, together=True, restart="never") for name in "ab")
 
@@ -66,6 +69,7 @@ def test_two_gangs_that_ask_in_turns_never_hold_half_each(run):
     assert run("single", gpu=1).ask() == "3"
 
 
+@pytest.mark.process
 def test_a_gang_that_lacks_devices_lends_its_own_once_its_members_have_stopped(run, monkeypatch):
     monkeypatch.setattr(waiting_line, "LEND_S", 0)
     gang = run("gang", gpu=2, count=1, together=True)
@@ -86,6 +90,7 @@ def test_a_gang_that_lacks_devices_lends_its_own_once_its_members_have_stopped(r
     assert [gang.ask(1), gang.ask(0)] == ["2,3", "0,1"]
 
 
+@pytest.mark.process
 def test_both_limits_count_and_one_model_is_preferred(machine, run, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", f"0,2,{machine.uuids[3][:12]},-1,1")
     machine.set(0, name="NVIDIA L4")
@@ -95,6 +100,7 @@ def test_both_limits_count_and_one_model_is_preferred(machine, run, monkeypatch)
     assert run("rest", gpu=1).ask() == "0"
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("keys", "fault", "said"),
     [
@@ -123,6 +129,7 @@ def test_what_can_never_be_met_is_said_at_once_and_by_doctor(
     assert (finding.level, f"{finding.text}; {finding.advice}") == ("error", str(refused.value))
 
 
+@pytest.mark.process
 def test_a_slow_nvidia_smi_holds_up_no_call_and_is_not_asked_twice(machine, run, monkeypatch):
     monkeypatch.setattr(gpu_queue, "SURVEY_S", 0)
     monkeypatch.setattr(sites, "USABLE_S", NEVER_S)

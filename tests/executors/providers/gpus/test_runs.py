@@ -27,7 +27,7 @@ from tests.kits.process.process_kit import paths_under
 from tests.kits.waiting import DEADLINE_S, until
 from tests.proofs.gpus import compete, kill
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 
 @contextmanager
@@ -48,6 +48,7 @@ def waits(cluster):
     return " ".join(node.waits_for or "" for node in cluster.status().nodes)
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     "kinds",
     [("process", "ssh"), pytest.param(("ssh", "docker"), marks=pytest.mark.proof)],
@@ -70,6 +71,7 @@ def test_a_remote_engine_tells_its_devices_through_a_container(bench, machine):
     assert not bench.engine.containers()
 
 
+@pytest.mark.server
 def test_a_container_in_which_nvidia_smi_hangs_ends_with_its_provider(bench, monkeypatch):
     def with_program(request, _gpus):
         return request | {"Entrypoint": ["sh", "-c", "sleep 1000"]}
@@ -86,6 +88,7 @@ def test_a_container_in_which_nvidia_smi_hangs_ends_with_its_provider(bench, mon
         assert not bench.engine.containers()
 
 
+@pytest.mark.server
 def test_a_container_yields_to_one_that_another_machine_starts_at_the_same_time(bench, monkeypatch):
     engine, make = bench.engine, Leases._make
 
@@ -132,6 +135,7 @@ def test_a_restart_keeps_the_devices_unless_one_is_gone(bench, machine):
     assert [devices for _, devices in bench.starts()[:2]] == [["1"], ["1"]]
 
 
+@pytest.mark.server
 def test_gangs_of_two_runs_take_turns_on_two_hosts_with_one_home(bench):
     second = Machine(bench.folder / "second", ["NVIDIA L4"] * 2)
     bench.add_host(bench.lab, second)
@@ -151,6 +155,7 @@ def test_gangs_of_two_runs_take_turns_on_two_hosts_with_one_home(bench):
     assert (len(bench.starts()), bench.given_twice()) == (4, [])
 
 
+@pytest.mark.server
 def test_two_gangs_that_have_both_grown_take_turns_and_keep_their_devices(bench, monkeypatch):
     monkeypatch.setattr(waiting_line, "LEND_S", 0)
     gang = {"count": 2, "gpu": 1, "together": True, "restart": "never"}
@@ -233,6 +238,7 @@ def test_a_stream_of_jobs_on_a_host_lets_a_large_node_of_its_run_through(bench, 
         assert {node.result for node in cluster.wait_finished(DEADLINE_S).nodes} == {"succeeded"}
 
 
+@pytest.mark.server
 def test_a_host_whose_nvidia_smi_hangs_still_answers_and_keeps_its_node(bench, monkeypatch):
     monkeypatch.setattr(link, "PING_S", 0.3)
     with started(bench, on_hosts(bench), 1, gpu=1) as one:

@@ -17,6 +17,9 @@ from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.gpus.kit import on_hosts
 from tests.kits.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.process
+
+
 SHORT_LIVED = "while :; do sh -c 'i=0; while [ $i -lt 3000 ]; do i=$((i+1)); done'; done"
 MIB = 2**20
 
@@ -50,7 +53,7 @@ def seen(cluster, node, holds):
     return until(look)
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @pytest.mark.usefixtures("quick")
 @pytest.mark.parametrize("kind", ["process", "ssh", "docker"])
 def test_a_busy_node_and_one_that_holds_idle_gpus_differ(bench, machine, kind):
@@ -67,7 +70,6 @@ def test_a_busy_node_and_one_that_holds_idle_gpus_differ(bench, machine, kind):
     assert (worker.usage.gpu, worker.usage.idle_for, worker.is_idle) == (None, None, False)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("quick")
 def test_a_hung_nvidia_smi_is_left_alone_and_the_other_figures_go_on(bench, machine, monkeypatch):
     monkeypatch.setattr(common, "GPU_ANSWER_S", 1.0)
@@ -135,7 +137,6 @@ def test_devices_that_cannot_be_asked_are_not_taken_for_none(
     assert [reading.gpus for reading in common.readings_in(answer).values()] == [gpus]
 
 
-@pytest.mark.slow
 def test_the_status_of_a_rented_machine_has_its_gpu_until_the_reconciler_is_gone(tmp_path, machine):
     machine.set(0, **{"utilization.gpu": 80})
     printed = []

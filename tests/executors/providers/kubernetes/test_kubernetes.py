@@ -33,7 +33,10 @@ from tests.kits.schedulers.kubernetes_cluster import BARE_IMAGE, IMAGE
 from tests.kits.schedulers.kubernetes_kit import JOB, PROGRAM, SERVICE, project_on
 from tests.kits.waiting import DEADLINE_S, until
 
-slow, proof = pytest.mark.slow, pytest.mark.proof
+pytestmark = pytest.mark.server
+
+
+proof = pytest.mark.proof
 
 RESTRICTED = {
     "securityContext": {
@@ -56,7 +59,6 @@ def uids(cluster):
     return {pod["metadata"]["uid"] for pod in cluster.pods().values()}
 
 
-@slow
 def test_a_job_with_copy_setup_and_outputs_runs_under_restricted_pod_security(project):
     project.cluster.add_namespace("strict")
     project.cluster.admin("label", "ns", "strict", "pod-security.kubernetes.io/enforce=restricted")
@@ -87,7 +89,6 @@ def test_a_job_with_copy_setup_and_outputs_runs_under_restricted_pod_security(pr
     assert not project.cluster.pods()
 
 
-@slow
 def test_a_run_stays_in_its_namespace_when_the_user_switches_the_context(project):
     secret = project.env["TOKEN"] = "s3cret-" + os.urandom(8).hex()
     project.write(
@@ -122,7 +123,6 @@ def test_a_run_stays_in_its_namespace_when_the_user_switches_the_context(project
     assert not project.cluster.pods()
 
 
-@slow
 def test_each_wait_and_each_end_has_its_cause(project):
     project.write(
         big=f"{SERVICE}\ngpu = 'H100'",
@@ -158,7 +158,6 @@ def until_restarted(cluster):
     cluster.until(lambda: cluster.admin("get", "pods", path) == "1")
 
 
-@slow
 def test_a_job_goes_on_from_its_checkpoint_after_its_container_was_killed_for_memory(project):
     project.write(w=HUNGRY + "env = { STEP = 'second' }")
     project.up()
@@ -204,7 +203,6 @@ def test_a_pod_whose_container_was_killed_still_ends_without_a_reconciler(projec
     assert "no reconciler was there" in states.machine_of(pod, (), "python3").cause
 
 
-@slow
 def test_a_short_outage_of_the_api_server_restarts_nothing(project):
     outage(project, seconds=0)
 
@@ -259,7 +257,6 @@ def check_at_once(laws):
         [*pool.map(one, laws)]
 
 
-@slow
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("hasty")
 @pytest.mark.parametrize(
@@ -567,7 +564,6 @@ def test_orders_in_one_call_get_their_own_errors_and_a_late_delete_spares_a_new_
         assert "deletionTimestamp" not in kubernetes.pods()["a"]["metadata"]
 
 
-@slow
 def test_a_pod_names_its_host_and_keeps_off_those_that_are_avoided(kubernetes):
     with closing(KubernetesProvider()) as provider:
         machines, shape = provider.machines, DesiredNodeShape(IMAGE, options={"gpu": "A100"})

@@ -10,8 +10,8 @@ from tests.kits.schedulers.kubernetes_kit import JOB, SERVICE, project_on
 from tests.kits.schedulers.kueue import FINALIZER, group_template, kueue
 from tests.kits.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.timeout(300)
-slow, proof = pytest.mark.slow, pytest.mark.proof
+pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+proof = pytest.mark.proof
 
 UNTIL_GO = "echo started; until test -e /cluster-reconciler/go; do sleep 0.1; done"
 WRAPPED = "wrap_in_job = true"
@@ -41,7 +41,6 @@ def write_gang(project, keys):
     project.write(w=f"count = 2\ntogether = true\npod_template = 'pod.yaml'\n{keys}")
 
 
-@slow
 def test_a_gang_in_a_pod_group_of_kueue_ends_and_frees_its_quota(project):
     write_gang(project, f"{JOB}\ncommand = 'true'")
 
@@ -67,7 +66,6 @@ def test_an_evicted_member_of_a_pod_group_is_replaced(project):
     assert not excess
 
 
-@slow
 def test_pods_that_join_the_finished_workload_of_their_group_are_replaced(project):
     # given pods as Kueue leaves them then: with its label and gate, but without its finalizer
     template = group_template(2)
@@ -132,7 +130,6 @@ def left(cluster):
     return cluster.admin("get", "jobs,pods", "-oname")
 
 
-@slow
 @pytest.mark.usefixtures("owners_only")
 def test_where_pods_need_an_owner_the_refusal_names_the_setting_that_helps(project):
     job = f"{JOB}\ncount = 3\noutputs = ['out']\ncommand = 'echo $CLUSTER_RECONCILER_NODE >out'"

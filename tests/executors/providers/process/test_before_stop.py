@@ -26,6 +26,7 @@ def started(ground, before_stop, command=SERVER, stop_time=NEVER, **boot):
     return node
 
 
+@pytest.mark.process
 def test_it_runs_first_in_the_folder_and_environment_of_the_node(ground):
     line = "sleep 1000 & ls; rm mine; echo $CLUSTER_RECONCILER_NODE $KEY"
     secret = {"env": {"KEY": "env:K"}, "resolved": {"KEY": "s3cr3t-value"}}
@@ -38,6 +39,7 @@ def test_it_runs_first_in_the_folder_and_environment_of_the_node(ground):
     assert (node.processes(), warnings) == ([], [])
 
 
+@pytest.mark.process
 def test_a_failure_is_reported_and_the_stop_signal_follows(new):
     ground = new()
     command = SERVER.replace("TERM", "USR1")
@@ -50,7 +52,7 @@ def test_a_failure_is_reported_and_the_stop_signal_follows(new):
     assert node.said == ["up", "USR1"]
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_one_that_hangs_is_killed_in_time_for_the_signal(new):
     ground = new()
     node = started(ground, f"trap '' TERM; {SLEEP}", stop_time=timedelta(seconds=3))
@@ -74,6 +76,7 @@ def test_it_needs_a_stop_time():
         ClusterShape(groups=[Group("g", command=SLEEP, before_stop="true", stop_time=0)]).expand()
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("case", ["exit", "verify", "setup", "forced"])
 def test_it_is_skipped(new, tmp_path, case):
     ground, waits = new(), f"echo up; {SLEEP}"
@@ -96,6 +99,7 @@ def test_it_is_skipped(new, tmp_path, case):
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.process
 def test_a_forced_stop_cuts_it_short(new):
     ground = new()
     node = started(ground, STUBBORN + SLEEP)
@@ -108,6 +112,7 @@ def test_a_forced_stop_cuts_it_short(new):
     node.wait_gone()
 
 
+@pytest.mark.process
 def test_it_runs_when_the_machine_signals_the_keeper(new):
     node = started(new(), "echo before")
 
@@ -117,6 +122,7 @@ def test_it_runs_when_the_machine_signals_the_keeper(new):
     assert node.said == ["up", "before", "TERM"]
 
 
+@pytest.mark.process
 def test_the_status_names_it(tmp_path):
     line = f"until [ -e {tmp_path}/go ]; do sleep 0.01; done"
     keys = {"command": f"echo up; {SLEEP}", "ready": {"output": "up"}, "stop_time": "1m"}

@@ -29,6 +29,7 @@ def level():
     return len(os.listdir("/proc/self/fd")), threading.active_count(), len(children.split())
 
 
+@pytest.mark.process
 def test_files_threads_and_children_do_not_grow_with_attempts(ground):
     settled = None
     for attempt in range(1, 9):
@@ -41,6 +42,7 @@ def test_files_threads_and_children_do_not_grow_with_attempts(ground):
     assert not list(ground.state_dir.glob("run-*/*"))
 
 
+@pytest.mark.process
 def test_a_closed_provider_leaves_no_thread_no_file_and_no_node(tmp_path):
     before = level()
     ground = Ground(tmp_path / "state", Containment.SUBREAPER)
@@ -62,6 +64,7 @@ def test_a_closed_provider_leaves_no_thread_no_file_and_no_node(tmp_path):
     assert level() == before
 
 
+@pytest.mark.process
 def test_only_the_command_sees_secrets(ground):
     secret = "s3cr3t-but-not-in-any-list"
     node = ground.create()
@@ -86,6 +89,7 @@ SECRET = "s3cr3t-value-of-this-test"
 KEY = "-----BEGIN KEY-----\nMIIEvQIBADANBgkq\nhkiG9w0BAQEFAASC\n-----END KEY-----"
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("after_the_join", [False, True])
 @ANY_CONTAINMENT
 def test_secrets_that_a_command_prints_are_masked(ground, tmp_path, monkeypatch, after_the_join):
@@ -117,6 +121,7 @@ def test_secrets_that_a_command_prints_are_masked(ground, tmp_path, monkeypatch,
     assert "exited with code 3" in reason
 
 
+@pytest.mark.process
 @ANY_CONTAINMENT
 def test_a_secret_across_the_bound_of_a_line_is_masked(ground):
     """Lines are cut at 64 KiB, and a read may return any part of one."""
@@ -128,12 +133,14 @@ def test_a_secret_across_the_bound_of_a_line_is_masked(ground):
     assert sum(text.count("***") for text in node.said) == 2
 
 
+@pytest.mark.process
 def test_a_secret_that_is_no_text_is_refused_and_not_shown(ground):
     with pytest.raises(ProviderError, match="is no text") as refused:
         ground.bootstrap(ground.create(), resolved={"API_KEY": "s3cr3t\ud800"})
     assert "s3cr3t" not in f"{refused.value} {refused.value.__cause__!r}"
 
 
+@pytest.mark.process
 def test_an_environment_that_is_not_utf8_is_passed_on_unchanged(ground, monkeypatch):
     strange = os.fsdecode(b"/opt/caf\xe9")
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{strange}")
@@ -141,6 +148,7 @@ def test_an_environment_that_is_not_utf8_is_passed_on_unchanged(ground, monkeypa
     node.wait_said("2f6f70742f636166e90a")
 
 
+@pytest.mark.process
 def test_only_the_owner_may_read_what_a_node_writes(ground):
     node = ground.start("echo hello; exec sleep 1000")
     node.wait_said("hello")
@@ -155,6 +163,7 @@ def test_only_the_owner_may_read_what_a_node_writes(ground):
     assert modes((ground.state_dir, run, node.directory, node.directory / "work")) == {0o700}
 
 
+@pytest.mark.process
 def test_a_command_inherits_three_descriptors_and_has_its_own_session(ground):
     ground.start(name="first").wait_joined()
     inherited = os.open(os.devnull, os.O_RDONLY)
@@ -170,6 +179,7 @@ def test_a_command_inherits_three_descriptors_and_has_its_own_session(ground):
     assert os.getsid(0) not in {os.getsid(pid) for pid in node.processes()}
 
 
+@pytest.mark.process
 def test_nodes_get_signals_that_their_host_blocks(ground):
     numbers = (signal.SIGTERM, signal.SIGCHLD, signal.SIGINT)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
@@ -188,6 +198,7 @@ def test_nodes_get_signals_that_their_host_blocks(ground):
     assert node.losses == []
 
 
+@pytest.mark.process
 @ANY_CONTAINMENT
 def test_any_output_becomes_bounded_lines(ground):
     node = ground.start(
@@ -198,6 +209,7 @@ def test_any_output_becomes_bounded_lines(ground):
     assert max(len(text) for text in node.said) <= 64 * 1024
 
 
+@pytest.mark.process
 @ANY_CONTAINMENT
 def test_further_sources_are_read_and_last_lines_need_no_line_end(ground):
     command = "echo one >app.log; sleep 0.4; printf 'two\nthree' >>app.log; printf 'no end'; exit 3"
@@ -233,6 +245,7 @@ def test_a_user_without_a_home_is_told_what_to_set(monkeypatch):
         ProcessProvider()
 
 
+@pytest.mark.process
 def test_processes_are_found_by_the_real_name_of_the_state_directory(tmp_path):
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "real")

@@ -58,6 +58,7 @@ def on_cue(tmp_path):
     return f"until rm {cue} 2>/dev/null; do sleep 0.02; done; exit 7", cue.touch
 
 
+@pytest.mark.process
 @each_end
 def test_an_end_has_its_code_and_host(start, command, boot, code, words):
     cluster = start(ProcessProvider(), command, **boot)
@@ -65,6 +66,7 @@ def test_an_end_has_its_code_and_host(start, command, boot, code, words):
     assert_end(cluster, code, words, "localhost")
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_code_of_a_ready_node_outlasts_its_restart(start, on_cue, tmp_path, kind):
     (make, host), (command, end) = KINDS[kind], on_cue
@@ -79,6 +81,7 @@ def test_the_code_of_a_ready_node_outlasts_its_restart(start, on_cue, tmp_path, 
     proved(tmp_path / "trace")
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("answer", "code"),
     [(None, 7), (lambda _: 1 / 0, None), (str, None)],
@@ -101,6 +104,7 @@ def test_the_code_of_a_command_that_was_stopped_does_not_count(reason):
     assert end_in({"stage": "ended", "reason": reason, "code": 1}).exit_code is None
 
 
+@pytest.mark.process
 def test_a_line_has_its_stream_and_number(start):
     cluster = start(ProcessProvider(), "echo 'stdout[9] x' >&2; sleep 99")
 
@@ -110,6 +114,7 @@ def test_a_line_has_its_stream_and_number(start):
     assert event.text == "stderr[1] stdout[9] x"
 
 
+@pytest.mark.process
 def test_a_node_that_is_taken_over_has_host_address_and_port(start, tmp_path):
     port = free_port()
     server = f"{sys.executable} -m http.server -b 127.0.0.1 {port}"

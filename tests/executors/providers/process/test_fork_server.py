@@ -20,6 +20,8 @@ from tests.kits.process.fixtures import ANY_CONTAINMENT
 from tests.kits.process.process_kit import SLEEP, STUBBORN, command_line, fork_servers
 from tests.kits.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.process
+
 
 @pytest.fixture
 def servers():
@@ -173,7 +175,6 @@ ground.close()
 """
 
 
-@pytest.mark.slow
 def test_another_user_than_root_has_forks_without_capabilities(containment, repository):
     if os.geteuid() != 0:
         pytest.skip("the other tests run as such a user")

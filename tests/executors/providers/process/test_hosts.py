@@ -17,6 +17,7 @@ from tests.kits.process.fixtures import ANY_CONTAINMENT
 from tests.kits.process.process_kit import SLEEP, STUBBORN, Ground
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("command", "said"),
     [
@@ -32,6 +33,7 @@ def test_arguments_arrive_behind_a_comment(ground, command, said):
     ground.start(command, args=("a", "#b")).wait_said(said)
 
 
+@pytest.mark.process
 def test_a_node_finds_itself_in_proc(ground):
     ground.start(f"read pid rest </proc/self/stat; echo $((pid - $$)); {SLEEP}").wait_said("0")
 
@@ -44,6 +46,7 @@ def limit_files(monkeypatch):
     resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
+@pytest.mark.process
 def test_a_node_has_the_callers_limit_of_open_files(ground, limit_files):
     limit_files(500)
     for _ in range(2):
@@ -52,6 +55,7 @@ def test_a_node_has_the_callers_limit_of_open_files(ground, limit_files):
     ground.start("ulimit -Sn").wait_said("500")
 
 
+@pytest.mark.process
 def test_the_nodes_that_fit_run_and_the_next_one_is_told_why_it_waits(ground, limit_files):
     limit_files(len(os.listdir("/proc/self/fd")) + open_files.SPARE + 2 * open_files.FILES_A_NODE)
     first, second = (ground.start(name=name) for name in "ab")
@@ -64,6 +68,7 @@ def test_the_nodes_that_fit_run_and_the_next_one_is_told_why_it_waits(ground, li
     ground.start(name="c").wait_joined()
 
 
+@pytest.mark.process
 def test_without_pidfds(ground, monkeypatch):
     monkeypatch.delattr(os, "pidfd_open", raising=False)
     node = ground.start()
@@ -72,6 +77,7 @@ def test_without_pidfds(ground, monkeypatch):
     assert node.wait_lost() == "its keeper was ended by SIGKILL"
 
 
+@pytest.mark.process
 def test_a_thread_that_cannot_be_started_is_tried_again(ground, monkeypatch):
     node = ground.create()
     with monkeypatch.context() as patch:
@@ -89,17 +95,20 @@ def sigchld_ignored():
     signal.signal(signal.SIGCHLD, before)
 
 
+@pytest.mark.process
 def test_a_host_that_ignores_sigchld_sees_a_refusal_of_unshare(sigchld_ignored, monkeypatch):
     monkeypatch.setattr("shutil.which", lambda _name: "/bin/false")
     assert spawning.unshare_command.__wrapped__() is None
 
 
+@pytest.mark.process
 def test_a_host_that_ignores_sigchld_learns_how_a_node_ended(ground, sigchld_ignored):
     node = ground.start(STUBBORN + "exit 3")
     assert node.wait_lost().startswith("exited with code 3")
     assert (ground.destroy(node), node.processes()) == (True, [])
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("part", ["keeper", "shim"])
 def test_term_to_the_keeper_or_its_parent_stops_the_node_with_a_reason(ground, part):
     node = ground.start()
@@ -108,6 +117,7 @@ def test_term_to_the_keeper_or_its_parent_stops_the_node_with_a_reason(ground, p
     assert node.wait_lost() == "its keeper was ended by SIGTERM"
 
 
+@pytest.mark.process
 def test_a_frozen_program_uses_the_python_of_the_machine(tmp_path, monkeypatch):
     (tmp_path / "python3").symlink_to(os.path.realpath(sys.executable))
     monkeypatch.setattr(sys, "frozen", True, raising=False)
@@ -121,6 +131,7 @@ def test_a_frozen_program_uses_the_python_of_the_machine(tmp_path, monkeypatch):
         ProcessProvider(tmp_path)
 
 
+@pytest.mark.process
 def test_a_running_provider_needs_no_file_of_the_package(ground, monkeypatch, tmp_path):
     keeper_program.keeper_program.cache_clear()
     monkeypatch.setattr(keeper_program, "files", lambda _package: tmp_path)

@@ -17,6 +17,9 @@ from cluster_reconciler.executors.providers.process.processes import kill_leases
 from cluster_reconciler.messages import AttemptIdentity
 from tests.kits.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.process
+
+
 PROGRAM = """
 import itertools, os, sys, time
 from pathlib import Path
@@ -80,7 +83,6 @@ def folders(home):
     return [str(leases.path(AttemptIdentity(7, *one))) for one in noted(home, "made")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kills", [2, pytest.param(50, marks=pytest.mark.proof)])
 def test_no_node_is_doubled_restarted_or_left(tmp_path, start, kills):
     for number in range(kills):

@@ -103,6 +103,7 @@ def ruined(request, ground):
     return nodes
 
 
+@pytest.mark.process
 def test_a_ruined_folder_is_destroyed_and_its_neighbour_is_not(ground, ruined):
     node, neighbour = ruined
     assert ground.destroy(node)
@@ -112,6 +113,7 @@ def test_a_ruined_folder_is_destroyed_and_its_neighbour_is_not(ground, ruined):
     assert log.read_text() == "of the neighbour"
 
 
+@pytest.mark.process
 def test_a_ruined_folder_is_put_aside_for_the_next_process(ground, ruined):
     ground.provider.lock_run(7).close()
     [aside] = ground.kept()
@@ -158,8 +160,8 @@ def test_kept_logs_are_removed_after_a_week(ground, monkeypatch):
     assert (kept / "stdout.log").read_text() == "hello"
 
 
-@pytest.mark.parametrize(("bytes_max", "lives"), [(10, 2), *proofs((1000, 5), (1, 1))])
 @pytest.mark.slow
+@pytest.mark.parametrize(("bytes_max", "lives"), [(10, 2), *proofs((1000, 5), (1, 1))])
 def test_a_node_that_crashes_in_a_loop_pushes_out_only_its_own_logs(
     ground, monkeypatch, bytes_max, lives
 ):
@@ -215,6 +217,7 @@ def test_any_node_id_makes_a_safe_directory(ground, name):
     assert ground.destroy(node)
 
 
+@pytest.mark.process
 def test_a_state_directory_that_cannot_be_written_is_named(tmp_path, containment):
     (tmp_path / "file").touch()
     ground = Ground(tmp_path / "file", containment)
@@ -260,6 +263,7 @@ def test_a_lock_file_that_is_replaced_before_it_is_locked_is_opened_again(ground
     lock.close()
 
 
+@pytest.mark.process
 def test_pipes_in_the_place_of_our_files_block_nobody(ground):
     # Given a node that replaces its log and its identity by pipes, and kills its keeper
     files = "identity.json keeper.log stdout.log"
@@ -275,6 +279,7 @@ def test_pipes_in_the_place_of_our_files_block_nobody(ground):
     assert not piped.directory.exists()
 
 
+@pytest.mark.process
 def test_a_tree_that_is_too_deep_for_a_path_or_a_stack_is_removed(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.chdir(tmp_path)
@@ -308,6 +313,7 @@ def test_mounts_are_read_with_their_real_names(tmp_path, monkeypatch):
     assert mounts_at(Path("/srv/a b")) == []
 
 
+@pytest.mark.process
 def test_folders_that_their_owner_may_not_enter_are_opened_again(ground):
     node = ground.start("mkdir -p a/b; touch a/b/c; chmod 0 a/b a . .. ../..; exit 3")
     node.wait_lost()

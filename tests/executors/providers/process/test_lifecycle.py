@@ -12,6 +12,9 @@ from cluster_reconciler.executors.providers.process.processes import identify
 from tests.kits.process.process_kit import SLEEP, STUBBORN, command_line
 from tests.kits.waiting import NEVER, until
 
+pytestmark = pytest.mark.process
+
+
 CHECKING, STARTING = "boot_checking", "swactor_starting"
 
 

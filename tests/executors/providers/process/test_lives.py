@@ -54,6 +54,7 @@ def work(node):
     return node.directory / "work"
 
 
+@pytest.mark.process
 def test_lives_share_a_folder_and_a_numbering_and_none_runs_twice(ground):
     command = "echo x >> count; wc -l < count; echo file >> app.log; test $(wc -l < count) = 2"
     boot = {"stderr_sources": ("app.log",)}
@@ -77,6 +78,7 @@ def test_lives_share_a_folder_and_a_numbering_and_none_runs_twice(ground):
     assert (second.directory / "stdout.log").read_text() == "1\n2\n"
 
 
+@pytest.mark.process
 def test_an_exit_with_0_after_term_is_no_success(new):
     ground, polite = new(), "trap 'exit 0' TERM; echo up; sleep 1000 & wait"
     limit = Lifecycle("never", time_limit=timedelta(seconds=0.1))
@@ -91,6 +93,7 @@ def test_an_exit_with_0_after_term_is_no_success(new):
     assert not stopped.processes()
 
 
+@pytest.mark.process
 def test_an_exit_that_is_noticed_with_the_stop_request_counts(new):
     node = live(ground := new(), 1, GATED)
     node.wait_said("up")
@@ -106,6 +109,7 @@ def test_an_exit_that_is_noticed_with_the_stop_request_counts(new):
     assert (end.cause, end.exit_code, node.wait_end().exit_code) == (EndCause.EXIT, 3, 3)
 
 
+@pytest.mark.process
 def test_a_killed_keeper_loses_the_life_but_not_the_machine_or_the_numbers(ground):
     node = live(ground, 1, GATED)
     node.wait_said("up")
@@ -119,6 +123,7 @@ def test_a_killed_keeper_loses_the_life_but_not_the_machine_or_the_numbers(groun
     assert (Stream.STDOUT, 2, "up") in later.lines
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("boot", "cause", "words"),
     [
@@ -134,6 +139,7 @@ def test_other_ends_have_their_cause(new, boot, cause, words):
     assert (end.cause, words in end.reason) == (cause, True), end
 
 
+@pytest.mark.process
 def test_a_later_session_attaches_and_hears_an_end_that_came_meanwhile(new):
     live(ground := new(60), 4, GATED).wait_joined()
     live(ground, 4, GATED).wait_joined()
@@ -151,6 +157,7 @@ def test_a_later_session_attaches_and_hears_an_end_that_came_meanwhile(new):
     assert (work(node) / "witness").read_text() == "ran\n"
 
 
+@pytest.mark.process
 def test_a_later_provider_stops_or_replaces_a_life_that_it_never_attached_to(new):
     ground = new(60)
     nodes = [live(ground, 1, SLEEP, name=name) for name in ("n-0", "n-1")]
@@ -165,6 +172,7 @@ def test_a_later_provider_stops_or_replaces_a_life_that_it_never_attached_to(new
         node.wait_gone()
 
 
+@pytest.mark.process
 def test_the_kill_of_a_foreground_reconciler_orphans_its_life(new, tmp_path):
     program = f"""
 import os, pathlib
@@ -183,6 +191,7 @@ os.kill(os.getpid(), 9)
     assert (work(node) / "witness").read_text() == "ran\n"
 
 
+@pytest.mark.process
 def test_a_success_that_cannot_be_recorded_is_still_a_success(new):
     command = "cd ..; rm life.json.new; mkdir life.json.new"
     node = live(ground := new(), 1, command)
@@ -211,6 +220,7 @@ def test_a_keeper_does_not_begin_a_life_behind_the_fence(tmp_path):
     assert record.begin(str(tmp_path), {**life, "number": 3})["cause"] == "lost"
 
 
+@pytest.mark.process
 def test_the_environment_has_devices_functions_and_the_gang(new, monkeypatch, tmp_path):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
     monkeypatch.setenv("BASH_FUNC_greet%%", '() { echo "$@"; }')
@@ -233,6 +243,7 @@ def test_the_environment_has_devices_functions_and_the_gang(new, monkeypatch, tm
     assert interface_of("localhost") in dict(socket.if_nameindex()).values()
 
 
+@pytest.mark.process
 def test_code_and_inputs_arrive_and_new_code_spares_what_the_command_made(new, tmp_path):
     ground, app, inputs = new(), tmp_path / "app", tmp_path / "outputs" / "prepare-0"
     for path in (app / "old.py", inputs / "data"):
@@ -251,6 +262,7 @@ def test_code_and_inputs_arrive_and_new_code_spares_what_the_command_made(new, t
     assert node.said == ["made", "new.py", "outputs", "11"]
 
 
+@pytest.mark.process
 def test_outputs_come_home_by_link_and_other_files_are_named(new, tmp_path, warnings):
     paths, home = ("model.pt", "logs", "absent*"), tmp_path / "outputs" / "n-0"
     job = Lifecycle("never", outputs=paths, outputs_to=str(home.parent))
@@ -270,6 +282,7 @@ def test_outputs_come_home_by_link_and_other_files_are_named(new, tmp_path, warn
     assert "is gone" in fetch(ground, node, paths, home).reason
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("removal", ["destroy", "sweep"])
 def test_outputs_that_were_not_fetched_are_kept(new, tmp_path, warnings, removal):
     job = Lifecycle("never", outputs=("*.pt",), outputs_to=str(tmp_path))
@@ -287,6 +300,7 @@ def test_outputs_that_were_not_fetched_are_kept(new, tmp_path, warnings, removal
     assert [one.startswith("n-0: ") and str(kept) in one for one in warnings()] == [True]
 
 
+@pytest.mark.process
 def test_a_workdir_is_used_in_place_and_never_changed_by_us(new, tmp_path, warnings):
     ground, own = new(), tmp_path / "project"
     (data := own / "outputs" / "prepare-0" / "data").parent.mkdir(parents=True)
@@ -307,6 +321,7 @@ def test_a_workdir_is_used_in_place_and_never_changed_by_us(new, tmp_path, warni
         ground.create(workdir=str(own / "absent"), enable="workdir")
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("command", "lifecycle", "needs_stop"),
     [("exit 3", Lifecycle("never"), False), (f"{STRAY} exit 3", Lifecycle("always"), True)],

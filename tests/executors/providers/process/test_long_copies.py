@@ -9,8 +9,9 @@ from cluster_reconciler.executors.providers.process import copy_progress, workin
 from tests.kits.clocks import SteppedClock
 from tests.kits.waiting import NEVER, NEVER_S, until
 
+pytestmark = pytest.mark.process
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize("moves", [True, pytest.param(False, marks=pytest.mark.proof)])
 def test_only_a_copy_that_stands_still_times_out(tmp_path, monkeypatch, moves):
     (tmp_path / "app").mkdir()

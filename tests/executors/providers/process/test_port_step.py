@@ -48,7 +48,7 @@ def test_the_ports_of_two_groups_must_not_overlap(user):
     assert 'group "a" has port 8001' in user("validate")
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_replica_names_the_one_that_has_its_port_and_the_remedy_works(user):
     port = free_port(2)
     text = (

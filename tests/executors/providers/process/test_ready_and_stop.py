@@ -13,6 +13,9 @@ from tests.kits.process.fixtures import ANY_CONTAINMENT
 from tests.kits.process.process_kit import SLEEP, STUBBORN
 from tests.kits.waiting import NEVER, until
 
+pytestmark = pytest.mark.process
+
+
 SHORT = timedelta(seconds=0.3)
 GO = "echo waits; until [ -e go ]; do sleep 0.01; done; "
 WORKER = "sh -c 'trap \"sleep 0.3; echo saved; exit\" TERM; echo up; while :; do sleep 0.05; done'"

@@ -90,6 +90,7 @@ def test_localhost_is_also_the_loopback_of_ipv6(serving):
     assert faults == [None, None, "connection refused"]
 
 
+@pytest.mark.process
 def test_https_takes_any_certificate_and_says_if_the_server_has_none(serving, tmp_path):
     pem = tmp_path / "server.pem"
     key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=example.invalid"
@@ -100,6 +101,7 @@ def test_https_takes_any_certificate_and_says_if_the_server_has_none(serving, tm
     assert "write http://" in fault_of(f"https://localhost:{serving()}/200", connect_here)
 
 
+@pytest.mark.process
 def test_a_node_joins_when_its_server_is_healthy_and_is_lost_when_it_is_not(ground, port):
     # Given a server that is still loading
     ready = ReadyCheck(http=f"http://localhost:{port}/file", every=SHORT, failures=2)
@@ -118,6 +120,7 @@ def test_a_node_joins_when_its_server_is_healthy_and_is_lost_when_it_is_not(grou
     assert node.wait_lost().startswith(reason)
 
 
+@pytest.mark.process
 @one_containment
 def test_a_node_without_a_server_says_so_and_hides_the_password(ground, port):
     url = f"http://ada:hunter22@localhost:{port}/"
@@ -130,7 +133,7 @@ def test_a_node_without_a_server_says_so_and_hides_the_password(ground, port):
     assert node.said == ["***"]
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @one_containment
 @pytest.mark.parametrize("path", ["silent", "trickle"])
 def test_a_server_that_never_answers_is_asked_again_after_check_time(ground, port, path):
@@ -142,6 +145,7 @@ def test_a_server_that_never_answers_is_asked_again_after_check_time(ground, por
     assert not node.joined.is_set()
 
 
+@pytest.mark.process
 def test_a_request_without_an_answer_delays_neither_output_nor_the_stop(ground, port):
     ready = ReadyCheck(http=f"http://localhost:{port}/silent", check_time=timedelta(hours=1))
     node = ground.start(serve(port), ready=ready, stop_time=timedelta(hours=1))
@@ -152,6 +156,7 @@ def test_a_request_without_an_answer_delays_neither_output_nor_the_stop(ground, 
     node.wait_gone()
 
 
+@pytest.mark.process
 @one_containment
 def test_another_program_on_the_port_makes_no_node_ready(ground, serving):
     number = serving()

@@ -15,6 +15,9 @@ from cluster_reconciler.executors.providers.run_lock import RunHeld
 from tests.kits.process.process_kit import STUBBORN, fork_servers
 from tests.kits.waiting import until
 
+pytestmark = pytest.mark.process
+
+
 RECONCILER = """
 import os, sys, time
 from pathlib import Path

@@ -16,7 +16,10 @@ from tests.kits.process.lives import live, stop
 from tests.kits.process.process_kit import SLEEP, STUBBORN, Ground
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.parametrize("containment", [Containment.NAMESPACE], indirect=True)
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.parametrize("containment", [Containment.NAMESPACE], indirect=True),
+]
 
 
 @pytest.fixture(autouse=True)

@@ -12,6 +12,9 @@ from tests.kits.cli.process_kit import up  # noqa: F401
 from tests.kits.log_kit import logged
 from tests.kits.variants import proofs
 
+pytestmark = pytest.mark.process
+
+
 DEAF = "trap 'echo TERM' TERM; echo up; while :; do sleep 1; done"
 FILE = f'[groups.w]\ncommand = "{DEAF}"\nready.output = "up"\n'
 
@@ -41,7 +44,6 @@ def test_a_limit_reaches_a_stop_under_way_and_leaves_it_the_least_time(ground):
     assert not node.processes()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("more", "words", "setting"),
     [
@@ -61,7 +63,6 @@ def test_the_default_stop_time_gives_way_to_a_timeout(once, more, words, setting
     assert "the provider" not in run.errors
 
 
-@pytest.mark.slow
 def test_an_own_stop_time_lasts_until_the_run_ends_and_the_kill_is_told(once):
     run = once("stop_time = 3600", "--drain-timeout", "2s")
 

@@ -23,6 +23,7 @@ def started(ground, folder, command, **boot):
     return node
 
 
+@pytest.mark.process
 def test_the_master_gets_the_signal_and_the_rest_gets_term_after_its_end(ground, tmp_path):
     command = 'cd / && $MASTER; echo "the next command" >>$RECORD'
     node = started(ground, tmp_path, command, stop_signal="SIGQUIT")
@@ -32,7 +33,7 @@ def test_the_master_gets_the_signal_and_the_rest_gets_term_after_its_end(ground,
     assert record_in(tmp_path) == [line.format("QUIT") for line in IN_ORDER]
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @one_containment
 @pytest.mark.parametrize("shell", ["sh", "bash"])
 @pytest.mark.parametrize(
@@ -55,7 +56,7 @@ def test_shells_around_the_master_are_passed_over(ground, tmp_path, shell, comma
     assert "tee" not in command or (tmp_path / "log").read_text() == "up\nsaved\n"
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @one_containment
 @pytest.mark.parametrize(
     ("run", "names", "sent"),
@@ -79,6 +80,7 @@ def test_a_shell_with_a_trap_for_the_signal_is_the_main_process(ground, tmp_path
     assert (first, {line.split()[1] for line in others}) == ("trapped", {"SIGTERM"})
 
 
+@pytest.mark.process
 @one_containment
 def test_without_a_stop_signal_all_get_term(ground, tmp_path):
     node = started(ground, tmp_path, "$MASTER; true")
@@ -88,6 +90,7 @@ def test_without_a_stop_signal_all_get_term(ground, tmp_path):
     assert sorted(record_in(tmp_path)) == ["helper SIGTERM", "master SIGTERM", "worker SIGTERM"]
 
 
+@pytest.mark.process
 @one_containment
 def test_a_main_process_that_ignores_the_signal_is_killed_after_the_stop_time(ground, tmp_path):
     boot = {"stop_signal": "WINCH", "stop_time": timedelta(seconds=0.1)}
@@ -99,7 +102,7 @@ def test_a_main_process_that_ignores_the_signal_is_killed_after_the_stop_time(gr
     assert any("killed 0.1 s after WINCH" in text for *_, text in node.lines)
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_node_without_a_reconciler_is_stopped_in_the_same_way(tmp_path):
     ground = Ground(tmp_path / "state", Containment.SUBREAPER, unattended=0.2)
     try:

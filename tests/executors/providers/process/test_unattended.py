@@ -18,6 +18,9 @@ from cluster_reconciler.messages import LogicalNodeSpec
 from tests.kits.process.process_kit import KIND, STUBBORN, Ground
 from tests.kits.waiting import NEVER, until
 
+pytestmark = pytest.mark.process
+
+
 POLITE = (
     "trap 'echo term; until [ -e go ]; do sleep 0.02; done; echo saved; exit' TERM; echo up; "
     "until [ -e fail ]; do sleep 0.02; done; echo broken >&2; exit 3"

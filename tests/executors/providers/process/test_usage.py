@@ -12,6 +12,9 @@ from cluster_reconciler.executors.node.agent import usage
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, descendants, stat
 from tests.kits.waiting import until
 
+pytestmark = pytest.mark.process
+
+
 MB = 2**20
 KEEPER = "import subprocess, sys; [subprocess.run([sys.executable, '-IS', '-c', one]) for one in sys.argv[1:]]"
 BURN = "import time\nwhile time.process_time() < 0.2: pass"

@@ -7,7 +7,7 @@ from cluster_reconciler.executors.conformance import LAWS, Subject, check
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 
 def provider():

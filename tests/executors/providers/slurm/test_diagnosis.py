@@ -8,6 +8,8 @@ import pytest
 from cluster_reconciler.executors.providers.slurm import diagnosis
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 
+pytestmark = pytest.mark.process
+
 
 @pytest.mark.parametrize(
     ("python", "folder", "topic", "level", "words"),

@@ -11,9 +11,12 @@ from tests.kits.ssh.hosts import lacks
 from tests.kits.ssh.outage_kit import released_build
 from tests.kits.waiting import until
 
+pytestmark = pytest.mark.server
+
+
 __all__ = ["project"]
 
-slow, proof = pytest.mark.slow, pytest.mark.proof
+proof = pytest.mark.proof
 
 SLURM = {"hosts": 3, "accounting": True}
 FINISH = 'unattended = "finish"'
@@ -62,7 +65,6 @@ def partition(slurm, rule):
         slurm.admin("scontrol", "delete", "PartitionName=ruled")
 
 
-@slow
 def test_a_gang_runs_where_a_user_may_have_one_job(project, slurm, submitted):
     slurm.limit("MaxJobsPerUser=1")
     facts = f"{FACTS} $CUDA_VISIBLE_DEVICES $SLURM_NNODES/$SLURM_NTASKS $(srun uname -n)"

@@ -12,7 +12,7 @@ from tests.kits.waiting import DEADLINE_S
 
 __all__ = ["project"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 JOB = 'command = "true"\nrestart = "never"'
 PARTITIONS = "PartitionName=wide Nodes=ALL MinNodes=2\nPartitionName=narrow Nodes=ALL MaxNodes=1"
 SLURM = {"hosts": 2, "accounting": True, "settings": PARTITIONS}

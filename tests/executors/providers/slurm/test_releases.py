@@ -6,7 +6,7 @@ from tests.kits.schedulers.slurm_kit import SERVICE, project
 
 __all__ = ["project"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 SLURM = {"hosts": 3}
 
 

@@ -5,9 +5,12 @@ import pytest
 from tests.kits.schedulers.slurm_kit import project
 from tests.kits.waiting import until
 
+pytestmark = pytest.mark.server
+
+
 __all__ = ["project"]
 
-slow, proof = pytest.mark.slow, pytest.mark.proof
+proof = pytest.mark.proof
 
 SLURM = {"hosts": 3}
 TWO_HOSTS = 'sbatch = "--nodes=2 --ntasks-per-node=1"\nrestart = "never"\noutputs = ["task*"]\n'
@@ -26,7 +29,6 @@ def sleepers(slurm):
     return slurm.run("pgrep", "-xf", "(/usr/bin/)?sleep 600", check=False).split()
 
 
-@slow
 def test_srun_starts_a_task_on_each_host_and_a_stop_lets_them_save(project):
     facts = (
         "$(uname -n) $SLURM_NTASKS $SLURM_CPUS_PER_TASK $SLURM_MEM_PER_NODE $CUDA_VISIBLE_DEVICES"

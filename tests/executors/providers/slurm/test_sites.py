@@ -12,7 +12,7 @@ from tests.kits.variants import proofs
 
 __all__ = ["project"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 SLURM = {"hosts": 2, "settings": "SrunPortRange=60001-60100"}
 RESULT = 'restart = "never"\noutputs = ["result.txt"]'
 

@@ -20,7 +20,7 @@ from tests.kits.waiting import DEADLINE_S, until
 
 __all__ = ["project"]
 
-slow, proof = pytest.mark.slow, pytest.mark.proof
+proof = pytest.mark.proof
 
 TRAINING = """
 count = 2
@@ -58,7 +58,7 @@ def blocker(slurm, *options):
     return job
 
 
-@slow
+@pytest.mark.server
 @pytest.mark.parametrize("where", ["on a login node", "through ssh"])
 def test_a_job_gets_its_code_and_gpus_and_its_outputs_arrive(project, slurm, where):
     (app := project.folder / "app").mkdir()
@@ -79,7 +79,7 @@ def test_a_job_gets_its_code_and_gpus_and_its_outputs_arrive(project, slurm, whe
     assert [name for name in files_in(slurm.home) if name.endswith("model.pt")] == []
 
 
-@slow
+@pytest.mark.server
 def test_a_service_outlives_the_reconciler_and_srun_and_can_be_entered(project, slurm):
     project.write(f"count = 2\n{SERVICE}")
     project.run("up", "-d", CUDA_VISIBLE_DEVICES="7")
@@ -109,7 +109,7 @@ def test_a_service_outlives_the_reconciler_and_srun_and_can_be_entered(project, 
     assert (slurm.jobs(), project.sleepers()) == ({}, [])
 
 
-@slow
+@pytest.mark.server
 def test_a_queued_node_shows_why_keeps_its_place_and_a_cancel_is_named(project, slurm):
     first = blocker(slurm)
     project.write(SERVICE)
@@ -125,7 +125,7 @@ def test_a_queued_node_shows_why_keeps_its_place_and_a_cancel_is_named(project, 
     assert [span.phase for span in spans[:4]] == ["booting", "queued", "booting", "running"], spans
 
 
-@slow
+@pytest.mark.server
 @pytest.mark.parametrize(
     ("key", "told"),
     [
@@ -142,7 +142,7 @@ def test_a_job_that_cannot_start_ends_up_with_the_cause(project, slurm, key, tol
     assert slurm.jobs() == {}
 
 
-@slow
+@pytest.mark.server
 def test_an_sbatch_that_timed_out_is_adopted(project, slurm):
     """The controller is frozen, and takes the job after sbatch has given up."""
     project.write(JOB)
@@ -159,7 +159,7 @@ def test_an_sbatch_that_timed_out_is_adopted(project, slurm):
     assert len(slurm.jobs("all").keys() - before.keys()) == 1
 
 
-@slow
+@pytest.mark.server
 def test_a_batch_script_that_fails_is_explained(project):
     project.write(SERVICE, 'python = "/opt/none/python3"')
     project.start("up")
@@ -167,7 +167,7 @@ def test_a_batch_script_that_fails_is_explained(project):
     assert "/opt/none/python3: not found; set `python`" in reason
 
 
-@slow
+@pytest.mark.server
 def test_doctor_tries_each_group_and_submits_nothing(project, slurm):
     others = {"long": 'time = "2h"', "big": 'memory = "1t"', "rare": 'gpu = "A100:8"'}
     tables = "".join(f'[groups.{n}]\nprovider = "hpc"\n{JOB}\n{k}\n' for n, k in others.items())
@@ -454,7 +454,7 @@ def test_jobs_with_another_comment_and_name_are_taken_over_and_cancelled(project
     assert slurm.jobs() == {}
 
 
-@slow
+@pytest.mark.server
 def test_a_job_names_its_host_and_runs_on_an_avoided_one_if_no_other_is_left(project, monkeypatch):
     asked, submit = [], Clients.submit
     monkeypatch.setattr(Clients, "submit", lambda *given: asked.append(given[1]) or submit(*given))

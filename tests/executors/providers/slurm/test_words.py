@@ -261,6 +261,7 @@ def test_a_link_that_breaks_after_a_remark_of_sbatch_is_no_refusal():
     assert failure.error.disposition is Disposition.AMBIGUOUS
 
 
+@pytest.mark.process
 def test_a_client_that_does_not_answer_is_named():
     with pytest.raises(ProviderError, match=r"^`squeue` has not answered"):
         Programs().run(["env", "sleep", "60"], seconds=0.01, name="squeue")

@@ -12,7 +12,7 @@ from tests.kits.waiting import until
 
 # ruff: noqa: F811  # `user` is a fixture
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 SERVICE = "command = 'echo up; exec sleep 1000'\nready.output = 'up'"
 

@@ -12,6 +12,9 @@ from tests.kits.ssh.outage_kit import hint_in, write_project
 from tests.kits.ssh.ssh_kit import workers
 from tests.kits.waiting import until
 
+pytestmark = pytest.mark.server
+
+
 # ruff: noqa: F811  # `user` is a fixture
 
 TASK = "echo $CLUSTER_RECONCILER_INDEX >> ~/starts; test ! -e ~/broken"
@@ -44,7 +47,6 @@ def test_all_tasks_succeed_although_they_fail_on_one_of_three_hosts(user, lab, r
     assert len(tasks_on(broken)) <= 3
 
 
-@pytest.mark.slow
 def test_a_bad_host_is_known_after_a_kill_until_it_is_resumed(user, lab):
     sweep(user, lab, 2, count=2, retries=2)
     user("up -d --keep")
@@ -60,7 +62,6 @@ def test_a_bad_host_is_known_after_a_kill_until_it_is_resumed(user, lab):
     user("down")
 
 
-@pytest.mark.slow
 def test_a_node_waits_for_a_host_that_is_not_avoided_unless_there_is_none(lab):
     names = [lab.host().name, lab.host().name]
     specs = workers(2).expand()

@@ -14,6 +14,8 @@ from tests.kits.ssh.hosts import new_key
 from tests.kits.ssh.ssh_kit import await_commands, failure, first, restarts, workers
 from tests.kits.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.server
+
 
 @pytest.fixture
 def cloud(lab, monkeypatch):

@@ -5,7 +5,7 @@ import pytest
 from cluster_reconciler import DesiredNodeShape, SshProvider
 from cluster_reconciler.executors.conformance import ProviderLaws, Subject
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 
 class TestSshHosts(ProviderLaws):

@@ -6,10 +6,12 @@ from cluster_reconciler import load_shape
 from cluster_reconciler.actors.service.doctor import diagnose
 from tests.kits.ssh.outage_kit import write_project
 
+pytestmark = pytest.mark.server
+
+
 JOB = {"count": 1, "command": "true", "restart": "never"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("groups", "warnings"),
     [

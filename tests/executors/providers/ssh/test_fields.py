@@ -1,8 +1,12 @@
 """Events and the status have the exit code, and the host as `hosts` names it."""
 
+import pytest
+
 from cluster_reconciler import EventKind
 from tests.kits.node_ends import assert_end, each_end, first_event
 from tests.kits.ssh.ssh_kit import workers
+
+pytestmark = pytest.mark.server
 
 
 @each_end

@@ -19,6 +19,7 @@ from tests.kits.ssh.ssh_kit import await_commands, workers
 from tests.kits.waiting import DEADLINE_S, until
 
 
+@pytest.mark.process
 def test_copy_leaves_out_what_git_ignores(tmp_path):
     app = tmp_path / "app"
     names = (
@@ -45,6 +46,7 @@ def test_copy_leaves_out_what_git_ignores(tmp_path):
         copied_files.paths_in(app / "f")
 
 
+@pytest.mark.server
 def test_a_stop_does_not_wait_for_the_packing(lab, start, tmp_path):
     lab.host()
     (tmp_path / "app").mkdir()
@@ -58,6 +60,7 @@ def test_a_stop_does_not_wait_for_the_packing(lab, start, tmp_path):
     (tmp_path / "app/empty").unlink()
 
 
+@pytest.mark.server
 def test_a_folder_that_stays_is_named_and_its_node_is_replaced(lab, start, monkeypatch):
     host, warned = lab.host(), []
     monkeypatch.setattr(node, "logger", SimpleNamespace(warning=lambda *said: warned.append(said)))
@@ -73,6 +76,7 @@ def test_a_folder_that_stays_is_named_and_its_node_is_replaced(lab, start, monke
     assert f"{place} cannot be removed" in str(warned)
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("is_attached", [True, False])
 def test_a_node_whose_folder_was_removed_gets_term(lab, start, is_attached):
     host = lab.host()

@@ -47,7 +47,7 @@ def give_up(user, lab):
     return host, mend
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_host_is_named_and_cleaned_after_its_provider_has_left_the_file(user, lab):
     host, mend = give_up(user, lab)
     (user.folder / "cluster.toml").write_text(LOCAL)

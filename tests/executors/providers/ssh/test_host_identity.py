@@ -78,6 +78,7 @@ def test_a_local_node_knows_its_machine_after_a_boot(monkeypatch, name, address,
     assert processes.is_this_machine(name, processes.Hardware(address, is_shared)) is is_own
 
 
+@pytest.mark.server
 def test_hosts_of_one_name_and_home_keep_their_own_nodes_after_a_rename(lab, start, tmp_path):
     hosts = [lab.isolated_host(), lab.isolated_host()]
     settings = {"store": tmp_path / "run.json", "unattended": 600, "state_dir": tmp_path / "home"}
@@ -97,7 +98,7 @@ def test_hosts_of_one_name_and_home_keep_their_own_nodes_after_a_rename(lab, sta
     assert (cluster.unchecked(), [*tmp_path.glob("home/*/cr-*")]) == ((), [])
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_nodes_of_b118468_are_taken_over_also_on_a_renamed_host(user, lab, tmp_path):
     if (old := released_build("b118468", tmp_path / "old")) is None:
         pytest.skip("needs the repository's history")

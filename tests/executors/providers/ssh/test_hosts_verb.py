@@ -34,6 +34,7 @@ def await_hint(user):
     return hint_in(user.out, "hosts gone")
 
 
+@pytest.mark.server
 def test_a_project_that_is_not_up_shows_and_marks_its_hosts(user, lab):
     lab.host(), lab.host().power_off()
     write_project(user.folder, lab, {"w": workers(1)})
@@ -74,7 +75,7 @@ def test_wrong_words_are_refused_with_the_right_ones(user):
     assert "has no hosts" in user("hosts", 2)
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_the_hint_of_the_status_moves_the_nodes_of_a_dead_host(user, lab):
     hosts = up(user, lab, 3, {"w": workers(2)})
     assert "answers" in user("hosts gone h0", 2)
@@ -91,7 +92,7 @@ def test_the_hint_of_the_status_moves_the_nodes_of_a_dead_host(user, lab):
     assert_clean(hosts)
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_after_a_stuck_down_a_new_start_works_and_later_ends_the_old_node(user, lab):
     # given a `down` that waits for a host with unfetched outputs
     command = "echo 1 > model; echo up; exec sleep 1000"
@@ -132,7 +133,7 @@ def test_a_mark_that_is_set_without_a_reconciler_lets_down_end(user, lab):
     assert_clean(hosts[1:])
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_group_may_choose_early_replacement_without_a_restart(user, lab):
     hosts = up(user, lab, 3, {"early": workers(1), "safe": workers(1)}, "slots = 2")
     await_commands(hosts, [1, 1, 0])
@@ -152,7 +153,7 @@ def test_a_group_may_choose_early_replacement_without_a_restart(user, lab):
     assert states()[1][0] == "unreachable"
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_drain_moves_services_with_their_outputs_and_waits_for_jobs(user, lab):
     # given a service and a job on the only host in use
     hosts = [lab.host(), lab.host()]
@@ -182,7 +183,7 @@ def test_a_drain_moves_services_with_their_outputs_and_waits_for_jobs(user, lab)
     assert_clean(hosts)
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_drain_stops_no_service_that_has_nowhere_to_go(user, lab, monkeypatch):
     monkeypatch.setattr(control, "NO_ROOM_S", 0.2)
     hosts = up(user, lab, 2, {"w": workers(3)}, "slots = 2")

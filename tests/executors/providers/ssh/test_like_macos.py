@@ -18,8 +18,6 @@ from tests.kits.clouds.vast_kit import PROGRAM, project_at_vast
 from tests.kits.docker.engines import IMAGE, own_engine
 from tests.kits.waiting import DEADLINE_S, until
 
-slow = pytest.mark.slow
-
 JOB = "copy = '.'\nrestart = 'on-failure'\noutputs = ['model']\n"
 TRAIN = """echo "started with $(cat data)"
 until [ -e "$GO" ]; do sleep 0.05; done
@@ -65,7 +63,7 @@ def mac(tmp_path):
         made.kill()
 
 
-@slow
+@pytest.mark.server
 def test_a_background_job_on_ssh_hosts_outlasts_a_kill_and_brings_its_outputs(mac, lab, tmp_path):
     hosts = [lab.host().name, lab.host().name]
     mac.folder.mkdir()
@@ -95,7 +93,7 @@ def test_a_background_job_on_ssh_hosts_outlasts_a_kill_and_brings_its_outputs(ma
     assert json.loads(mac("gc", "cluster.toml", "--json"))["machines"] == []
 
 
-@slow
+@pytest.mark.server
 def test_a_job_runs_at_vast_and_so_does_a_law(mac, tmp_path):
     with project_at_vast(tmp_path, speed=100) as project:
         project.write(f"image = 'pytorch/pytorch'\ncommand = 'date > model'\n{JOB}")
@@ -120,7 +118,7 @@ def test_a_job_runs_at_ec2(mac, tmp_path):
         assert not project.cloud.billing()
 
 
-@slow
+@pytest.mark.server
 def test_a_job_runs_in_a_container(mac):
     mac.folder.mkdir()
     with own_engine("dockerd") as engine:
@@ -134,7 +132,7 @@ def test_a_job_runs_in_a_container(mac):
     assert (mac.folder / "outputs/worker-0/model").read_text() == "done\n"
 
 
-@slow
+@pytest.mark.process
 def test_the_process_provider_says_that_it_needs_linux(mac):
     mac.folder.mkdir()
     (mac.folder / "cluster.toml").write_text("[groups.a]\ncommand = 'true'")
@@ -143,7 +141,7 @@ def test_the_process_provider_says_that_it_needs_linux(mac):
     assert "nodes on this machine need Linux" in mac("doctor", code=1)
 
 
-@slow
+@pytest.mark.process
 def test_every_module_can_be_imported(mac):
     code = (
         "import importlib, pkgutil, cluster_reconciler as top\n"

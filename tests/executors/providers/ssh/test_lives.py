@@ -28,7 +28,7 @@ from tests.kits.ssh.ssh_kit import assert_clean, await_commands, failure, restar
 from tests.kits.trees import as_rsync_brings, described, random_tree
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 
 class Here:

@@ -12,6 +12,9 @@ from tests.kits.ssh.outage_kit import write_project
 from tests.kits.ssh.slow_line import SlowLine
 from tests.kits.waiting import until
 
+pytestmark = pytest.mark.server
+
+
 # ruff: noqa: F811  # `user` is a fixture
 
 
@@ -20,7 +23,6 @@ def waits_for_log(run):
         return run.status(details=False).nodes[0].wait_kind == "log"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_away", [pytest.param(False, marks=pytest.mark.proof), True])
 def test_the_status_shows_the_wait_for_a_log_and_no_limit_cuts_it_off(user, lab, is_away):
     # given a log that takes longer to arrive than a node may take to connect

@@ -58,7 +58,7 @@ def test_room_for_a_move_counts_slots_and_devices_once(monkeypatch, tmp_path, gp
     assert [*found] == ["g-0", "g-1"][:fit]
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_the_rest_of_a_gang_keeps_its_files_when_a_host_is_removed(user, lab):
     hosts = [lab.host() for _ in range(3)]
     gang = {"count": 2, "together": True, "restart": "never", "command": COUNTS}
@@ -74,7 +74,7 @@ def test_the_rest_of_a_gang_keeps_its_files_when_a_host_is_removed(user, lab):
     until(lambda: [*map(starts, hosts)] == after, "it goes on")
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_job_moves_from_a_host_that_was_removed_while_no_reconciler_ran(user, lab):
     hosts = [lab.host(), lab.host()]
     job = {"count": 1, "restart": "never", "command": COUNTS, "outputs": ["starts"]}
@@ -89,10 +89,11 @@ def test_a_job_moves_from_a_host_that_was_removed_while_no_reconciler_ran(user, 
     until(lambda: [*map(starts, hosts)] == [[], [["h0", "h1"]]], "it goes on")
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     "keys",
     [
-        pytest.param({"restart": "never"}, marks=pytest.mark.slow),
+        {"restart": "never"},
         pytest.param({"restart_on": "same-machine"}, marks=pytest.mark.proof),
         pytest.param({}, marks=pytest.mark.proof),
     ],

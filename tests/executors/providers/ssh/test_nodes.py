@@ -25,6 +25,7 @@ from tests.kits.ssh.ssh_kit import (
 from tests.kits.waiting import DEADLINE_S, until
 
 
+@pytest.mark.server
 def test_nodes_are_spread_use_one_login_a_host_and_leave_nothing(lab, start):
     hosts = [lab.host(), lab.host()]
 
@@ -37,6 +38,7 @@ def test_nodes_are_spread_use_one_login_a_host_and_leave_nothing(lab, start):
     assert_clean(hosts)
 
 
+@pytest.mark.server
 def test_a_node_has_its_hosts_environment_and_no_file_has_its_secret(lab, start, monkeypatch):
     host = lab.host()
     monkeypatch.setenv("TOKEN", "open-sesame")
@@ -51,6 +53,7 @@ def test_a_node_has_its_hosts_environment_and_no_file_has_its_secret(lab, start,
     assert not any(b"open-sesame" in p.read_bytes() for p in host.home.rglob("*") if p.is_file())
 
 
+@pytest.mark.server
 def test_a_command_that_fails_on_one_host_is_named_and_moves_on(lab, start):
     bad, good = lab.host(), lab.host()
     (good.home / "model").touch()
@@ -66,6 +69,7 @@ def test_a_command_that_fails_on_one_host_is_named_and_moves_on(lab, start):
     assert ["cat: model" in log.read_text() for log in logs] == [True] * STARTS_MAX
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     ("victims", "cause"), [("sleep", "was ended by SIGKILL"), ("python", "its keeper has ended")]
 )
@@ -85,6 +89,7 @@ def test_a_killed_node_comes_back_once_on_its_host(lab, start, victims, cause):
     assert hosts[0].processes("sleep") != old
 
 
+@pytest.mark.server
 def test_a_stop_gives_time_to_save_and_ends_daemons(lab, start):
     host = lab.host()
     saves = "trap 'sleep 0.2; touch ~/saved; exit' TERM; mkdir -p a/b; chmod 500 a; "
@@ -99,6 +104,7 @@ def test_a_stop_gives_time_to_save_and_ends_daemons(lab, start):
     assert_clean([host])
 
 
+@pytest.mark.server
 def test_two_reconcilers_share_the_slots_of_a_host(lab, start, tmp_path, monkeypatch):
     host = lab.host()
     ours = start(workers(3), slots=4)
@@ -127,7 +133,7 @@ def test_of_many_claims_at_once_each_slot_goes_to_one(tmp_path, monkeypatch):
     assert sorted(slot for slot in slots if slot is not None) == list(range(20))
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_stop_while_a_copy_is_unpacked_leaves_nothing(lab, start, tmp_path):
     host = lab.host()
     for number in range(2000):
@@ -139,7 +145,7 @@ def test_a_stop_while_a_copy_is_unpacked_leaves_nothing(lab, start, tmp_path):
     assert_clean([host])
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_folder_is_copied_as_it_is_at_each_start(lab, start, tmp_path):
     host, app, data = lab.host(), tmp_path / "app", os.urandom(2_000_000)
     for name in (".git/HEAD", "env/pyvenv.cfg", "deep/data"):
@@ -157,6 +163,7 @@ def test_a_folder_is_copied_as_it_is_at_each_start(lab, start, tmp_path):
     assert (host.places()[1] / "work/deep/data").read_bytes() == data
 
 
+@pytest.mark.server
 def test_a_closed_connection_costs_no_node_and_no_line(lab, start):
     host = lab.host()
     cluster = start(workers(1, "while sleep 0.02; do echo $((n += 1)); done"))
@@ -176,7 +183,7 @@ def test_a_closed_connection_costs_no_node_and_no_line(lab, start):
     assert (restarts(cluster), cluster.status().warnings) == (0, ())
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_nodes_end_when_the_reconciler_is_killed_and_the_next_one_cleans_up(lab, start):
     host = lab.host()
     program = f"""if True:
@@ -198,6 +205,7 @@ def test_nodes_end_when_the_reconciler_is_killed_and_the_next_one_cleans_up(lab,
     assert_clean([host])
 
 
+@pytest.mark.server
 def test_a_close_without_a_drain_ends_the_nodes(lab, start):
     host = lab.host()
     cluster = start(workers(1))

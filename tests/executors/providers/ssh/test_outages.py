@@ -15,10 +15,9 @@ from tests.kits.ssh.ssh_kit import (
 )
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.usefixtures("impatient")
+pytestmark = [pytest.mark.server, pytest.mark.usefixtures("impatient")]
 
 
-@pytest.mark.slow
 def test_a_partition_of_most_hosts_shows_and_restarts_nothing(lab, start):
     hosts = [lab.isolated_host() for _ in range(5)]
     cluster = start(workers(5), slots=3)
@@ -40,7 +39,6 @@ def test_a_partition_of_most_hosts_shows_and_restarts_nothing(lab, start):
     assert_clean(hosts)
 
 
-@pytest.mark.slow
 def test_a_node_moves_only_after_it_has_stopped_on_its_silent_host(lab, start, tmp_path):
     hosts = [lab.isolated_host(), lab.isolated_host()]
     alone = f"trap '' TERM; flock -n {tmp_path}/only sleep 1000 || touch {tmp_path}/doubled"
@@ -56,7 +54,6 @@ def test_a_node_moves_only_after_it_has_stopped_on_its_silent_host(lab, start, t
     until(lambda: not hosts[0].places(), "its old place is removed")
 
 
-@pytest.mark.slow
 def test_a_power_cut_during_the_start_costs_one_restart(lab, start):
     host = lab.isolated_host()
     cluster = start(workers(1, f"cat ~/word; {SLEEP}", ready=ReadyCheck(output="mended")))
@@ -84,7 +81,6 @@ def test_a_node_that_ended_during_a_partition_gives_its_reason_afterwards(lab, s
     assert "exited with code 4: full (on h0)" in failure(cluster)
 
 
-@pytest.mark.slow
 def test_a_drain_names_the_node_on_a_silent_host_and_ends_it_later(lab, start):
     hosts = [lab.isolated_host(), lab.isolated_host()]
     cluster = start(workers(2))

@@ -11,8 +11,9 @@ from tests.kits.ssh.cloud import Cloud
 from tests.kits.ssh.ssh_kit import workers
 from tests.kits.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.server
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize("kind", ["hosts", "cloud"])
 def test_a_server_gets_ready_by_its_url_and_outlasts_its_client(lab, start, tmp_path, kind):
     # Given a server, and a client that names it and has a stop_signal
@@ -35,7 +36,7 @@ def test_a_server_gets_ready_by_its_url_and_outlasts_its_client(lab, start, tmp_
 
 @pytest.mark.parametrize(
     "kind",
-    [pytest.param("hosts", marks=pytest.mark.slow), pytest.param("cloud", marks=pytest.mark.proof)],
+    ["hosts", pytest.param("cloud", marks=pytest.mark.proof)],
 )
 def test_before_stop_runs_first_and_its_failure_is_reported(lab, start, tmp_path, kind):
     command = "trap 'echo TERM >>$RECORD; exit' TERM; echo up; sleep 1000 & wait"

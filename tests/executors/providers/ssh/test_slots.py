@@ -91,6 +91,7 @@ def test_a_node_that_only_gpus_limit_uses_up_no_slot(tmp_path):
     assert slots == [0, 1, 2, None]
 
 
+@pytest.mark.server
 def test_groups_get_their_hosts_and_one_without_a_choice_leaves_those_to_them(lab, start):
     lab.host(), lab.host()
     hosts = [SshHost("h0", slots=2, labels=("big",), address="fast.lab"), SshHost("h1", slots=3)]
@@ -101,7 +102,7 @@ def test_groups_get_their_hosts_and_one_without_a_choice_leaves_those_to_them(la
     assert found == {("any", "h1", "127.0.0.1"), ("big", "h0", "fast.lab")}
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_nodes_that_all_restart_keep_their_places_against_another_run(lab, start):
     hosts = [lab.host(), lab.host()]
     ours = start(shape(group("w", 4)), slots=2)
@@ -118,7 +119,7 @@ def test_nodes_that_all_restart_keep_their_places_against_another_run(lab, start
     assert not kept(*hosts)
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_kept_place_outlasts_its_reconciler_and_goes_when_its_node_does(lab, start, tmp_path):
     host, kept_run = lab.host(), {"store": tmp_path / "run.json", "unattended": 600, "slots": 2}
     ours = start(shape(group("w", 2)), **kept_run)
@@ -141,7 +142,7 @@ def test_a_kept_place_outlasts_its_reconciler_and_goes_when_its_node_does(lab, s
     assert_clean([host])
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_node_that_never_becomes_ready_stays_while_the_other_hosts_are_full(lab, start):
     hosts = [lab.host(), lab.host()]
     late = group("late", 1, f"test -e ~/model || exit 1; {SERVE}")
@@ -156,7 +157,7 @@ def test_a_node_that_never_becomes_ready_stays_while_the_other_hosts_are_full(la
     await_wait(theirs)
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_jobs_wait_for_a_place_without_using_a_try(lab, start):
     host = lab.host()
 
@@ -169,7 +170,7 @@ def test_jobs_wait_for_a_place_without_using_a_try(lab, start):
     assert not kept(host)
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_job_that_is_queued_again_gives_its_place_to_the_one_whose_turn_it_is(lab, start):
     lab.host()
     second_try = (
@@ -189,7 +190,7 @@ def head_and_worker(way):
     return shape(group("head", 1, hosts="h0"), worker)
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @pytest.mark.parametrize("way", ["address:head-0:8786", "gang"])
 def test_a_loopback_address_for_a_node_elsewhere_gets_a_warning(lab, start, way):
     lab.host(), lab.isolated_host()
@@ -200,7 +201,7 @@ def test_a_loopback_address_for_a_node_elsewhere_gets_a_warning(lab, start, way)
     assert "=127.0.0.1" in warning and "; give host h0 an `address`" in warning
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_the_address_of_a_host_is_what_a_node_elsewhere_gets(lab, start):
     _, far = lab.host(), lab.isolated_host()
     hosts = [{"host": "h0", "address": f"{lab.network}.1"}, "h1"]
@@ -211,7 +212,7 @@ def test_the_address_of_a_host_is_what_a_node_elsewhere_gets(lab, start):
     assert (far.home / "peer").read_text() == f"{lab.network}.1\n"
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_node_in_its_backoff_keeps_its_gpu_while_its_reconciler_is_away(lab, start, tmp_path):
     machine, home = Machine(tmp_path / "machine", [A100] * 2), tmp_path / "lab/h0"
     host = lab.host(

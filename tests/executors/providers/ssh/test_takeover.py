@@ -7,6 +7,8 @@ import pytest
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts, workers
 from tests.kits.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.server
+
 
 @pytest.fixture
 def resume(start, tmp_path):
@@ -25,7 +27,6 @@ def refusing(lab):
     return other
 
 
-@pytest.mark.slow
 def test_a_node_on_a_silent_host_is_kept_and_needs_no_copy(lab, resume, tmp_path):
     hosts, app = [lab.host(), lab.host()], tmp_path / "app"
     app.mkdir()
@@ -43,7 +44,6 @@ def test_a_node_on_a_silent_host_is_kept_and_needs_no_copy(lab, resume, tmp_path
     assert ([host.processes("sleep") for host in hosts], restarts(cluster)) == (before, 0)
 
 
-@pytest.mark.slow
 def test_a_node_on_a_host_that_left_the_list_is_stopped_and_moves(lab, resume):
     hosts = [lab.host(), lab.host()]
     leave(resume(workers(1)))

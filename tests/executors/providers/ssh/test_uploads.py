@@ -17,7 +17,7 @@ from tests.kits.waiting import DEADLINE_S, until
 
 # ruff: noqa: F811  # `user` is a fixture
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 MB = 10**6
 NOISE = random.Random(0).randbytes(12 * MB)
 

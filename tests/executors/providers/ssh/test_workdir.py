@@ -9,6 +9,9 @@ from tests.kits.ssh.outage_kit import write_project
 from tests.kits.waiting import until
 from tests.kits.workdir_kit import STEPS, assert_ran_in_place, files_in, write_steps
 
+pytestmark = pytest.mark.server
+
+
 # ruff: noqa: F811  # `user` is a fixture
 
 JOB = {"restart": "never", "outputs": ["model"], "command": "cp set model"}
@@ -58,7 +61,6 @@ def test_exec_cp_and_checkpoints_reach_the_folder_on_the_host(user, lab, folder)
     assert not [*folder.glob("outputs/**/old")]
 
 
-@pytest.mark.slow
 def test_a_job_moves_to_the_host_that_has_its_folder_and_none_is_made(user, lab, folder):
     lacking, having = lab.host(), lab.host()
     (having.home / "there").mkdir()

@@ -28,7 +28,7 @@ def rent_and_get_killed(project):
     project.kill()
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_only_a_rental_needs_the_variable_of_image_login(project):
     project.env["LOGIN"] = "-u me -p the-token ghcr.io"
     project.write(JOB, provider="image_login = 'env:LOGIN'")
@@ -43,7 +43,7 @@ def test_only_a_rental_needs_the_variable_of_image_login(project):
     assert "image_login = env:LOGIN: the variable LOGIN is not set" in said
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_another_account_neither_ends_nor_repeats_a_job_until_its_note_is_deleted(
     project, tmp_path
 ):

@@ -140,6 +140,7 @@ def test_an_unknown_answer_is_shown_in_its_words_and_is_never_gone_or_done(fake,
             assert not isinstance(error, OfferGone)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("client", ["curl", "wget", "python"])
 def test_a_try_of_the_timer_fails_unless_its_success_is_confirmed(fake, vast, tmp_path, client):
     # given an image that has only this client
@@ -271,7 +272,7 @@ def test_a_registry_login_is_in_no_message(fake):
     assert "in plain text" in refusal and "t0ken" not in refusal
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("line", "then", "is_fatal"),
     [

@@ -10,7 +10,7 @@ from tests.kits.clouds.vast_container import IMAGES, MappedPort
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 TORCH = 'image = "pytorch/pytorch"\ngpu = "RTX 4090:1"\nmax_price = 0.60\n'
 SERVICE = f"{TORCH}command = 'echo started; exec sleep 1000'"

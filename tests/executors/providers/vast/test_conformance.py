@@ -14,7 +14,7 @@ from tests.kits.conformance.shares import OF_A_KIND, OF_A_MACHINE, others
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 OUTPUTS = "outputs = ['model']"
 

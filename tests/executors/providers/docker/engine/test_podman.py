@@ -38,7 +38,7 @@ def test_podman_from_5_4_is_asked_for_cdi_devices(gpus, others, names):
     assert request == {"HostConfig": {"DeviceRequests": [{"Driver": "cdi", "DeviceIDs": names}]}}
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @with_podman
 def test_an_older_podman_is_named_with_its_version(make, engine):
     version = engine.api.version()["Version"]
@@ -54,7 +54,7 @@ def test_an_older_podman_is_named_with_its_version(make, engine):
     assert engine.containers() == []
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @with_podman
 def test_a_missing_source_is_refused_and_discarded_ports_are_named(make, engine, tmp_path, told):
     with pytest.raises(ProviderError, match=f"does not exist: {tmp_path}/data; make it on the"):

@@ -6,6 +6,8 @@ import pytest
 
 from cluster_reconciler.executors.providers.docker.scripts import environment
 
+pytestmark = pytest.mark.process
+
 
 @pytest.fixture
 def run(tmp_path):

@@ -21,7 +21,7 @@ from tests.kits.docker.engines import root_files
 from tests.kits.trees import as_rsync_brings, described, random_tree
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 POLITE = "trap 'exit 0' TERM; echo on; sleep 1000 & wait"
 EACH_SHELL = ["busybox", *(pytest.param(one, marks=pytest.mark.proof) for one in ("sh", "bash"))]

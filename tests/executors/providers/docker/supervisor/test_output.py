@@ -1,8 +1,12 @@
 """What is said about output that the engine's log no longer has."""
 
+import pytest
+
 from cluster_reconciler.executors.node.keeper.recent_output import RENUMBERED
 from tests.kits.docker.docker_kit import Node
 from tests.kits.waiting import until
+
+pytestmark = pytest.mark.server
 
 
 def test_a_rotated_log_is_noted_while_reading_and_at_a_takeover(make):

@@ -9,7 +9,7 @@ from tests.kits.docker.docker_kit import Node, seconds
 from tests.kits.docker.engines import root_files
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 SERVE = "mkdir /www; httpd -v -f -p 127.0.0.1:8000 -h /www 2>&1"
 URL = "http://localhost:8000/health"

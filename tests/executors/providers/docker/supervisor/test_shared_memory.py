@@ -6,7 +6,7 @@ from cluster_reconciler.messages import LifeSpec
 from tests.kits.docker.docker_kit import Lives
 from tests.kits.docker.engines import root_files
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 SHELLS = ["busybox", *(pytest.param(one, marks=pytest.mark.proof) for one in ("sh", "bash"))]
 

@@ -11,7 +11,7 @@ from cluster_reconciler.messages import WaitKind
 from tests.kits.clouds.expiry_kit import HOUR, WAITS, Away
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.usefixtures("own_state")
+pytestmark = [pytest.mark.process, pytest.mark.usefixtures("own_state")]
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def test_a_job_that_has_failed_with_its_machine_and_outputs_can_be_restarted(pod
 @pytest.mark.parametrize(
     ("before", "takes_over"),
     [
-        pytest.param({"fetch_timeout": 0.1}, False, marks=pytest.mark.slow, id="raised"),
+        pytest.param({"fetch_timeout": 0.1}, False, id="raised"),
         pytest.param({"fetch_timeout": HOUR}, True, marks=pytest.mark.proof, id="by a takeover"),
         pytest.param({"outputs": None}, False, marks=pytest.mark.proof, id="with new outputs"),
     ],
@@ -99,7 +99,6 @@ def test_a_running_pod_gets_a_changed_fetch_timeout(pods, before, takes_over):
     assert pods.starts() == ["x"]
 
 
-@pytest.mark.slow
 def test_a_job_keeps_its_files_if_all_outputs_but_its_summary_are_removed_while_it_runs(pods):
     command = f"touch state m model; {WAITS}"
     with pods.running(command, outputs=("state", "m"), summary="m") as cluster:

@@ -41,7 +41,7 @@ def remote(lab):
         yield programs
 
 
-@pytest.fixture(params=["here", pytest.param("login", marks=pytest.mark.slow)])
+@pytest.fixture(params=["here", "login"])
 def programs(request, monkeypatch):
     monkeypatch.setenv("BAD_ONE", "1")
     monkeypatch.setenv("GOOD", "2")
@@ -50,6 +50,7 @@ def programs(request, monkeypatch):
     )
 
 
+@pytest.mark.server
 def test_arguments_stay_text_and_unwanted_variables_are_dropped(programs):
     text, script = "a 'b' \"c\"\n$(d) ü", 'cat; printf %s "$0 $BAD_ONE$GOOD" >&2; exit 3'
 
@@ -58,12 +59,14 @@ def test_arguments_stay_text_and_unwanted_variables_are_dropped(programs):
     assert done == Finished(3, "é" * 1_000_000, f"{text} 2")
 
 
+@pytest.mark.server
 def test_output_that_comes_after_the_exit_is_not_cut_off(programs):
     done = programs.run(["sh", "-c", "(while kill -0 $$; do :; done 2>&-; echo last) & echo first"])
 
     assert done == Finished(0, "first\nlast\n", "")
 
 
+@pytest.mark.server
 def test_a_missing_program_has_certainly_not_run(programs):
     with pytest.raises(NotRun, match=r"`nothing` cannot be started.*: No such file") as raised:
         programs.run(["nothing"])
@@ -72,7 +75,7 @@ def test_a_missing_program_has_certainly_not_run(programs):
     assert raised.value.error.needs_user
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_program_that_takes_too_long_may_have_run_and_is_killed(programs):
     seconds = f"1000.{os.getpid()}"
 
@@ -83,12 +86,14 @@ def test_a_program_that_takes_too_long_may_have_run_and_is_killed(programs):
     until(lambda: f"sleep {seconds}" not in map(command_line, os.listdir("/proc")), "its end")
 
 
+@pytest.mark.process
 def test_ctrl_c_does_not_reach_a_program():
     done = Programs().run([sys.executable, "-IS", "-c", "import os; print(os.getsid(0))"])
 
     assert int(done.stdout) != os.getsid(0)
 
 
+@pytest.mark.server
 def test_few_run_at_once(programs, tmp_path):
     script = 'cd "$0"; touch $$; sleep 0.02; ls | wc -l; rm $$'
 
@@ -98,7 +103,7 @@ def test_few_run_at_once(programs, tmp_path):
     assert max(int(one.stdout) for one in done) <= AT_ONCE
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_calls_share_a_login_and_a_break_leaves_the_result_open(lab, remote, tmp_path):
     host = lab.hosts[0]
     remote.run(["true"])
@@ -125,7 +130,7 @@ def works(programs):
         return False
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_failed_login_names_its_phase_and_is_not_repeated_for_each_call(lab, monkeypatch):
     tries, run = [], ssh.Dialer.run
     monkeypatch.setattr(ssh.Dialer, "run", lambda *one, **two: tries.append(1) or run(*one, **two))
@@ -141,7 +146,7 @@ def test_a_failed_login_names_its_phase_and_is_not_repeated_for_each_call(lab, m
     assert tries == [1]
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_login_host_without_python_says_so(lab):
     with on(lab, python="python0") as programs, pytest.raises(NotRun) as raised:
         programs.run(["true"])
@@ -150,7 +155,7 @@ def test_a_login_host_without_python_says_so(lab):
     assert str(raised.value).endswith("or set `python` to its path")
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_nothing_stays_on_the_login_host_after_a_close(lab):
     host = lab.host()
     with closing(Programs(SshAddress(host.name), ssh_config=str(lab.config))) as programs:

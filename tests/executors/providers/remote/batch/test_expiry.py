@@ -69,7 +69,7 @@ def test_services_with_one_wall_time_stop_apart_and_a_replacement_moves_no_stop(
     assert [after[node] for node in nodes[:3]] == [940, 890, 840]
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_job_goes_on_from_its_outputs_when_its_limit_is_shortened(site):
     site.batch.time_left = HOUR
     with site.running(TRAINS) as cluster:
@@ -83,12 +83,11 @@ def test_a_job_goes_on_from_its_outputs_when_its_limit_is_shortened(site):
     assert (site.output(), [*site.batch.machines], site.left()) == ("saved\n", ["m0", "m1"], [])
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("command", "keys", "cause"),
     [
-        pytest.param(
-            f"trap 'exit 0' TERM; {WAITS}", {}, "without having written", marks=pytest.mark.slow
-        ),
+        pytest.param(f"trap 'exit 0' TERM; {WAITS}", {}, "without having written"),
         pytest.param(
             TRAINS, {"restart": "never", "retries": None}, "raise that", marks=pytest.mark.proof
         ),
@@ -157,7 +156,7 @@ def test_a_service_is_replaced_before_its_wall_time(site):
     assert site.left() == []
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize("has_disk", [True, False])
 def test_a_job_resumes_from_what_it_saves_while_its_machine_is_being_ended(site, has_disk):
     site.batch = site.batch if has_disk else Batch(shared_disk=None)
@@ -183,9 +182,10 @@ def succeed_unwatched(site):
     return command
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     "is_listed",
-    [pytest.param(True, marks=pytest.mark.proof), pytest.param(False, marks=pytest.mark.slow)],
+    [pytest.param(True, marks=pytest.mark.proof), False],
 )
 def test_a_job_that_has_succeeded_unwatched_is_not_run_again(site, is_listed):
     command = succeed_unwatched(site)
@@ -233,7 +233,7 @@ def test_a_node_failure_leaves_the_outputs_and_the_last_lines(site):
     assert (site.starts(), site.lines, site.left()) == (["x"], ["one", "two"], [])
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_gc_removes_only_the_folder_of_an_ended_machine_keeps_outputs_and_signals_nobody(site):
     succeed_unwatched(site)
     [place] = site.places.iterdir()
@@ -268,6 +268,7 @@ def test_a_state_dir_that_is_not_shared_is_named(site, monkeypatch):
         assert "is not on login; set state_dir" in told(cluster, "were not fetched")
 
 
+@pytest.mark.process
 def test_a_machine_whose_state_dir_cannot_be_made_is_given_back(site):
     (site.folder / "home").touch()
     with site.running(WAITS) as cluster:
@@ -277,7 +278,7 @@ def test_a_machine_whose_state_dir_cannot_be_made_is_given_back(site):
     assert "(state_dir) cannot be used" in blocked.text
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_copy_that_is_cut_off_does_not_replace_the_checkpoint(site, monkeypatch):
     async def cut_off(uploader, _make):
         (work := site.places / uploader._node["name"] / "work").mkdir(exist_ok=True)

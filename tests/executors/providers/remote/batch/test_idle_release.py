@@ -47,6 +47,7 @@ def test_last_words_that_are_cut_off_tell_no_end(text):
     assert (words.end_in(text), words.for_people(text)) == (None, "")
 
 
+@pytest.mark.process
 def test_a_job_is_given_back_after_its_success_which_the_takeover_reads_from_the_disk(jobs):
     command = f"{WAITS}; echo 42 > state"
     jobs.leave(command, marks=1)

@@ -270,7 +270,7 @@ def test_the_only_queued_machine_is_cancelled_and_the_cause_is_named(tmp_path, h
         assert ("cancelled by alice" if is_listed else "it was deleted") in failure(cluster)
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize("hears_first", ["keeper", "command"])
 def test_a_job_that_exits_with_0_on_its_machines_end_has_not_succeeded(
     tmp_path, hears_first, monkeypatch
@@ -295,7 +295,7 @@ def test_a_job_that_exits_with_0_on_its_machines_end_has_not_succeeded(
             cluster.wait_finished(DEADLINE_S)
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_job_that_ends_by_itself_has_its_own_result(tmp_path):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1, "true", lifecycle=Lifecycle(restart="never"))) as cluster:
@@ -304,7 +304,7 @@ def test_a_job_that_ends_by_itself_has_its_own_result(tmp_path):
     assert (job.result, scheduler.held()) == ("succeeded", [])
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_machine_that_is_being_ended_is_lost_although_it_answers(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1)) as cluster:
@@ -315,7 +315,7 @@ def test_a_machine_that_is_being_ended_is_lost_although_it_answers(tmp_path, has
         assert "its machine j0 has stopped: it was evicted" in failure(cluster)
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_the_loss_of_a_machine_that_waits_for_its_gang_is_noticed(tmp_path, hasty):
     scheduler = Scheduler(tmp_path, is_full=True)
     gang = Lifecycle(restart="on-failure", together=True)
@@ -332,7 +332,7 @@ def test_the_loss_of_a_machine_that_waits_for_its_gang_is_noticed(tmp_path, hast
 # -- silence --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_an_absent_server_gets_one_warning_and_costs_no_machine(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(2), lease_check=0.05) as cluster:
@@ -354,7 +354,7 @@ def test_an_absent_server_gets_one_warning_and_costs_no_machine(tmp_path, hasty)
         assert (restarts(cluster), len(scheduler.jobs)) == (0, 2)
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_suspended_machine_is_kept_beyond_lost_after(tmp_path, hasty, monkeypatch):
     scheduler, ahead = Scheduler(tmp_path), [0.0]
     monkeypatch.setattr(outage_timeout, "monotonic", lambda: monotonic() + ahead[0])
@@ -372,6 +372,7 @@ def test_a_suspended_machine_is_kept_beyond_lost_after(tmp_path, hasty, monkeypa
         assert (failures(cluster), restarts(cluster)) == ([], 0)
 
 
+@pytest.mark.process
 def test_a_fetch_that_fails_says_whether_the_server_is_away(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     provider = MachinesProvider(scheduler, lost_after=60, unattended=3600)
@@ -397,6 +398,7 @@ def test_a_fetch_that_fails_says_whether_the_server_is_away(tmp_path, hasty):
         until(lambda: not cluster.status().nodes[0].unreachable, "it answers again")
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("outage", ["server", "suspension"])
 def test_a_link_is_tried_at_once_when_its_outage_is_over(tmp_path, hasty, monkeypatch, outage):
     monkeypatch.setattr(link, "RELAYED_FIRST_PAUSE_S", 3600)

@@ -18,7 +18,7 @@ from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.ssh_kit import first, restarts, states
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 
 @pytest.fixture
@@ -111,6 +111,7 @@ def test_it_waits_longer_if_outputs_would_end_with_it(held):
         machine.wait(0.2)
 
 
+@pytest.mark.server
 def test_links_and_downloads_need_two_logins_for_any_number_of_nodes(held, tmp_path):
     lab = held.enter_context(Lab(tmp_path / "lab", f"{QUICK}\nMaxSessions 1"))
     host, held.login = lab.host(), SshAddress("h0")

@@ -37,7 +37,7 @@ def rent(provider, number, **options):
     return provider.create_lease(attempt(number), spec(**options)).lease
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_twenty_nodes_under_a_rate_limit_get_twenty_machines():
     cloud = Seller(create=0.25, destroy=0.05, list=0.05, offers=0.3)
     cloud.sold.add("o3")
@@ -266,6 +266,7 @@ def test_an_unknown_price_is_refused_under_a_budget():
         assert rent(provider, 0).provider_metadata.keys() == {RENTED_AT}
 
 
+@pytest.mark.process
 def test_the_rate_follows_the_listing_and_is_full_once_the_machine_answers():
     cloud, told = Seller(), Told()
     with providing(cloud, told) as provider:
@@ -278,6 +279,7 @@ def test_the_rate_follows_the_listing_and_is_full_once_the_machine_answers():
     assert told.rates == [0.01, 0.12]
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("base", [object, Spending])
 def test_a_spending_with_only_the_released_methods_keeps_a_dearer_machine(base):
     class Released(base):

@@ -121,7 +121,7 @@ def test_a_result_decides_between_stop_and_destroy_and_each_start_gets_a_login(r
         assert box.run("cat ~/end") == ("stop\n" if is_owed else "destroy\n")
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @pytest.mark.parametrize(
     ("date", "expected"), [(10**6, HOUR), (600, 600), (-HOUR, 60)],
     ids=["no budget", "a near end of the budget", "an image that took an hour"],
@@ -130,7 +130,7 @@ def test_the_first_boot(rack, date, expected):
     assert left(rack.boot(script(date=date))) == about(expected)
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_the_script_holds_no_pipe_and_starts_one_timer(rack):
     box = rack.boot(env={"SCRIPT": script()}, script='echo "$SCRIPT" >~/start')
     until(lambda: box.run("cat ~/start", check=False), "it is written")
@@ -142,7 +142,7 @@ def test_the_script_holds_no_pipe_and_starts_one_timer(rack):
     assert len(box.run(TIMERS).split()) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @pytest.mark.parametrize(
     ("date", "seconds", "expected"), [(600, 900, 600), (10**8, 900, 900), (-(10**8), 900, 30)],
     ids=["a right clock", "a clock that is behind", "a clock that is ahead"],
@@ -157,7 +157,7 @@ def test_a_reboot_does_not_renew_the_deadline(rack, date, seconds, expected):
     until(lambda: box.run(f"cat {DEADLINE}").split()[2] == "0", "no spare time is left")
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @pytest.mark.parametrize("record", ["", "17", "1 2 3 3:2:9", line("x", "-", "*")])
 def test_a_garbled_deadline_counts_as_a_first_boot(rack, record):
     box = rack.boot(script())
@@ -167,7 +167,7 @@ def test_a_garbled_deadline_counts_as_a_first_boot(rack, record):
     assert left(box) == about(HOUR)
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_garbled_or_removed_orders_change_nothing(rack):
     box = rack.boot(script())
     left(box)
@@ -179,7 +179,7 @@ def test_garbled_or_removed_orders_change_nothing(rack):
     assert left(box) == about(HOUR)
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_it_ends_a_machine_with_a_full_disk_and_tries_again_under_each_shell(rack):
     # The command fails, has quotes, and needs the script's environment.
     command = """[ "$KEY" = 'a b' ] && echo >>/run/tries; false"""

@@ -25,7 +25,6 @@ from tests.kits.clouds.timer_kit import Cloud, hand_over
 from tests.kits.ssh.ssh_kit import first, restarts
 from tests.kits.waiting import DEADLINE_S, until
 
-slow = pytest.mark.slow
 HOUR = 3600
 UNTIL_TOLD = "until [ -e /run/end ]; do sleep 0.1; done"
 
@@ -171,7 +170,7 @@ def test_a_machine_with_a_full_disk_lasts_until_its_last_reconciler_is_killed(
     until(lambda: cloud.self_destroyed == [box], "it destroys itself")
 
 
-@slow
+@pytest.mark.server
 def test_a_machine_that_nobody_logs_in_to_destroys_itself(cloud, start):
     cloud.lets_in = False
     cluster = start(shape(stop_time=0), unattended=0.1, lost_after=0.1)
@@ -182,7 +181,7 @@ def test_a_machine_that_nobody_logs_in_to_destroys_itself(cloud, start):
     until(lambda: cloud.self_destroyed == cloud.boxes, "it destroys itself")
 
 
-@slow
+@pytest.mark.server
 def test_renewals_go_on_in_the_setup_and_after_a_reboot(cloud, start):
     start(shape(setup=UNTIL_TOLD), unattended=HOUR, lost_after=120)
     until(lambda: cloud.boxes and runs(cloud.boxes[0]), "its setup runs")
@@ -196,7 +195,7 @@ def test_renewals_go_on_in_the_setup_and_after_a_reboot(cloud, start):
     assert cloud.boxes == [box]
 
 
-@slow
+@pytest.mark.server
 def test_deadlines_follow_the_budget_and_the_number_of_machines(cloud, start):
     cluster = start(shape(budget=Budget(total=2000.0)), unattended=HOUR)
     cluster.wait_converged(DEADLINE_S)
@@ -211,7 +210,7 @@ def test_deadlines_follow_the_budget_and_the_number_of_machines(cloud, start):
         await_left(box, HOUR)
 
 
-@slow
+@pytest.mark.server
 def test_the_reconciler_fetches_and_destroys_before_the_timer_does(cloud, start, tmp_path):
     budget = Budget(total=9.0, margin=timedelta(seconds=4))
     keys = {"restart": "never", "outputs": ["port"], "outputs_to": str(tmp_path / "out")}
@@ -222,7 +221,7 @@ def test_the_reconciler_fetches_and_destroys_before_the_timer_does(cloud, start,
     assert (cloud.self_destroyed, (tmp_path / "out/w-0/port").read_text()) == ([], "41022\n")
 
 
-@slow
+@pytest.mark.server
 def test_a_background_job_uses_its_time_limit_and_then_waits_for_unattended(cloud, start):
     cluster = start(shape(restart="never", time_limit=HOUR), unattended=2)
     until(lambda: cloud.boxes and runs(cloud.boxes[0]), "it runs")
@@ -238,7 +237,7 @@ def test_a_background_job_uses_its_time_limit_and_then_waits_for_unattended(clou
     assert uptime() - ended_at >= 2
 
 
-@slow
+@pytest.mark.server
 def test_a_silent_job_runs_again_only_after_its_machine_is_destroyed(cloud, start, monkeypatch):
     monkeypatch.setattr(link, "PING_S", 0.2)
     monkeypatch.setattr(outage_timeout, "KILL_TIME", timedelta(0))
@@ -289,7 +288,7 @@ def test_a_machine_whose_outputs_cannot_be_stored_is_stopped_and_tried_again(
     assert ((blocker / "a/w-0/model").read_text(), len(cloud.boxes)) == ("1\n", 1)
 
 
-@slow
+@pytest.mark.server
 def test_a_timer_that_was_refused_is_named_with_the_words_of_its_cloud(cloud, start):
     refused = "echo noise >&2; echo 'HTTP Error 401: Unauthorized' >&2; touch /run/tried; false"
     cloud.traits = replace(cloud.traits, self_destruct=refused)
@@ -303,7 +302,7 @@ def test_a_timer_that_was_refused_is_named_with_the_words_of_its_cloud(cloud, st
     assert "w-0" in warning and "(HTTP Error 401: Unauthorized)" in warning
 
 
-@slow
+@pytest.mark.server
 def test_a_machine_without_a_timer_is_named(cloud, start):
     cloud.runs_script = False
 

@@ -97,6 +97,7 @@ def test_the_calls_for_machines_that_boot_do_not_grow_with_the_nodes(kind):
     assert cloud.calls["address"] <= (23 + seconds if kind is Cloud else 0)
 
 
+@pytest.mark.process
 def test_machines_that_boot_together_get_their_addresses_together():
     cloud = Cloud()
     cloud.boots = True
@@ -165,6 +166,7 @@ def test_a_queued_machine_says_why_it_waits_and_does_not_time_out(hasty):
 # -- addresses and logins -------------------------------------------------------------------------
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("answer", [ProviderError("try later"), None])
 def test_a_fault_of_address_after_a_login_costs_no_machine(answer):
     cloud, answers = Cloud(), [HERE]
@@ -180,6 +182,7 @@ def test_a_fault_of_address_after_a_login_costs_no_machine(answer):
         assert (failures(cluster), len(cloud.made)) == ([], 1)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("said", ["Permission denied (publickey)", "sh: python3: not found"])
 def test_a_login_that_stays_refused_ends_the_attempt_with_its_cause(said, monkeypatch):
     monkeypatch.setattr(logins, "REFUSED_S", 0.05)
@@ -193,7 +196,7 @@ def test_a_login_that_stays_refused_ends_the_attempt_with_its_cause(said, monkey
     assert said in cause
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_login_that_is_refused_during_the_boot_costs_no_machine(tmp_path):
     cloud, key = Cloud(), tmp_path / "key"
     line = 'test -e "$0" && exec "$@"; echo Permission denied >&2'
@@ -209,7 +212,7 @@ def test_a_login_that_is_refused_during_the_boot_costs_no_machine(tmp_path):
 # -- losses ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize("is_listed", [True, False])
 def test_a_broken_link_leads_to_a_look_and_the_cause_is_named(tmp_path, is_listed):
     cloud = Cuttable(tmp_path)
@@ -227,7 +230,7 @@ def test_a_broken_link_leads_to_a_look_and_the_cause_is_named(tmp_path, is_liste
         assert [*cloud.machines] == ["m1", "m2"]
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_an_offline_machine_gets_lost_after_to_answer(tmp_path, hasty):
     cloud = Cuttable(tmp_path)
     provider = MachinesProvider(cloud, lost_after=3)
@@ -267,7 +270,7 @@ def offline_job(tmp_path, price, *, total=None, gang=0, kept=3600):
         yield cloud, cluster
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize(("price", "total"), [(0.0, None), (1.0, 3600.0)], ids=["free", "budget"])
 def test_a_job_that_ends_on_an_offline_machine_has_its_result_read(tmp_path, hasty, price, total):
     with offline_job(tmp_path, price, total=total) as (cloud, cluster):
@@ -290,7 +293,7 @@ def test_a_job_that_ends_on_an_offline_machine_has_its_result_read(tmp_path, has
         assert not [text for text in cluster.status().warnings if "offline" in text]
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize(
     "terms", [{"price": 1.0}, {"price": 0.0, "gang": 2}, {"price": 0.0, "kept": 2}], ids=str
 )
@@ -301,7 +304,7 @@ def test_the_wait_for_an_offline_job_ends_if_it_costs_or_its_time_is_up(tmp_path
         assert monotonic() - began >= terms.get("kept", 1)
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_stopped_machine_that_cannot_be_started_is_kept_for_fetch_timeout(tmp_path, hasty):
     cloud, seconds = Cuttable(tmp_path), 2
     job = Lifecycle(
@@ -320,7 +323,7 @@ def test_a_stopped_machine_that_cannot_be_started_is_kept_for_fetch_timeout(tmp_
         assert monotonic() - stopped_at >= seconds
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_real_loss_of_all_machines_is_mended_soon(tmp_path):
     cloud = Cuttable(tmp_path)
     with running(cloud, workers(3), lease_check=600) as cluster:
@@ -334,7 +337,7 @@ def test_a_real_loss_of_all_machines_is_mended_soon(tmp_path):
         assert cluster.wait_converged(DEADLINE_S).warnings == ()
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_broken_link_and_an_empty_listing_cost_no_machine_while_another_answers(tmp_path, hasty):
     cloud = Cuttable(tmp_path)
     with running(cloud, workers(2), lease_check=600) as cluster:
@@ -373,7 +376,7 @@ def test_when_all_booting_machines_vanish_one_is_tried(monkeypatch):
         assert told.warnings["doubt of ssh"] is None
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_machines_that_ended_without_a_reconciler_are_replaced_after_one_settle_time(tmp_path):
     cloud, store = Cuttable(tmp_path), tmp_path / "store.json"
     cloud.settle_time = 3
@@ -410,7 +413,7 @@ def test_when_all_nodes_that_only_their_provider_vouches_for_vanish_one_is_tried
 # -- restarts -------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_exits_restarts_and_a_new_env_stay_on_the_machine(tmp_path):
     cloud, log = Cloud(), tmp_path / "log"
     log.touch()
@@ -432,6 +435,7 @@ def test_exits_restarts_and_a_new_env_stay_on_the_machine(tmp_path):
         assert (len(cloud.made), cluster.status().warnings) == (1, ())
 
 
+@pytest.mark.process
 def test_a_machine_that_is_replaced_for_an_exit_names_the_key():
     with running(Cloud(), workers(1, "exit 1")) as cluster:
         assert 'restart_on = "same-machine"' in first(cluster, EventKind.WARNING)
@@ -440,7 +444,7 @@ def test_a_machine_that_is_replaced_for_an_exit_names_the_key():
 # -- outputs --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_mistyped_output_does_not_cost_the_result(tmp_path, monkeypatch):
     monkeypatch.setattr(download, "RESCUE_BYTES_MAX", 100)
     out = tmp_path / "outputs"
@@ -454,7 +458,7 @@ def test_a_mistyped_output_does_not_cost_the_result(tmp_path, monkeypatch):
     assert files == {"w-0/log": "done\n", "rescued/w-0/model[1]": "weights\n"}
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize(("seconds", "found"), [(60, ["weights\n"]), (-1, [])])
 def test_a_job_without_outputs_has_its_files_rescued_for_a_time(monkeypatch, seconds, found):
     monkeypatch.setattr(download, "UNDECLARED_S", seconds)
@@ -468,7 +472,7 @@ def test_a_job_without_outputs_has_its_files_rescued_for_a_time(monkeypatch, sec
     assert cluster.internals.kept_outputs() == [*map(str, rescued)]
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize("reuse", [False, True])
 def test_a_job_with_only_a_summary_has_its_other_files_rescued(tmp_path, reuse):
     out = tmp_path / "out"
@@ -483,7 +487,7 @@ def test_a_job_with_only_a_summary_has_its_other_files_rescued(tmp_path, reuse):
     assert [one.name for one in out.glob("w-*/*")] == ["m"] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize("abandons", [False, True])
 def test_a_drain_ends_a_rescue_in_time_and_keeps_the_whole_files(monkeypatch, abandons):
     is_stalled, write = threading.Event(), Receiver._write

@@ -17,6 +17,9 @@ from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts, state
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.server
+
+
 FILE = """name = "train"
 [providers.ssh]
 hosts = ["h0"]
@@ -56,7 +59,6 @@ def warnings():
     return " ".join(connect("train").status(details=False).warnings)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("verb", [["status", "-r", "train"], ["down"], *proofs(["up", "-d"])])
 def test_the_ended_agent_is_named_and_the_callers_is_taken(lab, key, typed, verb):
     with agent_with(key) as old:
@@ -78,7 +80,6 @@ def test_the_ended_agent_is_named_and_the_callers_is_taken(lab, key, typed, verb
     assert_clean([host])
 
 
-@pytest.mark.slow
 def test_an_agent_with_the_key_is_tried_at_once_also_after_one_without(
     lab, key, start, monkeypatch, tmp_path
 ):

@@ -4,8 +4,9 @@ import pytest
 
 from tests.kits.ssh.configurations import CASES, verdicts
 
+pytestmark = pytest.mark.server
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 def test_the_verdict_is_that_of_ssh(lab, case):
     ssh_works, said = verdicts(lab, case)

@@ -28,6 +28,7 @@ def no_ssh(monkeypatch):
     )
 
 
+@pytest.mark.server
 def test_a_node_runs_without_the_program(lab, start, monkeypatch):
     lab.host()
     monkeypatch.setenv("PATH", str(lab.folder))
@@ -35,7 +36,7 @@ def test_a_node_runs_without_the_program(lab, start, monkeypatch):
     assert start(workers(1)).wait_converged(DEADLINE_S).counts.ready == 1
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_node_runs_without_the_library(lab, start, monkeypatch):
     lab.host()
     monkeypatch.setitem(sys.modules, "asyncssh", None)
@@ -50,7 +51,7 @@ def test_without_both_the_message_says_what_to_install(no_ssh, monkeypatch):
         SshProvider(["h0"])
 
 
-@pytest.mark.slow
+@pytest.mark.server
 @pytest.mark.parametrize(
     ("prepare", "cause"),
     [
@@ -78,6 +79,7 @@ def test_the_usual_settings_work_and_restrictions_hold(lab, no_ssh, prepare, cau
     assert cause in said and bool(said) == bool(cause), said
 
 
+@pytest.mark.server
 def test_a_restriction_in_an_included_file_is_not_ignored(lab, no_ssh):
     (lab.folder / "more.conf").write_text("RevokedHostKeys /list\n")
     lab.configure(f"Include {lab.folder}/*.conf\nHostName 127.0.0.1")
@@ -85,6 +87,7 @@ def test_a_restriction_in_an_included_file_is_not_ignored(lab, no_ssh):
     assert f"RevokedHostKeys {NEEDS_SSH}" in refusal(SshAddress("h0"), str(lab.config))
 
 
+@pytest.mark.server
 def test_a_rented_machine_is_reached_with_a_new_key_pair_and_pinned(lab, no_ssh, tmp_path):
     host = lab.host()
     key_pairs.create(key := tmp_path / "made")

@@ -13,6 +13,9 @@ from tests.kits.ssh.ssh_kit import workers
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.process
+
+
 KNOWN, CA, BOTH = "* {host_key}", "@cert-authority * {ca}", "* {rsa}* {host_key}"
 
 
@@ -54,6 +57,7 @@ def ssh_logs_in(host, config):
     )
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     ("host", "settings", "known", "cause"),
     [
@@ -149,6 +153,7 @@ def test_the_first_key_is_told_and_not_added_to_the_users_files(site):
     assert site.known_hosts.read_text() == ""
 
 
+@pytest.mark.server
 def test_a_cluster_does_not_start_on_a_revoked_host(site, start):
     config = configured(site, "RevokedHostKeys {}/list", KNOWN)
 

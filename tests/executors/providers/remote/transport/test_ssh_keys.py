@@ -9,7 +9,7 @@ from cluster_reconciler.executors.machines import SshAddress
 from tests.kits.ssh.configurations import lock
 from tests.kits.ssh.logins import refusal
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 
 def rewritten(change):

@@ -40,6 +40,7 @@ def test_a_host_is_read_and_written(text, address):
     assert (parse_host(text), host_text(address)) == (address, text)
 
 
+@pytest.mark.server
 def test_the_users_own_files_are_used_and_what_ssh_skips_is_skipped(lab, start, tmp_path):
     host, own = lab.host(), tmp_path / ".ssh"
     own.mkdir()
@@ -55,6 +56,7 @@ def test_the_users_own_files_are_used_and_what_ssh_skips_is_skipped(lab, start, 
     assert start(workers(1), ["gpu"], ssh_config=None).wait_converged(DEADLINE_S).counts.ready == 1
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("only", ["yes", "no"])
 def test_a_key_with_a_passphrase_comes_from_a_full_agent(lab, start, monkeypatch, only):
     lab.host()
@@ -68,6 +70,7 @@ def test_a_key_with_a_passphrase_comes_from_a_full_agent(lab, start, monkeypatch
         assert start(workers(1)).wait_converged(DEADLINE_S).counts.ready == 1
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     "way",
     [
@@ -85,6 +88,7 @@ def test_a_jump_host_is_used(lab, start, way):
     assert (jump.logins(), len(jump.places()), len(target.places())) == (1, 0, 1)
 
 
+@pytest.mark.server
 def test_an_unknown_key_says_what_to_type_also_for_a_jump_host(lab, start):
     jump, _ = lab.host(), lab.host()
     lab.configure("ProxyJump h0")
@@ -97,6 +101,7 @@ def test_an_unknown_key_says_what_to_type_also_for_a_jump_host(lab, start):
     assert jump.logins() == 0
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("file", ["none", "/dev/null"])
 def test_settings_that_keep_no_keys_do_not_turn_the_check_off(lab, start, file):
     lab.host()
@@ -105,12 +110,14 @@ def test_settings_that_keep_no_keys_do_not_turn_the_check_off(lab, start, file):
     assert "remove UserKnownHostsFile" in refusal(start)
 
 
+@pytest.mark.server
 def test_a_changed_key_is_refused(lab, start, tmp_path):
     lab.known_hosts.write_text(f"[127.0.0.1]:{lab.host().port} {new_key(tmp_path / 'old')}")
 
     assert "differs from the one in known_hosts" in refusal(start)
 
 
+@pytest.mark.server
 def test_a_refused_login_is_named(lab, start):
     lab.host()
     lab.key.unlink()
@@ -118,6 +125,7 @@ def test_a_refused_login_is_named(lab, start):
     assert "h0: login: no key is accepted for" in (said := refusal(start)) and "ssh-copy-id" in said
 
 
+@pytest.mark.server
 def test_a_missing_python_is_named(lab, start):
     lab.host()
 
@@ -126,11 +134,12 @@ def test_a_missing_python_is_named(lab, start):
     assert "h0: Python: " in said and "python9: not found; install Python 3.8" in said
 
 
+@pytest.mark.server
 def test_an_unknown_name_is_named(start):
     assert f"name: {NO_NAME} is not found; check its spelling" in refusal(start, hosts=[NO_NAME])
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, start, monkeypatch):
     monkeypatch.setattr(ssh_target, "LOGIN_S", 3)
     monkeypatch.setattr(host_pool, "NEXT_HOST_S", 0.1)
@@ -155,7 +164,7 @@ def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, s
     until(lambda: not any("links" in one.name for one in threading.enumerate()), "threads end")
 
 
-@pytest.mark.slow
+@pytest.mark.server
 def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, monkeypatch):
     monkeypatch.setattr(link, "PAUSE_MAX_S", 0.2)
     host, tries, settings = lab.host(), lab.folder / "tries", lab.config.read_text()
@@ -173,6 +182,7 @@ def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, monkeypatc
     assert (len(host.processes("sleep")), restarts(cluster)) == (1, 0)
 
 
+@pytest.mark.server
 def test_the_settings_are_read_as_ssh_reads_them(lab, start, tmp_path):
     right, wrong = lab.host("AcceptEnv A B"), lab.host()
     known = lab.known_hosts.rename(tmp_path / "known hosts")
@@ -187,6 +197,7 @@ def test_the_settings_are_read_as_ssh_reads_them(lab, start, tmp_path):
     assert first(cluster, EventKind.OUTPUT).endswith(f"{right.home} a b c")
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     ("line", "said"),
     [("sh -c 'echo token expired >&2'", "token expired"), ("no-such %h", "not found")],
@@ -199,6 +210,7 @@ def test_a_proxy_command_that_fails_is_quoted(lab, start, line, said):
     assert "its ProxyCommand fails" in warning and said in warning
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("stream", [1, 2])
 def test_an_account_that_runs_no_command_is_not_told_to_install_python(lab, start, stream):
     lab.host(f"ForceCommand echo It has expired >&{stream}")
@@ -206,6 +218,7 @@ def test_an_account_that_runs_no_command_is_not_told_to_install_python(lab, star
     assert "h0: login: It has expired; check" in refusal(start)
 
 
+@pytest.mark.server
 def test_a_provider_whose_hosts_are_silent_holds_up_neither_start_nor_end(start, monkeypatch):
     monkeypatch.setattr(host_pool, "SILENT_S", 0.1)
     monkeypatch.setattr(host_pool, "FIRST_HOST_S", 600)

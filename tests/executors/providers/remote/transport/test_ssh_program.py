@@ -21,7 +21,7 @@ from tests.kits.ssh.logins import PASSES, refusal, said_by
 from tests.kits.ssh.ssh_kit import await_commands, first, restarts, workers
 from tests.kits.waiting import DEADLINE_S, until
 
-slow = pytest.mark.slow
+pytestmark = pytest.mark.server
 
 
 def test_settings_for_the_users_own_sessions_have_no_effect(lab, start):
@@ -40,7 +40,6 @@ def test_settings_for_the_users_own_sessions_have_no_effect(lab, start):
     socket.create_server(("127.0.0.1", port)).close()
 
 
-@slow
 @pytest.mark.parametrize("way", ["", "ProxyJump h0", "ProxyCommand ssh -F {} -W %h:%p h0"])
 def test_no_askpass_is_run(lab, monkeypatch, way):
     lab.host()
@@ -56,7 +55,6 @@ def test_no_askpass_is_run(lab, monkeypatch, way):
     assert not (lab.folder / "askpass.ran").exists()
 
 
-@slow
 def test_a_question_gets_no_answer_and_is_not_asked_for_again(lab):
     host = lab.pam_host(f"pam_exec.so expose_authtok /bin/touch {lab.folder}/answered")
     dialer = Dialer(SshAddress("h0"), str(lab.config), lambda: None)
@@ -67,7 +65,6 @@ def test_a_question_gets_no_answer_and_is_not_asked_for_again(lab):
     assert host.log.read_text().count("Postponed keyboard-interactive") == 1
 
 
-@slow
 def test_a_first_key_is_taken_by_an_ssh_that_lacks_accept_new(lab, monkeypatch):
     lab.host()
     (old := lab.folder / "ssh").write_text(
@@ -80,7 +77,6 @@ def test_a_first_key_is_taken_by_an_ssh_that_lacks_accept_new(lab, monkeypatch):
     assert said_by(dialer) == "" and lab.host_key.startswith(dialer.host_key())
 
 
-@slow
 def test_the_users_master_carries_the_run_and_outlives_it(lab, start):
     master = open_master(lab)
 
@@ -90,7 +86,6 @@ def test_the_users_master_carries_the_run_and_outlives_it(lab, start):
     assert (master.poll(), lab.hosts[0].logins()) == (None, 1)
 
 
-@slow
 def test_nodes_outlast_the_end_of_the_master_if_another_is_opened(lab, start, monkeypatch):
     monkeypatch.setattr(link, "PAUSE_MAX_S", 0.2)
     master, cluster = open_master(lab), start(workers(1))
@@ -104,7 +99,6 @@ def test_nodes_outlast_the_end_of_the_master_if_another_is_opened(lab, start, mo
     assert restarts(cluster) == 0
 
 
-@slow
 @pytest.mark.parametrize("has_own_login", [True, False])
 def test_a_master_that_hangs_is_named_and_passed_over(lab, start, monkeypatch, has_own_login):
     monkeypatch.setattr(ssh_program, "MASTER_S", 0.5)
@@ -121,7 +115,6 @@ def test_a_master_that_hangs_is_named_and_passed_over(lab, start, monkeypatch, h
     assert master.poll() is None
 
 
-@slow
 def test_a_jump_host_that_is_off_or_a_host_behind_one_is_named(lab):
     _, second, third = lab.host(), lab.host(), lab.host()
     lab.configure("ProxyJump h0,h1")
@@ -159,7 +152,6 @@ def test_jump_hosts_in_a_circle_are_refused(lab, start):
         start(workers(1))
 
 
-@slow
 def test_settings_that_take_forever_to_read_are_given_up(lab, monkeypatch):
     monkeypatch.setattr(ssh_target, "LOGIN_S", 0.3)
     lab.host()
@@ -170,7 +162,6 @@ def test_settings_that_take_forever_to_read_are_given_up(lab, monkeypatch):
     )
 
 
-@slow
 def test_no_ssh_outlives_a_killed_reconciler(lab):
     """One host runs a node, one is frozen during its session, and one never greets."""
     running, frozen = lab.host(), lab.host()

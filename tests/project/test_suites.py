@@ -1,0 +1,77 @@
+"""Runs small test files with this project's settings, to check the suites and the warnings."""
+
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.process
+
+IMPORTS = "import subprocess, warnings, pytest\nfrom tests.kits.suites import starts_server\n"
+
+
+@pytest.fixture
+def run_tests(repository, tmp_path):
+    (tmp_path / "tests" / "kits").mkdir(parents=True)
+    for name in ("conftest.py", "kits/seeds.py", "kits/suites.py"):
+        shutil.copy(repository / "tests" / name, tmp_path / "tests" / name)
+    shutil.copy(repository / "pyproject.toml", tmp_path)
+
+    def run(source, *options, **variables):
+        (tmp_path / "tests" / "test_sample.py").write_text(IMPORTS + source)
+        command = [sys.executable, "-m", "pytest", "-n0", "-rA", *options]
+        environment = os.environ | {"COLUMNS": "200"} | variables
+        return subprocess.run(
+            command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
+        ).stdout
+
+    return run
+
+
+def names_with(outcome, output):
+    lines = [line for line in output.splitlines() if line.startswith(f"{outcome} ")]
+    return {line.split()[1].partition("::test_")[2] for line in lines}
+
+
+def test_a_test_fails_if_it_starts_a_process_or_server_without_the_marker(run_tests):
+    source = """
+def test_unmarked(): subprocess.run("true")
+def test_pure(): pass
+@pytest.mark.process
+def test_process(): subprocess.run("true")
+@pytest.mark.smoke
+def test_smoke_with_server(): starts_server("sshd")
+@pytest.mark.server
+def test_server(): starts_server("sshd"); subprocess.run("true")
+"""
+
+    output = run_tests(source, "-m", "")
+
+    assert names_with("ERROR", output) == {"unmarked", "smoke_with_server"}
+    assert "starts true; add @pytest.mark.process" in output
+    assert "starts sshd; add @pytest.mark.server" in output
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"), [((), {"smoke"}), (("-m", "process or proof"), {"process", "proof"})]
+)
+def test_a_test_with_two_markers_belongs_to_only_one_suite(run_tests, options, expected):
+    source = "pytestmark = pytest.mark.process\n"
+    for marker in ("smoke", "process", "server", "proof"):
+        source += f"@pytest.mark.{marker}\ndef test_{marker}(): pass\n"
+
+    assert names_with("PASSED", run_tests(source, *options)) == expected
+
+
+@pytest.mark.parametrize(("ci", "failing"), [("", {"leak"}), ("true", {"leak", "our_code"})])
+def test_a_dependencys_warning_fails_no_test_but_an_unclosed_file_does(run_tests, ci, failing):
+    source = """
+def warn_in(module): warnings.warn_explicit("old", DeprecationWarning, "x.py", 1, module)
+def test_dependency(): warn_in("rich.table")
+def test_our_code(): warn_in("cluster_reconciler.actors")
+def test_leak(): open(__file__)
+"""
+
+    assert names_with("FAILED", run_tests(source, CI=ci)) == failing
