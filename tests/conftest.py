@@ -50,7 +50,7 @@ USER_SETTING = re.compile(
 for name in list(os.environ):
     if USER_SETTING.fullmatch(name) or name in variables._SETTINGS + variables._FOLDER_VARIABLES:
         del os.environ[name]
-os.environ["TERM"] = "xterm"
+os.environ.update(TERM="xterm", HISTFILE="")
 
 # Requests to the stand-ins must not go to the user's proxy.
 if proxies := urllib.request.getproxies_environment():
@@ -110,6 +110,12 @@ def pytest_collection_modifyitems(items):
 
 def pytest_report_header():
     return f"TEST_SEED={SEED}"
+
+
+@pytest.fixture(scope="session", autouse=True)
+def private_state_directory(tmp_path_factory):
+    """Keep the tests away from the user's real runs, and from those of the other workers."""
+    os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
 
 
 @pytest.fixture(autouse=True)
