@@ -7,12 +7,12 @@ the cause appears only in a later listing.
 import threading
 from collections.abc import Callable
 from functools import partial
-from time import monotonic
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.provider import BootstrapContext
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.messages import (
     BootstrapFailed,
     CommandEnded,

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
-from time import monotonic
 
 from msgspec import field
 
@@ -28,6 +27,7 @@ from cluster_reconciler.executors.providers.common.keeper_program import agent_p
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.batch.pending_exits import HeldEnd, PendingExit
+from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_event, wait_with
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed, QueueListing
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, Records
 from cluster_reconciler.executors.providers.remote.pacing import in_background
@@ -241,8 +241,8 @@ class QueuePoller:
                         self.listing.ask(run_id).add_done_callback(lambda _: self._woken.set())
             with suppress(ProviderError):  # The provider is closed.
                 self._tick(watched)
-            self._machines.closed.wait(0.02)
-            self._woken.wait(max(0.0, pause - 0.02))
+            wait_for_event(self._machines.closed, 0.02)
+            wait_for_event(self._woken, max(0.0, pause - 0.02))
         self.news.show("", {})
 
     def _due_at(self, run_id: RunId, watched: Sequence[QueueRecord]) -> float:
@@ -289,7 +289,7 @@ class QueuePoller:
         is_near |= self.listing.is_pending(run_id)
         if is_near and len(self._records) <= MEET_MOST and not self.listing.trouble(run_id):
             with self.listed:
-                self.listed.wait(MEET_S)
+                wait_with(self.listed.wait, MEET_S)
 
     def news_in(self, record: QueueRecord) -> float:
         """Return the seconds to wait before the next look-up of this machine."""

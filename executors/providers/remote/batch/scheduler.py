@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
-from time import monotonic
 
 from msgspec.structs import replace
 
@@ -30,6 +29,7 @@ from cluster_reconciler.executors.providers.remote.batch.queue_poller import (
     wait_in_queue,
 )
 from cluster_reconciler.executors.providers.remote.batch.stored_starts import StoredStarts
+from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_with
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.machines.expiry import listed_end
 from cluster_reconciler.executors.providers.remote.machines.leases import Leases
@@ -394,7 +394,7 @@ class Scheduler:
             return has_ended() or self._is_as_good_as_gone(record)
         if is_first and len(self.records) <= CONFIRM_MOST and self._listing.is_near(run_id):
             with poller.listed:
-                poller.listed.wait_for(has_ended, CONFIRM_S)
+                wait_with(partial(poller.listed.wait_for, has_ended), CONFIRM_S)
         return has_ended()
 
     def _is_as_good_as_gone(self, record: QueueRecord) -> bool:

@@ -16,7 +16,6 @@ import shlex
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
-from time import monotonic
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -38,6 +37,7 @@ from cluster_reconciler.executors.providers.remote.batch.queue_poller import (
     QueueRecord,
     wait_in_queue,
 )
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.leases import Leases
 from cluster_reconciler.executors.providers.remote.machines.shared_disk import SharedDisk
 from cluster_reconciler.executors.providers.remote.pacing import in_background

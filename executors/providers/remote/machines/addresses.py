@@ -1,11 +1,10 @@
 """Asks a service for the addresses of machines, and remembers the last address that worked."""
 
 import threading
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from time import monotonic
 
 import msgspec
 from msgspec import Struct
@@ -14,6 +13,7 @@ from cluster_reconciler.executors.machines import Address, SshAddress, Throttled
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import Ownership
 from cluster_reconciler.executors.providers.remote.agent.link import Link
+from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_future
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.pacing import Allowance, in_background
 from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
@@ -69,7 +69,7 @@ class Addresses:
             if answer is None or (now > query.at + ASK_AGAIN_S and not answer.done()):
                 answer = in_background("address", partial(self._machines.address, machine))
                 query.at, query.answer = now, answer
-        if not wait([answer], max(0.0, query.at + ADDRESS_S - monotonic())).done:
+        if not wait_for_future(answer, max(0.0, query.at + ADDRESS_S - monotonic())):
             raise NoAddressYet(f"{self._machines.name}.address has not returned yet")
         with self._lock:
             query.answer = None

@@ -5,7 +5,6 @@ import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
-from time import monotonic
 from typing import NoReturn, TypeVar
 
 import msgspec
@@ -25,6 +24,7 @@ from cluster_reconciler.executors.machines import (
 )
 from cluster_reconciler.executors.operations.checked_provider import said
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_event
 from cluster_reconciler.executors.providers.remote.pacing import Pacer
 from cluster_reconciler.executors.renting import Finding, Offer
 from cluster_reconciler.messages import DesiredNodeShape, Disposition, RunNodeGroupSpec
@@ -217,7 +217,9 @@ class CheckedMachines:
                     return self._call(method, *arguments)
             except Throttled as refusal:
                 after = refusal.error.retry_after or timedelta(0)
-                if monotonic() + after.total_seconds() > deadline or self.closed.wait(REPEAT_S):
+                if monotonic() + after.total_seconds() > deadline or wait_for_event(
+                    self.closed, REPEAT_S
+                ):
                     raise
 
     def _call(self, method: str, *arguments: object) -> object:

@@ -6,13 +6,13 @@ A cloud's listing is not fully trusted: it may be out of date, or wrongly empty.
 import threading
 from contextlib import suppress
 from functools import partial
-from time import monotonic
 
 from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.empty_listing_guard import EmptyListingGuard
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import rounded
 from cluster_reconciler.executors.providers.remote.agent.runner import Lookup, Runner
+from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_event
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.machines.expiry import listed_end
 from cluster_reconciler.executors.providers.remote.machines.leases import Leases
@@ -228,8 +228,12 @@ class Cloud:
             for run_id in runs:
                 with suppress(ProviderError):  # The regular listing warns of it.
                     self._listing.fresh(run_id)
-            self._machines.closed.wait(LOOK_S)
-            pause = LOOK_S if self._woken.wait(pause - LOOK_S) else min(1.5 * pause, LOOK_MAX_S)
+            wait_for_event(self._machines.closed, LOOK_S)
+            pause = (
+                LOOK_S
+                if wait_for_event(self._woken, pause - LOOK_S)
+                else min(1.5 * pause, LOOK_MAX_S)
+            )
 
     def _take(self, listed: Listed) -> None:
         self.leases.take(listed)

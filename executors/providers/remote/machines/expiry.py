@@ -8,7 +8,6 @@ try.  When the machine has ended already, the answer comes from the shared disk 
 import asyncio
 import math
 from contextlib import suppress
-from time import monotonic
 from typing import Any
 
 from msgspec.structs import replace
@@ -21,6 +20,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.first_process import end_in
 from cluster_reconciler.executors.providers.common.reporter import life_end
 from cluster_reconciler.executors.providers.remote.agent.link import Message
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed, Listing
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, Records
 from cluster_reconciler.executors.providers.remote.machines.shared_disk import POLL_S, SharedDisk

@@ -26,6 +26,7 @@ from cluster_reconciler.executors.providers.remote.agent.link import (
 )
 from cluster_reconciler.executors.providers.remote.agent.node import Node, Session
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import RECONNECT_S
+from cluster_reconciler.executors.providers.remote.clock import wait_for_event
 from cluster_reconciler.executors.providers.remote.machines.addresses import (
     Addresses,
     LastAddresses,
@@ -122,7 +123,7 @@ class Leases(Generic[R]):
                 node = self._node(record, machine, is_urgent=False)
                 if node is not None and node.link.machine:
                     return
-            if self._machines.closed.wait(CONNECT_S):
+            if wait_for_event(self._machines.closed, CONNECT_S):
                 return
 
     def prepare(

@@ -2,10 +2,9 @@
 
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from functools import partial
 from itertools import chain
-from time import monotonic
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -13,6 +12,11 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.machines import Address, Machine
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import OWNER, Ownership
+from cluster_reconciler.executors.providers.remote.clock import (
+    monotonic,
+    wait_for_event,
+    wait_for_future,
+)
 from cluster_reconciler.executors.providers.remote.machines.addresses import NoAddressYet
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED, Allowance, in_background
@@ -153,7 +157,7 @@ class Listing:
         asked_at = monotonic()
         timeout = self.calls(run_id).timeout
         while (left := max(asked_at, self._pacer.free_at) + timeout - monotonic()) > 0:
-            if wait([answer], left).done:
+            if wait_for_future(answer, left):
                 return answer.result()
         raise ProviderError(f"{self._machines.name}.list has not returned for {timeout:.0f} s")
 
@@ -187,11 +191,11 @@ class Listing:
             is_old = not calls.is_running and monotonic() >= calls.ended + AGE_S
             answer = None if is_old or calls.hangs else calls.last
         answer = answer or self.ask(run_id)
-        return answer.result() if wait([answer], SOON_S).done else calls.newest
+        return answer.result() if wait_for_future(answer, SOON_S) else calls.newest
 
     def refresh(self, run_id: RunId) -> None:
         """Request a new listing and wait briefly for it, ignoring any error."""
-        wait([self.ask(run_id)], SOON_S)
+        wait_for_future(self.ask(run_id), SOON_S)
 
     def newest(self, run_id: RunId) -> Listed | None:
         """Return the latest successful listing, however old it is."""
@@ -206,11 +210,11 @@ class Listing:
 
     def _list(self, run_id: RunId, calls: Calls) -> Listed:
         if calls.last is not None:
-            wait([calls.last], calls.began + calls.timeout - monotonic())
+            wait_for_future(calls.last, calls.began + calls.timeout - monotonic())
         with self._lock:
             pause = max(self._allowance.wait(), self._pacer.free_at - monotonic())
             self._allowance.use()
-        is_closed = self._machines.closed.wait(pause)
+        is_closed = wait_for_event(self._machines.closed, pause)
         with self._lock:
             if calls.is_running:
                 calls.error = f"{self._machines.name}.list does not return"
@@ -281,7 +285,7 @@ class QueueListing(Listing):
         """
         answer = self._soon(run_id)
         timeout = self.calls(run_id).timeout + NEAR_S
-        if not wait([answer], timeout).done:
+        if not wait_for_future(answer, timeout):
             raise ProviderError(f"{self._machines.name}.list has not returned for {timeout:.0f} s")
         listed = answer.result()
         return self.newest(run_id) or listed
@@ -305,7 +309,7 @@ class QueueListing(Listing):
 
     def refresh(self, run_id: RunId) -> None:
         """Wait briefly for a new listing, if the rate limit allows one soon."""
-        wait([self._soon(run_id)], SOON_S)
+        wait_for_future(self._soon(run_id), SOON_S)
 
     def of_owner(self) -> Sequence[Machine]:
         """List the owner's machines of all runs, and cache them for `gc`'s queries about

@@ -6,7 +6,6 @@ import threading
 from concurrent.futures import Future
 from datetime import timedelta
 from functools import partial
-from time import monotonic
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -16,6 +15,7 @@ from cluster_reconciler.executors.machines import Machine, Throttled
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.remote.agent.link import Link
 from cluster_reconciler.executors.providers.remote.agent.links import Links
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord
 from cluster_reconciler.executors.providers.remote.machines.timers import Timers

@@ -2,9 +2,8 @@
 
 import threading
 from collections.abc import Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from functools import partial
-from time import monotonic
 
 import msgspec
 from msgspec import Struct, field
@@ -12,6 +11,7 @@ from msgspec import Struct, field
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.options import RemoteOptions
+from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_future
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.pacing import in_background
 from cluster_reconciler.executors.renting import FEW_OFFERS, Offer
@@ -89,7 +89,7 @@ class Market:
         demand = self._demand(shape)
         shunned = avoided | self.failed_hosts
         search = self._search(demand, shape)
-        while search.answer is not None and wait([search.answer], SOON_S).done:
+        while search.answer is not None and wait_for_future(search.answer, SOON_S):
             age = monotonic() - search.ended
             count = search.count
             is_final = demand.is_final(search)

@@ -4,7 +4,6 @@ import math
 import threading
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
-from time import monotonic
 
 from msgspec import Struct
 
@@ -13,6 +12,7 @@ from cluster_reconciler.executors.machines import OfferGone, Order, Starter, Thr
 from cluster_reconciler.executors.provider import ProviderError, Wait, scheduler_wait
 from cluster_reconciler.executors.providers.common.options import RemoteOptions
 from cluster_reconciler.executors.providers.common.ownership import STARTER
+from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_event
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import TIMEOUT_S
 from cluster_reconciler.executors.providers.remote.machines.market import (
     RETRY_S,
@@ -302,7 +302,7 @@ class Orders:
             return self._submit(record, spec, tags)
         while True:
             while (deferred := self.prepare(identity, spec, math.inf)) is not None:
-                if self._machines.closed.wait(deferred.wait.total_seconds()):
+                if wait_for_event(self._machines.closed, deferred.wait.total_seconds()):
                     raise ProviderError(CLOSED)
             try:
                 return self._submit(record, spec, tags)

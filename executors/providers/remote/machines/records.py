@@ -5,7 +5,6 @@ import threading
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
-from time import monotonic
 from typing import TypeVar
 
 from msgspec import Struct, field
@@ -15,6 +14,7 @@ from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.providers.common.ownership import STARTER
 from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.agent.runner import Runner
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed
 from cluster_reconciler.executors.renting import NoSpending, Offer, Spending

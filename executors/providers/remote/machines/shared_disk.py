@@ -10,7 +10,6 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from time import monotonic
 from typing import Any
 from urllib.parse import quote, unquote
 
@@ -34,6 +33,7 @@ from cluster_reconciler.executors.providers.remote.agent.link import (
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node, directory_of
 from cluster_reconciler.executors.providers.remote.agent.upload import SharedCode
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.listing import Listing
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, Records
 from cluster_reconciler.messages import (

@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from time import monotonic
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -26,6 +25,7 @@ from cluster_reconciler.executors.providers.remote.agent.link import Settings, U
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import rounded
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord
 from cluster_reconciler.executors.providers.remote.machines.timer_script import timer_script
 from cluster_reconciler.executors.renting import BY_ITS_TIMER, Alone, NoSpending, Spending

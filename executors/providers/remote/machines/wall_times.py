@@ -4,13 +4,13 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Mapping
-from time import monotonic
 from typing import Any
 
 from msgspec import Struct
 
 from cluster_reconciler.executors.node.keeper.wall_time import last_stop
 from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed, Listing
 from cluster_reconciler.executors.providers.remote.machines.records import Records
 from cluster_reconciler.messages import AttemptIdentity, Lifecycle, RunId

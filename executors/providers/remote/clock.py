@@ -1,0 +1,62 @@
+"""The clock of the remote providers, which tests replace to fire a timer without waiting for it.
+
+There is one clock for the whole process, because times such as `Link.down_since` are compared
+across modules.  Read the time and wait with the functions of this module.
+"""
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from concurrent import futures
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+class Clock:
+    """Tells the real time, and waits in real time."""
+
+    def monotonic(self) -> float:
+        """Return the time in seconds, which never goes back."""
+        return time.monotonic()
+
+    def wait(self, block: Callable[[float], bool], seconds: float) -> bool:
+        """Wait for at most `seconds` with a function like `Event.wait`, and return its result."""
+        return block(seconds)
+
+    def new_event_loop(self) -> asyncio.AbstractEventLoop:
+        """Create an event loop whose sleeps and timeouts follow this clock."""
+        return asyncio.new_event_loop()
+
+
+current = Clock()
+"""Replace it only while no provider exists."""
+
+
+def monotonic() -> float:
+    """Return the time of the current clock, in seconds."""
+    return current.monotonic()
+
+
+def wait_with(block: Callable[[float], bool], seconds: float) -> bool:
+    """Wait with a function that takes a timeout, such as `Condition.wait`.
+
+    Return False if the time has run out.
+    """
+    return current.wait(block, seconds)
+
+
+def wait_for_event(event: threading.Event, seconds: float) -> bool:
+    """Wait for at most `seconds`, and return whether the event is set."""
+    return wait_with(event.wait, seconds)
+
+
+def wait_for_future(future: futures.Future[T], seconds: float) -> bool:
+    """Wait for at most `seconds`, and return whether the future is done."""
+    return wait_with(lambda timeout: bool(futures.wait([future], timeout).done), seconds)
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """Create an event loop that follows the current clock."""
+    return current.new_event_loop()
