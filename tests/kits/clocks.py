@@ -1,23 +1,31 @@
-"""A clock that a test steps, for code that runs on real threads.
+"""Clocks that a test steps, for code that runs on real threads or in a keeper.
 
 Set the timer under test to `NEVER`, and fire it with `advance`.  Short polling intervals keep
 working in between, because the clock also follows real time unless the test calls `pause`.
 """
 
+import asyncio
+import math
+import os
+import selectors
 import threading
 import time
 from datetime import timedelta
 
+import pytest
+
 from cluster_reconciler.actors.runtime import assembly
 from cluster_reconciler.actors.system import timers
 from cluster_reconciler.actors.system.clock import SystemClock
+from cluster_reconciler.executors.providers.process import spawning
+from cluster_reconciler.executors.providers.remote import clock as remote_clock
 from tests.kits.waiting import until
 
 POLL_S = 0.01
 """A waiting thread notices a step of the clock within this real time."""
 
 
-class SteppedClock:
+class SteppedClock(remote_clock.Clock):
     def __init__(self):
         self._lock = threading.Lock()
         self._offset, self._paused_at = 0.0, None
@@ -47,6 +55,18 @@ class SteppedClock:
             self._offset -= time.monotonic() - self._paused_at
             self._paused_at = None
 
+    def wait(self, block, seconds):
+        deadline = self.monotonic() + seconds
+        while not block(max(0.0, min(POLL_S, deadline - self.monotonic()))):
+            if self.monotonic() >= deadline:
+                return False
+        return True
+
+    def new_event_loop(self):
+        loop = asyncio.SelectorEventLoop(_PollingSelector())
+        loop.time = self.monotonic
+        return loop
+
     def for_actors(self):
         """Return a view of this clock that tells the time as a datetime."""
         return SystemClock(monotonic=self.monotonic)
@@ -56,3 +76,57 @@ class SteppedClock:
         monkeypatch.setattr(assembly, "SystemClock", self.for_actors)
         for name in "FIRST_WAIT", "LONGEST_WAIT":
             monkeypatch.setattr(timers, name, timedelta(seconds=POLL_S))
+
+
+class _PollingSelector(selectors.DefaultSelector):
+    def select(self, timeout=None):
+        return super().select(None if timeout is None else min(timeout, POLL_S))
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The clock of the remote providers.  Name it before any fixture that makes a provider."""
+    monkeypatch.setattr(remote_clock, "current", SteppedClock())
+    return remote_clock.current
+
+
+@pytest.fixture
+def paused_clock(clock):
+    """The clock of the remote providers, on which no time passes by itself."""
+    clock.pause()
+    yield clock
+    clock.resume()
+
+
+class KeeperClock:
+    """The clock of keepers, which are other processes.  It is ahead by the size of a file."""
+
+    def __init__(self, file):
+        self._file = file
+        file.touch()
+        source = f"""if True:
+            import os, select, time, types
+            real_monotonic, real_poll = time.monotonic, select.poll
+            time.monotonic = lambda: real_monotonic() + os.path.getsize({str(file)!r})
+
+            def short_poll():
+                poll = real_poll()
+                wait = lambda milliseconds=-1: poll.poll(min(milliseconds, {1000 * POLL_S}))
+                return types.SimpleNamespace(register=poll.register, poll=wait)
+
+            select.poll = short_poll
+        """
+        self.preamble = f"exec({source!r}, {{}});"
+        """Python code that makes the process that runs it use this clock."""
+
+    def advance(self, seconds):
+        os.truncate(self._file, self._file.stat().st_size + math.ceil(seconds))
+
+
+@pytest.fixture
+def keeper_clock(tmp_path, monkeypatch):
+    """The clock of the keepers that the process provider starts."""
+    clock = KeeperClock(tmp_path / "keeper-clock")
+    *options, code, name = spawning.ARGUMENTS
+    monkeypatch.setattr(spawning, "ARGUMENTS", (*options, clock.preamble + code, name))
+    return clock

@@ -1,11 +1,11 @@
 """A cloud in memory, whose machines are this one."""
 
 import itertools
+import math
 import threading
 from collections import Counter, defaultdict
 from contextlib import contextmanager
 from datetime import timedelta
-from time import monotonic
 
 from msgspec.structs import replace
 
@@ -19,12 +19,20 @@ from cluster_reconciler.executors.machines import (
     Traits,
 )
 from cluster_reconciler.executors.provider import NoNotices
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.renting import NoSpending, Offer
 from cluster_reconciler.messages import AttemptIdentity
 from tests.kits.ssh.ssh_kit import workers
+from tests.kits.waiting import NEVER
 
 SOON = timedelta(seconds=0.05)
-RETRY = RetryPolicy(initial_delay=SOON, max_delay=4 * SOON, endpoint_probe_interval=SOON)
+RETRY = RetryPolicy(
+    initial_delay=SOON,
+    max_delay=4 * SOON,
+    endpoint_probe_interval=SOON,
+    endpoint_timeout=NEVER,
+    operation_timeout=100 * NEVER,  # A step of the clock must not end a call that is under way.
+)
 HERE = CommandAddress(())
 
 
@@ -79,7 +87,7 @@ class Seller(Cloud):
         self.traits = Traits(Pace(**pace), lists_addresses=True, sells=True)
         self.stock = [Offer(f"o{n}", round(0.1 + n / 100, 2), host=f"h{n}") for n in range(stock)]
         self.orders, self.sold, self.refusals = [], set(), 0
-        self._last = defaultdict(float)
+        self._last = defaultdict(lambda: -math.inf)
 
     def called(self, method):
         with self.lock:

@@ -4,19 +4,16 @@ import itertools
 import threading
 from collections import Counter
 from contextlib import contextmanager
-from datetime import timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler import Cluster, MachinesProvider, RetryPolicy
+from cluster_reconciler import Cluster, MachinesProvider
 from cluster_reconciler.executors.machines import CommandAddress, Machine, Pace, Throttled, Traits
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import NODE
+from tests.kits.clouds.machines_kit import RETRY
+from tests.kits.waiting import NEVER
 
-SOON = timedelta(seconds=0.05)
-HASTY = RetryPolicy(
-    initial_delay=SOON, max_delay=4 * SOON, endpoint_probe_interval=SOON, endpoint_timeout=6 * SOON
-)
 _LINE = (
     'test -e "$0" || exit; '
     '(while test -e "$0" && kill -0 $$; do sleep 0.05; done; kill $$) >/dev/null 2>&1 & exec "$@"'
@@ -88,9 +85,8 @@ class Scheduler:
 
 
 @contextmanager
-def running(scheduler, shape, *, lost_after=60, retry=None, **options):
+def running(scheduler, shape, *, lost_after=NEVER, retry=RETRY, **options):
     provider = MachinesProvider(scheduler, lost_after=lost_after)
-    retry = retry or replace(HASTY, endpoint_timeout=timedelta(minutes=1))
     options = {"debug_invariants": True, **options}
     with Cluster.start(shape, providers=[provider], retry=retry, **options) as cluster:
         yield cluster

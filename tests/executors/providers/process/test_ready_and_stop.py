@@ -11,7 +11,7 @@ import pytest
 from cluster_reconciler.messages import ReadyCheck
 from tests.kits.process.fixtures import ANY_CONTAINMENT
 from tests.kits.process.process_kit import SLEEP, STUBBORN
-from tests.kits.waiting import NEVER, until
+from tests.kits.waiting import NEVER, NEVER_S, until
 
 pytestmark = pytest.mark.process
 
@@ -92,12 +92,16 @@ def test_only_failures_in_a_row_end_a_ready_node(ground):
 
 
 @ANY_CONTAINMENT
-def test_a_check_that_hangs_counts_as_failed(ground):
-    check = ReadyCheck(command=f"[ ! -e hang ] || {SLEEP}", every=SHORT / 30, check_time=SHORT)
+def test_a_check_that_hangs_counts_as_failed(keeper_clock, ground):
+    check = ReadyCheck(
+        command=f"[ ! -e hang ] || {{ touch hangs; {SLEEP}; }}", every=SHORT / 30, check_time=NEVER
+    )
     node = ground.start(ready=check)
     node.wait_joined()
     node.touch("hang")
-    assert "did not end within 0.3 s" in node.wait_lost()
+    until((node.directory / "work/hangs").exists, "a check hangs")
+    until(lambda: node.losses or keeper_clock.advance(NEVER_S), "the checks time out")
+    assert "did not end within 3600 s" in node.wait_lost()
 
 
 @ANY_CONTAINMENT
@@ -145,10 +149,16 @@ def test_a_paused_node_goes_on_to_save(ground, paused):
     assert node.said == ["up", "saved"]
 
 
-def test_a_check_that_is_ended_leaves_no_process(ground):
+def test_a_check_that_is_ended_leaves_no_process(keeper_clock, ground):
     check = "timeout 1000 sh -c 'echo $$ >pid; exec sleep 1000'; false"
     gone = f"if [ -s pid ]; then ! kill -0 $(cat pid); else {check}; fi"
-    ground.start(ready=ReadyCheck(command=gone, check_time=SHORT)).wait_joined()
+    node = ground.start(ready=ReadyCheck(command=gone, check_time=NEVER, timeout=10 * NEVER))
+    pid = node.directory / "work/pid"
+    until(lambda: pid.exists() and pid.read_text(), "the first check hangs")
+
+    keeper_clock.advance(NEVER_S)
+
+    node.wait_joined()
 
 
 @ANY_CONTAINMENT

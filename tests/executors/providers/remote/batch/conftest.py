@@ -1,5 +1,6 @@
 """A user who has no scheduler but that of the test."""
 
+from tests.kits.clocks import clock, paused_clock
 from tests.kits.clouds.fixtures import own_state
 from tests.kits.schedulers.fixtures import (
     kubernetes,
@@ -10,9 +11,11 @@ from tests.kits.schedulers.fixtures import (
 )
 
 __all__ = [
+    "clock",
     "kubernetes",
     "no_settings_of_the_user",
     "own_state",
+    "paused_clock",
     "running_kubernetes",
     "running_slurm",
     "slurm",

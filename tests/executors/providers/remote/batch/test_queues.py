@@ -3,7 +3,6 @@
 import os
 import signal
 from datetime import timedelta
-from time import monotonic
 
 import pytest
 from msgspec.structs import replace
@@ -14,19 +13,20 @@ from cluster_reconciler.actors.service.changes import provisioning_errors
 from cluster_reconciler.actors.service.startup import TimeLimit
 from cluster_reconciler.executors.conformance import ProviderLaws, Subject
 from cluster_reconciler.executors.machines import Throttled
-from cluster_reconciler.executors.providers.remote.agent import link, node, outage_timeout
+from cluster_reconciler.executors.providers.remote.agent import link, node
 from cluster_reconciler.executors.providers.remote.batch import queue_poller
 from cluster_reconciler.executors.providers.remote.batch import scheduler as source
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines import listing, orders
 from cluster_reconciler.messages import Lifecycle
 from cluster_reconciler.messages.codes import AT_SCHEDULER, WaitKind
-from tests.kits.clouds.machines_kit import Told, attempt, failures, providing, spec
-from tests.kits.clouds.queue_kit import HASTY, Scheduler, running, waits
+from tests.kits.clocks import SteppedClock
+from tests.kits.clouds.machines_kit import RETRY, Told, attempt, failures, providing, spec
+from tests.kits.clouds.queue_kit import Scheduler, running, waits
 from tests.kits.ssh.ssh_kit import failure, first, restarts, workers
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 IN_QUEUE = {"the scheduler: Resources"}
-HASTY_LOGIN = replace(HASTY, endpoint_timeout=timedelta(minutes=1))
 
 
 @pytest.fixture(autouse=True)
@@ -62,21 +62,31 @@ def wait_kinds(cluster):
 
 
 @pytest.mark.slow
-def test_queued_nodes_keep_their_places_through_an_outage_and_a_takeover(tmp_path, hasty):
+def test_queued_nodes_keep_their_places_through_an_outage_and_a_takeover(
+    monkeypatch, tmp_path, hasty
+):
+    def pass_the_endpoint_timeout():
+        for _ in range(4):
+            await_listings(scheduler, 4)
+            clock.advance(0.3 * RETRY.endpoint_timeout.total_seconds())
+        await_listings(scheduler, 4)
+
+    clock = SteppedClock()
+    clock.drive_clusters(monkeypatch)
     scheduler, store = Scheduler(tmp_path, is_full=True), tmp_path / "store.json"
     provider = MachinesProvider(scheduler, unattended=60)
-    earlier = Cluster.start(workers(3), providers=[provider], retry=HASTY, store=store)
+    earlier = Cluster.start(workers(3), providers=[provider], retry=RETRY, store=store)
     until(lambda: waits(earlier) == IN_QUEUE, "they are queued")
-    await_listings(scheduler, 12)
+    pass_the_endpoint_timeout()
     earlier.close(drain=False)
     assert (
         events(earlier, EventKind.PROGRESS).count("group w waits for the scheduler: Resources") == 1
     )
 
     scheduler.is_away = True
-    with running(scheduler, workers(3), retry=HASTY, store=store) as cluster:
+    with running(scheduler, workers(3), retry=RETRY, store=store) as cluster:
         until(lambda: waits(cluster) == {source.AWAY.what}, "it shows")
-        await_listings(scheduler, 12)
+        pass_the_endpoint_timeout()
         scheduler.is_away = False
         until(lambda: waits(cluster) == IN_QUEUE, "the server is back")
 
@@ -129,9 +139,8 @@ def test_an_edit_cancels_a_queued_node_without_waiting_for_its_next_look_up(tmp_
         until(lambda: len(scheduler.held()) == 1, "one is cancelled")
 
 
-def test_a_refused_group_tries_with_one_node_and_holds_up_no_other(tmp_path, monkeypatch):
-    scheduler, told, now = Scheduler(tmp_path, is_full=True), Told(), [monotonic() + 100.0]
-    monkeypatch.setattr(orders, "monotonic", lambda: now[0])
+def test_a_refused_group_tries_with_one_node_and_holds_up_no_other(paused_clock, tmp_path):
+    scheduler, told = Scheduler(tmp_path, is_full=True), Told()
     scheduler.refuses = lambda name: "the submit limit is reached" * name.startswith("w-")
     other = replace(attempt(999), node="other-0")
     with providing(scheduler, told) as provider:
@@ -146,7 +155,7 @@ def test_a_refused_group_tries_with_one_node_and_holds_up_no_other(tmp_path, mon
         assert admitted() == []
         assert set(told.waiting.values()) == {"the scheduler: the submit limit is reached"}
         assert provider.prepare_lease(other, spec(), 0) is None
-        now[0] += orders.PAUSE_S
+        paused_clock.advance(orders.PAUSE_S)
         assert admitted() == [0]
 
 
@@ -185,7 +194,7 @@ def test_orders_and_destroys_that_follow_each_other_cost_no_listing(tmp_path, mo
 
 
 def test_a_long_poll_interval_is_kept_and_holds_up_no_down(tmp_path):
-    scheduler = Scheduler(tmp_path, poll_interval=120)
+    scheduler = Scheduler(tmp_path, poll_interval=NEVER_S)
     with running(scheduler, workers(3), lease_check=0.02) as cluster:
         shown = {"the scheduler: its next listing (poll_interval)"}
         until(lambda: waits(cluster) == shown, "they wait")
@@ -195,7 +204,7 @@ def test_a_long_poll_interval_is_kept_and_holds_up_no_down(tmp_path):
 
 
 def test_gc_needs_one_listing_under_a_long_poll_interval(tmp_path):
-    scheduler = Scheduler(tmp_path, poll_interval=120, is_full=True)
+    scheduler = Scheduler(tmp_path, poll_interval=NEVER_S, is_full=True)
     scheduler.create("a", MachinesProvider(scheduler)._ownership.tags(attempt(0)), None)
     with providing(scheduler) as provider:
         (left,) = provider.list_leases(*provider.list_runs())
@@ -206,7 +215,7 @@ def test_gc_needs_one_listing_under_a_long_poll_interval(tmp_path):
 
 
 def test_a_lost_order_is_not_given_up_before_a_listing_can_tell(tmp_path):
-    scheduler = Scheduler(tmp_path, poll_interval=120)
+    scheduler = Scheduler(tmp_path, poll_interval=NEVER_S)
     scheduler.create = lambda *_: 1 / 0
     with providing(scheduler) as provider:
         provider.list_leases(1)
@@ -275,7 +284,7 @@ def test_the_only_queued_machine_is_cancelled_and_the_cause_is_named(tmp_path, h
 def test_a_job_that_exits_with_0_on_its_machines_end_has_not_succeeded(
     tmp_path, hears_first, monkeypatch
 ):
-    monkeypatch.setattr(queue_poller, "CAUSE_S", 60)
+    monkeypatch.setattr(queue_poller, "CAUSE_S", NEVER_S)
     scheduler, pids = Scheduler(tmp_path), tmp_path / "pids"
     command = f"trap 'exit 0' TERM; echo $PPID $$ > {pids}; sleep 1000 & wait"
     with running(scheduler, workers(1, command, lifecycle=Lifecycle(restart="never"))) as cluster:
@@ -355,16 +364,15 @@ def test_an_absent_server_gets_one_warning_and_costs_no_machine(tmp_path, hasty)
 
 
 @pytest.mark.process
-def test_a_suspended_machine_is_kept_beyond_lost_after(tmp_path, hasty, monkeypatch):
-    scheduler, ahead = Scheduler(tmp_path), [0.0]
-    monkeypatch.setattr(outage_timeout, "monotonic", lambda: monotonic() + ahead[0])
+def test_a_suspended_machine_is_kept_beyond_lost_after(clock, tmp_path, hasty):
+    scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1)) as cluster:
         cluster.wait_converged(DEADLINE_S)
         scheduler.change("j0", waiting="it is suspended", is_queued=True)
         scheduler.cut("j0")
         until(lambda: waits(cluster) == {"the scheduler: it is suspended"}, "it shows")
 
-        ahead[0] = 3600.0
+        clock.advance(2 * NEVER_S)
         await_listings(scheduler, 5)
         scheduler.start("j0")
 
@@ -376,7 +384,7 @@ def test_a_suspended_machine_is_kept_beyond_lost_after(tmp_path, hasty, monkeypa
 def test_a_fetch_that_fails_says_whether_the_server_is_away(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     provider = MachinesProvider(scheduler, lost_after=60, unattended=3600)
-    with Cluster.start(workers(1), providers=[provider], retry=HASTY_LOGIN) as cluster:
+    with Cluster.start(workers(1), providers=[provider], retry=RETRY) as cluster:
         cluster.wait_converged(DEADLINE_S)
         [held] = provider.list_leases(1)
 

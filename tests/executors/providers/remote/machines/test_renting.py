@@ -2,6 +2,7 @@
 
 import math
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -13,10 +14,12 @@ from cluster_reconciler.actors.service.changes import provisioning_errors
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
 from cluster_reconciler.executors.machines import OfferGone, Throttled, Traits
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines import listing, orders
 from cluster_reconciler.executors.renting import Finding, Offer, Rents, Spending
 from cluster_reconciler.messages import CreateDeferred, Disposition
 from cluster_reconciler.messages.money import PRICE, RENTED_AT
+from tests.kits.clocks import SteppedClock
 from tests.kits.clouds.machines_kit import (
     Cloud,
     Seller,
@@ -28,7 +31,7 @@ from tests.kits.clouds.machines_kit import (
     spec,
 )
 from tests.kits.ssh.ssh_kit import workers
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 pytestmark = pytest.mark.usefixtures("own_state")
 
@@ -39,7 +42,7 @@ def rent(provider, number, **options):
 
 @pytest.mark.process
 def test_twenty_nodes_under_a_rate_limit_get_twenty_machines():
-    cloud = Seller(create=0.25, destroy=0.05, list=0.05, offers=0.3)
+    cloud = Seller(create=0.05, destroy=0.05, list=0.05, offers=0.3)
     cloud.sold.add("o3")
 
     with running(cloud, workers(20)) as cluster:
@@ -47,8 +50,19 @@ def test_twenty_nodes_under_a_rate_limit_get_twenty_machines():
         assert failures(cluster) == []
 
     assert (len(cloud.made), cloud.machines, cloud.calls["offers"]) == (20, {}, 1)
-    assert cloud.made[-1] - cloud.made[0] < 1.3 * 20 * 0.25
-    assert cloud.refusals <= 2
+
+
+def test_orders_follow_each_other_at_the_pace_of_the_service_and_none_is_refused(paused_clock):
+    cloud = Seller(create=5)
+
+    with providing(cloud) as provider:
+        for number in range(20):
+            while deferred := provider.prepare_lease(attempt(number), spec(), math.inf):
+                paused_clock.advance(deferred.wait.total_seconds() + 0.001)
+            rent(provider, number)
+
+    assert cloud.made[-1] - cloud.made[0] == pytest.approx(19 * 5, rel=0.03)
+    assert cloud.refusals == 0
 
 
 def test_paid_machines_end_a_first_start_once_all_of_them_never_start(monkeypatch):
@@ -73,7 +87,7 @@ def test_paid_machines_end_a_first_start_once_all_of_them_never_start(monkeypatc
 
 
 def test_no_create_begins_after_down():
-    cloud = Seller(create=30)
+    cloud = Seller(create=NEVER_S)
     cloud.boots = True
 
     with running(cloud, workers(40)) as cluster:
@@ -85,17 +99,35 @@ def test_no_create_begins_after_down():
 
 @pytest.mark.slow
 def test_a_paced_drain_goes_on_while_machines_go(monkeypatch):
-    monkeypatch.setattr(drain_time, "DRAIN_TIMEOUT", timedelta(seconds=1))
-    monkeypatch.setattr(drain_time, "SPARE_TIME", timedelta(seconds=1.5))
-    monkeypatch.setattr(drain_time, "KILL_TIME", timedelta(0))
-    monkeypatch.setattr(drain_time, "LOOK_S", 0.1)
-    cloud = Seller(destroy=0.3)
-    cloud.boots = True
+    def recorded_left(deadline, left=drain_time.DrainDeadline.left):
+        now, seconds = clock.monotonic(), left(deadline)
+        checked_at.add(now)
+        return seconds
 
-    with running(cloud, workers(12, stop_time=timedelta(seconds=0.1))) as cluster:
-        until(lambda: len(cloud.machines) == 12, "all are rented")
-        assert cluster.drain_timeout() < timedelta(seconds=2)
-        cluster.drain()
+    # given a service that lets one machine go at a time
+    clock, checked_at, turns = SteppedClock(), set(), threading.Semaphore(0)
+    clock.pause()
+    monkeypatch.setattr(drain_time, "monotonic", clock.monotonic)
+    monkeypatch.setattr(drain_time.DrainDeadline, "left", recorded_left)
+    cloud = Seller()
+    cloud.boots = True
+    cloud.destroy = lambda key: turns.acquire(timeout=DEADLINE_S) and Seller.destroy(cloud, key)
+
+    with running(cloud, workers(6)) as cluster, ThreadPoolExecutor() as threads:
+        until(lambda: sum(bool(node.lease_id) for node in cluster.status().nodes) == 6)
+        assert cluster.drain_timeout() < timedelta(seconds=6 * 40)
+        draining = threads.submit(cluster.drain)
+        until(lambda: checked_at, "the drain has begun")
+
+        # when a machine goes every 40 s
+        for left in reversed(range(6)):
+            clock.advance(40)
+            until(lambda: clock.monotonic() in checked_at, "the drain checks its deadline")
+            turns.release()
+            until(lambda: len(cluster.possibly_left()) == left, "a machine goes")
+
+        # then the drain outlasts its timeout
+        draining.result(DEADLINE_S)
 
     assert cloud.machines == {}
 
@@ -104,28 +136,27 @@ def test_a_paced_drain_goes_on_while_machines_go(monkeypatch):
     ("deleted", "wasted"),
     [((), 0), ((3,), 0), ((3, 4), 0), (range(3, 20, 2), 0), (range(3, 17), orders.TURNS_MAX)],
 )
-def test_turns_are_used_also_when_their_holders_are_deleted(monkeypatch, deleted, wasted):
-    clock = SimpleNamespace(now=100.0)
-    monkeypatch.setattr(orders, "monotonic", lambda: clock.now)
+def test_turns_are_used_also_when_their_holders_are_deleted(paused_clock, deleted, wasted):
     queue = orders.Throttle(SimpleNamespace(seconds=4.5, free_at=0))
-    due, given, questions = dict.fromkeys(range(20), clock.now), [], 0
+    due, given, questions = dict.fromkeys(range(20), monotonic()), [], 0
 
     while due:
-        clock.now = due.pop(number := min(due, key=due.get))
+        number = min(due, key=due.get)
+        paused_clock.advance(due.pop(number) - monotonic())
         if len(given) >= 2 and number in deleted:
             continue
         questions += 1
         if (later := queue.ask(attempt(number))) is None:
-            given.append(clock.now)
+            given.append(monotonic())
         else:
-            due[number] = clock.now + later[0] + 0.001
+            due[number] = monotonic() + later[0] + 0.001
 
     assert len(given) == 20 - len(deleted)
     assert given[-1] - given[0] < (len(given) - 1 + wasted) * 4.5 + 2.5
     assert questions < 20 * 7
 
 
-def test_a_price_that_is_not_admitted_takes_no_turn_and_no_offer():
+def test_a_price_that_is_not_admitted_takes_no_turn_and_no_offer(paused_clock):
     cloud = Seller(create=30)
     with providing(cloud) as provider:
         assert provider.prepare_lease(attempt(0), spec(), 0) == CreateDeferred(price=0.1)
@@ -140,7 +171,7 @@ def test_a_price_that_is_not_admitted_takes_no_turn_and_no_offer():
         assert provider.find_lease(attempt(1)).lease == provider.list_leases(1)[0].lease == lease
 
 
-def test_attempts_that_rent_at_once_get_different_offers_of_one_search():
+def test_attempts_that_rent_at_once_get_different_offers_of_one_search(paused_clock):
     cloud = Seller()
     with providing(cloud) as provider:
         threads = [threading.Thread(target=rent, args=(provider, n)) for n in range(16)]
@@ -245,7 +276,7 @@ def test_a_host_that_has_failed_is_avoided(dies, is_spot, was_used, following, i
     assert cloud.orders == ["o0", following]
 
 
-def test_max_price_holds_whatever_the_plug_in_offers_and_can_be_raised():
+def test_max_price_holds_whatever_the_plug_in_offers_and_can_be_raised(paused_clock):
     with providing(Seller()) as provider:
         with pytest.raises(ProviderError, match=r"the cheapest costs \$0.10") as raised:
             provider.prepare_lease(attempt(0), spec(max_price="0.05"), math.inf)
@@ -254,7 +285,7 @@ def test_max_price_holds_whatever_the_plug_in_offers_and_can_be_raised():
         assert rent(provider, 0, max_price="0.1").provider_metadata[PRICE] == "0.1"
 
 
-def test_an_unknown_price_is_refused_under_a_budget():
+def test_an_unknown_price_is_refused_under_a_budget(paused_clock):
     cloud, told = Seller(), Told(limited=True)
     cloud.stock = [Offer("o", None)]
     with providing(cloud, told) as provider:
@@ -314,7 +345,7 @@ def test_attributes_of_a_released_plug_in_are_not_taken_for_traits():
     provider.close()
 
 
-def test_the_proxy_passes_prices_findings_and_needs_user_without_secrets():
+def test_the_proxy_passes_prices_findings_and_needs_user_without_secrets(paused_clock):
     cloud = Seller()
     cloud.diagnose = lambda groups: [Finding("key", "error", "sesame is wrong", "get another")]
 
@@ -355,7 +386,7 @@ def test_a_named_owner_finds_its_machines_without_the_state_directory(tmp_path, 
     assert found == [0, 1, 0]
 
 
-def test_an_avoided_host_is_rented_only_when_its_group_has_no_other_to_wait_for():
+def test_an_avoided_host_is_rented_only_when_its_group_has_no_other_to_wait_for(paused_clock):
     cloud, told = Seller(stock=2), Told()
     with providing(cloud, told) as provider:
         provider.watch_avoided_hosts(lambda _node: frozenset({"h0"}))

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import ClusterShape, EventKind, Group, MachinesProvider, ProviderError
 from cluster_reconciler.executors.node.keeper.timer import ORDERS
-from cluster_reconciler.executors.providers.remote.agent import link, node, outage_timeout
+from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.machines import logins, timers
 from cluster_reconciler.executors.providers.remote.machines.timers import Timers
@@ -136,7 +136,7 @@ def test_a_program_cannot_rent_for_a_job_that_nothing_would_end():
     [([None], HOUR + 1 + 300, 300), ([100.5], 100, 100), ([None, 0], 59, 59), ([2.5, 0], 2, 2)],
     ids=["no budget", "a small one", "one that is spent without notice", "one that runs out"],
 )
-def test_the_first_deadline_lies_within_the_budget(budgets, most, least):
+def test_the_first_deadline_lies_within_the_budget(paused_clock, budgets, most, least):
     settings = link.Settings("python3", None, None, 120, HOUR, ())
     with closing(Links(settings)) as links:
         timers = Timers(links, Cloud.traits)
@@ -145,7 +145,7 @@ def test_the_first_deadline_lies_within_the_budget(budgets, most, least):
         scripts = [timers.script_for(shape().expand()["w-0"]) for _ in budgets]
 
     given = re.search(r"(\d+) (\d+) 'poweroff'", scripts[-1]).groups()
-    assert tuple(map(int, given)) == pytest.approx((most, least), abs=2)
+    assert tuple(map(int, given)) == pytest.approx((most, least), abs=1)
 
 
 @pytest.mark.proof
@@ -238,14 +238,13 @@ def test_a_background_job_uses_its_time_limit_and_then_waits_for_unattended(clou
 
 
 @pytest.mark.server
-def test_a_silent_job_runs_again_only_after_its_machine_is_destroyed(cloud, start, monkeypatch):
-    monkeypatch.setattr(link, "PING_S", 0.2)
-    monkeypatch.setattr(outage_timeout, "KILL_TIME", timedelta(0))
-    monkeypatch.setattr(node, "RECONNECT_S", 0.1)
-    cluster = start(shape(restart="on-failure", time_limit=HOUR), unattended=1, lost_after=1)
+def test_a_silent_job_runs_again_only_after_its_machine_is_destroyed(clock, cloud, start):
+    cluster = start(shape(restart="on-failure", time_limit=100 * HOUR), unattended=HOUR)
     until(lambda: cloud.boxes and runs(cloud.boxes[0]), "it runs")
 
     cloud.boxes[0].plug(False)
+    clock.advance_until(lambda: "be renewed" in str(cluster.status().warnings), step=link.PING_S)
+    clock.advance(2 * HOUR)
 
     assert "w-0" in first(cluster, EventKind.WARNING, "its timer cannot be renewed")
     until(lambda: len(cloud.boxes) == 2, "it is replaced long before its time limit")
@@ -303,10 +302,11 @@ def test_a_timer_that_was_refused_is_named_with_the_words_of_its_cloud(cloud, st
 
 
 @pytest.mark.server
-def test_a_machine_without_a_timer_is_named(cloud, start):
+def test_a_machine_without_a_timer_is_named(monkeypatch, cloud, start):
+    monkeypatch.setattr(timers, "TIMEOUT_S", 0)
     cloud.runs_script = False
 
-    cluster = start(shape(), unattended=1)
+    cluster = start(shape(), unattended=HOUR)
 
     warning = first(cluster, EventKind.WARNING, "no timer runs")
     assert ("w-0" in warning, cloud.boxes[0].ip in warning, restarts(cluster)) == (True, True, 0)

@@ -1,9 +1,9 @@
 """How `MachinesProvider` follows its machines: listings, addresses, logins and losses."""
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
-from time import monotonic
 from types import SimpleNamespace
 
 import pytest
@@ -19,6 +19,7 @@ from cluster_reconciler.executors.providers.remote.machines import addresses, li
 from cluster_reconciler.executors.providers.remote.machines import cloud as cloud_source
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.messages import EndpointLookup, LeaseAbsent, Lifecycle
+from tests.kits.clocks import SteppedClock
 from tests.kits.clouds.machines_kit import (
     HERE,
     RETRY,
@@ -32,7 +33,9 @@ from tests.kits.clouds.machines_kit import (
     spec,
 )
 from tests.kits.ssh.ssh_kit import failure, first, restarts, workers
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, NEVER_S, until
+
+LOST_AFTER_S = 200
 
 
 @pytest.fixture(autouse=True)
@@ -71,6 +74,11 @@ class Cuttable(Cloud):
         (self.folder / machine).unlink(missing_ok=True)
 
 
+def await_listings(cloud, count):
+    enough = cloud.calls["list"] + count
+    until(lambda: cloud.calls["list"] >= enough, f"{count} more listings")
+
+
 def booting(provider, count):
     return {attempt(n): provider.create_lease(attempt(n), spec()).lease for n in range(count)}
 
@@ -83,22 +91,21 @@ def look(provider, leases):
 
 
 @pytest.mark.parametrize("kind", [Cloud, Seller])
-def test_the_calls_for_machines_that_boot_do_not_grow_with_the_nodes(kind):
+def test_the_calls_for_machines_that_boot_do_not_grow_with_the_nodes(paused_clock, kind):
     cloud = kind()
     cloud.boots = True
     with providing(cloud) as provider:
-        leases, began = booting(provider, 20), monotonic()
+        leases = booting(provider, 20)
 
         for _ in range(15):
             assert look(provider, leases) == [EndpointLookup()] * 20
 
-    seconds = monotonic() - began
-    assert cloud.calls["list"] <= 1 + seconds / 2
-    assert cloud.calls["address"] <= (23 + seconds if kind is Cloud else 0)
+    assert cloud.calls["list"] == 1
+    assert cloud.calls["address"] <= (23 if kind is Cloud else 0)
 
 
 @pytest.mark.process
-def test_machines_that_boot_together_get_their_addresses_together():
+def test_machines_that_boot_together_get_their_addresses_together(paused_clock):
     cloud = Cloud()
     cloud.boots = True
     with providing(cloud) as provider:
@@ -111,7 +118,7 @@ def test_machines_that_boot_together_get_their_addresses_together():
         assert cloud.calls["address"] == 40
 
 
-def test_not_found_comes_only_from_a_listing_that_began_after_the_question():
+def test_not_found_comes_only_from_a_listing_that_began_after_the_question(paused_clock):
     cloud, entered, goes_on = Cloud(), threading.Event(), threading.Event()
     with providing(cloud) as other, providing(cloud) as provider:
 
@@ -126,9 +133,12 @@ def test_not_found_comes_only_from_a_listing_that_began_after_the_question():
         threading.Thread(target=provider.list_leases, args=[1]).start()
         entered.wait(DEADLINE_S)
         booting(other, 1)
-        threading.Timer(0.05, goes_on.set).start()
+        with ThreadPoolExecutor() as threads:
+            finding = threads.submit(provider.find_lease, attempt(0))
+            until(lambda: provider._leases.listing.calls(1).next, "it waits for another listing")
+            goes_on.set()
 
-        assert provider.find_lease(attempt(0)).lease.lease_id == "m0"
+        assert finding.result().lease.lease_id == "m0"
 
 
 @pytest.mark.parametrize("kind", [Cloud, Seller])
@@ -148,16 +158,21 @@ def test_a_listing_that_hangs_keeps_no_machine(kind, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_queued_machine_says_why_it_waits_and_does_not_time_out(hasty):
+def test_a_queued_machine_says_why_it_waits_and_does_not_time_out(monkeypatch, hasty):
     cloud = Seller()
     cloud.boots = True
     cloud.rent = lambda order: cloud.create(
         order.name, order.tags, None, waiting="the host pulls the image", is_queued=True
     )
-    retry = replace(RETRY, endpoint_timeout=timedelta(seconds=1))
+    clock = SteppedClock()
+    clock.drive_clusters(monkeypatch)
 
-    with running(cloud, workers(1), retry=retry) as cluster:
-        until(lambda: cloud.calls["list"] > 30, "the timeout has passed")
+    with running(cloud, workers(1)) as cluster:
+        until(lambda: "pulls the image" in str(cluster.status().nodes), "it is queued")
+        for _ in range(2):
+            await_listings(cloud, 4)
+            clock.advance(0.6 * RETRY.endpoint_timeout.total_seconds())
+        await_listings(cloud, 4)
         assert "its machine: the host pulls the image" in str(cluster.status().nodes[0].waits_for)
 
     assert len(cloud.made) == 1
@@ -184,12 +199,13 @@ def test_a_fault_of_address_after_a_login_costs_no_machine(answer):
 
 @pytest.mark.process
 @pytest.mark.parametrize("said", ["Permission denied (publickey)", "sh: python3: not found"])
-def test_a_login_that_stays_refused_ends_the_attempt_with_its_cause(said, monkeypatch):
-    monkeypatch.setattr(logins, "REFUSED_S", 0.05)
+def test_a_login_that_stays_refused_ends_the_attempt_with_its_cause(clock, said):
     cloud = Cloud()
     cloud.reach = lambda machine: CommandAddress(("sh", "-c", f"echo '{said}' >&2"))
 
     with running(cloud, workers(1)) as cluster:
+        until(lambda: said in str(cluster.status().nodes), "the refusal shows")
+        clock.advance(logins.REFUSED_S)
         cause = failure(cluster)
 
     assert "machine m0 has been unusable" in cause
@@ -231,9 +247,9 @@ def test_a_broken_link_leads_to_a_look_and_the_cause_is_named(tmp_path, is_liste
 
 
 @pytest.mark.process
-def test_an_offline_machine_gets_lost_after_to_answer(tmp_path, hasty):
+def test_an_offline_machine_gets_lost_after_to_answer(clock, tmp_path, hasty):
     cloud = Cuttable(tmp_path)
-    provider = MachinesProvider(cloud, lost_after=3)
+    provider = MachinesProvider(cloud, lost_after=LOST_AFTER_S)
     with Cluster.start(workers(1), providers=[provider], retry=RETRY, lease_check=600) as cluster:
         cluster.wait_converged(DEADLINE_S)
         listings = cloud.calls["list"]
@@ -246,6 +262,9 @@ def test_an_offline_machine_gets_lost_after_to_answer(tmp_path, hasty):
         assert (restarts(cluster), len(cloud.made)) == (0, 1)
 
         cloud.cut("m0")
+        await_listings(cloud, 3)
+        clock.advance(LOST_AFTER_S)
+
         assert "its host is offline" in failure(cluster)
 
 
@@ -259,7 +278,7 @@ def offline_job(tmp_path, price, *, total=None, gang=0, kept=3600):
     )  # fmt: skip
     line = f"echo ran >>a; until test -e {tmp_path}/go; do sleep 0.05; done; : >{tmp_path}/done"
     shape = workers(gang or 1, f"sh -c '{line}'", lifecycle=job)
-    provider = MachinesProvider(cloud, lost_after=1, unattended=60)
+    provider = MachinesProvider(cloud, lost_after=LOST_AFTER_S, unattended=NEVER)
     with Cluster.start(shape, providers=[provider], retry=RETRY, lease_check=600) as cluster:
         cluster.wait_converged(DEADLINE_S)
         provider._leases.timers.spending = SimpleNamespace(seconds_left=lambda: total)
@@ -267,17 +286,22 @@ def offline_job(tmp_path, price, *, total=None, gang=0, kept=3600):
             cloud.change(machine, price=1.0)
         cloud.change("m0", alive=False, is_offline=True, price_now=price, cause="it is offline")
         cloud.cut("m0")
+        until(lambda: any(node.unreachable for node in cluster.status().nodes), "it is cut off")
+        await_listings(cloud, 2)
         yield cloud, cluster
 
 
 @pytest.mark.process
 @pytest.mark.parametrize(("price", "total"), [(0.0, None), (1.0, 3600.0)], ids=["free", "budget"])
-def test_a_job_that_ends_on_an_offline_machine_has_its_result_read(tmp_path, hasty, price, total):
+def test_a_job_that_ends_on_an_offline_machine_has_its_result_read(
+    clock, tmp_path, hasty, price, total
+):
     with offline_job(tmp_path, price, total=total) as (cloud, cluster):
         first(cluster, EventKind.WARNING, "It is kept for at most 1h")
-        late = monotonic() + 1.5
+        clock.advance(LOST_AFTER_S + 1)
         (tmp_path / "go").touch()
-        until(lambda: monotonic() > late and (tmp_path / "done").exists(), "lost_after is up")
+        until((tmp_path / "done").exists, "the job ends")
+        await_listings(cloud, 2)
         assert "m0" in cloud.machines
         status = cluster.status()
         assert status.nodes[0].waits_for == "an answer of its machine, although it is offline"
@@ -295,32 +319,41 @@ def test_a_job_that_ends_on_an_offline_machine_has_its_result_read(tmp_path, has
 
 @pytest.mark.process
 @pytest.mark.parametrize(
-    "terms", [{"price": 1.0}, {"price": 0.0, "gang": 2}, {"price": 0.0, "kept": 2}], ids=str
+    "terms", [{"price": 1.0}, {"price": 0.0, "gang": 2}, {"price": 0.0, "kept": 1000}], ids=str
 )
-def test_the_wait_for_an_offline_job_ends_if_it_costs_or_its_time_is_up(tmp_path, hasty, terms):
-    began = monotonic()
+def test_the_wait_for_an_offline_job_ends_if_it_costs_or_its_time_is_up(
+    clock, tmp_path, hasty, terms
+):
     with offline_job(tmp_path, **terms) as (cloud, _):
+        clock.advance(terms.get("kept", LOST_AFTER_S) - DEADLINE_S)
+        await_listings(cloud, 2)
+        assert "m0" in cloud.machines
+
+        clock.advance(DEADLINE_S)
+
         until(lambda: "m0" not in cloud.machines, "it is destroyed")
-        assert monotonic() - began >= terms.get("kept", 1)
 
 
 @pytest.mark.process
-def test_a_stopped_machine_that_cannot_be_started_is_kept_for_fetch_timeout(tmp_path, hasty):
-    cloud, seconds = Cuttable(tmp_path), 2
+def test_a_stopped_machine_that_cannot_be_started_is_kept_for_fetch_timeout(
+    monkeypatch, tmp_path, hasty
+):
+    cloud, clock = Cuttable(tmp_path), SteppedClock()
+    clock.drive_clusters(monkeypatch)
     job = Lifecycle(
         restart="never", outputs=("a",), outputs_to=str(tmp_path / "out"),
-        fetch_timeout=timedelta(seconds=seconds),
+        fetch_timeout=NEVER,
     )  # fmt: skip
     with running(cloud, workers(1, lifecycle=job)) as cluster:
         cluster.wait_converged(DEADLINE_S)
 
         cloud.change("m0", alive=False, can_resume=True)
         cloud.cut("m0")
-        stopped_at = monotonic()
+        stopped_at = clock.monotonic()
 
-        assert "kept for at most 2s" in first(cluster, EventKind.WARNING, "start it yourself")
-        until(lambda: not cloud.machines, "it is destroyed")
-        assert monotonic() - stopped_at >= seconds
+        assert "kept for at most 1h" in first(cluster, EventKind.WARNING, "start it yourself")
+        clock.advance_until(lambda: not cloud.machines, step=NEVER_S / 50)
+        assert clock.monotonic() - stopped_at >= NEVER_S
 
 
 @pytest.mark.process
@@ -354,7 +387,7 @@ def test_a_broken_link_and_an_empty_listing_cost_no_machine_while_another_answer
         assert (restarts(cluster), len(cloud.made)) == (0, 2)
 
 
-def test_when_all_booting_machines_vanish_one_is_tried(monkeypatch):
+def test_when_all_booting_machines_vanish_one_is_tried(paused_clock, monkeypatch):
     monkeypatch.setattr(listing, "AGE_S", 0)
     monkeypatch.setattr(listing, "GAP_S", 0)
     cloud, told = Seller(), Told()
@@ -377,9 +410,12 @@ def test_when_all_booting_machines_vanish_one_is_tried(monkeypatch):
 
 
 @pytest.mark.process
-def test_machines_that_ended_without_a_reconciler_are_replaced_after_one_settle_time(tmp_path):
+def test_machines_that_ended_without_a_reconciler_are_replaced_after_one_settle_time(
+    clock, monkeypatch, tmp_path
+):
     cloud, store = Cuttable(tmp_path), tmp_path / "store.json"
-    cloud.settle_time = 3
+    cloud.settle_time = 200
+    clock.drive_clusters(monkeypatch)
     provider = MachinesProvider(cloud, unattended=60)
     earlier = Cluster.start(workers(3), providers=[provider], retry=RETRY, store=store)
     earlier.wait_converged(DEADLINE_S)
@@ -389,10 +425,14 @@ def test_machines_that_ended_without_a_reconciler_are_replaced_after_one_settle_
         cloud.cut(machine)
 
     with running(cloud, workers(3), store=store) as cluster:
+        until(lambda: all(node.waits_for for node in cluster.status().nodes), "all are missed")
+        await_listings(cloud, 2)
+        assert len(cloud.made) == 3
+
+        clock.advance(cloud.settle_time)
+
         until(lambda: len(cloud.made) == 6, "all are replaced")
         cluster.wait_converged(DEADLINE_S)
-
-    assert cloud.made[-1] - cloud.made[3] < cloud.settle_time
 
 
 def test_when_all_nodes_that_only_their_provider_vouches_for_vanish_one_is_tried():
