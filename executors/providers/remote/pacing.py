@@ -5,11 +5,11 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from time import monotonic
 from typing import TypeVar
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_event
 
 T = TypeVar("T")
 
@@ -73,7 +73,7 @@ class Pacer:
             with self._first:
                 while (left := self.free_at - monotonic()) > 0:
                     self._refuse_after(self.free_at, now + timeout + self.seconds)
-                    if self._closed.wait(left):
+                    if wait_for_event(self._closed, left):
                         raise ProviderError(CLOSED)
                 began = monotonic()
                 self._hold_until(began + self.seconds)

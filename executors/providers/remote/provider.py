@@ -2,7 +2,6 @@
 
 import socket
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
-from concurrent.futures import wait
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -38,6 +37,7 @@ from cluster_reconciler.executors.providers.remote.agent.runner import (
 )
 from cluster_reconciler.executors.providers.remote.agent.withheld_keys import KEY_BYTES_MIN
 from cluster_reconciler.executors.providers.remote.batch.scheduler import Scheduler
+from cluster_reconciler.executors.providers.remote.clock import wait_for_future
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.machines.cloud import Cloud
 from cluster_reconciler.executors.providers.remote.pacing import in_background
@@ -449,7 +449,7 @@ class MachinesProvider:
             if machines.can.diagnose:
                 return machines.diagnose(groups)
             answer = in_background("listing", partial(machines.list, tags))
-            if not wait([answer], LISTING_S).done:
+            if not wait_for_future(answer, LISTING_S):
                 raise ProviderError(f"{machines.name}.list has not returned for {LISTING_S:g} s")
             answer.result()
         except ProviderError as error:

@@ -9,7 +9,6 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from time import monotonic
 from typing import NamedTuple
 
 from cluster_reconciler.executors.fleet import Cordon, SshHost
@@ -20,6 +19,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.reporter import end_in
 from cluster_reconciler.executors.providers.remote.agent.link import Link
 from cluster_reconciler.executors.providers.remote.agent.links import Links
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
 from cluster_reconciler.executors.text import some
 

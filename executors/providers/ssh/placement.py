@@ -9,7 +9,6 @@ import random
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
-from time import monotonic
 
 from msgspec import Struct
 
@@ -22,6 +21,7 @@ from cluster_reconciler.executors.providers.common.options import OF_SSH, Option
 from cluster_reconciler.executors.providers.common.ownership import NODE, OWNER, RUN
 from cluster_reconciler.executors.providers.remote.agent.link import Message, Unreachable, happens
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import RECONNECT_S
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.ssh.host_list import HostsError, chosen_by
 from cluster_reconciler.executors.providers.ssh.host_pool import (
     LISTING_S,

@@ -4,12 +4,12 @@ import asyncio
 import threading
 from collections.abc import Collection
 from contextlib import suppress
-from time import monotonic
 
 from cluster_reconciler.executors.outages import GivenUp, Login
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.abandoned import Abandoned
 from cluster_reconciler.executors.providers.remote.agent.link import Link, Settings
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
 
 WORK_S = 20.0

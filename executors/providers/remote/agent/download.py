@@ -8,7 +8,6 @@ import os
 from collections.abc import Iterable, Sequence
 from concurrent.futures import CancelledError
 from contextlib import suppress
-from time import monotonic
 
 import msgspec
 from msgspec import UNSET, Struct
@@ -27,6 +26,7 @@ from cluster_reconciler.executors.providers.remote.agent.bulk import LOOK_S, Bul
 from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link, Message
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 from cluster_reconciler.executors.providers.state_dir import UNFETCHED, default_state_dir
 from cluster_reconciler.executors.text import quoted

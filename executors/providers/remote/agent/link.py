@@ -11,7 +11,6 @@ import os
 import threading
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
-from time import monotonic
 from typing import Any
 
 import msgspec
@@ -22,6 +21,7 @@ from cluster_reconciler.executors.machines import Address, CommandAddress, SshAd
 from cluster_reconciler.executors.node.keeper.logs import encoded
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.keeper_program import agent_program, python_line
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.channel import (
     PING_S,
     PINGS_MAX,

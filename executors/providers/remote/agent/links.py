@@ -5,7 +5,6 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import CancelledError, ThreadPoolExecutor
-from time import monotonic
 from typing import Any, TypeVar
 
 from cluster_reconciler.executors.machines import Address
@@ -14,6 +13,7 @@ from cluster_reconciler.executors.provider import NoNotices, Notices, ProviderEr
 from cluster_reconciler.executors.providers.common.abandoned import Abandoned
 from cluster_reconciler.executors.providers.remote.agent.link import Link, Settings
 from cluster_reconciler.executors.providers.remote.agent.upload import SharedCode
+from cluster_reconciler.executors.providers.remote.clock import monotonic, new_event_loop
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED
 from cluster_reconciler.executors.providers.remote.transport.channel import Phase
 from cluster_reconciler.messages import AttemptIdentity, Disposition
@@ -67,7 +67,7 @@ class Links:
                 work.close()
                 raise ProviderError(CLOSED)
             if self._loop is None:
-                self._loop = asyncio.new_event_loop()
+                self._loop = new_event_loop()
                 # Names are looked up in threads, and a few slow ones must not take them all.
                 self._loop.set_default_executor(ThreadPoolExecutor(64, "links"))
                 self._thread.start()

@@ -8,7 +8,6 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from time import monotonic
 
 from msgspec.structs import replace
 
@@ -62,6 +61,7 @@ from cluster_reconciler.executors.providers.remote.agent.outage_timeout import (
 )
 from cluster_reconciler.executors.providers.remote.agent.upload import Cargo, Uploader
 from cluster_reconciler.executors.providers.remote.agent.withheld_keys import WithheldKeys
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,

@@ -13,7 +13,6 @@ On any other machine, a job that is to finish is waited for until its time limit
 import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from time import monotonic
 
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.node.loop import FOREVER
@@ -21,6 +20,7 @@ from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.node_spec import time_to_finish
 from cluster_reconciler.executors.providers.remote.agent.link import Link
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.messages import (
     DEFAULT_STOP_TIME,
     BootSpec,

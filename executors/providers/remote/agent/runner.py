@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from time import monotonic
 
 from msgspec.structs import replace
 
@@ -52,6 +51,7 @@ from cluster_reconciler.executors.providers.remote.agent.outage_timeout import R
 from cluster_reconciler.executors.providers.remote.agent.places import Places
 from cluster_reconciler.executors.providers.remote.agent.withheld_keys import WithheldKeys
 from cluster_reconciler.executors.providers.remote.agent.workdir import in_place
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.usage import Reading
 from cluster_reconciler.messages import (
     AttemptIdentity,

@@ -11,7 +11,6 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from time import monotonic
 from typing import TypeVar
 from weakref import WeakKeyDictionary
 
@@ -25,6 +24,7 @@ from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.reporter import copy_text
 from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk
 from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link, Unreachable
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 
 T = TypeVar("T")

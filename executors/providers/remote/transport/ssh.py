@@ -11,13 +11,13 @@ import os
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from time import monotonic
 
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.providers.extras import require
+from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.channel import Channel, Fault, Phase
 from cluster_reconciler.executors.providers.remote.transport.ssh_program import by_ssh, plain_line
 from cluster_reconciler.executors.providers.remote.transport.ssh_target import Dialog, Target
