@@ -8,6 +8,8 @@ import asyncio
 import math
 import os
 import selectors
+import shlex
+import sys
 import threading
 import time
 from datetime import timedelta
@@ -17,6 +19,7 @@ import pytest
 from cluster_reconciler.actors.runtime import assembly
 from cluster_reconciler.actors.system import timers
 from cluster_reconciler.actors.system.clock import SystemClock
+from cluster_reconciler.decider import standstill
 from cluster_reconciler.executors.providers.process import spawning
 from cluster_reconciler.executors.providers.remote import clock as remote_clock
 from tests.kits.waiting import until
@@ -74,8 +77,22 @@ class SteppedClock(remote_clock.Clock):
     def drive_clusters(self, monkeypatch):
         """Make the clusters that start from now on use this clock for their timeouts."""
         monkeypatch.setattr(assembly, "SystemClock", self.for_actors)
+        # The driver would take a step for a suspended laptop, and extend its deadlines.
+        monkeypatch.setattr(standstill, "LATE", timedelta.max)
         for name in "FIRST_WAIT", "LONGEST_WAIT":
             monkeypatch.setattr(timers, name, timedelta(seconds=POLL_S))
+
+    def outlast(self, cluster, timeout):
+        """Let more than an endpoint or join timeout pass, while the nodes keep renewing it."""
+
+        def is_renewed():
+            nodes, now = [*cluster._driver.state.nodes.values()], cluster.status().at
+            deadlines = [node.progress.deadline for node in nodes if node.progress]
+            return all(deadline - now > 0.9 * timeout for deadline in deadlines)
+
+        for _ in range(2):
+            self.advance(0.6 * timeout.total_seconds())
+            until(is_renewed, "the timeout is renewed")
 
 
 class _PollingSelector(selectors.DefaultSelector):
@@ -98,29 +115,62 @@ def paused_clock(clock):
     clock.resume()
 
 
+_KEEPER_CLOCK = """
+import os, select, time, types
+real_monotonic, real_poll, real_select = time.monotonic, select.poll, select.select
+ahead = 0
+
+def monotonic():
+    global ahead
+    try:
+        ahead = os.path.getsize({file!r})
+    except FileNotFoundError:  # The test has ended.
+        pass
+    return real_monotonic() + ahead
+
+def wait(block, seconds):
+    # The caller has computed its timeout from the last reading, so a later step counts against it.
+    deadline = real_monotonic() + ahead + seconds
+    while True:
+        ready = block(max(0, min({poll_s}, deadline - monotonic())))
+        if any(ready) or monotonic() >= deadline:
+            return ready
+
+def stepped_poll():
+    poller = real_poll()
+    def poll(milliseconds=float("inf")):
+        return wait(lambda seconds: poller.poll(1000 * seconds), milliseconds / 1000)
+    return types.SimpleNamespace(register=poller.register, poll=poll)
+
+def stepped_select(reads, writes, errors, seconds):
+    return wait(lambda seconds: real_select(reads, writes, errors, seconds), seconds)
+
+time.monotonic, select.poll, select.select = monotonic, stepped_poll, stepped_select
+"""
+
+
 class KeeperClock:
     """The clock of keepers, which are other processes.  It is ahead by the size of a file."""
 
     def __init__(self, file):
         self._file = file
         file.touch()
-        source = f"""if True:
-            import os, select, time, types
-            real_monotonic, real_poll = time.monotonic, select.poll
-            time.monotonic = lambda: real_monotonic() + os.path.getsize({str(file)!r})
-
-            def short_poll():
-                poll = real_poll()
-                wait = lambda milliseconds=-1: poll.poll(min(milliseconds, {1000 * POLL_S}))
-                return types.SimpleNamespace(register=poll.register, poll=wait)
-
-            select.poll = short_poll
-        """
+        source = _KEEPER_CLOCK.format(file=str(file), poll_s=POLL_S)
         self.preamble = f"exec({source!r}, {{}});"
         """Python code that makes the process that runs it use this clock."""
 
     def advance(self, seconds):
         os.truncate(self._file, self._file.stat().st_size + math.ceil(seconds))
+
+    advance_until = SteppedClock.advance_until
+
+    def python(self):
+        """Return the path of a Python that runs `-I -S -c CODE` with this clock."""
+        script = self._file.with_name("stepped-python")
+        command = shlex.join([sys.executable, "-I", "-S", "-c", self.preamble])
+        script.write_text(f'#!/bin/sh\ncode=$4; shift 4; exec {command}"$code" "$@"\n')
+        script.chmod(0o755)
+        return str(script)
 
 
 @pytest.fixture

@@ -16,13 +16,14 @@ from cluster_reconciler.executors.providers.common.first_process import (
     first_command,
     handover_words,
 )
-from tests.kits.waiting import until
+from tests.kits.waiting import NEVER_S, until
 
 MARK = "BATCH_KIT_MARK"
 
 
 class Batch:
     kind, settle_time = "batch", 0
+    python = sys.executable
 
     def __init__(self, shared_disk=CommandAddress((), name="login"), time_left=None):  # noqa: B008
         self.traits = Traits(
@@ -33,7 +34,7 @@ class Batch:
 
     def create(self, name, tags, shape):
         key = f"m{next(self._numbers)}"
-        words = first_command(sys.executable, name, 60)
+        words = first_command(self.python, name, NEVER_S)
         self._firsts[key] = subprocess.Popen(words, env={**os.environ, MARK: self._key + key})
         step = "env", f"{MARK}={self._key}{key}-step", *handover_words(sys.executable, name)
         address = CommandAddress(step, name=f"job {key}", is_relayed=True)

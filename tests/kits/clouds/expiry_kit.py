@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, ClusterShape, Group, MachinesProvider
 from cluster_reconciler.executors.providers.common import first_process as words
+from tests.kits.clocks import KeeperClock
 from tests.kits.clouds.batch_kit import Batch
 from tests.kits.clouds.machines_kit import RETRY
 from tests.kits.waiting import DEADLINE_S, until
@@ -98,13 +99,26 @@ class Away(Site):
     def __init__(self, folder, shared_disk, unattended):
         super().__init__(folder)
         self.batch, self.unattended = Ending(shared_disk), unattended
+        self.clock = KeeperClock(folder / "clock")
+        self.batch.python = self.clock.python()
 
     def provider(self):
         times = dict.fromkeys(("unattended", "lost_after"), self.unattended)
-        return MachinesProvider(self.batch, state_dir=self.folder / "home", **times)
+        return MachinesProvider(
+            self.batch, state_dir=self.folder / "home", python=self.batch.python, **times
+        )
 
     def has_ended(self):
         return '"ended"' in next(self.folder.glob("home/*/*/state.json")).read_text()
+
+    def pass_time_until(self, condition):
+        """Step the clock of the machines.  It never gets as far as an hour."""
+        self.clock.advance_until(condition, step=5)
+
+    def pass_time_until_end(self, machine):
+        """Step the clock until the machine ends, and return its exit code."""
+        self.pass_time_until(lambda: self.batch._is_over(machine))
+        return self.batch.await_end(machine)
 
     def leave(self, command, *, marks=0, **keys):
         with self.running(command, **keys) as cluster:

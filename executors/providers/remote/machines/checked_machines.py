@@ -217,9 +217,8 @@ class CheckedMachines:
                     return self._call(method, *arguments)
             except Throttled as refusal:
                 after = refusal.error.retry_after or timedelta(0)
-                if monotonic() + after.total_seconds() > deadline or wait_for_event(
-                    self.closed, REPEAT_S
-                ):
+                is_too_late = monotonic() + after.total_seconds() > deadline
+                if is_too_late or wait_for_event(self.closed, REPEAT_S):
                     raise
 
     def _call(self, method: str, *arguments: object) -> object:

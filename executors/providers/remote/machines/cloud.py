@@ -229,11 +229,8 @@ class Cloud:
                 with suppress(ProviderError):  # The regular listing warns of it.
                     self._listing.fresh(run_id)
             wait_for_event(self._machines.closed, LOOK_S)
-            pause = (
-                LOOK_S
-                if wait_for_event(self._woken, pause - LOOK_S)
-                else min(1.5 * pause, LOOK_MAX_S)
-            )
+            is_woken = wait_for_event(self._woken, pause - LOOK_S)
+            pause = LOOK_S if is_woken else min(1.5 * pause, LOOK_MAX_S)
 
     def _take(self, listed: Listed) -> None:
         self.leases.take(listed)

@@ -15,11 +15,12 @@ from cluster_reconciler import Cluster, DockerProvider, ProviderError, ReadyChec
 from cluster_reconciler.executors.providers.docker.engine import configuration, pull
 from cluster_reconciler.executors.providers.docker.engine.api import Engine, NoAnswer
 from cluster_reconciler.executors.providers.docker.engine.connection import Location
+from tests.kits.clocks import SteppedClock
 from tests.kits.docker.docker_kit import IDLE, Node, Told, seconds, shape
 from tests.kits.docker.engines import IMAGE, own_engine, root_files
 from tests.kits.docker.servers import Registry, Relay, own_sshd, serving
 from tests.kits.ports import free_port
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, NEVER_S, until
 
 COUNT = "n=0; while :; do echo $((n += 1)); sleep 0.05; done"
 
@@ -66,11 +67,15 @@ def test_a_drain_does_not_wait_for_a_pull(make, registry):
 
 
 @pytest.mark.proof
-def test_a_pull_may_take_longer_than_every_timeout(make, registry):
+def test_a_pull_may_take_longer_than_every_timeout(monkeypatch, make, registry):
     provider = make(image=registry.image)
-    retry = RetryPolicy(operation_timeout=seconds(2), endpoint_timeout=seconds(4))
+    retry, clock = RetryPolicy(operation_timeout=NEVER, endpoint_timeout=2 * NEVER), SteppedClock()
+    clock.drive_clusters(monkeypatch)
     with Cluster.start(shape(), providers=[provider], retry=retry) as cluster:
-        until(lambda: any(one.identity.attempt > 1 for one in provider.list_leases(1)))
+        clock.advance_until(
+            lambda: any(one.identity.attempt > 1 for one in provider.list_leases(1)),
+            step=NEVER_S / 20,
+        )
 
         registry.go.set()
 

@@ -8,6 +8,7 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider
+from cluster_reconciler.executors.providers.common import node_spec
 from cluster_reconciler.messages import BootSpec, LifeSpec, ShapeError
 from cluster_reconciler.messages.boot import time_before_stop
 from tests.kits.log_kit import logged
@@ -53,14 +54,16 @@ def test_a_failure_is_reported_and_the_stop_signal_follows(new):
 
 
 @pytest.mark.process
-def test_one_that_hangs_is_killed_in_time_for_the_signal(new):
+def test_one_that_hangs_is_killed_in_time_for_the_signal(monkeypatch, new):
+    # Its share of the stop time is short here, and the command gets all the rest.
+    monkeypatch.setattr(node_spec, "time_before_stop", lambda _boot: timedelta(seconds=0.1))
     ground = new()
-    node = started(ground, f"trap '' TERM; {SLEEP}", stop_time=timedelta(seconds=3))
+    node = started(ground, f"trap '' TERM; {SLEEP}")
 
     with logged("WARNING", "{message}") as warnings:
         assert ground.destroy(node)
 
-    late = "n-0: `before_stop` was killed after 1.5 s; if it needs longer, raise stop_time"
+    late = "n-0: `before_stop` was killed after 0.1 s; if it needs longer, raise stop_time"
     assert warnings == [late]
     assert (node.said, node.processes()) == (["up", "TERM"], [])
 

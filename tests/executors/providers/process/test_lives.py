@@ -25,7 +25,7 @@ from cluster_reconciler.messages import (
 )
 from tests.kits.process.lives import live, new, stop
 from tests.kits.process.process_kit import SLEEP
-from tests.kits.waiting import until
+from tests.kits.waiting import NEVER, NEVER_S, until
 
 __all__ = ["new"]
 
@@ -79,17 +79,19 @@ def test_lives_share_a_folder_and_a_numbering_and_none_runs_twice(ground):
 
 
 @pytest.mark.process
-def test_an_exit_with_0_after_term_is_no_success(new):
+def test_an_exit_with_0_after_term_is_no_success(keeper_clock, new):
     ground, polite = new(), "trap 'exit 0' TERM; echo up; sleep 1000 & wait"
-    limit = Lifecycle("never", time_limit=timedelta(seconds=0.1))
+    limit = Lifecycle("never", time_limit=NEVER)
     late, stopped = live(ground, 1, polite, limit, name="late-0"), live(ground, 1, polite)
     stopped.wait_said("up")
     stopped.wait_joined()
+    late.wait_said("up")
+    keeper_clock.advance(NEVER_S)
 
     ends = late.wait_end(), stop(ground, stopped, 1)
 
     assert [(end.cause, end.exit_code) for end in ends] == [("time_limit", None), ("stopped", None)]
-    assert "time_limit of 0.1 s" in ends[0].reason
+    assert "time_limit of 3600 s" in ends[0].reason
     assert not stopped.processes()
 
 

@@ -56,17 +56,30 @@ def test_a_node_joins_only_when_its_check_passes(ground, kind, port, tmp_path):
     ("check", "fault"),
     [
         ({"port": 0}, "accepts no connection on localhost"),
-        ({"command": "echo not yet; exit 7"}, "`ready.command` exited with code 7: not yet"),
+        (
+            {"command": "echo >>runs; echo not yet; exit 7"},
+            "`ready.command` exited with code 7: not yet",
+        ),
         ({"command": SLEEP}, "`ready.command` did not end within"),
         ({"output": "listening"}, "it did not print 'listening'"),
     ],
     ids=str,
 )
 @ANY_CONTAINMENT
-def test_a_node_that_is_not_ready_in_time_says_what_was_missing(ground, check, fault, port):
+def test_a_node_that_is_not_ready_in_time_says_what_was_missing(
+    keeper_clock, ground, check, fault, port
+):
     check = {"port": port} if "port" in check else check
-    reason = ground.start(ready=ReadyCheck(**check, timeout=2 * SHORT)).wait_lost()
-    assert reason.startswith("was not ready within 0.6 s: ")
+    node = ground.start(ready=ReadyCheck(**check, timeout=NEVER, check_time=NEVER))
+    node.wait_command()
+    if "exited" in fault:
+        runs = node.directory / "work/runs"
+        until(lambda: runs.exists() and len(runs.read_text()) > 1, "a check has run to its end")
+
+    keeper_clock.advance_until(lambda: node.losses, step=NEVER_S)
+
+    reason = node.wait_lost()
+    assert reason.startswith("was not ready within 3600 s: ")
     assert fault in reason
 
 
@@ -100,7 +113,7 @@ def test_a_check_that_hangs_counts_as_failed(keeper_clock, ground):
     node.wait_joined()
     node.touch("hang")
     until((node.directory / "work/hangs").exists, "a check hangs")
-    until(lambda: node.losses or keeper_clock.advance(NEVER_S), "the checks time out")
+    keeper_clock.advance_until(lambda: node.losses, step=NEVER_S)
     assert "did not end within 3600 s" in node.wait_lost()
 
 

@@ -15,7 +15,7 @@ from cluster_reconciler.executors.providers.process import Containment
 from cluster_reconciler.messages import ClusterShape, ReadyCheck, ShapeError
 from tests.kits.process import web_server
 from tests.kits.process.servers import serve
-from tests.kits.waiting import until
+from tests.kits.waiting import NEVER, NEVER_S, until
 
 SHORT = timedelta(seconds=0.05)
 one_containment = pytest.mark.parametrize("containment", [Containment.SUBREAPER])
@@ -122,14 +122,16 @@ def test_a_node_joins_when_its_server_is_healthy_and_is_lost_when_it_is_not(grou
 
 @pytest.mark.process
 @one_containment
-def test_a_node_without_a_server_says_so_and_hides_the_password(ground, port):
+def test_a_node_without_a_server_says_so_and_hides_the_password(keeper_clock, ground, port):
     url = f"http://ada:hunter22@localhost:{port}/"
 
-    node = ground.start(
-        "echo hunter22; exec sleep 1000", ready=ReadyCheck(http=url, timeout=6 * SHORT)
-    )
+    node = ground.start("echo hunter22; exec sleep 1000", ready=ReadyCheck(http=url, timeout=NEVER))
+    node.wait_said("***")
+    keeper_clock.advance_until(lambda: "not ready yet" in str(node.lines), step=1)
 
-    assert "was not ready within 0.3 s: `ready.http`: connection refused" in node.wait_lost()
+    keeper_clock.advance(NEVER_S)
+
+    assert "was not ready within 3600 s: `ready.http`: connection refused" in node.wait_lost()
     assert node.said == ["***"]
 
 

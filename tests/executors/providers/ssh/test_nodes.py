@@ -11,7 +11,9 @@ import pytest
 
 from cluster_reconciler import EventKind, ReadyCheck, SshProvider
 from cluster_reconciler.executors.node.directories import NodeDirectories
+from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.ssh.placement import STARTS_MAX
+from tests.kits.clocks import KeeperClock
 from tests.kits.process.process_kit import SLEEP, STUBBORN
 from tests.kits.ssh.ssh_kit import (
     assert_clean,
@@ -22,7 +24,7 @@ from tests.kits.ssh.ssh_kit import (
     states,
     workers,
 )
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, NEVER_S, until
 
 
 @pytest.mark.server
@@ -90,17 +92,23 @@ def test_a_killed_node_comes_back_once_on_its_host(lab, start, victims, cause):
 
 
 @pytest.mark.server
-def test_a_stop_gives_time_to_save_and_ends_daemons(lab, start):
+def test_a_stop_gives_time_to_save_and_ends_daemons(tmp_path, lab, start):
     host = lab.host()
     saves = "trap 'sleep 0.2; touch ~/saved; exit' TERM; mkdir -p a/b; chmod 500 a; "
     shape = workers(
-        1, f"{saves}{STUBBORN}sleep 1000", stop_time=2, ready=ReadyCheck(output="stubborn")
+        1, f"{saves}{STUBBORN}sleep 1000", stop_time=NEVER, ready=ReadyCheck(output="stubborn")
     )
 
-    with start(shape) as cluster:
-        cluster.wait_converged(DEADLINE_S)
+    clock = KeeperClock(tmp_path / "clock")
+    cluster = start(shape, python=clock.python())
+    cluster.wait_converged(DEADLINE_S)
 
-    assert (host.home / "saved").exists()
+    with ThreadPoolExecutor() as threads:
+        closing = threads.submit(cluster.close)
+        until((host.home / "saved").exists, "it saves")
+        clock.advance(NEVER_S)
+        closing.result()
+
     assert_clean([host])
 
 
@@ -206,7 +214,8 @@ def test_nodes_end_when_the_reconciler_is_killed_and_the_next_one_cleans_up(lab,
 
 
 @pytest.mark.server
-def test_a_close_without_a_drain_ends_the_nodes(lab, start):
+def test_a_close_without_a_drain_ends_the_nodes(monkeypatch, lab, start):
+    monkeypatch.setattr(link, "HANG_UP_S", NEVER_S)
     host = lab.host()
     cluster = start(workers(1))
     cluster.wait_converged(DEADLINE_S)

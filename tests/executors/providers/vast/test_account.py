@@ -55,10 +55,14 @@ def test_another_account_neither_ends_nor_repeats_a_job_until_its_note_is_delete
     project.up()
     project.until(lambda: "account 1" in project.said(), "the takeover names the account")
     project.kill()
-    code, said = project.run("down", "--timeout", "3s")
+    project.log.write_text("")
+    project.start("down", "--timeout", "1h")
+    project.until(lambda: f"delete 7000 in {note.parent}" in project.said(), "`down` gives advice")
+    project.kill()
+    code, said = project.run("down", "--timeout", "1ms")
 
     assert code != 0 and len(project.fake.rentals) == 1, said
-    assert "account 1" in said and f"delete 7000 in {note.parent}" in said
+    assert "account 1" in project.said()
     note.unlink()
     assert project.run("down")[0] == 0
 

@@ -16,10 +16,11 @@ from cluster_reconciler.executors.providers.docker import leases
 from cluster_reconciler.executors.providers.docker.supervisor import upload
 from cluster_reconciler.executors.providers.docker.supervisor.upload import Uploader
 from cluster_reconciler.messages import EndCause, Lifecycle, LifeSpec, NotFetched
+from tests.kits.clocks import SteppedClock
 from tests.kits.docker.docker_kit import IDLE, Lives, Node, seconds, shape
 from tests.kits.docker.engines import root_files
 from tests.kits.trees import as_rsync_brings, described, random_tree
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, until
 
 pytestmark = pytest.mark.server
 
@@ -284,15 +285,25 @@ def test_a_slow_copy_of_a_folder_with_a_growing_log_outlasts_join_timeout(
     def slowly(*given, stop):
         found = tree_in(*given, stop=stop)
         write(app, {"log": "grown"})
-        stop.wait(3)
+        assert may_end.wait(DEADLINE_S)
         return found
 
     app, tree_in = write(tmp_path / "app", {"log": "1"}), code.tree_in
     monkeypatch.setattr(code, "tree_in", slowly)
     wanted = shape(f"grep grown log && {IDLE}", options={"copy": str(app), "enable": "copy"})
-    retry = RetryPolicy(join_timeout=seconds(2.5))
+    retry, clock, may_end = (
+        RetryPolicy(join_timeout=NEVER, operation_timeout=10 * NEVER),
+        SteppedClock(),
+        threading.Event(),
+    )
+    clock.drive_clusters(monkeypatch)
 
     with Cluster.start(wanted, providers=[make()], retry=retry) as cluster:
+        until(lambda: (app / "log").read_text() == "grown", "the copy has begun")
+        until(lambda: cluster.status().nodes[0].session_id, "the join timeout runs")
+        clock.outlast(cluster, NEVER)
+        may_end.set()
+
         assert cluster.wait_converged(timeout=DEADLINE_S).nodes[0].restarts == 0
 
 

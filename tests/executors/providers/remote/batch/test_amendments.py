@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.process, pytest.mark.usefixtures("own_state")]
 
 @pytest.fixture
 def pods(tmp_path):
-    made = Away(tmp_path, None, 2)
+    made = Away(tmp_path, None, 200)
     yield made
     made.batch.end()
 
@@ -83,7 +83,6 @@ def test_a_job_that_has_failed_with_its_machine_and_outputs_can_be_restarted(pod
 def test_a_running_pod_gets_a_changed_fetch_timeout(pods, before, takes_over):
     command, timeout = f"touch state; {WAITS}", timedelta(seconds=1.5)
     if takes_over:
-        pods.unattended = 4
         pods.leave(command, **before)
         before = {"fetch_timeout": timeout}
     with pods.running(command, **before) as cluster:
@@ -94,7 +93,7 @@ def test_a_running_pod_gets_a_changed_fetch_timeout(pods, before, takes_over):
             amend(cluster, outputs=("state",), outputs_to=to, fetch_timeout=timeout)
 
         cluster.close(drain=False)
-    pods.batch.await_end("m0")
+    pods.pass_time_until_end("m0")
     assert f"there for {pods.unattended + 1.5} s" in pods.batch.machines["m0"].last_words
     assert pods.starts() == ["x"]
 

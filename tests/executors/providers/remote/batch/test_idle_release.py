@@ -22,7 +22,7 @@ def jobs(tmp_path, monkeypatch):
 
 @pytest.fixture
 def pods(tmp_path):
-    made = Away(tmp_path, None, 2)
+    made = Away(tmp_path, None, 200)
     yield made
     made.batch.end()
 
@@ -80,7 +80,7 @@ def test_a_command_that_has_failed_gets_a_new_job(jobs, keys):
 
     jobs.go()
 
-    assert jobs.batch.await_end("m0") == words.GIVEN_BACK
+    assert jobs.batch.await_end("m0") == 3  # The scheduler's record shows the command's code.
     (jobs.folder / "go-job-0").unlink()
     with jobs.running(command, **keys):
         jobs.await_starts(2)
@@ -137,8 +137,9 @@ def test_a_success_outlasts_its_pod(pods):
     pods.leave(WAITS, outputs=None)
 
     pods.go()
+    until(pods.has_ended, "the command has succeeded")
 
-    assert pods.batch.await_end("m0") == words.UNATTENDED
+    assert pods.pass_time_until_end("m0") == words.UNATTENDED
     with pods.running(WAITS, outputs=None) as cluster:
         cluster.wait_finished(DEADLINE_S)
     assert pods.starts() == ["x"]
@@ -149,7 +150,8 @@ def test_a_pod_keeps_the_checkpoint_of_a_command_that_it_has_stopped(pods):
     command = f"test -f state && exit 0; echo 7 > state; {WAITS}"
     pods.leave(command, fetch_timeout=HOUR)
 
-    until(pods.has_ended, "its keeper has stopped it")
+    pods.pass_time_until(pods.has_ended)
+    pods.clock.advance(pods.unattended)
 
     assert pods.batch.stays("m0")
     with pods.running(command, fetch_timeout=HOUR) as cluster:
@@ -162,7 +164,7 @@ def test_a_pod_without_any_of_its_outputs_ends_on_time_and_uses_up_no_try(pods):
     command = f"{WAITS}; touch state"
     pods.leave(command, fetch_timeout=HOUR)
 
-    assert pods.batch.await_end("m0") == words.UNATTENDED
+    assert pods.pass_time_until_end("m0") == words.UNATTENDED
 
     pods.go()
     with pods.running(command, fetch_timeout=HOUR) as cluster:
@@ -175,8 +177,9 @@ def test_outputs_that_have_ended_with_their_pod_are_named_as_lost(pods):
     pods.leave(command, fetch_timeout=0.1)
 
     pods.go()
+    until(pods.has_ended, "the command has succeeded")
 
-    assert pods.batch.await_end("m0") == words.UNATTENDED
+    assert pods.pass_time_until_end("m0") == words.UNATTENDED
     is_told = pytest.raises(JobsFailed, match=r"has succeeded, but they are lost.*`unattended`")
     with pods.running(command, fetch_timeout=0.1) as cluster, is_told:
         cluster.wait_finished(DEADLINE_S)

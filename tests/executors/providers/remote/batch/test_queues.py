@@ -65,19 +65,13 @@ def wait_kinds(cluster):
 def test_queued_nodes_keep_their_places_through_an_outage_and_a_takeover(
     monkeypatch, tmp_path, hasty
 ):
-    def pass_the_endpoint_timeout():
-        for _ in range(4):
-            await_listings(scheduler, 4)
-            clock.advance(0.3 * RETRY.endpoint_timeout.total_seconds())
-        await_listings(scheduler, 4)
-
     clock = SteppedClock()
     clock.drive_clusters(monkeypatch)
     scheduler, store = Scheduler(tmp_path, is_full=True), tmp_path / "store.json"
     provider = MachinesProvider(scheduler, unattended=60)
     earlier = Cluster.start(workers(3), providers=[provider], retry=RETRY, store=store)
     until(lambda: waits(earlier) == IN_QUEUE, "they are queued")
-    pass_the_endpoint_timeout()
+    clock.outlast(earlier, RETRY.endpoint_timeout)
     earlier.close(drain=False)
     assert (
         events(earlier, EventKind.PROGRESS).count("group w waits for the scheduler: Resources") == 1
@@ -86,7 +80,7 @@ def test_queued_nodes_keep_their_places_through_an_outage_and_a_takeover(
     scheduler.is_away = True
     with running(scheduler, workers(3), retry=RETRY, store=store) as cluster:
         until(lambda: waits(cluster) == {source.AWAY.what}, "it shows")
-        pass_the_endpoint_timeout()
+        clock.outlast(cluster, RETRY.endpoint_timeout)
         scheduler.is_away = False
         until(lambda: waits(cluster) == IN_QUEUE, "the server is back")
 

@@ -169,10 +169,7 @@ def test_a_queued_machine_says_why_it_waits_and_does_not_time_out(monkeypatch, h
 
     with running(cloud, workers(1)) as cluster:
         until(lambda: "pulls the image" in str(cluster.status().nodes), "it is queued")
-        for _ in range(2):
-            await_listings(cloud, 4)
-            clock.advance(0.6 * RETRY.endpoint_timeout.total_seconds())
-        await_listings(cloud, 4)
+        clock.outlast(cluster, RETRY.endpoint_timeout)
         assert "its machine: the host pulls the image" in str(cluster.status().nodes[0].waits_for)
 
     assert len(cloud.made) == 1

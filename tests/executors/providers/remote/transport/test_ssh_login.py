@@ -140,11 +140,13 @@ def test_an_unknown_name_is_named(start):
 
 
 @pytest.mark.server
-def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, start, monkeypatch):
-    monkeypatch.setattr(ssh_target, "LOGIN_S", 3)
+def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(
+    clock, lab, start, monkeypatch
+):
+    monkeypatch.setattr(ssh_target, "LOGIN_S", 200)
     monkeypatch.setattr(host_pool, "NEXT_HOST_S", 0.1)
     lab.host(
-        "AuthorizedKeysFile none\nAuthorizedKeysCommand /bin/sleep 60\nAuthorizedKeysCommandUser nobody"
+        "AuthorizedKeysFile none\nAuthorizedKeysCommand /bin/sleep 100\nAuthorizedKeysCommandUser nobody"
     )
     lab.host()
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -156,7 +158,8 @@ def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, s
             assert "Connection refused" in first(
                 cluster, EventKind.WARNING, f"{closed}: connection:"
             )
-            assert "does not speak SSH (no answer within 3 s)" in first(
+            clock.advance(ssh_target.LOGIN_S)
+            assert "does not speak SSH (no answer within 200 s)" in first(
                 cluster, EventKind.WARNING, silent
             )
             assert first(cluster, EventKind.WARNING, "h0").startswith("h0: login: no ")
