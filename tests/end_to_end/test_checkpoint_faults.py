@@ -14,7 +14,7 @@ from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.slow_line import SlowLine
 from tests.kits.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.server, pytest.mark.proof]
+pytestmark = pytest.mark.server
 
 KEYS = 'checkpoints = ["ckpt"]\ncheckpoint_every = "1s"'
 START = """mkdir -p ckpt
@@ -200,6 +200,7 @@ def test_a_checkpoint_copy_resumes_after_a_disconnect_and_after_a_takeover(new):
     )
 
 
+@pytest.mark.proof
 def test_a_checkpoint_with_thousands_of_files_links_and_a_sparse_file_is_copied(new):
     job = new()
     job.lab._add("127.0.0.1", free_port(), ("prlimit", "--nofile=256"), "")

@@ -115,12 +115,11 @@ def night(kind, tmp_path, monkeypatch):
     ("kind", "number", "morning"),
     [
         ("process", signal.SIGKILL, "wait"),
+        ("process", signal.SIGHUP, "down"),
+        pytest.param("ssh", signal.SIGHUP, "up", marks=pytest.mark.server),
+        pytest.param("docker", signal.SIGKILL, "wait", marks=pytest.mark.server),
         *proofs(
-            ("process", signal.SIGHUP, "down"),
-            ("process", signal.SIGKILL, "up"),
             ("ssh", signal.SIGKILL, "down"),
-            ("ssh", signal.SIGHUP, "up"),
-            ("docker", signal.SIGKILL, "wait"),
             ("docker", signal.SIGTERM, "down"),
         ),
     ],
@@ -212,7 +211,7 @@ def test_applying_unattended_finish_lets_a_running_job_outlive_its_reconciler(ni
     assert night.has_the_model_made_once()
 
 
-@pytest.mark.parametrize("kind", [*proofs("process")])
+@pytest.mark.parametrize("kind", ["process"])
 def test_removing_unattended_finish_makes_a_job_stop_with_its_reconciler(night):
     night.write()
     up = night.up()
@@ -230,7 +229,7 @@ def test_removing_unattended_finish_makes_a_job_stop_with_its_reconciler(night):
     assert not night.info()["finishes_jobs"]
 
 
-@pytest.mark.parametrize("kind", [*proofs("process")])
+@pytest.mark.parametrize("kind", ["process"])
 def test_wait_does_not_take_over_with_an_edited_file(night):
     night.write()
     night.up().kill()
@@ -242,8 +241,9 @@ def test_wait_does_not_take_over_with_an_edited_file(night):
     assert night.has_the_model_made_once()
 
 
-@pytest.mark.parametrize("kind", [*proofs("ssh")])
-@pytest.mark.parametrize("returns", [True, False])
+@pytest.mark.server
+@pytest.mark.parametrize("kind", ["ssh"])
+@pytest.mark.parametrize("returns", [True, *proofs(False)])
 def test_a_job_on_an_unreachable_host_moves_only_after_the_host_is_declared_gone(night, returns):
     # given a job on a host that is silent at a takeover, beside a free one
     night.hosts = [silent := night.lab.isolated_host()]
@@ -276,8 +276,9 @@ def test_a_job_on_an_unreachable_host_moves_only_after_the_host_is_declared_gone
         second.wait(DEADLINE_S)
 
 
-@pytest.mark.parametrize("kind", [*proofs("ssh")])
-@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.server
+@pytest.mark.parametrize("kind", ["ssh"])
+@pytest.mark.parametrize("is_killed", [True, *proofs(False)])
 def test_a_job_runs_once_although_its_host_becomes_unreachable_during_the_start(night, is_killed):
     # given a host that falls silent before it can tell that the job's command has begun
     night.hosts = [silent := night.lab.isolated_host()]

@@ -15,11 +15,13 @@ import pytest
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
-proof = pytest.mark.proof
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
-CLOUDS = pytest.mark.parametrize("cloud", ["vast", "ec2"], indirect=True)
+ON_VAST = pytest.mark.parametrize("cloud", ["vast", *proofs("ec2")], indirect=True)
+ON_EC2 = pytest.mark.parametrize("cloud", ["ec2", *proofs("vast")], indirect=True)
+"""Both clouds run the same timer, so CI checks most cases on one, and the other is a proof."""
 STATED_S = 5
 BUDGET = "budget = { total = 5.00 }"
 JOB = (
@@ -99,7 +101,7 @@ def cloud(request, tmp_path):
 
 
 def end_reconciler(project):
-    """One in the background would outlive a test that has failed."""
+    """Kill a background reconciler, which would outlive a failed test."""
     for path in project.folder.parent.glob("state/cluster-reconciler/runs/*"):
         if pid := RunFolder(path).pid():
             with suppress(ProcessLookupError):
@@ -107,7 +109,7 @@ def end_reconciler(project):
 
 
 def start(cloud, keys=RETRIES, top=BUDGET, job=JOB):
-    """The box on which the job runs."""
+    """Start an unattended job, and return the box on which it runs."""
     cloud.write(f"unattended = 'finish'\n{top}", job + keys)
     cloud.project.up()
     cloud.project.until(lambda: "| began" in cloud.project.said(), "the job runs")
@@ -121,13 +123,13 @@ def leave(cloud, how):
 
 
 def end_and_stop(cloud, box, code=0):
-    """Without the stop after a job, the machine would bill for 15 minutes."""
+    """Let the job exit with `code`, and wait until its machine has stopped itself."""
     box.run(f"echo {code} >/run/code")
     until(cloud.is_stopped, "the machine stops")
 
 
 def morning(cloud, how):
-    """The exit code and the output of what collects the result."""
+    """Collect the result by a subcommand or the frozen `up`.  Return its exit code and output."""
     project = cloud.project
     if how != "frozen":
         return project.run(how)
@@ -154,10 +156,11 @@ def slow_link(box):
 @pytest.mark.parametrize(
     ("cloud", "how"),
     [
-        pytest.param(cloud, how, marks=() if is_quick else proof)
-        for cloud, quick in (("vast", "frozen"), ("ec2", "up"))
-        for how in ("frozen", "up", "wait", "down")
-        for is_quick in [how == quick]
+        ("vast", "frozen"),
+        ("vast", "down"),
+        ("ec2", "up"),
+        ("ec2", "wait"),
+        *proofs(("vast", "up"), ("vast", "wait"), ("ec2", "frozen"), ("ec2", "down")),
     ],
     indirect=["cloud"],
 )
@@ -175,31 +178,42 @@ def test_an_unattended_job_runs_once_and_its_result_is_fetched_from_the_stopped_
     assert how == "frozen" or "rents 1 machine" not in said, said
 
 
-@proof
-@CLOUDS
-@pytest.mark.parametrize("limit", ["", "time_limit = '25s'"], ids=["budget", "time_limit"])
-def test_a_machine_with_a_frozen_keeper_keeps_running_until_the_jobs_deadline(cloud, limit):
-    box = start(cloud, f"restart = 'never'\n{OUTPUTS}{limit}")
-    leave(cloud, "killed")
+def freeze_keeper(box):
+    """Stop the keeper's process, and return its pid on the machine."""
     found = box.run("""grep -rhos '"keeper": *[0-9]*' --include state.json ~ /home""")
-    keeper = found.split(":")[-1]
-    box.run(f"kill -STOP {keeper}")
-    stalled_at = time.time()
+    pid = found.split(":")[-1]
+    box.run(f"kill -STOP {pid}")
+    return pid
 
-    until(lambda: time.time() > stalled_at + 3 * STATED_S, "its last renewal is long over")
+
+@ON_VAST
+def test_a_machine_keeps_running_its_job_while_its_keeper_is_frozen(cloud):
+    box = start(cloud, f"restart = 'never'\n{OUTPUTS}")
+    leave(cloud, "killed")
+
+    keeper, frozen_at = freeze_keeper(box), time.time()
+    until(lambda: time.time() > frozen_at + 3 * STATED_S, "its last renewal is long over")
+
     assert not cloud.is_stopped()
-
-    if limit:
-        until(cloud.is_stopped, "the deadline has come")
-    else:
-        box.run(f"kill -CONT {keeper}")
-        end_and_stop(cloud, box)
-        assert cloud.project.run("up")[0] == 0
-        assert_collected(cloud)
+    box.run(f"kill -CONT {keeper}")
+    end_and_stop(cloud, box)
+    assert cloud.project.run("up")[0] == 0
+    assert_collected(cloud)
 
 
-@proof
-@CLOUDS
+@ON_EC2
+def test_a_machine_with_a_frozen_keeper_stops_at_the_jobs_time_limit(cloud):
+    began_at = time.time()
+    box = start(cloud, f"restart = 'never'\n{OUTPUTS}time_limit = '25s'")
+    leave(cloud, "killed")
+
+    freeze_keeper(box)
+
+    until(cloud.is_stopped, "the time limit is reached")
+    assert cloud.stops()[0] >= began_at + 25
+
+
+@ON_VAST
 def test_only_the_disk_of_a_stopped_machine_counts_towards_the_estimated_cost(cloud):
     cloud.set_price(36.0)  # A cent a second.
     box, project = start(cloud), cloud.project
@@ -220,8 +234,9 @@ def test_only_the_disk_of_a_stopped_machine_counts_towards_the_estimated_cost(cl
     assert estimate == pytest.approx(cloud.cost(), abs=0.1)
 
 
-@proof
-@pytest.mark.parametrize(("cloud", "how"), [("vast", "up"), ("ec2", "frozen")], indirect=["cloud"])
+@pytest.mark.parametrize(
+    ("cloud", "how"), [("vast", "up"), *proofs(("ec2", "frozen"))], indirect=["cloud"]
+)
 def test_a_long_stop_does_not_use_up_the_budget_and_the_queued_job_still_runs(cloud, how):
     cloud.set_price(36.0)
     top = "budget = { total = 0.80, margin = '5s' }"
@@ -237,9 +252,8 @@ def test_a_long_stop_does_not_use_up_the_budget_and_the_queued_job_still_runs(cl
     assert cloud.cost() < 0.80
 
 
-@proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-@pytest.mark.parametrize("is_away", [False, True], ids=["watched", "takeover"])
+@pytest.mark.parametrize("is_away", [*proofs(False), True], ids=["watched", "takeover"])
 def test_an_offline_machine_with_a_result_is_kept_beyond_fetch_timeout(cloud, is_away):
     box, project = start(cloud, f"{RETRIES}fetch_timeout = '1s'"), cloud.project
     (rental,) = cloud.machines()
@@ -262,9 +276,8 @@ def test_an_offline_machine_with_a_result_is_kept_beyond_fetch_timeout(cloud, is
         assert (project.run("down", "--abandon-outputs")[0], cloud.left()) == (0, [])
 
 
-@proof
 @pytest.mark.parametrize("cloud", ["ec2"], indirect=True)
-@pytest.mark.parametrize("top", ["", "unattended = 'finish'"], ids=["default", "finish"])
+@pytest.mark.parametrize("top", [*proofs(""), "unattended = 'finish'"], ids=["default", "finish"])
 def test_a_job_runs_without_the_iam_permission_to_stop_instances(cloud, top):
     cloud.fake.allowed.discard("ec2:StopInstances")
     cloud.write(f"{top}\n{BUDGET}", f"command = 'echo ran >model'\n{RETRIES}")
@@ -275,7 +288,6 @@ def test_a_job_runs_without_the_iam_permission_to_stop_instances(cloud, top):
     assert_collected(cloud)
 
 
-@proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 def test_apply_refuses_to_remove_the_only_cost_limit_of_an_unattended_job(cloud):
     box, project = start(cloud), cloud.project
@@ -289,9 +301,8 @@ def test_apply_refuses_to_remove_the_only_cost_limit_of_an_unattended_job(cloud)
     assert_collected(cloud)
 
 
-@proof
-@CLOUDS
-@pytest.mark.parametrize("outputs", [OUTPUTS, ""], ids=["outputs", "none"])
+@ON_EC2
+@pytest.mark.parametrize("outputs", [OUTPUTS, *proofs("")], ids=["outputs", "none"])
 def test_a_job_that_fails_unattended_keeps_its_exit_code_and_outputs(cloud, outputs):
     box = start(cloud, f"restart = 'never'\ntime_limit = '1h'\n{outputs}", top="")
     leave(cloud, "killed")
@@ -304,8 +315,7 @@ def test_a_job_that_fails_unattended_keeps_its_exit_code_and_outputs(cloud, outp
     assert not outputs or model(cloud) == ["ran"]
 
 
-@proof
-@CLOUDS
+@ON_EC2
 def test_an_unattended_job_is_stopped_at_its_budget_and_its_last_save_is_kept(cloud):
     cloud.set_price(36.0)
     start(cloud, top="budget = { total = 0.30 }")
@@ -319,9 +329,8 @@ def test_an_unattended_job_is_stopped_at_its_budget_and_its_last_save_is_kept(cl
     assert_collected(cloud, ["ran", "saved"])
 
 
-@proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-@pytest.mark.parametrize("cause", ["taken", "broken"])
+@pytest.mark.parametrize("cause", ["taken", *proofs("broken")])
 def test_a_stopped_machine_that_cannot_restart_is_kept_beyond_fetch_timeout(cloud, cause):
     box, project = start(cloud, f"{RETRIES}fetch_timeout = '1s'"), cloud.project
     (rental,) = cloud.machines()
@@ -344,9 +353,8 @@ def test_a_stopped_machine_that_cannot_restart_is_kept_beyond_fetch_timeout(clou
     assert_collected(cloud)
 
 
-@proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-@pytest.mark.parametrize("outputs", [OUTPUTS, ""], ids=["outputs", "none"])
+@pytest.mark.parametrize("outputs", [OUTPUTS, *proofs("")], ids=["outputs", "none"])
 def test_abandon_outputs_destroys_a_stopped_machine_that_cannot_restart(cloud, outputs):
     box = start(cloud, f"restart = 'on-failure'\n{outputs}")
     leave(cloud, "killed")
@@ -368,8 +376,7 @@ def arrived(cloud):
     return sum(one.stat().st_blocks * 512 for one in files if one.is_file())
 
 
-@proof
-@CLOUDS
+@ON_VAST
 def test_a_machine_stays_on_during_a_long_fetch_and_stops_if_the_reconciler_dies(cloud):
     box, project = start(cloud, LARGE_OUTPUTS, job=LARGE_JOB), cloud.project
     leave(cloud, "killed")
@@ -388,7 +395,6 @@ def test_a_machine_stays_on_during_a_long_fetch_and_stops_if_the_reconciler_dies
     assert (project.folder / "outputs/worker-0/weights").stat().st_size == 60_000_000
 
 
-@proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 def test_time_in_which_the_reconciler_is_frozen_does_not_count_against_fetch_timeout(cloud):
     project = cloud.project
@@ -410,8 +416,7 @@ def test_time_in_which_the_reconciler_is_frozen_does_not_count_against_fetch_tim
     assert (project.folder / "outputs/worker-0/weights").stat().st_size == 60_000_000
 
 
-@proof
-@CLOUDS
+@ON_VAST
 def test_a_budget_that_ends_during_a_fetch_stops_the_machine_until_down(cloud):
     cloud.set_price(36.0)
     top = "budget = { total = 0.30, margin = '10s' }"
@@ -428,7 +433,6 @@ def test_a_budget_that_ends_during_a_fetch_stops_the_machine_until_down(cloud):
     assert_collected(cloud, ["ran", "saved"])
 
 
-@proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 def test_completely_fetched_files_are_kept_when_the_budget_destroys_the_machine(cloud):
     cloud.set_price(36.0)
@@ -444,8 +448,7 @@ def test_completely_fetched_files_are_kept_when_the_budget_destroys_the_machine(
     assert f"arrived whole are in {kept}" in cloud.project.said()
 
 
-@proof
-@CLOUDS
+@ON_EC2
 def test_an_unreachable_machine_is_kept_and_its_result_is_fetched_after_it_stops(cloud):
     box, project = start(cloud), cloud.project
     box.run("kill -STOP $(pidof sshd sshd-session)")
@@ -457,9 +460,8 @@ def test_an_unreachable_machine_is_kept_and_its_result_is_fetched_after_it_stops
     assert_collected(cloud)
 
 
-@proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-@pytest.mark.parametrize("how", ["frozen", "up"])
+@pytest.mark.parametrize("how", ["up", *proofs("frozen")])
 def test_without_finish_an_unattended_machine_destroys_itself_as_announced(cloud, how):
     project = cloud.project
     cloud.write("unattended = '3s'", f"{JOB}restart = 'never'\ntime_limit = '8h'\n{OUTPUTS}")
@@ -479,9 +481,8 @@ def test_without_finish_an_unattended_machine_destroys_itself_as_announced(cloud
     assert "its timer has probably destroyed it" in told
 
 
-@proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-@pytest.mark.parametrize("unattended", ["finish", "1h"])
+@pytest.mark.parametrize("unattended", ["finish", *proofs("1h")])
 def test_a_machine_destroys_itself_and_stops_adding_cost_after_the_api_key_expires(
     cloud, unattended
 ):

@@ -17,7 +17,6 @@ from tests.kits.waiting import DEADLINE_S, until
 
 __all__ = ["shop", "user"]
 
-proof = pytest.mark.proof
 pytestmark = pytest.mark.timeout(300)
 IMAGE, BUDGET = "image = 'pytorch/pytorch'\n", "budget = { total = 5.00 }"
 TWO = f"{IMAGE}count = 2\nparallel = 1\nreuse = true\nrestart = 'on-failure'\noutputs = ['model']\n"
@@ -91,7 +90,7 @@ def test_tasks_reuse_the_machines_of_a_plug_in_provider(user, shop):
     assert (shop.orders, shop.machines) == (2, 0)
 
 
-@proof
+@pytest.mark.server
 def test_tasks_reuse_ec2_instances(tmp_path):
     with project_at_ec2(tmp_path) as project:
         write_code(project.folder)
@@ -118,7 +117,7 @@ def test_a_takeover_fetches_from_a_stopped_machine_and_runs_the_remaining_task(p
     assert "worker-0 | began" not in said, said
 
 
-@proof
+@pytest.mark.server
 def test_an_unfrozen_reconciler_fetches_from_a_stopped_machine_and_runs_the_remaining_task(project):
     machine = first_task(project, f"unattended = 'finish'\n{BUDGET}")
     project.process.send_signal(signal.SIGSTOP)
@@ -132,7 +131,7 @@ def test_an_unfrozen_reconciler_fetches_from_a_stopped_machine_and_runs_the_rema
     assert project.said().count("| began") == 2
 
 
-@proof
+@pytest.mark.server
 def test_down_fetches_the_outputs_of_a_running_task_before_its_machine_goes(project):
     first_task(project)
     assert project.run("exec", "worker-0", "--", "cat", "model") == (0, "worker-0\n")
@@ -150,7 +149,7 @@ def lose_state_file(project):
 @pytest.mark.server
 @pytest.mark.parametrize(
     "keys",
-    [pytest.param(TWO.replace("reuse = true", "")), pytest.param(TWO, marks=proof)],
+    [pytest.param(TWO.replace("reuse = true", "")), TWO],
     ids=["own machine", "pool"],
 )
 def test_down_without_the_state_file_still_fetches_the_outputs(project, keys):
@@ -189,7 +188,7 @@ def test_without_the_state_file_no_task_runs_twice(project):
     assert (project.fake.existing(), notes(project)) == ([], [])
 
 
-@proof
+@pytest.mark.server
 def test_a_task_does_not_wait_long_for_an_idle_machine_that_has_gone_silent(project):
     keys = f"{TWO}retries = 0\nidle_timeout = '10m'\ncommand = 'echo done >model'"
     project.write(keys, BUDGET, "lost_after = '2s'")
@@ -206,7 +205,7 @@ def test_a_task_does_not_wait_long_for_an_idle_machine_that_has_gone_silent(proj
     assert (len(project.fake.rentals), project.fake.existing()) == (2, [])
 
 
-@proof
+@pytest.mark.server
 def test_a_machine_is_not_reused_after_a_task_changes_a_file_made_by_setup(project):
     project.write(
         f"{TWO}setup = 'echo 0 >state'\ncommand = 'cp state model; echo 1 >state'", BUDGET

@@ -60,7 +60,6 @@ def test_new_requirements_repeat_setup_and_a_shorter_idle_timeout_releases_the_m
     assert (project.run("wait")[0], len(project.fake.rentals)) == (0, 1)
 
 
-@pytest.mark.proof
 def test_a_second_up_leaves_a_running_job_alone_and_ctrl_c_stops_it(project):
     (project.folder / "train.sh").write_text("echo began | tee model; sleep 1000")
     project.up()

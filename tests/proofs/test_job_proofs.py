@@ -64,12 +64,6 @@ FAULTS = {
 """What the law says of each, and a seed that is known to find it. If it does not, others follow."""
 
 
-@pytest.mark.parametrize("seed", range(16))
-@pytest.mark.proof  # The quick proofs do this and more.
-def test_simulated_jobs_finish_correctly_despite_reconciler_kills(seed):
-    assert run(with_kills(draw_jobs(seed)), Mode.LIVENESS).failure is None
-
-
 def test_the_simulation_command_also_replays_the_traces_that_it_records(capsys):
     assert main(["--jobs", "--kills", "--seed", "50"]) == 0
     assert "law: a line replayed" in capsys.readouterr().out
@@ -124,13 +118,6 @@ def test_the_simulation_detects_an_injected_budget_bug(plant, monkeypatch):
     outcomes = (run(scenario, Mode.LIVENESS, plans_alone=True) for scenario in scenarios)
 
     assert any(re.search(said, one.failure.text) for one in outcomes if one.failure)
-
-
-@pytest.mark.proof  # The quick proofs do this and more.
-def test_a_service_can_recover_from_a_reconciler_kill_in_any_state():
-    _, found = searched(replace(one_with_lives("service", faults=1), kills=1), states_max=1_500)
-
-    assert found.ways_home == found.states >= 1_500
 
 
 def test_the_search_detects_a_machine_destroyed_before_its_outputs_are_fetched(monkeypatch):

@@ -46,14 +46,6 @@ def test_a_takeover_never_starts_a_node_without_the_addresses_that_it_refers_to(
     assert first_failure([seed], Mode.SAFETY) is None
 
 
-@pytest.mark.proof  # The quick proofs do this and more.
-def test_a_node_can_recover_from_a_reconciler_kill_in_any_state():
-    _, found = searched(ONE_KILL)
-
-    assert found.left == 0
-    assert found.ways_home == found.states > 2_000
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", list(FAULTS)[:2])
 def test_the_search_detects_an_injected_takeover_bug(monkeypatch, fault):

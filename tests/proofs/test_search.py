@@ -11,27 +11,9 @@ from tests.kits.searches import searched
 from tests.proofs.planted import plant
 from tests.proofs.search.__main__ import main
 from tests.proofs.search.place import one_node, two_nodes
-from tests.proofs.search.ways import check_fairness, from_ready
+from tests.proofs.search.ways import from_ready
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
-
-
-@pytest.mark.proof  # `tests.proofs --quick` has this search.
-def test_one_node_can_converge_from_every_state_reachable_with_two_faults():
-    _, found = searched(one_node(faults=2))
-
-    assert found.left == 0
-    assert found.ways_home == found.states > 4_000
-    assert found.leftovers == 0
-
-
-@pytest.mark.proof  # `tests.proofs --quick` has this search.
-def test_neither_of_two_nodes_starves_when_only_one_operation_may_run_at_a_time():
-    search, found = searched(two_nodes(1, 1), states_max=800)
-    check_fairness(search, at_most=20)
-
-    assert found.ways_home == found.states
-    assert found.fair >= 20
 
 
 @pytest.mark.proof

@@ -10,7 +10,6 @@ from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.cli.output import Output
 from tests.kits.cli.fake_internals import IMPORT_START_WITH
 from tests.kits.cli.process_kit import command
-from tests.kits.variants import proofs
 
 __all__ = ["command"]
 
@@ -58,7 +57,7 @@ BENCH = "sys.exit(main('bench --quick --nodes 20'.split()))"
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("program", [VERBS, *proofs(BENCH)], ids=["verbs", "bench"])
+@pytest.mark.parametrize("program", [VERBS, BENCH], ids=["verbs", "bench"])
 def test_it_works_without_the_calls_of_linux(command, program):
     running = command(program=("-c", NO_LINUX + IMPORT_START_WITH + program))
 

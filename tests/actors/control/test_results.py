@@ -293,7 +293,7 @@ until [ $i = 0 -o -e {here}/go ]; do sleep 0.05; done; echo "{{\\"loss\\": -$i}}
     assert len(starts()) == 3
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_the_costs_of_the_jobs_add_up_and_outlast_a_takeover_and_a_rerun(shop, user):
     # given a job that has succeeded on its second machine, and one that goes on
     line = "if [ $CLUSTER_RECONCILER_INDEX = 0 ]; then ! mkdir FOLDER/tried; else "

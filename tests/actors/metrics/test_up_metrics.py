@@ -124,7 +124,7 @@ def test_a_free_port_that_nobody_would_learn_is_refused(project, capfd):
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("ends", ["down", pytest.param("service", marks=pytest.mark.proof)])
+@pytest.mark.parametrize("ends", ["down", "service"])
 def test_a_background_run_serves_metrics_and_ends_although_its_port_is_lost(
     command, tmp_path, taken, ends
 ):

@@ -86,7 +86,7 @@ def test_the_embedded_host_example_runs(repository):
     )
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_plain_and_typed_ids_pass_mypy(tmp_path, repository):
     package = tmp_path / "cluster_reconciler"
     package.mkdir()

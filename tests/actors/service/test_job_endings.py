@@ -10,7 +10,6 @@ from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.errors import RequestRefused, RunFailed
 from tests.kits.control.jobs import SERVICE, spawn, starts, write_jobs
-from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.process
@@ -66,10 +65,8 @@ def test_a_success_that_down_has_found_does_not_run_again(user):
     [
         ("true", GANG, 2, "succeeded"),
         ("[ $RANK = 0 ] || exec sleep 300", GANG, 1, "stopped"),
-        *proofs(
-            ("exit $RANK", GANG, 2, "failed"),
-            ("exit $RANK", 'restart = "on-failure"\ntogether = true\n', 2, "stopped"),
-        ),
+        ("exit $RANK", GANG, 2, "failed"),
+        ("exit $RANK", 'restart = "on-failure"\ntogether = true\n', 2, "stopped"),
     ],
 )
 def test_down_finds_one_result_for_a_whole_gang(user, command, more, ends, state):

@@ -12,7 +12,6 @@ from cluster_reconciler import Cluster, connect, load_shape
 from cluster_reconciler.actors.control.errors import RunFailed
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, commands_dir
 from tests.kits.control.jobs import SERVICE, spawn, starts, write_jobs
-from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.process
@@ -112,7 +111,7 @@ def test_once_leaves_a_job_all_its_tries_and_only_a_given_timeout_ends_it(user):
     assert "not all jobs have ended in time" in user("up --once --timeout 0.3", 4)
 
 
-@pytest.mark.parametrize("verb", ["up -d", *proofs("up --once", "wait")])
+@pytest.mark.parametrize("verb", ["up -d", "up --once", "wait"])
 def test_an_ending_that_was_interrupted_is_completed_and_nothing_runs(user, verb):
     # given a reconciler that is killed while a service holds up the last drain
     slow = f"trap 'touch {user.folder}/draining' TERM; touch {user.folder}/up; while :; do sleep 0.02; done"
@@ -199,7 +198,7 @@ def test_a_member_that_has_exited_before_its_gang_is_no_success_in_a_plan(user):
     user("down")
 
 
-@pytest.mark.parametrize("end", ["Ctrl-C", *proofs("kill and down")])
+@pytest.mark.parametrize("end", ["Ctrl-C", "kill and down"])
 def test_a_sweep_that_is_ended_midway_fetches_and_goes_on_later(user, end):
     wait = "[ $CLUSTER_RECONCILER_INDEX = 0 -o -e {here}/go ] || exec sleep 300"
     write_jobs(user, f"echo 1 > out; {wait}", 'restart = "never"\nparallel = 1\noutputs = "out"', 3)

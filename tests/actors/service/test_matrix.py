@@ -137,7 +137,6 @@ def test_a_later_step_does_not_keep_its_result_through_the_end_of_a_reconciler(u
     assert set(Path("outputs/best-0/all").read_text().split()) == {"a", "b"}
 
 
-@pytest.mark.proof
 def test_a_removed_row_that_a_drain_overtakes_keeps_its_outputs(user):
     hold = f'trap "until [ -e {user.folder}/go ]; do sleep 0.05; done; exit 1" TERM'
     run = f"touch {user.folder}/on; sleep 99 & wait"

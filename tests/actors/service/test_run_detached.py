@@ -30,7 +30,6 @@ def test_the_commands_that_it_names_reach_the_job_and_its_results(user):
     assert Path("outputs/job-0/out").read_text() == "3\n"
 
 
-@pytest.mark.proof
 def test_the_job_outlasts_its_reconciler_and_runs_once(user):
     user(f"run -d --name night -e A=0 {JOB}")
     until(lambda: "on" in user("logs night"))

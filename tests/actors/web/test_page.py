@@ -234,7 +234,6 @@ cat > m <<END\n{{"epoch": 1, "runtime": $seed, "eval_loss": $lr.$seed{many}}}\nE
     expect(page.get_by_role("button", name="lr", exact=True)).to_be_in_viewport()
 
 
-@pytest.mark.proof
 def test_a_machine_that_is_kept_for_the_next_start_is_shown(page, address):
     def warm(route):
         status = route.fetch().json()

@@ -452,7 +452,7 @@ def step(world):
     return world.pump() or any(world.provider.exit(world.identity(n)) for n in world.running)
 
 
-@pytest.mark.proof
+@pytest.mark.slow
 def test_a_takeover_at_any_step_repeats_nothing():
     for steps in count():
         world = Unbegun(shape(sweep(2)), retry=NO_JITTER)

@@ -11,7 +11,7 @@ import pytest
 from tests.kits.ssh.controller import PROGRAM, laptop_in
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.proof
+pytestmark = pytest.mark.server
 
 JOB = """
 name = "train"
@@ -180,6 +180,7 @@ def test_up_reports_a_full_disk_on_the_controller(shared_lab, tmp_path, megabyte
             laptop("up", TOKEN="t")
 
 
+@pytest.mark.proof
 def test_another_release_with_a_plug_in_is_installed_beside_the_one_that_runs(laptop, go, tmp_path):
     # given a run, and then a plug-in that is installed on the laptop alone
     pid = json.loads(laptop("up", "-d", "--json").stdout)["run"]["pid"]
@@ -207,6 +208,7 @@ def test_another_release_with_a_plug_in_is_installed_beside_the_one_that_runs(la
     assert record.exists()
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("shell", ["tcsh", "fish", "zsh", "dash"])
 def test_a_job_runs_through_a_controller_with_any_login_shell(shared_lab, tmp_path, shell):
     if not (program := shutil.which(shell)):
@@ -219,6 +221,7 @@ def test_a_job_runs_through_a_controller_with_any_login_shell(shared_lab, tmp_pa
         assert laptop.outputs("result") == {"job-0": "s3cret"}
 
 
+@pytest.mark.proof
 def test_a_controller_with_another_python_version_downloads_its_own_dependencies(laptop, go):
     """Needs a package index, and CONTROLLER_PYTHON with the path of such a Python."""
     if not (python := os.environ.get("CONTROLLER_PYTHON")):

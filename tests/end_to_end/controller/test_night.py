@@ -152,7 +152,6 @@ outputs = ["model"]
 """
 
 
-@pytest.mark.proof
 @pytest.mark.timeout(300)
 def test_the_controller_stops_a_rented_job_at_its_budget_and_sends_notifications(laptop, tmp_path):
     (folder := tmp_path / "cloud").mkdir()

@@ -15,7 +15,7 @@ from tests.kits.clouds.fake_ec2 import REGION, SECRET
 from tests.kits.ssh.controller import laptop_in
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.proof
+pytestmark = pytest.mark.server
 
 JOB = """
 name = "train"
@@ -240,6 +240,7 @@ def test_a_file_in_git_info_exclude_is_left_out_of_the_copy_without_a_warning(la
     assert laptop.outputs("result") == {"job-0": "empty input"}
 
 
+@pytest.mark.proof
 def test_an_interrupted_upload_or_download_does_not_block_the_next_transfer(laptop, go):
     go.touch()
     laptop("doctor")

@@ -6,7 +6,7 @@ from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.schedulers.alice import CLUSTERS, alice_on
 from tests.kits.waiting import until
 
-pytestmark = [pytest.mark.proof, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 
 JOB = """
 [groups.job]

@@ -8,7 +8,7 @@ from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers.alice import alice_on
 from tests.kits.waiting import until
 
-pytestmark = [pytest.mark.proof, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 
 TRAINS = """
 name = "train"
@@ -64,6 +64,7 @@ def test_a_training_survives_a_wall_time_of_one_minute(alice):
     assert_resumed(alice, up, "wall time, and resumes from its outputs")
 
 
+@pytest.mark.proof
 def test_a_job_saves_and_resumes_when_its_wall_time_is_shortened_while_it_runs(alice):
     up = training(alice, "retries = 0\ntime = '1h'")
 
@@ -80,6 +81,7 @@ def test_a_cancelled_job_resumes_from_its_last_checkpoint(alice):
     assert_resumed(alice, up, "it was cancelled")
 
 
+@pytest.mark.proof
 def test_a_preempted_job_resumes_from_its_last_checkpoint(alice):
     up = training(alice, "retries = 1")
 

@@ -18,6 +18,7 @@ from tests.kits.schedulers.queued_jobs import (
     up_with,
     write,
 )
+from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
@@ -112,7 +113,6 @@ def test_a_member_that_fails_ends_the_job_with_its_exit_code(alice, part):
     assert alice.left() == []
 
 
-@proof
 def test_a_gang_that_failed_unattended_is_retried_after_a_takeover(alice):
     # given
     fails = "[ $RANK = 0 ] && sleep 600; until grep -q command0 ~/runs; do sleep 0.1; done; exit 3"
@@ -128,8 +128,7 @@ def test_a_gang_that_failed_unattended_is_retried_after_a_takeover(alice):
     assert (up.outer.wait(DEADLINE_S), len(runs(alice)), len(outputs(alice))) == (0, 4, 2)
 
 
-@proof
-@pytest.mark.parametrize("first", [WAITS, "true"])
+@pytest.mark.parametrize("first", ["true", *proofs(WAITS)])
 def test_a_takeover_restarts_nothing_even_if_a_member_is_done(alice, first):
     # given
     command = f"{BEGINS}; if [ $RANK = 0 ]; then {first}; else {WAITS}; fi; {FACTS} >result"
@@ -185,8 +184,7 @@ Node.store_start = store_start
 """
 
 
-@proof
-@pytest.mark.parametrize("is_over", [False, True])
+@pytest.mark.parametrize("is_over", [False, *proofs(True)])
 def test_no_member_starts_its_command_unless_all_start_requests_are_stored(alice, is_over):
     # given a reconciler that has died between the two
     gang(alice, f"{BEGINS}; {FACTS} >result", setup="echo setup$RANK >>~/runs")
@@ -211,8 +209,7 @@ def test_no_member_starts_its_command_unless_all_start_requests_are_stored(alice
     assert outputs(alice) == ["0/2 n1 n1 n1 n1,n2", "1/2 n2 n1 n1 n1,n2"]
 
 
-@proof
-@pytest.mark.parametrize("is_watched", [False, True])
+@pytest.mark.parametrize("is_watched", [False, *proofs(True)])
 def test_a_gang_that_is_cancelled_in_the_queue_loses_no_try(alice, is_watched):
     # given
     gang(alice, f"{BEGINS}; {FACTS} >result", 3)
@@ -230,9 +227,8 @@ def test_a_gang_that_is_cancelled_in_the_queue_loses_no_try(alice, is_watched):
     assert (up.outer.wait(DEADLINE_S), len(runs(alice)), alice.left()) == (0, 3, [])
 
 
-@proof
 @pytest.mark.parametrize(
-    ("edit", "count", "stays"), [("", 2, True), ('env.X = "1"', 2, False), ("", 3, False)]
+    ("edit", "count", "stays"), [("", 2, True), *proofs(('env.X = "1"', 2, False), ("", 3, False))]
 )
 def test_a_gang_that_is_edited_in_the_queue_runs_the_new_command(alice, edit, count, stays):
     # given
@@ -259,7 +255,6 @@ def test_a_gang_that_is_edited_in_the_queue_runs_the_new_command(alice, edit, co
     assert (after == before, alice.left()) == (stays, [])
 
 
-@proof
 def test_down_cancels_a_queued_gang_and_leaves_nothing_behind(alice):
     gang(alice, BEGINS)
     submit_and_leave(alice, 2)

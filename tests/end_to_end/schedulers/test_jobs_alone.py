@@ -23,6 +23,7 @@ from tests.kits.schedulers.queued_jobs import (
     write,
 )
 from tests.kits.schedulers.slurm_cluster import Slurm
+from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
@@ -134,8 +135,7 @@ def test_slurm_records_the_exit_code_of_a_job_that_a_reconciler_follows(alice, t
     assert sorted(ends(alice, jobs)) == [("COMPLETED", "0:0"), ("FAILED", "3:0")]
 
 
-@proof
-@pytest.mark.parametrize("export", ["ALL", "NONE"])
+@pytest.mark.parametrize("export", ["ALL", *proofs("NONE")])
 def test_a_failed_setup_fails_the_job_without_running_its_command(alice, export):
     # given
     write(
@@ -158,7 +158,6 @@ def test_a_failed_setup_fails_the_job_without_running_its_command(alice, export)
     assert (runs(alice), alice.left()) == ([], [])
 
 
-@proof
 def test_the_exit_code_is_recovered_after_slurm_has_purged_the_job(tmp_path):
     with Slurm(tmp_path, "MinJobAge=2") as slurm, Alice(slurm) as alice:
         # given a job that has ended alone an hour ago
@@ -177,7 +176,6 @@ def test_the_exit_code_is_recovered_after_slurm_has_purged_the_job(tmp_path):
         assert f"job-0 had ended: its machine with the id {job} no longer runs" in alice("events")
 
 
-@proof
 def test_a_takeover_attaches_to_a_job_that_has_started_by_itself(alice):
     # given
     command = "echo command >>~/runs; echo early; until [ -e ~/go ]; do sleep 0.1; done; echo late"
@@ -197,7 +195,6 @@ def test_a_takeover_attaches_to_a_job_that_has_started_by_itself(alice):
     assert (ends(alice, [job]), alice.left()) == ([("COMPLETED", "0:0")], [])
 
 
-@proof
 def test_a_retry_on_the_same_machine_does_not_repeat_the_setup(alice):
     # given
     command = "echo command >>~/runs; sleep 3; [ $CLUSTER_RECONCILER_TRY = 2 ]"
@@ -217,7 +214,6 @@ def test_a_retry_on_the_same_machine_does_not_repeat_the_setup(alice):
     assert "may still run" not in alice("events")
 
 
-@proof
 @pytest.mark.parametrize(("edit", "stays"), [("echo new$X", True), ("echo $X", False)])
 def test_a_job_that_is_edited_in_the_queue_runs_the_new_command(alice, edit, stays):
     # given
@@ -244,7 +240,6 @@ def test_a_job_that_is_edited_in_the_queue_runs_the_new_command(alice, edit, sta
     assert [node["result"] for node in results(alice)] == ["succeeded"]
 
 
-@proof
 def test_a_job_that_is_cancelled_in_the_queue_loses_no_try(alice):
     # given
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"')
@@ -260,7 +255,6 @@ def test_a_job_that_is_cancelled_in_the_queue_loses_no_try(alice):
     assert (up.outer.wait(DEADLINE_S), runs(alice), alice.left()) == (0, ["command"], [])
 
 
-@proof
 def test_down_cancels_a_queued_job_and_leaves_nothing_behind(alice):
     # given
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"\noutputs = ["m"]')
@@ -273,7 +267,6 @@ def test_down_cancels_a_queued_job_and_leaves_nothing_behind(alice):
     assert (runs(alice), alice.left()) == ([], [])
 
 
-@proof
 def test_a_finished_job_is_not_repeated_after_the_state_file_is_lost(alice):
     # given
     write(
@@ -292,7 +285,6 @@ def test_a_finished_job_is_not_repeated_after_the_state_file_is_lost(alice):
     assert (runs(alice), alice.left()) == (["command"], [])
 
 
-@proof
 def test_a_job_that_has_started_alone_stops_before_its_wall_time(alice):
     # given
     command = "trap 'echo saved >checkpoint; exit' TERM; sleep 600 & wait"
@@ -311,7 +303,6 @@ def test_a_job_that_has_started_alone_stops_before_its_wall_time(alice):
     assert (alice.folder / "outputs/job-0/checkpoint").read_text() == "saved\n"
 
 
-@proof
 def test_without_finish_the_status_says_that_a_queued_job_needs_a_reconciler(alice):
     # given
     write(alice, f'{HELD}\ncommand = "true"\nrestart = "never"', 'unattended = "72h"')
@@ -326,7 +317,6 @@ def test_without_finish_the_status_says_that_a_queued_job_needs_a_reconciler(ali
     assert "queued nodes (job-0) do not start their commands until" in alice("status", code=1)
 
 
-@proof
 @pytest.mark.parametrize("is_there", [True, False])
 def test_the_workdir_is_checked_when_the_job_starts_and_not_when_it_is_submitted(alice, is_there):
     # given an output that appears while the job is queued
@@ -349,7 +339,6 @@ def test_the_workdir_is_checked_when_the_job_starts_and_not_when_it_is_submitted
         assert "no folder that it can enter" in results(alice, code=5)[0]["error"]
 
 
-@proof
 def test_an_exit_with_0_while_slurm_ends_the_job_is_no_success(alice):
     # given a reconciler that hears of the exit and the cancellation together
     write(alice, 'command = "until [ -e ~/go ]; do sleep 0.1; done"\nrestart = "never"')
@@ -370,7 +359,6 @@ def test_an_exit_with_0_while_slurm_ends_the_job_is_no_success(alice):
     assert up.outer.wait(DEADLINE_S) == 5
 
 
-@proof
 def test_a_restart_in_the_queue_gets_the_new_values_of_env_file(alice):
     # given
     (alice.folder / "vars").write_text("LR=old\n")
@@ -388,7 +376,6 @@ def test_a_restart_in_the_queue_gets_the_new_values_of_env_file(alice):
     assert (up.outer.wait(DEADLINE_S), runs(alice)) == (0, ["new"])
 
 
-@proof
 @pytest.mark.parametrize("is_queued", [True, False])
 def test_an_output_added_by_apply_is_reported_missing_if_its_file_predates_the_job(
     alice, is_queued
@@ -423,7 +410,6 @@ Node.store_start = store_start
 """
 
 
-@proof
 def test_a_job_that_slurm_starts_during_the_upload_runs_once(alice):
     # given
     write(alice, 'copy = "."\ncommand = "echo command >>~/runs"\nrestart = "never"')
@@ -436,7 +422,6 @@ def test_a_job_that_slurm_starts_during_the_upload_runs_once(alice):
     assert (runs(alice), len(alice.cluster.jobs("all").keys() - earlier.keys())) == (["command"], 1)
 
 
-@proof
 def test_a_job_whose_start_was_never_stored_loses_no_try(alice):
     # given a reconciler that has died just before
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"')
@@ -489,7 +474,6 @@ def test_up_fails_when_a_held_job_turns_out_to_exceed_the_partitions_time_limit(
     assert ("lower `time`" in said, "its turn has come" in said, alice.left()) == (True, False, [])
 
 
-@proof
 def test_down_ends_a_job_whose_folder_cannot_be_written(alice):
     # given a job that has got its turn, and could not take its start
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"')
@@ -506,7 +490,6 @@ def test_down_ends_a_job_whose_folder_cannot_be_written(alice):
     assert json.loads(alice("ps --json"))["runs"] == []
 
 
-@proof
 def test_a_job_that_uses_up_the_quota_and_fails_gives_its_allocation_back(alice):
     # given a command after which no file can be made beside its working folder
     command = "chmod a-w ~/.local/state/cluster-reconciler/machines/*; exit 1"
@@ -530,7 +513,6 @@ detached.launch_in = launch_late
 """
 
 
-@proof
 def test_wait_repeats_no_job_when_another_reconciler_takes_over_first(alice):
     # given
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"')
@@ -543,7 +525,6 @@ def test_wait_repeats_no_job_when_another_reconciler_takes_over_first(alice):
     assert (said.count("1 of 1 job succeeded"), alice.left()) == (2, [])
 
 
-@proof
 def test_up_fails_and_names_a_mistyped_sbatch_option(alice):
     write(alice, 'sbatch = "--exlusive"\ncommand = "true"\nrestart = "never"')
 

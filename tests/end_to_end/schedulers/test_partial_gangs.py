@@ -2,12 +2,13 @@
 
 import pytest
 
-from tests.kits.schedulers.alice import CLUSTERS, alice_on
+from tests.kits.schedulers.alice import alice_on
+from tests.kits.variants import proofs
 
 pytestmark = [
-    pytest.mark.proof,
+    pytest.mark.server,
     pytest.mark.timeout(600),
-    pytest.mark.parametrize("kind", CLUSTERS),
+    pytest.mark.parametrize("kind", ["slurm", *proofs("kubernetes")]),
 ]
 
 GANG = """
@@ -52,6 +53,7 @@ def test_two_gangs_that_block_each_other_finish_with_their_checkpoints(kind, tmp
             assert (alice.folder / f"outputs/{name}-0/result").read_text() == "1\n2\n"
 
 
+@pytest.mark.proof
 def test_a_gang_larger_than_the_cluster_releases_its_machines_even_after_a_takeover(kind, tmp_path):
     with alice_on(kind, tmp_path) as alice:
         # given a gang that has two of its three machines

@@ -4,9 +4,10 @@ import pytest
 
 from tests.kits.reuse_kit import GRID, assert_took_turns, write_code
 from tests.kits.schedulers.alice import alice_on
+from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
-pytestmark = [pytest.mark.proof, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 GROUP = "name = 'grid'\n[groups.trial]\nprovider = 'cluster'\n"
 TWO = f"{GROUP}count = 2\nparallel = 1\nreuse = true\nrestart = 'on-failure'\noutputs = ['model']\n"
 SECOND_STAYS = """command = '''
@@ -15,7 +16,7 @@ test $CLUSTER_RECONCILER_INDEX = 0 && exit; echo training; sleep 600'''
 """
 
 
-@pytest.mark.parametrize("kind", ["slurm", "kubernetes"])
+@pytest.mark.parametrize("kind", ["slurm", *proofs("kubernetes")])
 def test_tasks_reuse_machines_without_seeing_each_others_files(tmp_path, kind):
     with alice_on(kind, tmp_path) as alice:
         write_code(alice.folder)
@@ -27,7 +28,7 @@ def test_tasks_reuse_machines_without_seeing_each_others_files(tmp_path, kind):
         assert alice.left() == []
 
 
-@pytest.mark.parametrize("kind", ["slurm", "kubernetes"])
+@pytest.mark.parametrize("kind", ["slurm", *proofs("kubernetes")])
 def test_a_cancelled_task_fails_although_the_previous_task_on_its_machine_succeeded(tmp_path, kind):
     with alice_on(kind, tmp_path) as alice:
         alice.write(f"{TWO}retries = 0\n{SECOND_STAYS}")
@@ -42,6 +43,7 @@ def test_a_cancelled_task_fails_although_the_previous_task_on_its_machine_succee
         assert alice.left() == []
 
 
+@pytest.mark.proof
 def test_a_task_that_hits_the_wall_time_of_a_reused_machine_restarts_without_using_a_retry(
     tmp_path,
 ):

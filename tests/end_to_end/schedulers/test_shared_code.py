@@ -6,6 +6,7 @@ import pytest
 
 from tests.kits.schedulers.alice import alice_on
 from tests.kits.schedulers.box import HOME
+from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
@@ -53,9 +54,8 @@ def test_the_code_is_sent_once_and_no_task_sees_the_files_of_another(tmp_path):
         assert [*alice.cluster.home.glob(f"{STATE}/machines/*")] == []
 
 
-@pytest.mark.proof
 @pytest.mark.parametrize("verb", ["down", "gc cluster.toml --yes"])
-@pytest.mark.parametrize("jobs", ["run", "have ended"])
+@pytest.mark.parametrize("jobs", ["run", *proofs("have ended")])
 def test_down_and_gc_remove_the_shared_code_after_the_reconciler_is_killed(tmp_path, verb, jobs):
     with alice_on("slurm", tmp_path, hosts=2) as alice:
         write_app(alice)
@@ -89,8 +89,7 @@ def test_no_code_is_left_behind_when_the_state_dir_is_local_to_each_host(tmp_pat
         assert [slurm.run(*find), *(slurm.on_host(one, *find) for one in slurm.hosts)] == [""] * 3
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("is_lost", [False, *proofs(True)])
 def test_queued_jobs_copy_the_shared_code_when_they_start_without_a_reconciler(tmp_path, is_lost):
     with alice_on("slurm", tmp_path, hosts=3) as alice:
         home, held = alice.cluster.home, SWEEP.replace("--exclusive", "--exclusive --hold")

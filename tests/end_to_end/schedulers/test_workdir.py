@@ -44,7 +44,6 @@ def test_tasks_on_a_reused_machine_leave_their_files_in_the_workdir(tmp_path):
         assert alice.left() == []
 
 
-@pytest.mark.proof
 def test_a_retry_does_not_overwrite_the_workdir_with_fetched_outputs(tmp_path):
     with alice_on("slurm", tmp_path) as alice:
         first = "echo 1 >first; echo 1 >ckpt; echo training; sleep 600"
@@ -64,7 +63,6 @@ def test_a_retry_does_not_overwrite_the_workdir_with_fetched_outputs(tmp_path):
         assert (alice.folder / "outputs/w-0/model").read_text() == "mended"
 
 
-@pytest.mark.proof
 def test_gc_after_a_kill_leaves_the_project_alone(tmp_path):
     with alice_on("slurm", tmp_path) as alice:
         alice.write(f"{JOB}outputs = ['model']\ncommand = 'echo 1 >model; echo up; sleep 600'")

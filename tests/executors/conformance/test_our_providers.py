@@ -1,4 +1,7 @@
-"""The providers that need no service keep the laws."""
+"""The providers that need no service keep the laws.
+
+examples/provider_contract.py checks the process provider, and runs with the documents' tests.
+"""
 
 import pytest
 
@@ -7,13 +10,6 @@ from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.conformance import ProviderLaws, Subject, check
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from tests.kits.conformance import subjects
-
-
-@pytest.mark.proof  # examples/provider_contract.py checks the same with the documents.
-class TestProcess(ProviderLaws):
-    @pytest.fixture
-    def subject(self, tmp_path):
-        return subjects.process(tmp_path)
 
 
 @pytest.mark.process

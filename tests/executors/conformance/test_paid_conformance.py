@@ -81,7 +81,7 @@ def test_a_risen_price_counts_instead_of_the_offered_one():
     assert [meter.affords(0, price) for price in (0.75, 0.80)] == [True, False]
 
 
-@pytest.mark.proof
+@pytest.mark.server
 def test_it_stops_before_the_amount_names_the_rest_and_spares_the_real_run(project):
     project.up()
     project.until(lambda: "| started" in project.said(), "the real node runs")
@@ -289,7 +289,7 @@ def test_an_empty_listing_does_not_prove_that_the_timer_works(project):
     assert "broken   the_timer_destroys_its_machine" in said, said
 
 
-@pytest.mark.proof
+@pytest.mark.server
 def test_ctrl_c_while_a_machine_is_stopped_leaves_nothing_but_the_report(project):
     def is_stopped():
         project.fake.gpus_taken |= project.fake.rentals.keys()

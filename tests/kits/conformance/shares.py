@@ -14,8 +14,11 @@ OF_A_KIND = [
     "a_secret_is_in_no_error",
     "a_running_life_is_taken_over",
     "outputs_are_fetched",
+    "no_life_runs_twice",
+    "a_stopped_life_is_no_success",
+    "earlier_outputs_are_never_overwritten",
 ]
-"""These call the kind's own code."""
+"""The laws that CI checks on every kind: they call the kind's own code, or protect results."""
 OF_A_MACHINE = [
     "variables_arrive_unchanged",
     "an_exit_code_is_that_of_the_command",
@@ -37,4 +40,5 @@ OF_A_MACHINE = [
 
 
 def others(*checked):
+    """Return the laws that are in none of the given lists."""
     return [law for law in LAWS if not any(law in laws for laws in checked)]

@@ -20,7 +20,7 @@ def interrupted(up):
     return up.wait()
 
 
-@pytest.mark.parametrize("term", ["dumb", "unknown", pytest.param("", marks=pytest.mark.proof)])
+@pytest.mark.parametrize("term", ["dumb", "unknown", ""])
 def test_a_terminal_without_escape_sequences_gets_lines_only(on_pty, term):
     up = on_pty("--no-color", TERM=term)
     up.read_until("Ctrl-C stops them")

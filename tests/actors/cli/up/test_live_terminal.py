@@ -139,7 +139,6 @@ def test_a_stream_in_a_file(terminal, scene, tmp_path, stream):
         assert "\x1b" not in told
 
 
-@pytest.mark.proof
 def test_the_live_view_is_hidden_in_the_background_and_redrawn_after_fg(terminal, scene):
     scene.set(groups={"web": 3})
     shell = terminal(80, 24)

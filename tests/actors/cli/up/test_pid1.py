@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from tests.kits.cli.process_kit import command
-from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
@@ -53,7 +52,7 @@ def test_orphans_are_collected(contained):
     until(lambda: orphans.isdisjoint(children(one)))
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, *proofs(signal.SIGINT, signal.SIGHUP)])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_a_signal_drains_and_gives_its_exit_code(contained, number):
     running = contained()
     running.wait_for("converged")

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import RequestRefused, connect, list_runs
-from tests.kits.variants import proofs
 
 pytestmark = pytest.mark.process
 
@@ -37,7 +36,7 @@ def hints(text):
 
 
 @pytest.mark.parametrize(
-    "names", [('name = "copy"',) * 2, *proofs(['name = "a"', 'name = "b"'], ["", ""])],
+    "names", [('name = "copy"',) * 2, ['name = "a"', 'name = "b"'], ["", ""]],
     ids=["a copied project", "own names", "no names"],
 )  # fmt: skip
 def test_no_verb_reaches_the_run_of_another_project(user, go, names):

@@ -98,7 +98,7 @@ def test_each_round_is_notified_however_soon_the_next_one_begins(user, shop):
     assert (events, shop.orders) == (["failed", "succeeded"], 1)
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_local_job_never_runs_with_the_variables_of_an_earlier_up(shop):
     local = 'inherit_env = true\nrestart = "never"\ncommand = "echo $RATE >> FOLDER/rates"'
     shop.write(f'{KEPT}command = "true"\n[groups.here]\nprovider = "process"\n{local}', count=1)

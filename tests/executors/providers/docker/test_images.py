@@ -74,7 +74,6 @@ def test_containers_of_b118468_are_taken_over_and_get_a_new_image(user, engine, 
     assert "nothing is left" in user("down") and engine.containers() == []
 
 
-@pytest.mark.proof
 def test_a_gang_is_retried_with_the_image_that_it_began_with(user, engine):  # noqa: F811
     build(engine, 1)
     fails = "until [ -e /t/$CLUSTER_RECONCILER_TRY ]; do sleep 0.05; done; exit 1"

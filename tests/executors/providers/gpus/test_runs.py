@@ -198,7 +198,7 @@ def test_two_docker_gangs_that_block_each_other_say_so_and_stop_ends_it(bench, m
     assert not bench.given_twice()
 
 
-@pytest.mark.proof
+@pytest.mark.server
 def test_a_job_that_has_ended_unattended_frees_its_devices_and_keeps_its_result(bench):
     job = "gpu = 4\nrestart = 'on-failure'"
     runs = [bench.run(kind, kind, job) for kind in ("process", "ssh")]

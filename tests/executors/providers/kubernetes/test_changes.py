@@ -4,7 +4,7 @@ import pytest
 
 from tests.kits.schedulers.kubernetes_kit import JOB, SERVICE, project_on
 
-pytestmark = pytest.mark.proof
+pytestmark = pytest.mark.server
 
 
 @pytest.fixture
@@ -13,6 +13,7 @@ def project(kubernetes, tmp_path):
         yield made
 
 
+@pytest.mark.proof
 def test_restart_makes_a_new_pod_for_a_job_whose_pod_was_given_up(project):
     template = project.template(
         containers=[{"name": "node", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],

@@ -171,7 +171,6 @@ def test_a_job_goes_on_from_its_checkpoint_after_its_container_was_killed_for_me
     assert not project.cluster.pods()
 
 
-@proof
 def test_a_takeover_gets_the_checkpoint_of_a_container_that_was_killed_meanwhile(project):
     project.write("unattended = '5m'", w=HUNGRY + "env = { STEP = 'second' }")
     project.up()
@@ -187,7 +186,6 @@ def test_a_takeover_gets_the_checkpoint_of_a_container_that_was_killed_meanwhile
     assert (project.folder / "outputs/w-0/steps").read_text() == "saved\nsecond\n"
 
 
-@proof
 def test_a_pod_whose_container_was_killed_still_ends_without_a_reconciler(project):
     project.write("unattended = '3s'", "lost_after = '3s'", w=HUNGRY + "fetch_timeout = '5s'")
     project.up()
@@ -387,7 +385,6 @@ def test_a_run_outlasts_a_kuberc_lost_labels_and_a_context_that_leads_elsewhere(
     assert "belong on" not in project.run("up", code=None)
 
 
-@proof
 def test_an_evicted_job_goes_on_from_its_outputs_in_a_new_pod(project):
     project.write(
         w="restart = 'on-failure'\noutputs = ['steps']\nstop_time = '50s'\ncommand = '''"
@@ -421,7 +418,6 @@ def test_the_only_pod_of_a_run_is_missed_within_ten_seconds(project, how):
     project.says("| started", 2)
 
 
-@proof
 def test_pods_end_without_a_reconciler_and_gc_removes_them(project):
     sidecar = {"name": "helper", "image": BARE_IMAGE}
     template = project.template(containers=[sidecar], terminationGracePeriodSeconds=1)
@@ -539,7 +535,6 @@ def test_a_reconciler_in_a_pod_uses_its_service_account(kubernetes, tmp_path, mo
     assert not kubernetes.pods()
 
 
-@proof
 def test_orders_in_one_call_get_their_own_errors_and_a_late_delete_spares_a_new_pod(kubernetes):
     def order(name, **options):
         try:

@@ -8,6 +8,7 @@ import pytest
 from tests.kits.schedulers.kubernetes_cluster import IMAGE
 from tests.kits.schedulers.kubernetes_kit import JOB, SERVICE, project_on
 from tests.kits.schedulers.kueue import FINALIZER, group_template, kueue
+from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
@@ -162,7 +163,6 @@ def test_a_job_whose_pod_is_refused_says_why_it_waits_or_never_starts(project):
     assert not left(project.cluster)
 
 
-@proof
 @pytest.mark.usefixtures("owners_only")
 def test_a_job_keeps_its_pod_and_checkpoint_when_the_container_is_killed(project):
     command = f"test -e out && echo second >>out && exit; echo saved >out; {UNTIL_GO}"
@@ -179,9 +179,8 @@ def test_a_job_keeps_its_pod_and_checkpoint_when_the_container_is_killed(project
     assert not left(project.cluster)
 
 
-@proof
 @pytest.mark.usefixtures("owners_only")
-@pytest.mark.parametrize("how", ["deleted", "suspended"])
+@pytest.mark.parametrize("how", ["deleted", *proofs("suspended")])
 def test_a_second_pod_of_a_job_is_not_taken_for_the_first(project, how):
     job = "restart = 'on-failure'\noutputs = ['out']\nsetup = 'touch /installed'\n"
     job += f"command = 'ls /installed >out || exit; {UNTIL_GO}'"
@@ -354,7 +353,6 @@ def test_autoscalers_are_told_to_spare_jobs_and_other_disruptions_are_named(
 # -- without a reconciler -------------------------------------------------------------------------
 
 
-@proof
 def test_a_job_ends_alone_and_its_outputs_wait_where_the_user_was_told(project):
     job = f"{JOB}\noutputs = ['out']\nfetch_timeout = '1s'\n"
     job += f"command = '{UNTIL_GO}; sleep 12; echo result >>out; echo ended'"

@@ -9,6 +9,7 @@ import pytest
 from tests.kits.schedulers.slurm_kit import project
 from tests.kits.ssh.hosts import lacks
 from tests.kits.ssh.outage_kit import released_build
+from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.server
@@ -94,7 +95,6 @@ def test_each_member_has_its_own_log_and_exec_where_jobs_need_two_hosts(project,
         assert slurm.jobs() == {}
 
 
-@proof
 def test_no_member_holds_a_gpu_while_another_waits(project, slurm):
     words = "--output=/dev/null", "--nodes=2", "--gres=gpu:4", "--wrap=sleep 500"
     other = slurm.admin("sbatch", "--parsable", *words).strip()
@@ -109,8 +109,7 @@ def test_no_member_holds_a_gpu_while_another_waits(project, slurm):
     assert up.wait() == 0 and len(results(project)) == 2
 
 
-@proof
-@pytest.mark.parametrize("host", ["n1", "n2"])
+@pytest.mark.parametrize("host", ["n1", *proofs("n2")])
 def test_after_a_failed_host_the_gang_goes_on_from_its_outputs(project, slurm, submitted, host):
     command = gang(f"echo try $CLUSTER_RECONCILER_TRY >> result; {WAITS}")
     project.write(command.replace('"never"', '"on-failure"'), project.through_login())
@@ -151,7 +150,6 @@ def test_a_command_that_fails_is_tried_again_in_the_same_job(project, submitted)
     assert (len(results(project)), submitted()) == (2, [2])
 
 
-@proof
 def test_a_cancelled_gang_gets_time_to_save(project, slurm):
     command = f"trap 'sleep 1; echo saved > result; exit 1' TERM; {WAITS}"
     project.write(gang(command), project.through_login())
@@ -274,8 +272,7 @@ def test_a_host_without_python_is_explained(project):
     assert "/opt/none/python3: not found; set `python`" in project.until_failure()
 
 
-@proof
-@pytest.mark.parametrize("delay", [0, 15])
+@pytest.mark.parametrize("delay", [0, *proofs(15)])
 def test_an_sbatch_whose_answer_is_lost_is_not_repeated(project, slurm, submitted, delay):
     late = f'(sleep {delay}; $real "$@" < script) >/dev/null 2>&1 &'
     lost = "echo 'sbatch: error: Socket timed out on send/recv operation' >&2; exit 1"
@@ -285,7 +282,6 @@ def test_an_sbatch_whose_answer_is_lost_is_not_repeated(project, slurm, submitte
     assert (len(results(project)), submitted(), slurm.jobs()) == (2, [2], {})
 
 
-@proof
 @pytest.mark.parametrize("then", ["up", "down"])
 def test_a_kill_during_sbatch_leaves_nothing_and_doubles_nothing(project, slurm, submitted, then):
     project.before("sbatch", '$real "$@"; touch called; exec sleep 60')
@@ -321,7 +317,6 @@ def test_without_the_state_folder_the_comment_tells_the_members(project, slurm, 
     assert (submitted(), starts(slurm), slurm.jobs()) == ([3], ["0", "1", "2"], {})
 
 
-@proof
 @pytest.mark.timeout(300)
 def test_a_member_that_failed_without_a_reconciler_is_noticed(project, slurm):
     project.write(
@@ -339,7 +334,6 @@ def test_a_member_that_failed_without_a_reconciler_is_noticed(project, slurm):
     assert (starts(slurm), slurm.jobs()) == (["0", "1"], {})
 
 
-@proof
 @pytest.mark.timeout(300)
 def test_a_gang_that_ends_without_a_reconciler_gives_its_job_back(project, slurm):
     project.write(gang(f"{WAITS}; {FACTS} > result"), project.through_login(), FINISH)

@@ -227,7 +227,7 @@ def test_a_gang_meets_and_a_port_and_files_are_reached(project, where):
     project.run("down")
 
 
-@proof
+@pytest.mark.server
 def test_gc_cancels_what_a_dead_reconciler_has_left_and_nothing_else(project, slurm):
     words = "sbatch", "--parsable", "--output=/dev/null", "--comment={}", "--wrap=sleep 500"
     own = slurm.run("SLURM_CONF=/run/box/slurm.conf", *words, user=True).strip()
@@ -262,7 +262,7 @@ def test_memory_is_named(project):
     assert "out of memory" in project.until_failure()
 
 
-@proof
+@pytest.mark.server
 def test_a_requeued_job_is_replaced(project, slurm):
     project.write(SERVICE)
     project.start("up")
@@ -274,7 +274,7 @@ def test_a_requeued_job_is_replaced(project, slurm):
     assert len(jobs := slurm.jobs()) == 1 and job not in jobs
 
 
-@proof
+@pytest.mark.server
 def test_a_cancelled_command_gets_time_to_stop_and_its_outputs_are_saved(project, slurm):
     command = "trap 'sleep 1; echo saved > result.txt; exit 1' TERM; echo pid; sleep 600 & wait"
     job = f'command = "{command}"\nrestart = "never"\noutputs = ["result.txt"]'
@@ -377,7 +377,7 @@ def test_the_login_host_may_have_slurm_only_in_a_login_shell_and_variables_of_it
     assert (project.folder / "outputs/w-0/result.txt").read_text() == "done\n"
 
 
-@proof
+@pytest.mark.server
 def test_a_job_that_appears_long_after_its_sbatch_has_failed_is_adopted(project, slurm):
     late = '(sleep 20; $real "$@" < script) >/dev/null 2>&1 &'
     lost = "echo 'sbatch: error: Socket timed out on send/recv operation' >&2; exit 1"
@@ -394,7 +394,7 @@ def test_a_state_folder_that_cannot_be_made_is_explained(project):
     project.start("up").wait_for("/scratch", "state_dir")
 
 
-@proof
+@pytest.mark.server
 def test_a_job_that_ends_without_a_reconciler_is_not_run_again(project, slurm):
     command = (
         "echo pid; until [ -e ~/go ]; do sleep 0.1; done; echo ran | tee -a ~/runs > result.txt"

@@ -7,6 +7,7 @@ from cluster_reconciler.executors.providers.common.abandoned import Abandoned, g
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.ssh.outage_kit import cut_off, hint_in, workers, write_project
 from tests.kits.ssh.ssh_kit import assert_clean
+from tests.kits.variants import proofs
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -63,8 +64,8 @@ def test_a_host_is_named_and_cleaned_after_its_provider_has_left_the_file(user, 
     assert_clean([host])
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("verb", ["hosts", "gc", "down", "up --once"])
+@pytest.mark.server
+@pytest.mark.parametrize("verb", ["gc", *proofs("hosts", "down", "up --once")])
 @pytest.mark.parametrize("change", ["list", "state_dir", "alias"])
 def test_each_verb_cleans_a_host_that_the_file_names_no_more(user, lab, verb, change):
     host, mend = give_up(user, lab)
@@ -86,7 +87,7 @@ def test_each_verb_cleans_a_host_that_the_file_names_no_more(user, lab, verb, ch
     assert_clean([host])
 
 
-@pytest.mark.proof
+@pytest.mark.server
 def test_down_names_kept_outputs_and_a_host_can_be_forgotten(user, lab):
     host, mend = give_up(user, lab)
     assert "there are some on h0" in user("gc --forget h9", 2)

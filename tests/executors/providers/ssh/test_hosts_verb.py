@@ -119,7 +119,7 @@ def test_after_a_stuck_down_a_new_start_works_and_later_ends_the_old_node(user, 
     assert_clean(hosts)
 
 
-@pytest.mark.proof
+@pytest.mark.server
 def test_a_mark_that_is_set_without_a_reconciler_lets_down_end(user, lab):
     hosts = up(user, lab, 2, {"w": workers(2)})
     user.kill()
@@ -197,7 +197,7 @@ def test_a_drain_stops_no_service_that_has_nowhere_to_go(user, lab, monkeypatch)
     assert sum(node.restarts for node in connect().wait(DEADLINE_S).nodes) == 1
 
 
-@pytest.mark.proof
+@pytest.mark.server
 def test_a_forced_drain_starts_a_job_anew_with_its_outputs(user, lab):
     job = {"count": 1, "command": JOB, "restart": "never", "outputs": ["model"]}
     hosts = up(user, lab, 2, {"job": job})
@@ -213,7 +213,7 @@ def test_a_forced_drain_starts_a_job_anew_with_its_outputs(user, lab):
     assert_clean(hosts)
 
 
-@pytest.mark.proof
+@pytest.mark.server
 def test_a_drained_host_takes_no_further_task_of_a_pool(user, lab):
     tasks = {"count": 2, "parallel": 1, "reuse": True, "command": JOB, "restart": "never"}
     hosts = up(user, lab, 2, {"job": tasks | {"outputs": ["model"]}})

@@ -65,7 +65,6 @@ def test_the_longer_times_of_the_earlier_process_count(lab, resume):
     assert (status.nodes[0].until - status.at).total_seconds() > 600 + 1200
 
 
-@pytest.mark.proof
 def test_a_node_on_a_host_that_stays_silent_moves_after_its_end(lab, resume, tmp_path, impatient):
     hosts = [lab.host(), lab.host()]
     line = f"flock -n {tmp_path}/only sleep 1000 || touch {tmp_path}/doubled"

@@ -24,7 +24,6 @@ def folder(user, monkeypatch):
     return made
 
 
-@pytest.mark.proof
 def test_steps_run_in_the_project_also_a_second_time(user, lab, folder):
     hosts, before = [lab.host(), lab.host()], write_steps(folder)
     table = f"kind = 'ssh'\nhosts = ['h0', 'h1']\nssh_config = '{lab.config}'"
@@ -39,7 +38,6 @@ def test_steps_run_in_the_project_also_a_second_time(user, lab, folder):
     assert not [path for host in hosts for path in host.home.glob("**/cr-*")]
 
 
-@pytest.mark.proof
 def test_exec_cp_and_checkpoints_reach_the_folder_on_the_host(user, lab, folder):
     (there := lab.host().home / "there/ckpt").mkdir(parents=True)
     (there / "old").write_text("0")
@@ -75,7 +73,6 @@ def test_a_job_moves_to_the_host_that_has_its_folder_and_none_is_made(user, lab,
     assert not [*lacking.home.glob("t*"), *having.home.glob("typo")]
 
 
-@pytest.mark.proof
 def test_another_folder_with_the_same_path_is_not_taken_for_the_project(user, lab, monkeypatch):
     host = lab.small_host(10)  # It has a disk of its own in the place of its home.
     monkeypatch.chdir(host.home)

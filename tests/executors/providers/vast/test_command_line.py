@@ -8,6 +8,7 @@ import pytest
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_container import IMAGES, MappedPort
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.server
@@ -141,9 +142,8 @@ def test_a_job_goes_on_from_its_checkpoint_after_the_credit_has_run_out(project)
     assert not project.fake.existing()
 
 
-@pytest.mark.proof
 @pytest.mark.parametrize(
-    "then", ["returns", "new ports", "stopped", "takeover", "abandoned", "shortened"]
+    "then", ["returns", "takeover", *proofs("new ports", "stopped", "abandoned", "shortened")]
 )
 def test_the_checkpoint_on_an_offline_host_is_waited_for(project, then):
     # given a job whose host has been offline for longer than `lost_after`
@@ -315,7 +315,6 @@ def test_what_only_the_user_can_mend_ends_up_quickly(project, key, credit, gpu, 
     assert not project.fake.rentals
 
 
-@pytest.mark.proof
 def test_the_cheapest_offer_is_left_when_tasks_fail_there_that_succeed_on_others(project):
     project.fake.host_env = {500: {"IS_BROKEN": "yes"}}
     job = "command = 'test -z \"$IS_BROKEN\"'\nrestart = 'on-failure'\ncount = 6\nparallel = 2"

@@ -73,7 +73,6 @@ def test_lives_share_files_and_no_process(make, engine, warnings, shell):
     assert "(note)" in warnings[1] and "`outputs`" in warnings[1]
 
 
-@pytest.mark.proof
 def test_each_end_has_its_cause_and_leaves_the_container(make, engine):
     node, never = Lives(make()), ReadyCheck(output="never", timeout=seconds(0.1))
     assert node.live(0).end().cause is EndCause.OUTDATED
@@ -133,7 +132,6 @@ def test_a_killed_life_is_lost_and_unfetched_outputs_keep_their_container(make, 
     assert isinstance(node.fetch("/nowhere", "model"), NotFetched)
 
 
-@pytest.mark.proof
 def test_a_copy_that_is_cut_off_does_not_replace_the_checkpoint(make, tmp_path, monkeypatch):
     node, note = Lives(make()), Uploader._note
     fetched = write(tmp_path / "w-0", {"step": "6"})
@@ -370,7 +368,6 @@ def test_without_a_lifecycle_the_next_process_learns_the_code_and_the_end(make, 
     assert 'restart = "on-failure"' in node.start().reason()
 
 
-@pytest.mark.proof
 def test_a_gang_runs_again_in_its_containers_and_its_outputs_come_home(make, engine, tmp_path):
     lifecycle = Lifecycle(
         restart="on-failure",
@@ -388,7 +385,6 @@ def test_a_gang_runs_again_in_its_containers_and_its_outputs_come_home(make, eng
     assert tree(tmp_path / "out") == {"web-0/m": "0 once", "web-1/m": "1 once"}
 
 
-@pytest.mark.proof
 def test_a_life_that_hears_nobody_is_orphaned(make, engine):
     first = make(unattended=1, lost_after=1)
     Lives(first).live(1, POLITE).prints("on").provider.close()

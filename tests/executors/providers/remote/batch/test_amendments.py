@@ -37,9 +37,7 @@ def amend(cluster, **keys):
     cluster.status()  # The pass has ended.
 
 
-@pytest.mark.parametrize(
-    "keys", [{}, pytest.param({"count": 2, "together": True}, marks=pytest.mark.proof)]
-)
+@pytest.mark.parametrize("keys", [{}, {"count": 2, "together": True}])
 def test_a_restart_replaces_a_machine_that_was_given_up_and_keeps_one_that_is_queued(pods, keys):
     pods.batch.is_holding, count = True, keys.get("count", 1)
     with pods.running("touch state", **keys) as cluster:
@@ -57,7 +55,6 @@ def test_a_restart_replaces_a_machine_that_was_given_up_and_keeps_one_that_is_qu
     assert len(pods.batch.machines) == count + 1
 
 
-@pytest.mark.proof
 def test_a_job_that_has_failed_with_its_machine_and_outputs_can_be_restarted(pods):
     with pods.running(f"echo 7 > state; {WAITS}") as cluster:
         pods.await_starts(1)
@@ -76,8 +73,8 @@ def test_a_job_that_has_failed_with_its_machine_and_outputs_can_be_restarted(pod
     ("before", "takes_over"),
     [
         pytest.param({"fetch_timeout": 0.1}, False, id="raised"),
-        pytest.param({"fetch_timeout": HOUR}, True, marks=pytest.mark.proof, id="by a takeover"),
-        pytest.param({"outputs": None}, False, marks=pytest.mark.proof, id="with new outputs"),
+        pytest.param({"fetch_timeout": HOUR}, True, id="by a takeover"),
+        pytest.param({"outputs": None}, False, id="with new outputs"),
     ],
 )
 def test_a_running_pod_gets_a_changed_fetch_timeout(pods, before, takes_over):

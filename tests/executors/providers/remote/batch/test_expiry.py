@@ -88,9 +88,7 @@ def test_a_job_goes_on_from_its_outputs_when_its_limit_is_shortened(site):
     ("command", "keys", "cause"),
     [
         pytest.param(f"trap 'exit 0' TERM; {WAITS}", {}, "without having written"),
-        pytest.param(
-            TRAINS, {"restart": "never", "retries": None}, "raise that", marks=pytest.mark.proof
-        ),
+        (TRAINS, {"restart": "never", "retries": None}, "raise that"),
     ],
     ids=["no progress", "never"],
 )
@@ -105,7 +103,7 @@ def test_a_job_that_cannot_go_on_fails_at_its_wall_time(site, command, keys, cau
     assert [*site.batch.machines] == ["m0"]
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_outputs_that_were_only_brought_back_are_no_progress(site):
     with site.running(f"test -f state || {SAVES}; {WAITS}") as cluster:
         for count, machine in enumerate(("m0", "m1"), 1):
@@ -116,7 +114,7 @@ def test_outputs_that_were_only_brought_back_are_no_progress(site):
             cluster.wait_finished(DEADLINE_S)
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_gang_moves_together_and_the_checkpoint_of_one_member_counts_for_all(site):
     command = f"""test -f state && touch "$GO"
         test $CLUSTER_RECONCILER_ATTEMPT -gt 2 && exit 0; test $RANK = 0 && {SAVES}; {WAITS}"""
@@ -130,7 +128,7 @@ def test_a_gang_moves_together_and_the_checkpoint_of_one_member_counts_for_all(s
     assert (len(site.batch.machines), (site.folder / "go").exists()) == (4, True)
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_limit_that_is_extended_or_lifted_reaches_the_machine(site):
     site.batch.time_left = HOUR
     with site.running(WAITS):
@@ -144,7 +142,7 @@ def test_a_limit_that_is_extended_or_lifted_reaches_the_machine(site):
         until(lambda: stop_in(place) is None, "no stop is planned")
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_service_is_replaced_before_its_wall_time(site):
     with site.running(WAITS, restart=None, retries=None, outputs=None) as cluster:
         site.await_starts(1)
@@ -185,7 +183,7 @@ def succeed_unwatched(site):
 @pytest.mark.process
 @pytest.mark.parametrize(
     "is_listed",
-    [pytest.param(True, marks=pytest.mark.proof), False],
+    [True, False],
 )
 def test_a_job_that_has_succeeded_unwatched_is_not_run_again(site, is_listed):
     command = succeed_unwatched(site)
@@ -198,7 +196,7 @@ def test_a_job_that_has_succeeded_unwatched_is_not_run_again(site, is_listed):
     assert (site.starts(), site.output(), site.lines, site.left()) == (["x"], "42\n", ["42"], [])
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_wall_time_without_a_reconciler_uses_up_no_try(site):
     site.batch.time_left = HOUR
     with site.running(TRAINS) as cluster:
@@ -214,7 +212,7 @@ def test_a_wall_time_without_a_reconciler_uses_up_no_try(site):
     assert (site.output(), "last words" in site.lines, site.left()) == ("saved\n", True, [])
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_node_failure_leaves_the_outputs_and_the_last_lines(site):
     late = 'until test -f "$GO"; do sleep 0.02; done; echo two; touch state'
     command = f'test -f state && exit 0; echo one; echo x >> "$STARTS"; {late}; exec sleep 1000'
@@ -255,7 +253,7 @@ def test_gc_removes_only_the_folder_of_an_ended_machine_keeps_outputs_and_signal
     assert named.endswith(f":{site.places}/kept/{place.name}") and not of_another_run
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_state_dir_that_is_not_shared_is_named(site, monkeypatch):
     monkeypatch.setenv("HOME", str(site.folder / "node"))
     site.batch = Batch(CommandAddress(("env", f"HOME={site.folder}/login"), name="login"))
@@ -297,7 +295,7 @@ def test_a_copy_that_is_cut_off_does_not_replace_the_checkpoint(site, monkeypatc
     assert (site.output(), site.left()) == ("saved\n", [])
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_suspended_job_does_not_hold_up_the_end_of_the_run(site, monkeypatch):
     monkeypatch.setattr(shared_disk, "IDLE_S", 0.0)
     with site.running(f"echo 1 > state; {WAITS}") as cluster:

@@ -60,7 +60,7 @@ def test_a_job_is_given_back_after_its_success_which_the_takeover_reads_from_the
     assert (jobs.starts(), jobs.output(), jobs.left()) == (["x"], "42\n", [])
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_success_on_a_machine_that_has_ended_is_not_told_as_a_failure(jobs):
     jobs.leave(WAITS, marks=1, outputs=None)
     jobs.go()
@@ -72,7 +72,7 @@ def test_a_success_on_a_machine_that_has_ended_is_not_told_as_a_failure(jobs):
     assert [event.text for event in events if event.kind is EventKind.FAILED] == []
 
 
-@pytest.mark.proof
+@pytest.mark.process
 @pytest.mark.parametrize("keys", [{"retries": 1}, {"restart": "always", "retries": None}])
 def test_a_command_that_has_failed_gets_a_new_job(jobs, keys):
     command = f"{WAITS}; exit 3"
@@ -87,7 +87,7 @@ def test_a_command_that_has_failed_gets_a_new_job(jobs, keys):
     assert [*jobs.batch.machines] == ["m0", "m1"]
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_job_stays_if_the_login_host_does_not_have_its_folder(jobs, monkeypatch):
     async def ask(_disk, what, **_fields):
         return {"mark_shared": {"is_marked": False}, "survey": {"places": {}}}[what]
@@ -101,7 +101,7 @@ def test_a_job_stays_if_the_login_host_does_not_have_its_folder(jobs, monkeypatc
     assert jobs.batch.stays("m0")
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_gang_is_given_back_when_its_last_member_has_ended(jobs):
     keys = {"count": 2, "together": True, "outputs": None}
     jobs.leave(WAITS, marks=2, **keys)
@@ -117,7 +117,7 @@ def test_a_gang_is_given_back_when_its_last_member_has_ended(jobs):
     assert jobs.starts() == ["x", "x"]
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_job_that_has_ended_unused_uses_up_no_try(jobs):
     jobs.batch.is_holding = True
     with jobs.running("touch state") as cluster:
@@ -132,7 +132,7 @@ def test_a_job_that_has_ended_unused_uses_up_no_try(jobs):
     assert [*jobs.batch.machines] == ["m0", "m1"]
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_success_outlasts_its_pod(pods):
     pods.leave(WAITS, outputs=None)
 
@@ -145,7 +145,7 @@ def test_a_success_outlasts_its_pod(pods):
     assert pods.starts() == ["x"]
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_pod_keeps_the_checkpoint_of_a_command_that_it_has_stopped(pods):
     command = f"test -f state && exit 0; echo 7 > state; {WAITS}"
     pods.leave(command, fetch_timeout=HOUR)
@@ -159,7 +159,7 @@ def test_a_pod_keeps_the_checkpoint_of_a_command_that_it_has_stopped(pods):
     assert (pods.output(), [*pods.batch.machines]) == ("7\n", ["m0"])
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_a_pod_without_any_of_its_outputs_ends_on_time_and_uses_up_no_try(pods):
     command = f"{WAITS}; touch state"
     pods.leave(command, fetch_timeout=HOUR)
@@ -171,7 +171,7 @@ def test_a_pod_without_any_of_its_outputs_ends_on_time_and_uses_up_no_try(pods):
         cluster.wait_finished(DEADLINE_S)
 
 
-@pytest.mark.proof
+@pytest.mark.process
 def test_outputs_that_have_ended_with_their_pod_are_named_as_lost(pods):
     command = f"{WAITS}; touch state"
     pods.leave(command, fetch_timeout=0.1)

@@ -105,7 +105,7 @@ def test_a_keeper_holds_no_machine_that_nothing_limits(tmp_path, monkeypatch):
     assert orders.read_text().split()[0] == "1010"
 
 
-@pytest.mark.proof
+@pytest.mark.server
 @pytest.mark.parametrize("is_owed", [True, False])
 def test_a_result_decides_between_stop_and_destroy_and_each_start_gets_a_login(rack, is_owed):
     ends = {"self_stop": "echo stop >~/end; poweroff", "login": 60, "most": HOUR, "least": 0}

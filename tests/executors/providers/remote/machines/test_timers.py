@@ -148,7 +148,7 @@ def test_the_first_deadline_lies_within_the_budget(paused_clock, budgets, most, 
     assert tuple(map(int, given)) == pytest.approx((most, least), abs=1)
 
 
-@pytest.mark.proof
+@pytest.mark.server
 def test_a_machine_with_a_full_disk_lasts_until_its_last_reconciler_is_killed(
     cloud, start, tmp_path
 ):
@@ -251,7 +251,7 @@ def test_a_silent_job_runs_again_only_after_its_machine_is_destroyed(clock, clou
     assert cloud.destroyed == cloud.boxes[:1]
 
 
-@pytest.mark.proof
+@pytest.mark.server
 def test_large_outputs_make_the_budget_stop_the_run_sooner(cloud, start, tmp_path, monkeypatch):
     monkeypatch.setattr(timers, "MEASURE_S", 0.2)
     monkeypatch.setattr(timers, "FETCH_BYTES_PER_S", 1000)
@@ -266,7 +266,7 @@ def test_large_outputs_make_the_budget_stop_the_run_sooner(cloud, start, tmp_pat
     until(lambda: 7600 < stops_in() < 7700, "the margin has 2000 s more")
 
 
-@pytest.mark.proof
+@pytest.mark.server
 def test_a_machine_whose_outputs_cannot_be_stored_is_stopped_and_tried_again(
     cloud, start, tmp_path, monkeypatch
 ):

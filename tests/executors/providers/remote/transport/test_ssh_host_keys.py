@@ -10,7 +10,6 @@ from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
 from tests.kits.ssh.hosts import QUICK, Lab, new_key, run
 from tests.kits.ssh.logins import PASSES, refusal, said_by
 from tests.kits.ssh.ssh_kit import workers
-from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.process
@@ -75,31 +74,29 @@ def ssh_logs_in(host, config):
         ("h2", "HostKeyAlias other", CA, "certificate that is refused"),
         ("h0", "HostKeyAlias other", "other {host_key}", ""),
         ("h1", "Host h1\nProxyJump h0\nHost h0\nRevokedHostKeys {}/list", KNOWN, "jump host h0"),
-        *proofs(
-            ("h0", "RevokedHostKeys {}/host_key-cert.pub", KNOWN, "is revoked"),
-            ("h0", "RevokedHostKeys {}/empty", KNOWN, ""),
-            ("h0", "RevokedHostKeys none", KNOWN, ""),
-            ("h0", "RevokedHostKeys {}/known_hosts", KNOWN, "invalid format; repair that file"),
-            ("h0", "RevokedHostKeys {}/cut.krl", KNOWN, "repair that file"),
-            ("h1", "RevokedHostKeys {}/host_key.pub", BOTH, "is revoked"),
-            ("h2", "RevokedHostKeys {}/rsa.krl", KNOWN, ""),
-            ("h2", "RevokedHostKeys {}/ca.pub", CA, "CA is revoked"),
-            ("h2", "RevokedHostKeys {}/ca.pub", KNOWN, "CA is revoked"),
-            ("h2", "RevokedHostKeys {}/serial.krl", CA, "is revoked"),
-            ("h2", "RevokedHostKeys {}/host_key.pub", CA, "is revoked"),
-            ("h0", "", "127.0.0.1 {host_key}@revoked [127.0.0.1]:{port} {host_key}", "@revoked"),
-            ("h2", "", CA + "@revoked * {ca}", "CA is revoked by @revoked"),
-            ("h0", "HostKeyAlgorithms -*25519*", KNOWN, "HostKeyAlgorithms excludes"),
-            ("h0", "HostKeyAlgorithms *-cert-*", KNOWN, "HostKeyAlgorithms excludes"),
-            ("h0", "HostKeyAlgorithms ^rsa-sha2-512", KNOWN, ""),
-            ("h1", "HostKeyAlgorithms ^rsa-sha2-512", KNOWN, "check HostKeyAlgorithms"),
-            ("h1", "HostKeyAlgorithms +ssh-rsa", "* {rsa}", ""),
-            ("h1", "RequiredRSASize 2048", "* {rsa}", ""),
-            ("h2", "CASignatureAlgorithms -ssh-ed25519", CA + KNOWN, ""),
-            ("h0", "HostName localhost", "[127.0.0.1]:{port} {host_key}", "not in known_hosts"),
-            ("h1", "Host h1\nProxyJump h0\nRevokedHostKeys {}/list", KNOWN, "is revoked"),
-            ("h1", "Host h1\nProxyJump h0\nCheckHostIP yes", "* {rsa}*:{port} {host_key}", ""),
-        ),
+        ("h0", "RevokedHostKeys {}/host_key-cert.pub", KNOWN, "is revoked"),
+        ("h0", "RevokedHostKeys {}/empty", KNOWN, ""),
+        ("h0", "RevokedHostKeys none", KNOWN, ""),
+        ("h0", "RevokedHostKeys {}/known_hosts", KNOWN, "invalid format; repair that file"),
+        ("h0", "RevokedHostKeys {}/cut.krl", KNOWN, "repair that file"),
+        ("h1", "RevokedHostKeys {}/host_key.pub", BOTH, "is revoked"),
+        ("h2", "RevokedHostKeys {}/rsa.krl", KNOWN, ""),
+        ("h2", "RevokedHostKeys {}/ca.pub", CA, "CA is revoked"),
+        ("h2", "RevokedHostKeys {}/ca.pub", KNOWN, "CA is revoked"),
+        ("h2", "RevokedHostKeys {}/serial.krl", CA, "is revoked"),
+        ("h2", "RevokedHostKeys {}/host_key.pub", CA, "is revoked"),
+        ("h0", "", "127.0.0.1 {host_key}@revoked [127.0.0.1]:{port} {host_key}", "@revoked"),
+        ("h2", "", CA + "@revoked * {ca}", "CA is revoked by @revoked"),
+        ("h0", "HostKeyAlgorithms -*25519*", KNOWN, "HostKeyAlgorithms excludes"),
+        ("h0", "HostKeyAlgorithms *-cert-*", KNOWN, "HostKeyAlgorithms excludes"),
+        ("h0", "HostKeyAlgorithms ^rsa-sha2-512", KNOWN, ""),
+        ("h1", "HostKeyAlgorithms ^rsa-sha2-512", KNOWN, "check HostKeyAlgorithms"),
+        ("h1", "HostKeyAlgorithms +ssh-rsa", "* {rsa}", ""),
+        ("h1", "RequiredRSASize 2048", "* {rsa}", ""),
+        ("h2", "CASignatureAlgorithms -ssh-ed25519", CA + KNOWN, ""),
+        ("h0", "HostName localhost", "[127.0.0.1]:{port} {host_key}", "not in known_hosts"),
+        ("h1", "Host h1\nProxyJump h0\nRevokedHostKeys {}/list", KNOWN, "is revoked"),
+        ("h1", "Host h1\nProxyJump h0\nCheckHostIP yes", "* {rsa}*:{port} {host_key}", ""),
     ],
 )
 def test_the_verdict_is_that_of_ssh(site, host, settings, known, cause):
