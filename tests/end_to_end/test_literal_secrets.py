@@ -50,6 +50,7 @@ def test_references_to_variables_are_not_treated_as_literal_secrets():
     assert literal_secrets(boot) == ()
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("form", [[], ["--json"]], ids=["for_people", "for_programs"])
 def test_a_secret_written_in_the_shape_file_appears_in_no_output_log_or_state_file(
     tmp_path, command, form

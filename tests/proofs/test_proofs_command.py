@@ -25,6 +25,7 @@ def test_a_failure_is_shown_and_the_next_proof_runs(proofs, capsys):
     assert "passes ... passed" in said
 
 
+@pytest.mark.process
 def test_proofs_can_be_selected_by_name_and_listed_in_their_quick_form(proofs, capsys):
     assert command.main(["two"]) == 0
     assert command.main(["--quick", "--list"]) == 0

@@ -22,6 +22,8 @@ from tests.kits.clouds.fake_vast import FakeVast, offer
 from tests.kits.clouds.machines_kit import attempt, spec
 from tests.kits.clouds.vast_kit import environment
 
+pytestmark = pytest.mark.process
+
 DAY_S = 86400
 
 

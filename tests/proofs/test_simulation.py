@@ -61,6 +61,7 @@ def test_a_random_choice_depends_only_on_the_seed_and_the_choices_name():
     assert forwards != {name: Chance(8).number(name) for name in names}
 
 
+@pytest.mark.process
 def test_an_interrupted_simulation_prints_its_totals_so_far(repository):
     running = subprocess.Popen(
         (*COMMAND, "--seeds=1000000", "--workers=2"),

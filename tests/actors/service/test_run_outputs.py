@@ -125,6 +125,7 @@ def write_job_in(workdir, keys=""):
     Path("cluster.toml").write_text(job)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("workdir", "outputs_to", "moved_to"),
     [

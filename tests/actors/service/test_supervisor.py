@@ -63,6 +63,7 @@ def test_the_first_reason_to_stop_is_the_ending(supervisor_of):
     assert (supervisor.report().signal, supervisor.left()) == ("SIGTERM", ())
 
 
+@pytest.mark.process
 def test_code_that_calls_exit_is_a_failure_and_the_nodes_are_removed(supervisor_of):
     supervisor = supervisor_of(SERVICE)
 

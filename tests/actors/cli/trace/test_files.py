@@ -3,6 +3,7 @@ questions that have no answer: a sentence that says why, and an exit code that a
 
 import json
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -90,7 +91,7 @@ def test_a_line_that_is_nested_too_deeply_cannot_be_read(log, place):
     lines = log.read_bytes().splitlines(keepends=True)
     lines[place] = lines[place].rstrip().removesuffix(b"}") + DEEP
     log.write_bytes(b"".join(lines))
-    assert "recursion" in refused(log)
+    assert re.search("recursion|Stack overflow", refused(log))
 
 
 def test_a_header_whose_shape_is_refused(log):

@@ -27,6 +27,8 @@ from cluster_reconciler.executors.providers.process.processes import kill_lease,
 from tests.kits.process.process_kit import SLEEP, STUBBORN
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
+pytestmark = pytest.mark.process
+
 PYTHONS = [sys.executable, *filter(None, os.environ.get("KEEPER_PYTHONS", "").split(":"))]
 HELLO = {"t": "hello", "owner": "me", "epoch": 1, "position": 0, "silence": None}
 STOP = encoded({"t": "stop"})
@@ -208,7 +210,6 @@ def printed(reports):
     return [line for r in reports if r["t"] == "output" for line in r["text"].split("\n")]
 
 
-@pytest.mark.process
 def test_a_job_does_not_wait_for_its_reader_who_gets_all_output_before_the_end(host):
     node = host.start("seq -f %099g 20000; touch printed", life=JOB)
 
@@ -219,7 +220,6 @@ def test_a_job_does_not_wait_for_its_reader_who_gets_all_output_before_the_end(h
     assert [*map(int, printed(node.reports))] == [*range(1, 20001)]
 
 
-@pytest.mark.process
 def test_of_a_flood_a_job_leaves_the_start_and_the_end_in_bounded_memory_and_disk(host):
     command = f"echo error >&2; seq -f %0999g 60000; touch printed; {SLEEP}"
     node = host.start(command, life=JOB)
@@ -247,7 +247,6 @@ def test_a_job_ends_only_when_its_writer_in_the_background_has(host):
     assert "warning" not in {report["t"] for report in node.reports}
 
 
-@pytest.mark.process
 def test_what_outlasts_the_grace_of_a_job_is_killed_and_named(host):
     node = host.start("sleep 98765 & echo", life=JOB, verify=["sleep 99 &"], secrets=["8765"])
 
@@ -258,7 +257,6 @@ def test_what_outlasts_the_grace_of_a_job_is_killed_and_named(host):
     assert host.last_state()["clean"]
 
 
-@pytest.mark.process
 @pytest.mark.parametrize("by", ["a stop", "the wall time"])
 def test_a_job_whose_grace_is_cut_short_keeps_its_success(host, by):
     linger = f"while [ -e /proc/$$ ]; do sleep 0.01; done; echo alone; {SLEEP}"
@@ -308,7 +306,6 @@ def test_after_a_notice_a_stop_takes_a_minute_at_most(host, tmp_path):
     assert node.until(stage="ended")["end"].items() >= {"cause": "lost", "is_last": True}.items()
 
 
-@pytest.mark.process
 def test_a_failure_has_the_time_and_the_last_words_of_the_exit_and_not_of_the_grace(host):
     # given a helper that goes on printing after the crash
     linger = "while [ -e /proc/$$ ]; do sleep 0.01; done; sleep 1; echo tick >&2"

@@ -193,6 +193,7 @@ def test_only_a_refusal_proves_that_our_key_is_attached_already(fake, vast, repl
     assert len(fake.calls("attach")) == tries
 
 
+@pytest.mark.process
 def test_a_refused_key_is_a_warning_until_it_is_attached(fake):
     with closing(VastProvider(**fake.settings())) as provider:
         provider.send_notices_to(heard := Told())
@@ -214,6 +215,7 @@ def test_a_rate_limit_is_shown_in_its_words(fake, vast):
     assert "(odd *** ***)" in str(error_of(vast.destroy, "1"))
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("relabel", [lambda _: None, lambda _: "best", lambda old: f"{old} keep"])
 @pytest.mark.parametrize("is_takeover", [False, True])
 def test_a_relabelled_machine_stays_on_the_books(fake, relabel, is_takeover):

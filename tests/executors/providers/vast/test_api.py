@@ -225,6 +225,7 @@ def test_an_unusable_ssh_key_rents_nothing_but_prevents_no_destroy(fake, vast, t
     provider.close()
 
 
+@pytest.mark.process
 def test_a_damaged_key_of_our_own_is_replaced(tmp_path):
     file, public = login_key(None)
     Path(file).write_text("")
@@ -415,6 +416,7 @@ def test_the_start_script_has_room_for_a_long_key():
     assert len(start.onstart(script, "ssh-rsa " + "A" * 716)) <= start.ONSTART_MAX
 
 
+@pytest.mark.process
 def test_the_keys_need_no_setup(tmp_path, monkeypatch):
     monkeypatch.delenv("VAST_API_KEY")
     assert "set VAST_API_KEY" in str(error_of(account_key, None))
@@ -449,6 +451,7 @@ def test_the_diagnosis_covers_key_offers_and_credit(fake, key, credit, count, le
     assert not fake.calls("create")
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("finishes", "options", "days"),
     [(False, {}, 2), (True, {}, 8), (True, {"min_duration": "86400"}, 2)],
@@ -499,6 +502,7 @@ def test_validate_warns_of_a_port_that_is_not_mapped(reference, warning):
     assert [warning in one for one in cautions] == [True] * bool(warning)
 
 
+@pytest.mark.process
 def test_a_program_cannot_start_a_gang(fake):
     gang = Group("rank", count=2, together=True, provider="gpu", command="true")
     provider = VastProvider(kind="gpu", **fake.settings())
@@ -508,6 +512,7 @@ def test_a_program_cannot_start_a_gang(fake):
     assert not fake.calls("create")
 
 
+@pytest.mark.process
 def test_a_used_up_quota_is_named_with_its_end_and_not_asked_again(fake):
     fake.quota, provider = 0, VastProvider(**fake.settings())
 
