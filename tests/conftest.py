@@ -101,8 +101,8 @@ def pytest_make_collect_report(collector):
 def pytest_collection_modifyitems(items):
     """Put the two tests that need the cached walk side by side, so that one worker runs both."""
     names = [item.name for item in items]
-    walks = "test_the_walk_ends_and_meets_every_row_and_stage"
-    draws = "test_what_the_code_draws_is_up_to_date[design.md]"
+    walks = "test_state_exploration_terminates_and_covers_every_table_row_and_stage"
+    draws = "test_generated_sections_of_the_docs_are_up_to_date[design.md]"
     if walks in names and draws in names:
         first, second = items[names.index(walks)], items.pop(names.index(draws))
         items.insert(items.index(first) + 1, second)

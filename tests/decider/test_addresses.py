@@ -35,22 +35,22 @@ from tests.kits.decider.broken.addresses import (
         ([group(a, X=f"{b}-0") for a, b in ("ab", "bc", "cd", "dc")], ": c-0 -> d-0 -> c-0;"),
     ],
 )
-def test_unknown_nodes_and_circles_are_refused(groups, said):
+def test_address_references_to_unknown_nodes_or_in_cycles_are_refused(groups, said):
     with pytest.raises(m.ShapeError, match=said):
         shape(*groups).canonical()
 
 
-def test_a_long_chain_with_many_ways_is_no_circle():
+def test_a_long_branching_chain_of_address_references_is_not_a_cycle():
     groups = [group(f"g{n}", A=f"g{n + 1}-0", B=f"g{n + 2}-0") for n in range(1500)]
     assert len(shape(*groups, group("g1500"), group("g1501")).expand()) == 1502
 
 
 @pytest.mark.parametrize("text", [" 1 Main St", "Main St 1-3", "", "home", "//x-1", "s-0:http"])
-def test_other_text_after_the_prefix_names_nothing(text):
+def test_an_address_prefix_followed_by_other_text_references_no_node(text):
     assert d.expand_shape(shape(group("s"), group("w", S=text))).references == {}
 
 
-def test_all_counts_can_be_set_to_0():
+def test_an_address_reference_is_allowed_when_both_groups_have_count_zero():
     assert shape(group("s", 0), group("w", 0, S="s-0")).expand() == {}
 
 
@@ -63,18 +63,18 @@ def test_all_counts_can_be_set_to_0():
         ({"connection": m.HostEndpoint("10.0.0.7")}, "10.0.0.7"),
     ],
 )
-def test_the_start_has_the_host(facts, host):
+def test_an_address_variable_is_set_to_the_host_of_the_referenced_node(facts, host):
     assert action(changed(READY, **facts), LEASED).effect.command.session.boot.env == {"S": host}
 
 
 @pytest.mark.parametrize("node", [NEW, LEASED])
-def test_no_machine_and_no_start_until_the_named_node_is_ready_with_its_spec(node):
+def test_a_node_waits_until_its_address_dependency_is_ready_and_up_to_date(node):
     old = changed(READY, desired=replace(READY.record.desired, boot=m.BootSpec(args=("old",))))
     assert action(DOWN, node) is action(old, node) is None
     assert action(READY, node) is not None
 
 
-def test_a_machine_that_may_exist_is_adopted_without_waiting():
+def test_machine_adoption_and_lookup_do_not_wait_for_an_address_dependency():
     retry = d.RetryState(ambiguous_operation=words.op(2, 1), ambiguous_since=T0)
     found = replace(NEW, retry=retry, next_operation_sequence=2)
     assert isinstance(action(DOWN, found).effect.command, m.CreateLease)
@@ -83,7 +83,7 @@ def test_a_machine_that_may_exist_is_adopted_without_waiting():
     )
 
 
-def test_an_old_address_is_not_converged():
+def test_a_node_running_with_an_outdated_address_prevents_convergence():
     observed, incremental = state(MOVED, RUNNING), d.IncrementalReconciler()
     assert incremental.reconcile(observed, DESIRED, T0).actions == (action(MOVED, RUNNING),)
     assert not incremental.is_converged(observed, DESIRED)
@@ -91,30 +91,30 @@ def test_an_old_address_is_not_converged():
     d.check_converged(observed, DESIRED)
 
 
-def test_a_lost_node_needs_a_place_for_its_repair_only_while_the_named_one_runs():
+def test_a_lost_node_needs_a_repair_slot_only_while_its_address_dependency_runs():
     lost = d.observe(RUNNING, m.NodeLost("gone"), T0, words.NO_JITTER)
     assert gate_of(action(READY, lost), lost, lost.record.desired) == ("w", None)
     assert gate_of(action(DOWN, lost), lost, lost.record.desired) is None
 
 
 @pytest.mark.parametrize(("said", "check"), BROKEN_ADDRESSES)
-def test_the_checks_find_a_wrong_plan(said, check):
+def test_invariant_checks_report_plans_that_violate_address_rules(said, check):
     with pytest.raises(AssertionError, match=said):
         check()
 
 
-def test_a_waiting_node_that_the_shape_changes_is_replaced_at_once():
+def test_a_changed_node_is_replaced_at_once_even_while_waiting_for_an_address():
     old = changed(LEASED, desired=replace(NEW.record.desired, boot=group("w", S="gone-0").boot))
     assert action(DOWN, old) == d.BeginDelete("w-0", 2)
 
 
-def test_a_value_that_was_text_at_the_start_replaces_nothing():
+def test_a_node_started_with_an_address_as_literal_text_is_not_replaced_when_it_moves():
     node = replace(RUNNING, addresses=(("OTHER", "a"),))
 
     assert action(MOVED, node) is None
 
 
-def test_a_node_that_only_a_listing_has_named_gets_its_addresses_before_its_turn_to_restart():
+def test_an_adopted_node_is_attached_with_its_addresses_before_a_pending_restart():
     asked = d.expand_shape(replace(DESIRED.shape, restarts={"w-0": 2}))
     found = replace(LEASED, attach_until=d.END_OF_TIME)
 

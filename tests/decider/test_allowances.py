@@ -40,7 +40,7 @@ def wait_of(cluster):
         (VERIFY | READY, words.JOINED, 0),
     ],
 )
-def test_the_join_deadline_allows_for_the_steps_that_are_left(boot, report, hours):
+def test_the_join_deadline_includes_time_for_remaining_verify_and_ready_checks(boot, report, hours):
     cluster = cluster_of(**boot)
 
     seen(cluster, report)
@@ -48,7 +48,7 @@ def test_the_join_deadline_allows_for_the_steps_that_are_left(boot, report, hour
     assert node(cluster).progress.deadline == at(600) + hours * HOUR
 
 
-def test_a_silent_node_fails_after_all_its_time_and_the_reason_names_it():
+def test_a_silent_node_fails_only_after_its_check_time_plus_the_join_timeout():
     cluster = cluster_of(**READY)
 
     assert cluster.advance(4199) == []
@@ -77,7 +77,7 @@ def test_the_status_says_what_a_start_waits_for_and_how_long(boot, report, what,
     assert wait_of(cluster) == (what, at(7 + until))
 
 
-def test_a_policy_that_waits_for_ever_does_not_overflow():
+def test_a_maximal_join_timeout_does_not_overflow():
     cluster = cluster_of(retry=RetryPolicy(join_timeout=timedelta.max), **READY)
 
     seen(cluster, STARTING)
@@ -87,7 +87,7 @@ def test_a_policy_that_waits_for_ever_does_not_overflow():
 
 @pytest.mark.parametrize("step", [words.bootstrapping, words.ready], ids=["cancel", "destroy"])
 @pytest.mark.parametrize(("stop_s", "more"), [(10, 0), (20, 24), (3600, 3604)])
-def test_a_stop_gets_its_time_and_the_status_shows_it(step, stop_s, more):
+def test_stop_time_extends_the_cleanup_deadlines_and_shows_in_the_status(step, stop_s, more):
     cluster = cluster_of(step, stop_time=timedelta(seconds=stop_s))
 
     cluster.tell(Drain())
@@ -111,7 +111,7 @@ def test_a_command_that_was_cancelled_is_not_waited_for_again():
     assert wait_of(cluster) == ("the end of its machine", at(120))
 
 
-def test_the_stop_time_gives_a_create_no_more_time():
+def test_stop_time_does_not_extend_the_create_deadline():
     cluster = cluster_of(lambda cluster: cluster.drive(), stop_time=HOUR)
 
     assert node(cluster).pending.deadline == at(120)

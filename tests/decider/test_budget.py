@@ -22,7 +22,7 @@ from tests.kits.decider.lives_kit import World, gang, job, service
 # -- the estimate ---------------------------------------------------------------------------------
 
 
-def test_the_estimate_follows_the_ledger_through_a_replacement_and_a_drain():
+def test_estimated_spend_matches_the_providers_bill_through_a_replacement_and_a_drain():
     world = Rented(group("g", 2), prices=(0.5, 1.5, 0.25))
 
     world.run(HOUR)
@@ -41,7 +41,7 @@ def test_a_run_that_rents_nothing_has_no_spend():
     assert World(job()).status().spend is None
 
 
-def test_a_machine_that_boots_costs_less_and_time_asleep_costs_the_full_price():
+def test_spend_uses_the_reported_rate_and_bills_suspended_time_at_full_price():
     world = Rented(group("g", 1), prices=(2.0,))
 
     world.cluster.observe("g-0", 1, msg.RateObserved(0.1))
@@ -54,7 +54,7 @@ def test_a_machine_that_boots_costs_less_and_time_asleep_costs_the_full_price():
     assert world.status("g-0").price == 2.0
 
 
-def test_a_create_in_doubt_counts_until_it_turns_out_to_have_made_nothing():
+def test_an_ambiguous_create_counts_against_the_budget_until_it_proves_to_have_failed():
     def given(script):
         script.create("g-0").fail(TimeoutError(), times=1)
 
@@ -77,7 +77,7 @@ def test_a_create_in_doubt_counts_until_it_turns_out_to_have_made_nothing():
         ({PRICE: "free", RENTED_AT: T0.isoformat()}, None),
     ],
 )
-def test_a_machine_that_is_found_is_billed_from_its_create(metadata, since):
+def test_an_adopted_machine_is_billed_from_its_rental_time(metadata, since):
     node = new_node()
     lease = msg.LeaseFacts("memory", "m", provider_metadata=metadata)
 
@@ -89,14 +89,14 @@ def test_a_machine_that_is_found_is_billed_from_its_create(metadata, since):
 @pytest.mark.parametrize(
     ("lasts", "cost"), [(None, 1 + 2 * 10), (HOUR, 1 + 2 * 1), (HOUR * 20, 1 + 2 * 10)]
 )
-def test_an_absence_costs_the_full_price_until_the_timer(lasts, cost):
+def test_time_without_a_reconciler_is_billed_in_full_until_the_machines_shutdown_timer(lasts, cost):
     assert Bill(2.0, 0.1, T0, 1.0).after_absence(T0 + 10 * HOUR, lasts).before == cost
 
 
 # -- per_hour -------------------------------------------------------------------------------------
 
 
-def test_nodes_beyond_per_hour_wait_say_why_and_follow_when_a_job_ends():
+def test_a_node_over_the_hourly_budget_waits_with_a_reason_until_a_job_ends():
     world = Rented(job(count=3), budget=Budget(per_hour=2.5))
     assert sorted(world.running) == ["g-0", "g-1"]
     assert world.status("g-2").waits_for == (
@@ -111,7 +111,7 @@ def test_nodes_beyond_per_hour_wait_say_why_and_follow_when_a_job_ends():
 
 
 @pytest.mark.parametrize("budget", [Budget(per_hour=3), Budget(total=100), None])
-def test_a_raised_budget_lets_nodes_go_on_and_a_lower_one_destroys_nothing(budget):
+def test_raising_the_budget_starts_waiting_nodes_and_lowering_it_destroys_none(budget):
     world = Rented(group("g", 3), budget=Budget(per_hour=1))
 
     world.change(group("g", 3), budget=budget)
@@ -120,7 +120,7 @@ def test_a_raised_budget_lets_nodes_go_on_and_a_lower_one_destroys_nothing(budge
     assert len(world.ready) == len(world.provider.ledger) == 3
 
 
-def test_a_waiting_node_notices_that_the_price_has_fallen():
+def test_a_node_waiting_for_budget_starts_when_the_price_falls():
     world = Rented(group("g", 2), budget=Budget(per_hour=1.5))
     world.provider.prices = (0.5,)
 
@@ -129,7 +129,7 @@ def test_a_waiting_node_notices_that_the_price_has_fallen():
     assert world.provider.per_hour == 1.5
 
 
-def test_a_dear_group_does_not_hold_up_a_cheap_one_and_in_flight_holds():
+def test_a_gang_over_the_hourly_budget_does_not_block_a_cheaper_group():
     limits = {"memory": msg.ProviderLimits(1)}
     world = Rented(gang("a", 5), group("b", 3), budget=Budget(per_hour=4), limits=limits)
 
@@ -137,7 +137,7 @@ def test_a_dear_group_does_not_hold_up_a_cheap_one_and_in_flight_holds():
     assert "whole gangs" in world.status("a-0").waits_for
 
 
-def test_two_gangs_do_not_each_get_a_part_of_their_machines():
+def test_two_gangs_that_exceed_the_hourly_budget_run_one_after_the_other():
     pace = timedelta(seconds=5)
     world = Rented(gang("a", 3), gang("b", 3), budget=Budget(per_hour=4), pace=pace)
 
@@ -165,7 +165,7 @@ def test_a_higher_max_price_restarts_nothing():
 # -- pace and queues ------------------------------------------------------------------------------
 
 
-def test_paced_creates_take_their_turns_without_a_failure_and_none_follows_a_drain():
+def test_rate_limited_creates_proceed_without_failures_and_stop_at_a_drain():
     world = Rented(group("g", 10), pace=timedelta(seconds=4.5))
 
     world.run(14)
@@ -177,7 +177,7 @@ def test_paced_creates_take_their_turns_without_a_failure_and_none_follows_a_dra
     assert (len(world.provider.ledger), world.live) == (4, frozenset())
 
 
-def test_a_throttled_create_is_no_failure():
+def test_a_throttled_create_is_retried_without_counting_as_a_failure():
     error = Throttled("too many requests", retry_after=12)
     world = Rented(group("g", 1), given=lambda script: script.create().fail(error, times=1))
 
@@ -185,7 +185,7 @@ def test_a_throttled_create_is_no_failure():
     assert not world.told("retry")
 
 
-def test_a_deferral_that_comes_during_the_cleanup_delays_nothing():
+def test_a_create_deferred_during_a_drain_does_not_delay_the_cleanup():
     cluster = SteppingCluster(shape(group("g", 1)))
     [create] = cluster.drive()
     cluster.tell(msg.Drain())
@@ -211,7 +211,7 @@ def test_endpoint_timeout_pauses_while_the_machine_is_queued():
 # -- total ----------------------------------------------------------------------------------------
 
 
-def test_the_run_stops_fetches_and_destroys_before_its_total():
+def test_a_run_stops_fetches_and_destroys_machines_before_exceeding_its_budget():
     world = Rented(job(count=2, outputs=("model.pt",)), budget=Budget(total=10))
     assert world.status().spend.stops_in == 5 * HOUR - timedelta(minutes=5, seconds=10)
 
@@ -231,7 +231,7 @@ def never_fetches(script):
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-def test_a_fetch_that_would_pass_the_total_is_given_up(is_down):
+def test_a_fetch_that_would_exceed_the_total_budget_is_abandoned(is_down):
     budget = Budget(total=1, margin=MINUTE)
     world = Rented(job(outputs=("model.pt",)), budget=budget, given=never_fetches)
     world.run(58.5 * MINUTE)
@@ -248,7 +248,7 @@ def test_a_fetch_that_would_pass_the_total_is_given_up(is_down):
     assert world.status().spend.is_spent != is_down
 
 
-def test_the_total_gives_up_no_outputs_of_a_machine_that_keeps_its_disk():
+def test_a_spent_budget_does_not_abandon_outputs_on_a_machine_that_keeps_its_disk():
     budget = Budget(total=1, margin=MINUTE)
     world = Rented(job(outputs=("model.pt",)), budget=budget, given=never_fetches)
     world.node("g-0").record.lease.provider_metadata[KEEPS_DISK] = "0.01"
@@ -260,7 +260,7 @@ def test_the_total_gives_up_no_outputs_of_a_machine_that_keeps_its_disk():
 
 
 @pytest.mark.parametrize(("fetch_s", "more_s"), [(1200, 1200), (10**6, 2.5 * 3600)])
-def test_the_default_margin_follows_the_size_of_the_outputs(fetch_s, more_s):
+def test_the_default_budget_margin_grows_with_the_estimated_fetch_time(fetch_s, more_s):
     world = Rented(job(outputs=("model.pt",)), budget=Budget(total=10))
     before = world.status().spend.stops_in
 
@@ -283,7 +283,9 @@ def after_a_weekend(how, *others):
 
 @pytest.mark.parametrize("how", ["frozen", "asleep"])
 @pytest.mark.parametrize(("so_far", "is_spent"), [(1.6, False), (5.0, True), (None, True)])
-def test_unwatched_time_spends_the_total_only_if_the_machine_says_so(how, so_far, is_spent):
+def test_after_a_suspension_the_budget_is_judged_only_once_the_machine_reports_its_cost(
+    how, so_far, is_spent
+):
     world = after_a_weekend(how)
     world.change(job(count=2), budget=Budget(total=5))
     assert (world.status().spend.is_spent, len(world.live)) == (False, 1)
@@ -295,11 +297,11 @@ def test_unwatched_time_spends_the_total_only_if_the_machine_says_so(how, so_far
     assert (world.status().spend.is_spent, "g-1" in world.running) == (is_spent, not is_spent)
 
 
-def test_a_doubt_does_not_let_another_machine_work_beyond_the_total():
+def test_a_machine_with_uncertain_cost_does_not_let_other_machines_exceed_the_budget():
     assert after_a_weekend("frozen", group("other", 1)).status().spend.is_spent
 
 
-def test_a_standstill_is_no_part_of_the_day_for_which_a_service_may_be_away():
+def test_suspended_time_does_not_count_toward_the_provider_outage_limit():
     def is_away(*_):
         error = ProviderError("no network")
         error.error = replace(error.error, is_away=True)
@@ -315,7 +317,7 @@ def test_a_standstill_is_no_part_of_the_day_for_which_a_service_may_be_away():
     assert world.live
 
 
-def test_a_machine_that_tells_of_its_stop_corrects_the_estimate():
+def test_a_cost_reported_by_the_machine_corrects_the_spend_estimate():
     world = Rented(group("g", 1), prices=(2.0,))
     world.run(10 * HOUR)
 
@@ -325,13 +327,13 @@ def test_a_machine_that_tells_of_its_stop_corrects_the_estimate():
     assert world.status().spend.total == pytest.approx(8.5, abs=0.001)
 
 
-def test_after_its_timer_an_unwatched_machine_costs_only_its_disk():
+def test_after_its_shutdown_timer_an_unattended_machine_costs_only_its_disk():
     bill = Bill(2.0, 2.0, T0).after_absence(T0 + 10 * HOUR, 3 * HOUR, 0.1)
 
     assert bill.before == pytest.approx(6.7)
 
 
-def test_a_total_that_is_lowered_below_the_spend_still_leaves_time_for_the_fetch():
+def test_lowering_the_budget_below_the_spend_still_leaves_time_to_fetch_outputs():
     work = job(outputs=("model.pt",)), group("free", 0)
     world = Rented(*work, given=never_fetches)
     world.run(10 * HOUR)
@@ -344,7 +346,7 @@ def test_a_total_that_is_lowered_below_the_spend_still_leaves_time_for_the_fetch
     assert not world.live
 
 
-def test_a_tiny_total_that_is_already_spent_does_not_shorten_the_default_margin():
+def test_a_tiny_spent_budget_does_not_shorten_the_default_margin():
     world = Rented(job(outputs=("model.pt",)), given=never_fetches)
     world.run(HOUR)
 
@@ -354,7 +356,7 @@ def test_a_tiny_total_that_is_already_spent_does_not_shorten_the_default_margin(
     assert (len(world.live), world.seconds_left()) == (1, 300)
 
 
-def test_a_machine_that_the_total_cannot_pay_for_stops_the_run():
+def test_a_budget_too_small_for_a_machines_margin_stops_the_run():
     world = Rented(group("g", 1), budget=Budget(total=1, margin=2 * HOUR))
 
     assert world.status().spend.is_spent
@@ -362,7 +364,7 @@ def test_a_machine_that_the_total_cannot_pay_for_stops_the_run():
 
 
 @pytest.mark.parametrize(("per_hour", "hours"), [(None, 2), (2, 4)])
-def test_timers_allow_for_the_nodes_that_still_wait(per_hour, hours):
+def test_machine_shutdown_timers_reserve_budget_for_nodes_not_yet_rented(per_hour, hours):
     world = Rented(group("g", 4), budget=Budget(per_hour, total=8), pace=HOUR)
     assert (len(world.live), world.seconds_left()) == (1, hours * 3600)
 
@@ -374,7 +376,7 @@ def test_timers_allow_for_the_nodes_that_still_wait(per_hour, hours):
     assert world.seconds_left() == (hours if per_hour else 1) * 3600
 
 
-def test_timers_have_no_limit_without_a_total():
+def test_machine_shutdown_timers_have_no_budget_limit_without_a_total():
     assert Rented(group("g", 1), budget=Budget(per_hour=1)).seconds_left() is None
 
 
@@ -413,7 +415,7 @@ def test_a_gang_fails_when_one_member_gets_no_usable_machine():
     assert "machine 7: login refused" in world.status().failure
 
 
-def test_a_good_machine_resets_the_count_of_unusable_ones():
+def test_a_working_machine_resets_the_count_of_failed_rentals():
     def given(script):
         refuses_logins(script, times=2)
 
@@ -423,7 +425,7 @@ def test_a_good_machine_resets_the_count_of_unusable_ones():
     assert (world.ready, world.node("g-0").failed_rentals) == ({"g-0"}, 0)
 
 
-def test_an_error_that_needs_the_user_is_told_once_and_tried_again():
+def test_a_provider_error_that_needs_the_user_is_reported_once_and_retried():
     error = ProviderError("no credit; add some", needs_user=True)
     world = Rented(group("g", 1), given=lambda script: script.create().fail(error, times=4))
 
@@ -464,19 +466,19 @@ def test_an_address_with_a_port_gives_the_port_that_peers_can_reach(endpoint, va
         (Budget(total=1, margin=-1), "budget.margin must be a duration above 0"),
     ],
 )
-def test_a_budget_that_cannot_work_is_refused(budget, said):
+def test_an_empty_or_invalid_budget_is_refused(budget, said):
     with pytest.raises(msg.ShapeError, match=said):
         replace(shape(), budget=budget).canonical()
 
 
-def test_amounts_are_read_and_shown():
+def test_prices_are_parsed_leniently_and_formatted_as_dollars():
     assert [as_price(one) for one in ("0.5", None, "inf", "-1", "?")] == [0.5, 0, 0, 0, 0]
     shown = [dollars(one) for one in (0, 0.0004, 0.085, 0.5, 1234.567)]
     assert shown == ["$0.00", "$0.0004", "$0.085", "$0.50", "$1,234.57"]
 
 
 @pytest.mark.parametrize(("said", "check"), BROKEN_BUDGET)
-def test_the_checks_find_what_is_wrong(said, check):
+def test_invariant_checks_report_each_budget_violation(said, check):
     with pytest.raises(AssertionError, match=said):
         check()
 

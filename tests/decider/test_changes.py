@@ -12,7 +12,7 @@ from tests.kits.trace.replay_kit import proved, trace_world
 
 
 @pytest.mark.parametrize(("most", "fewest", "seconds"), [(1, 4, 20), (2, 3, 10), (None, 0, 0)])
-def test_a_change_takes_down_so_many_at_a_time(most, fewest, seconds):
+def test_a_rolling_update_stops_at_most_max_unavailable_nodes_at_a_time(most, fewest, seconds):
     world = running(group(1, None, 5))
 
     world.change(group(2, most, 5))
@@ -21,7 +21,7 @@ def test_a_change_takes_down_so_many_at_a_time(most, fewest, seconds):
     assert (min(world.sizes), world.each("restarts"), world.said()) == (fewest, [1] * 5, [])
 
 
-def test_another_limit_replaces_nothing():
+def test_changing_max_unavailable_replaces_no_node():
     world = running(group())
     world.change(group(most=2))
     assert world.sizes == {3}
@@ -37,7 +37,7 @@ def stalled():
     return world
 
 
-def test_a_change_whose_nodes_do_not_get_ready_stops_and_says_so_once():
+def test_a_rolling_update_stalls_with_a_single_warning_when_new_nodes_never_get_ready():
     world = stalled()
 
     status = world.cluster.status()
@@ -49,7 +49,7 @@ def test_a_change_whose_nodes_do_not_get_ready_stops_and_says_so_once():
 
 
 @pytest.mark.parametrize(("version", "restarts"), [(1, [3, 0, 0]), (3, [3, 1, 1])])
-def test_a_rollback_or_correction_gets_through_at_once(version, restarts):
+def test_a_rollback_or_fix_unblocks_a_stalled_update_at_once(version, restarts):
     world = stalled()
 
     world.change(group(version))
@@ -60,7 +60,7 @@ def test_a_rollback_or_correction_gets_through_at_once(version, restarts):
     assert (world.each("restarts"), min(world.sizes), len(world.said())) == (restarts, 2, 1)
 
 
-def test_a_command_that_crashes_after_it_is_ready_does_not_spread():
+def test_a_rolling_update_stalls_when_the_new_command_crashes_after_becoming_ready():
     world = running(group())
     world.change(group(2))
 
@@ -75,7 +75,7 @@ def test_a_command_that_crashes_after_it_is_ready_does_not_spread():
     assert world.run_until(lambda: world.cluster.converged, 100) == 65
 
 
-def test_removal_and_a_drain_do_not_wait():
+def test_scaling_down_and_draining_do_not_wait_for_a_stalled_update():
     world = stalled()
     world.change(group(2, count=2))
     assert world.ready == {"w-1"}
@@ -88,7 +88,7 @@ def test_removal_and_a_drain_do_not_wait():
 
 
 @pytest.mark.parametrize("count", [3, 5])
-def test_a_group_that_names_its_own_node_begins_with_that_one(count):
+def test_a_rolling_update_begins_with_the_node_whose_address_the_group_uses(count):
     world = running(group(names="w-2"))
     world.provider.host = "b"
 
@@ -100,7 +100,7 @@ def test_a_group_that_names_its_own_node_begins_with_that_one(count):
 
 
 @pytest.mark.parametrize(("most", "fewest"), [(None, 2), (2, 1)])
-def test_a_restart_goes_a_few_at_a_time_and_is_no_failure(most, fewest):
+def test_a_group_restart_is_rolling_and_records_no_failure(most, fewest):
     world = running(group(most=most))
 
     world.order("restart", "w")
@@ -120,7 +120,7 @@ def test_a_cluster_is_not_converged_from_the_moment_that_a_restart_is_accepted()
     world.check()
 
 
-def test_a_restart_waits_for_no_backoff_and_no_place_for_a_repair():
+def test_a_manual_restart_skips_the_backoff_and_the_repair_limit():
     world = running(group(most=None))
     for node in world.ready:
         world.lose(node)
@@ -133,7 +133,7 @@ def test_a_restart_waits_for_no_backoff_and_no_place_for_a_repair():
     assert list(world.cluster.desired.restarts) == ["w-0"]
 
 
-def test_a_stopped_node_stays_stopped_and_holds_up_no_change():
+def test_a_stopped_node_stays_stopped_and_does_not_block_a_rolling_update():
     world = running(group())
 
     world.order("stop", "w-0")
@@ -148,7 +148,7 @@ def test_a_stopped_node_stays_stopped_and_holds_up_no_change():
     assert len(world.ready) == 3
 
 
-def test_orders_end_with_their_node():
+def test_stop_and_restart_requests_are_dropped_when_their_node_is_removed():
     world = running(group())
     world.order("stop", "w-2")
     world.order("restart", "w-1")
@@ -158,7 +158,7 @@ def test_orders_end_with_their_node():
     assert (world.cluster.desired.stopped, world.cluster.desired.restarts) == ((), {})
 
 
-def test_a_stopped_node_that_others_name_is_given_as_the_cause():
+def test_a_stopped_address_dependency_is_reported_as_the_cause_of_a_stall():
     world = running(group(name="s", count=1), group(names="s-0"))
 
     world.order("stop", "s-0")
@@ -180,7 +180,7 @@ def test_a_stopped_node_that_others_name_is_given_as_the_cause():
         ((), "name a node or a group"),
     ],
 )
-def test_a_wrong_order_changes_nothing(names, why):
+def test_an_invalid_restart_request_is_refused_and_restarts_no_node(names, why):
     world = running(group())
     world.order("stop", "w-0")
 
@@ -190,7 +190,7 @@ def test_a_wrong_order_changes_nothing(names, why):
     assert world.each("restarts") == [0, 0, 0]
 
 
-def test_changes_and_orders_replay_equal(tmp_path):
+def test_updates_stops_and_restarts_replay_to_the_same_state(tmp_path):
     world = World(group())
     writer = trace_world(world, tmp_path / "trace", NO_JITTER)
     world.settle()
@@ -203,7 +203,7 @@ def test_changes_and_orders_replay_equal(tmp_path):
     assert proved(tmp_path / "trace").state == world.cluster.state
 
 
-def test_a_limit_below_one_is_refused():
+def test_max_unavailable_below_one_is_refused():
     with pytest.raises(m.ShapeError, match="max_unavailable must be at least 1, found 0"):
         shape(group(most=0)).canonical()
 
@@ -212,7 +212,9 @@ def test_a_limit_below_one_is_refused():
     ("was_ready", "may_exist", "step"),
     [(True, True, d.Dispatch), (False, True, d.BeginDelete), (True, False, d.BeginDelete)],
 )
-def test_an_outdated_node_that_was_found_is_attached_first(was_ready, may_exist, step):
+def test_an_outdated_running_node_is_reattached_before_a_rolling_update_replaces_it(
+    was_ready, may_exist, step
+):
     world = running(group())
     state, desired, old = world.cluster.state, d.expand_shape(shape(group(2))), world.node("w-1")
     retry = d.RetryState(ambiguous_operation=m.OperationId(old.attempt, 1) if may_exist else None)
@@ -225,7 +227,7 @@ def test_an_outdated_node_that_was_found_is_attached_first(was_ready, may_exist,
     assert [(action.node, type(action)) for action in plan.actions] == [("w-1", step)]
 
 
-def test_a_machine_in_doubt_is_looked_for_while_its_node_waits():
+def test_an_unlisted_machine_is_looked_up_while_its_node_waits_for_a_rolling_update():
     world = running(group())
     world.change(group(2))
 

@@ -30,7 +30,7 @@ def test_a_cluster_with_exactly_its_ready_nodes_is_converged():
         but(ready(), logical_node_id="x-0"),
     ],
 )
-def test_a_cluster_with_any_other_node_is_not_converged(node):
+def test_a_starting_stopping_or_outdated_node_prevents_convergence(node):
     assert is_converged(state_of(node), shape(group())) is False
 
 
@@ -39,6 +39,6 @@ def test_a_missing_or_surplus_node_prevents_convergence_whatever_generation_was_
     assert is_converged(replace(state_of(), observed_generation=1), shape(group())) is False
 
 
-def test_an_invalid_shape_is_refused():
+def test_is_converged_refuses_an_invalid_shape():
     with pytest.raises(ShapeError):
         is_converged(state_of(), shape(group(), group()))

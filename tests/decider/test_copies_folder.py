@@ -4,7 +4,7 @@ from cluster_reconciler.decider.state import copies_folder, lifecycle_of
 from tests.kits.decider.broken.lives import node
 
 
-def test_each_node_has_its_own_folder_beside_the_outputs():
+def test_each_node_has_its_own_checkpoint_folder_under_the_outputs_folder():
     outputs_to = lifecycle_of(node()).outputs_to
 
     assert copies_folder(node()) == f"{outputs_to}/checkpoints/g-0"

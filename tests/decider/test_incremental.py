@@ -35,7 +35,7 @@ FIRST_ATTEMPTS = st.sampled_from((1, 1, ATTEMPT_ID_MAX - 1, ATTEMPT_ID_MAX - 4))
 
 @settings(max_examples=120)
 @given(st.lists(STEPS, min_size=15, max_size=120), ASKED, FIRST_ATTEMPTS, CLEARED_OUT)
-def test_on_every_trace_the_incremental_plan_is_the_full_one(
+def test_incremental_and_full_plans_match_on_random_histories(
     trace, asked, first_attempt, stale_min
 ):
     with pytest.MonkeyPatch.context() as patch:
@@ -69,9 +69,7 @@ ACTS = st.one_of(
 
 @settings(max_examples=150)
 @given(st.lists(ACTS, min_size=10, max_size=60), FIRST_ATTEMPTS, CLEARED_OUT)
-def test_whatever_state_nodes_are_put_in_the_incremental_plan_is_the_full_one(
-    acts, next_attempt, stale_min
-):
+def test_incremental_and_full_plans_match_on_arbitrary_node_states(acts, next_attempt, stale_min):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(incremental, "STALE_MIN", stale_min)
         states = MadeStates()

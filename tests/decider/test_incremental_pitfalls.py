@@ -57,7 +57,7 @@ def test_overdue_nodes_are_found_before_the_first_plan():
     assert life.incremental.overdue(life.state, at(120)) == [G0]
 
 
-def test_a_waiting_node_is_decided_again_when_its_wait_ends():
+def test_a_waiting_node_is_replanned_when_its_wait_ends():
     for node, action in (
         (but(destroyed(), restart_at=at(7)), "Restart"),
         (but(w.answered(creating(), w.failed("sold out")), next_effect_at=at(7)), "CreateLease"),
@@ -69,7 +69,7 @@ def test_a_waiting_node_is_decided_again_when_its_wait_ends():
         assert plans == [[], [], [(action, G0)]]
 
 
-def test_equal_deadlines_never_compare_nodes_or_decisions():
+def test_equal_deadlines_in_the_heap_never_compare_node_names():
     class Unordered(str):
         __slots__ = ()
 
@@ -106,7 +106,7 @@ def test_an_action_that_was_not_applied_is_planned_again():
     assert life.plan(1) == first
 
 
-def test_each_plan_takes_the_attempt_ids_that_are_free_then():
+def test_cached_inserts_and_restarts_get_the_currently_free_attempt_ids():
     life = Life(named(destroyed(), 1), count=2, next_attempt=5)
     insert, restart = life.plan().actions
     assert (insert.attempt, restart.new_attempt) == (5, 6)
@@ -120,7 +120,7 @@ def test_each_plan_takes_the_attempt_ids_that_are_free_then():
 # -- shapes ---------------------------------------------------------------------------------------
 
 
-def test_a_new_generation_decides_only_about_changed_specs(monkeypatch):
+def test_a_new_generation_does_not_replan_nodes_with_unchanged_specs(monkeypatch):
     life = Life(*many(creating(), 100), next_attempt=101)
     life.plan()
 
@@ -132,7 +132,7 @@ def test_a_new_generation_decides_only_about_changed_specs(monkeypatch):
     assert decided == []
 
 
-def test_another_or_a_missing_spec_is_noticed_without_a_report():
+def test_a_changed_or_removed_spec_is_replanned_without_touching_the_node():
     life = Life(*many(w.creating(), 2), next_attempt=3)
     life.plan()
 
@@ -144,7 +144,7 @@ def test_another_or_a_missing_spec_is_noticed_without_a_report():
     assert life.plan().actions == (BeginDelete("g-1", 2),)
 
 
-def test_another_dict_of_nodes_is_another_cluster():
+def test_replacing_the_nodes_dict_resets_the_decision_cache():
     # given two pending creates, which take both places and have a deadline
     life = Life(*many(creating(), 2), in_flight=2, next_attempt=3)
     life.plan()
@@ -167,7 +167,7 @@ def test_another_dict_of_nodes_is_another_cluster():
 # -- converged, and overdue -----------------------------------------------------------------------
 
 
-def test_it_is_converged_exactly_when_every_node_is_steady_and_there_is_no_other():
+def test_incremental_and_full_convergence_checks_agree_as_nodes_change():
     life = Life(*many(ready(), 2), next_attempt=3)
 
     def converged(*, plan=True):
@@ -198,7 +198,7 @@ def test_it_is_converged_exactly_when_every_node_is_steady_and_there_is_no_other
         assert converged(plan=False) == other.record.ready
 
 
-def test_overdue_nodes_are_sorted_and_exist():
+def test_the_overdue_list_is_sorted_and_omits_removed_nodes():
     life = Life(*reversed(many(creating(), 12)), next_attempt=13)
     life.plan()
     assert life.incremental.overdue(life.state, at(119.9)) == []
@@ -209,7 +209,7 @@ def test_overdue_nodes_are_sorted_and_exist():
 
 
 @pytest.mark.parametrize(("changed", "converged"), [(0, False), (1, True)])
-def test_convergence_counts_what_has_changed_since_the_plan(changed, converged):
+def test_the_convergence_check_sees_changes_made_since_the_last_plan(changed, converged):
     life = Life(
         named(w.ready(), 0), named(w.creating(), 1), named(w.ready(), 2), count=2, next_attempt=4
     )
@@ -234,7 +234,7 @@ def held_back():
     return life
 
 
-def test_the_next_node_gets_a_place_only_when_one_is_free():
+def test_a_held_back_node_proceeds_only_when_an_in_flight_slot_is_free():
     life = held_back()
 
     # the node is lost, but its create is still pending
@@ -246,7 +246,7 @@ def test_the_next_node_gets_a_place_only_when_one_is_free():
     assert life.plan().held_back == ("g-2",)
 
 
-def test_a_node_that_needs_no_place_any_more_does_not_wait():
+def test_a_held_back_node_that_is_lost_leaves_the_queue_and_is_deleted():
     life = held_back()
 
     life.put(lost(life.nodes["g-1"]))
@@ -255,7 +255,7 @@ def test_a_node_that_needs_no_place_any_more_does_not_wait():
     assert (told(plan), plan.held_back) == ([("BeginDelete", "g-1")], ("g-2",))
 
 
-def test_a_changed_limit_counts_at_once():
+def test_a_changed_in_flight_limit_applies_to_the_next_plan():
     life = held_back()
     plans = []
     for generation, limit in enumerate((3, 2, 1), start=2):
@@ -266,7 +266,7 @@ def test_a_changed_limit_counts_at_once():
     assert plans == [["g-1", "g-2"], ["g-1"], []]
 
 
-def test_a_cancel_that_waits_for_a_place_is_replaced_by_the_destroy_at_its_deadline():
+def test_a_held_back_cancel_becomes_a_destroy_at_its_deadline():
     first = but(deleting(bootstrapping()), cancel_deadline=at(900))
     second = but(first, cancel_deadline=at(60), cancel_failures=1, next_operation_sequence=9)
     life = Life(named(first, 0), named(second, 1), count=0, in_flight=1, next_attempt=3)
@@ -281,7 +281,7 @@ def test_a_cancel_that_waits_for_a_place_is_replaced_by_the_destroy_at_its_deadl
     assert told(life.plan(60)) == [("DestroyLease", "g-1")]
 
 
-def test_releasing_operations_have_their_own_places():
+def test_cleanup_operations_have_a_separate_in_flight_limit():
     nodes = named(new(), 0), named(deleting(bootstrapping()), 1)
     life = Life(*nodes, count=1, in_flight=1, next_attempt=3)
 
@@ -291,7 +291,7 @@ def test_releasing_operations_have_their_own_places():
 # -- work -----------------------------------------------------------------------------------------
 
 
-def test_one_event_among_a_thousand_nodes_decides_about_one_node(monkeypatch):
+def test_an_event_among_a_thousand_nodes_replans_only_its_own_node(monkeypatch):
     # given that half of the nodes are ready, and the others wait for a moment far ahead
     waiting = but(creating(), cancel_deadline=at(9_000))
     life = Life(*many(w.ready(), 500), *many(waiting, 1_000)[500:], next_attempt=1_001)
@@ -308,7 +308,7 @@ def test_one_event_among_a_thousand_nodes_decides_about_one_node(monkeypatch):
     assert decided == [G0, G0, G0]
 
 
-def test_an_overdue_node_among_a_thousand_is_the_only_one_decided_about(monkeypatch):
+def test_only_the_overdue_node_among_a_thousand_is_replanned(monkeypatch):
     life = Life(*many(creating(), 1_000), next_attempt=1_001)
     life.put(but(life.nodes[G0], pending=replace(life.nodes[G0].pending, deadline=at(60))))
     life.plan()
@@ -320,7 +320,7 @@ def test_an_overdue_node_among_a_thousand_is_the_only_one_decided_about(monkeypa
     assert (found, decided) == ([[], [G0]], [G0])
 
 
-def test_old_entries_of_a_heap_are_cleared_out(monkeypatch):
+def test_stale_entries_are_purged_from_the_deadline_heap(monkeypatch):
     # given ten waiting nodes, of which one changes again and again, with a later deadline each time
     life = Life(*many(creating(), 10), next_attempt=11)
     most, cleared, longest = 2 * 10 + incremental.STALE_MIN, [], 0
@@ -336,7 +336,7 @@ def test_old_entries_of_a_heap_are_cleared_out(monkeypatch):
     assert life.plan(100).requeue_at == at(120)
 
 
-def test_old_entries_of_a_queue_are_cleared_out():
+def test_stale_entries_are_purged_from_the_held_back_queue():
     life = Life(*many(new(), 2), in_flight=1, next_attempt=3)
     life.dispatch(life.plan())
     for count in range(200):
@@ -359,7 +359,7 @@ def run_the_tests_above():
 
 # Only the driver can fail to report a join.
 @pytest.mark.parametrize("fault", sorted(STALE_FAULTS.keys() - {"untold join"}))
-def test_these_tests_catch_a_stale_decision(fault, monkeypatch):
+def test_the_decision_cache_tests_catch_each_injected_stale_cache_bug(fault, monkeypatch):
     STALE_FAULTS[fault].plant(monkeypatch.setattr)
 
     with pytest.raises(Exception) as caught:

@@ -20,7 +20,7 @@ LONGER = DesiredNodeShape(options={"time": "2h"})
         (DesiredNodeShape(options={"dataset": "other"}), 2),
     ],
 )
-def test_only_other_work_repeats_a_success(shape, starts):
+def test_a_succeeded_job_reruns_for_a_new_image_but_not_for_new_resources(shape, starts):
     world = World(job(count=3, restart="never"))
     world.exit("g-0")
     world.exit("g-1", code=1)
@@ -34,7 +34,7 @@ def test_only_other_work_repeats_a_success(shape, starts):
 
 
 @pytest.mark.parametrize("by", ["restart", "command"])
-def test_a_kept_success_runs_again_with_the_new_resources(by):
+def test_a_succeeded_job_uses_changed_resources_when_it_next_runs(by):
     world = World(job(count=2))
     world.exit("g-0")
     world.change(job(count=2, shape=LONGER))
@@ -48,7 +48,7 @@ def test_a_kept_success_runs_again_with_the_new_resources(by):
 
 
 @pytest.mark.parametrize(("done", "starts"), [(["g-0"], 2), (["g-0", "g-1"], 1)])
-def test_a_gang_keeps_its_success_only_as_a_whole(done, starts):
+def test_a_resource_change_reruns_a_gang_unless_all_members_have_succeeded(done, starts):
     world = World(gang(count=2))
     world.exit(*done)
 
@@ -58,7 +58,7 @@ def test_a_gang_keeps_its_success_only_as_a_whole(done, starts):
     assert [len(world.commands(f"g-{n}")) for n in range(2)] == [starts, starts]
 
 
-def test_a_success_whose_outputs_were_lost_is_repeated():
+def test_a_resource_change_reruns_a_job_whose_outputs_were_lost():
     world = World(job(outputs=("a",)))
     world.provider.script.fetch("g-0").play(lambda *_: NotFetched("the disk is full"))
     world.exit("g-0")
@@ -69,7 +69,7 @@ def test_a_success_whose_outputs_were_lost_is_repeated():
     assert world.states == {"g-0": "running"}
 
 
-def test_a_node_that_never_ran_is_not_restarting():
+def test_replacing_a_node_that_never_ran_does_not_count_as_a_restart():
     world = World(job(count=0))
     world.provider.script.lookup("g-0").play(lambda *_: EndpointLookup(is_queued=True), None)
     world.change(job())

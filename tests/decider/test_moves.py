@@ -19,7 +19,7 @@ def attempts(world):
     return [node.attempt for node in world.status().nodes]
 
 
-def test_a_move_takes_another_machine_where_a_restart_keeps_it():
+def test_move_gives_a_node_a_new_machine_while_restart_keeps_the_machine():
     world = World(service(restart_on="same-machine", outputs=("state",)))
 
     world.order("restart", "g-0")
@@ -30,7 +30,7 @@ def test_a_move_takes_another_machine_where_a_restart_keeps_it():
     assert world.running["g-0"].life.resumes.startswith("/results")
 
 
-def test_a_service_moves_also_between_two_starts():
+def test_a_service_can_be_moved_during_its_restart_backoff():
     world = World(service(restart_on="same-machine"))
     world.exit("g-0", code=1)
 
@@ -39,7 +39,7 @@ def test_a_service_moves_also_between_two_starts():
     assert (attempts(world), world.states) == ([2], {"g-0": "running"})
 
 
-def test_nodes_move_one_at_a_time_and_the_rest_can_be_called_off():
+def test_nodes_move_one_at_a_time_and_remaining_moves_can_be_cancelled():
     world = World(group("g", 3))
     world.provider.script.create().fail(ProviderError("no room"), times=None)
 
@@ -53,7 +53,7 @@ def test_nodes_move_one_at_a_time_and_the_rest_can_be_called_off():
 
 
 @pytest.mark.parametrize("restart", ["never", "always"])
-def test_an_evicted_member_alone_loses_its_machine_and_its_gang_no_try(restart):
+def test_evicting_a_gang_member_replaces_only_its_machine_and_uses_no_retry(restart):
     world = World(gang(restart=restart, setup="prepare", outputs=("model",)))
     world.exit("g-0", "g-1", "g-2")
 
@@ -90,7 +90,7 @@ def test_a_job_that_succeeds_as_it_is_evicted_does_not_run_again():
 
 
 @pytest.mark.parametrize("services", [group("g", 3), service(count=3)])
-def test_evicted_services_do_not_wait_for_their_turn(services):
+def test_evicted_services_are_all_replaced_at_once(services):
     world = World(services)
     world.provider.script.create().fail(ProviderError("no room"), times=None)
 
@@ -100,7 +100,7 @@ def test_evicted_services_do_not_wait_for_their_turn(services):
 
 
 @pytest.mark.parametrize("make", [service, job, gang])
-def test_a_machine_that_cannot_take_a_node_costs_no_try_and_has_no_outputs(make):
+def test_an_unfit_machine_is_replaced_without_using_a_retry_or_restoring_outputs(make):
     world = World(make(count=2, retries=0, outputs=("model",)))
     [life] = (one for one in world.provider.lives.running if one.identity.node == "g-0")
 

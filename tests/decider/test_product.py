@@ -57,7 +57,7 @@ def expected_row(case):
     return "destroy"
 
 
-def test_each_combination_meets_the_expected_row():
+def test_each_node_state_combination_matches_the_expected_decision_table_row():
     found = {case: row_of(node, DESIRED[case[4]], NOW).name for case, node in cases().items()}
 
     assert len(found) > 600
@@ -74,7 +74,7 @@ def test_a_destroyed_node_is_reaped_or_restarted_when_due(restart):
         assert row_of(node, desired, NOW).name == expected
 
 
-def test_the_shortcut_for_steady_nodes_agrees_with_the_table():
+def test_the_fast_path_for_steady_nodes_agrees_with_the_decision_table():
     for case, node in cases().items():
         if (desired := DESIRED[case[4]]) is not None:
             row = row_of(node, desired, NOW)
@@ -82,7 +82,7 @@ def test_the_shortcut_for_steady_nodes_agrees_with_the_table():
 
 
 @pytest.mark.parametrize("missing", [None, Missing("not listed", T0)])
-def test_the_shortcut_for_nodes_without_trouble_agrees_with_the_table(missing):
+def test_reconcile_node_agrees_with_the_decision_table_for_every_state(missing):
     for case, plain in cases().items():
         node = replace(plain, missing=missing)
         for desired in (DESIRED[case[4]], node.record.desired):
@@ -91,7 +91,7 @@ def test_the_shortcut_for_nodes_without_trouble_agrees_with_the_table(missing):
 
 
 @pytest.mark.parametrize("wanted", DESIRED)
-def test_every_check_passes_for_each_plan_and_one_step_later(wanted):
+def test_invariants_hold_for_every_node_state_and_its_successors(wanted):
     groups = {"same": [group()], "other": [group(command="another command")], "absent": []}
     desired = expand_shape(shape(*groups[wanted]))
     own, index = {"same": (0, 0), "other": (1, 0), "absent": (0, 2)}[wanted]  # in `SHAPES`

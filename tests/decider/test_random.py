@@ -18,7 +18,7 @@ from tests.kits.decider.random_steps import STEPS
 
 @settings(max_examples=120)
 @given(st.lists(STEPS, min_size=15, max_size=120), st.integers(0, 3))
-def test_after_any_history_the_cluster_converges_and_nothing_else_exists(trace, count):
+def test_the_cluster_converges_without_leaked_machines_after_any_random_history(trace, count):
     world = World()
     world.run(trace)
     before, known = world.creates, len(world.state.nodes)
@@ -33,7 +33,7 @@ def test_after_any_history_the_cluster_converges_and_nothing_else_exists(trace, 
 
 @settings(max_examples=20)
 @given(st.lists(STEPS, min_size=15, max_size=60))
-def test_the_same_trace_twice_is_the_same_state(trace):
+def test_the_same_random_history_gives_the_same_state(trace):
     first, second = World(), World()
     first.run(trace)
     second.run(trace)
@@ -57,7 +57,7 @@ def digest_of_many_traces():
 
 
 @pytest.mark.process
-def test_no_outcome_depends_on_the_order_of_hashes(repository):
+def test_decisions_do_not_depend_on_the_python_hash_seed(repository):
     found = {digest_of_many_traces()}
     script = "from tests.decider.test_random import digest_of_many_traces as d; print(d())"
     for seed in ("0", "77"):
@@ -85,7 +85,7 @@ def test_no_outcome_depends_on_the_order_of_hashes(repository):
     ],
     ids=["unknown outcomes", "what a cleanup still has to do", "that a node is deleted"],
 )
-def test_a_decider_that_forgets_something_is_caught(monkeypatch, name, instead):
+def test_random_histories_catch_bugs_injected_into_the_decider(monkeypatch, name, instead):
     monkeypatch.setattr(f"cluster_reconciler.decider.{name}", instead)
 
     with pytest.raises(AssertionError):

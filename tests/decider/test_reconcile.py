@@ -65,7 +65,7 @@ def acting(plan):
 # -- order, attempt ids, deadlines ----------------------------------------------------------------
 
 
-def test_attempt_ids_are_handed_out_in_order_of_node_ids_and_nothing_is_changed():
+def test_reconcile_assigns_attempt_ids_in_node_order_and_does_not_mutate_its_inputs():
     desired, state = shape(group("z"), group("a", 12)), ClusterState()
     before = msgspec.json.encode((state, desired))
 
@@ -78,7 +78,7 @@ def test_attempt_ids_are_handed_out_in_order_of_node_ids_and_nothing_is_changed(
     assert reconcile(state, expand_shape(desired), T0) == plan
 
 
-def test_no_part_of_a_state_or_plan_can_be_changed():
+def test_all_public_decider_structs_are_frozen():
     structs = [v for v in vars(decider).values() if isinstance(v, type) and issubclass(v, Struct)]
 
     assert [struct for struct in structs if not struct.__struct_config__.frozen] == []
@@ -101,7 +101,7 @@ def test_inserts_and_restarts_take_attempt_ids_and_reaps_take_none():
     )
 
 
-def test_without_attempt_ids_only_what_needs_one_stops():
+def test_exhausted_attempt_ids_block_new_attempts_but_not_deletions():
     # given one id left, two nodes to insert and one to delete
     desired = shape(group("a", 2))
     other = named(ready(), replace(w.SPEC, logical_node_id="x-0"), 1)
@@ -122,7 +122,7 @@ def test_the_next_pass_is_due_at_the_earliest_deadline_and_never_when_converged(
     assert plan_for(ready(), ready(), generation=9) == ReconcilePlan((), 9)
 
 
-def test_the_order_of_the_state_changes_no_plan():
+def test_the_plan_does_not_depend_on_the_order_of_nodes_in_the_state():
     desired = expand_shape(shape(group(count=5), limits={"memory": 2}))
     nodes = (new(), leased(), w.bootstrapping(), w.joined(), new())
     specs = enumerate(desired.nodes.values())
@@ -132,7 +132,7 @@ def test_the_order_of_the_state_changes_no_plan():
     assert reconcile(turned, desired, T0) == reconcile(state, desired, T0)
 
 
-def test_steady_nodes_hide_no_other():
+def test_skipping_steady_nodes_does_not_skip_nodes_that_need_an_action():
     # given nodes whose specs are the very objects of the shape
     desired = expand_shape(shape(group(count=6)))
     nodes = (ready(), ready(), creating(), new())
@@ -144,7 +144,7 @@ def test_steady_nodes_hide_no_other():
     assert plan.requeue_at == creating().pending.deadline
 
 
-def test_scaling_down_deletes_only_what_is_not_desired():
+def test_scaling_down_deletes_only_the_surplus_nodes():
     specs = shape(group(count=3)).expand().values()
     state = state_of(*(named(ready(), spec, n) for n, spec in enumerate(specs, start=1)))
 
@@ -182,7 +182,7 @@ LOOKING = w.dispatched(UNSURE, at(1), None)
         ),
     ],
 )
-def test_a_limit_bounds_the_operations_that_run_at_once(limit, nodes, act, wait):
+def test_the_provider_limit_bounds_concurrent_operations(limit, nodes, act, wait):
     plan = plan_for(*nodes, now=1, limit=limit)
 
     assert acting(plan) == ([f"g-{n}" for n in act], [f"g-{n}" for n in wait])
@@ -194,7 +194,7 @@ def test_a_provider_without_a_limit_in_the_shape_runs_64_operations_at_once():
     assert (len(plan.actions), len(plan.held_back)) == (64, 6)
 
 
-def test_an_attempt_counts_for_its_own_provider():
+def test_an_operation_counts_against_the_limit_of_its_attempts_provider():
     # given two attempts at provider `old`, whose nodes are to move to `new`
     was = shape(group(count=2, provider="old")).expand()
     wanted = shape(group(count=3, provider="new"), limits={"old": 1, "new": 1}, generation=2)
@@ -204,7 +204,7 @@ def test_an_attempt_counts_for_its_own_provider():
     assert acting(reconcile(state, wanted, T0)) == (["g-0", "g-2"], ["g-1"])
 
 
-def test_the_nodes_with_the_fewest_failures_and_operations_go_first():
+def test_under_a_limit_nodes_with_the_fewest_failures_and_operations_go_first():
     nodes = [w.with_failures(new(), 2), leased(), new(), w.with_failures(new(), 1)]
     order = []
     for _ in range(4):
@@ -234,5 +234,5 @@ def test_hung_creates_do_not_keep_the_last_node_waiting(hung):
     assert rounds == -(-(hung + 1) // 64)  # after each of the others had one turn
 
 
-def test_a_new_cluster_has_seen_no_shape():
+def test_a_new_cluster_state_has_generation_zero_and_no_nodes():
     assert (ClusterState().observed_generation, ClusterState().nodes) == (0, {})

@@ -43,7 +43,7 @@ def of_three(first):
     ("count", "share", "at_once"),
     [(1, 1 / 3, 1), (2, 1 / 3, 1), (6, 1 / 3, 2), (6, 0, 1), (6, 1, 6), (100, 0.29, 29)],
 )
-def test_only_a_share_of_a_group_is_replaced_at_once(count, share, at_once):
+def test_repair_share_limits_how_many_lost_nodes_are_replaced_at_once(count, share, at_once):
     life = Life(*many(LOST, count), next_attempt=count + 1)
     life.desired = wanted(life, count, share)
 
@@ -53,7 +53,7 @@ def test_only_a_share_of_a_group_is_replaced_at_once(count, share, at_once):
     assert len(plan.held_back) == count - at_once
 
 
-def test_a_place_is_taken_from_the_cleanup_until_the_new_node_is_ready():
+def test_a_repair_holds_its_slot_from_cleanup_until_the_new_node_is_ready():
     life = of_three(REPAIRED)
     assert begun(life.plan()) == []
     life.put(named(GONE, 0))
@@ -83,7 +83,7 @@ def _identity(node):
     ],
     ids=["cleanup fails", "cleanup takes long", "create fails", "start fails"],
 )
-def test_a_node_whose_repair_does_not_succeed_keeps_no_other_waiting(node, answer, seconds):
+def test_a_failing_repair_releases_its_slot_to_the_next_lost_node(node, answer, seconds):
     life = of_three(node)
     assert "g-1" not in begun(life.plan(seconds))
 
@@ -92,13 +92,13 @@ def test_a_node_whose_repair_does_not_succeed_keeps_no_other_waiting(node, answe
     assert "g-1" in begun(life.plan(seconds))
 
 
-def test_a_machine_that_is_being_destroyed_keeps_its_place_for_a_while():
+def test_a_repair_keeps_its_slot_for_the_first_minute_of_an_unconfirmed_destroy():
     still_there = answered(dispatched(REPAIRED), m.LeaseDestroyed(confirmed=False), at(59))
 
     assert begun(of_three(still_there).plan(59)) == []
 
 
-def test_other_reasons_to_replace_a_node_need_no_place():
+def test_repair_share_does_not_limit_updates_removals_or_failed_startups():
     # a new command, fewer nodes, and attempts that were never ready
     life = Life(*many(LOST, 6), next_attempt=7)
     life.desired = wanted(life, 6, 0, command="another")
@@ -112,7 +112,7 @@ def test_other_reasons_to_replace_a_node_need_no_place():
     assert len(begun(life.plan())) == 6
 
 
-def test_another_share_counts_at_once_and_replaces_nothing():
+def test_a_changed_repair_share_applies_at_once_and_replaces_no_healthy_node():
     life = Life(*many(LOST, 3), named(w.ready(), 3), next_attempt=5)
     life.dispatch(life.plan())
     assert begun(life.plan()) == []
@@ -134,7 +134,7 @@ def test_the_operation_of_a_node_that_waits_for_its_repair_still_times_out():
 
 
 @pytest.mark.parametrize(("ids_left", "cleaned"), [(1, []), (0, ["g-1", "g-2"])])
-def test_no_cleanup_waits_for_a_repair_that_gets_no_attempt_id(ids_left, cleaned):
+def test_lost_nodes_are_cleaned_up_without_waiting_when_attempt_ids_run_out(ids_left, cleaned):
     nodes = named(GONE, 0), named(LOST, 1), named(LOST, 2)
 
     life = Life(*nodes, next_attempt=ATTEMPT_ID_MAX - ids_left)
@@ -145,7 +145,7 @@ def test_no_cleanup_waits_for_a_repair_that_gets_no_attempt_id(ids_left, cleaned
     check_limits(life.state, life.desired, plan)
 
 
-def test_a_group_is_removed_while_its_lost_nodes_wait():
+def test_removing_a_group_deletes_lost_nodes_that_were_waiting_for_repair():
     life = of_three(REPAIRED)
     life.plan()
     assert life.incremental.groups_that_wait() == {"g"}
@@ -156,14 +156,14 @@ def test_a_group_is_removed_while_its_lost_nodes_wait():
     assert life.incremental.groups_that_wait() == set()
 
 
-def test_each_group_has_its_own_share():
+def test_repair_share_is_counted_per_group():
     life = Life(*many(LOST, 3), next_attempt=4)
     life.desired = expand_shape(w.shape(w.group("large", 9), w.group(count=3), generation=2))
 
     assert begun(life.plan()) == ["g-0"]
 
 
-def test_a_repair_also_takes_a_place_of_its_provider_and_that_wait_is_not_the_groups():
+def test_repairs_count_against_the_provider_limit_which_is_not_reported_as_a_repair_wait():
     repairing = but(w.creating(), under_repair=True)
     life = Life(*many(repairing, 2), named(w.new(), 2), in_flight=2, next_attempt=4)
 
@@ -171,7 +171,7 @@ def test_a_repair_also_takes_a_place_of_its_provider_and_that_wait_is_not_the_gr
     assert life.incremental.groups_that_wait() == set()
 
 
-def test_a_group_waits_no_more_once_its_last_lost_node_has_a_place():
+def test_a_group_stops_waiting_for_repairs_once_every_lost_node_has_a_slot():
     life = of_three(REPAIRED)
     life.plan()
 

@@ -21,7 +21,7 @@ def wait(policy, failures, *, node="g-0", run=7, attempt=1):
     return backoff(policy, run, node, attempt, failures)
 
 
-def test_the_defaults():
+def test_the_retry_policy_has_the_expected_default_values():
     assert RetryPolicy() == RetryPolicy(
         initial_delay=SECOND,
         max_delay=60 * SECOND,
@@ -41,21 +41,21 @@ def test_the_defaults():
 # -- the backoff ----------------------------------------------------------------------------------
 
 
-def test_without_jitter_the_waits_double_up_to_the_longest():
+def test_backoff_without_jitter_doubles_up_to_max_delay():
     waits = [wait(PLAIN, failures) / SECOND for failures in (-5, 0, *range(1, 10), 10**18)]
 
     assert waits == [1, 1, 1, 2, 4, 8, 16, 32, 60, 60, 60, 60]
 
 
 @pytest.mark.parametrize("initial", [timedelta(microseconds=1), timedelta.max])
-def test_the_longest_possible_delay_is_reached(initial):
+def test_backoff_reaches_a_maximal_max_delay_without_overflow(initial):
     policy = RetryPolicy(initial_delay=initial, max_delay=timedelta.max, jitter=0.0)
 
     assert wait(policy, 1000) == wait(policy, 10**9) == timedelta.max
 
 
 @given(st.floats(0, 1), st.integers(1, 200), st.integers(0, 2**64), st.text(max_size=8))
-def test_jitter_shortens_a_wait_by_no_more_than_its_share(jitter, failures, seed, node):
+def test_jitter_shortens_a_delay_by_at_most_the_jitter_fraction(jitter, failures, seed, node):
     whole = wait(PLAIN, failures)
 
     found = wait(RetryPolicy(jitter=jitter, seed=seed), failures, node=node)
@@ -64,7 +64,7 @@ def test_jitter_shortens_a_wait_by_no_more_than_its_share(jitter, failures, seed
     assert max(shortest, timedelta(milliseconds=10)) <= found <= whole
 
 
-def test_the_same_retry_waits_the_same_and_every_other_one_differs():
+def test_jitter_is_deterministic_and_varies_by_node_run_attempt_count_and_seed():
     others = [
         wait(FULL, 7, node="g-1"),
         wait(FULL, 7, node="\ud800"),  # no encoding takes this name
@@ -89,7 +89,7 @@ def test_nodes_that_fail_together_do_not_retry_together():
     assert max(map(seconds.count, range(8, 16))) < 2 * 300 / 8
 
 
-def test_a_failure_stores_the_backoff_of_its_run_node_attempt_and_count():
+def test_a_failure_schedules_its_retry_after_the_computed_backoff():
     due = T0 + backoff(FULL, 7, G0, 1, 1)
 
     assert answered(creating(), EffectError("full"), T0, FULL).retry.next_effect_at == due
@@ -114,7 +114,7 @@ def test_a_retry_after_is_followed_by_a_bounded_random_wait(asked, most):
     assert at(asked) < due < at(asked + most)
 
 
-def test_the_random_wait_differs_by_node_and_follows_the_jitter():
+def test_the_random_extra_delay_differs_by_node_and_scales_with_jitter():
     found = spreads(60 * SECOND)
 
     assert len(set(found)) == 100
@@ -137,7 +137,7 @@ def test_no_wait_is_shorter_than_the_least_delay(field, failures):
     assert deadline_after(T0, 3 * SECOND, policy) == at(3)
 
 
-def test_a_deadline_stops_at_the_end_of_time():
+def test_deadline_arithmetic_saturates_at_the_maximum_datetime():
     assert later(T0, SECOND) == at(1)
     assert later(T0, timedelta.max) == later(END_OF_TIME, SECOND) == END_OF_TIME
     assert END_OF_TIME.isoformat() == "9999-12-31T23:59:59.999999+00:00"
@@ -171,7 +171,7 @@ def test_a_deadline_stops_at_the_end_of_time():
         ({"least_delay": 0.01}, "least_delay must be a timedelta, found 0.01"),
     ],
 )
-def test_an_impossible_value_is_refused_by_name(wrong, said):
+def test_an_invalid_retry_policy_value_is_refused_with_its_field_name(wrong, said):
     with pytest.raises(ValueError, match=said):
         RetryPolicy(**wrong)
 

@@ -104,12 +104,14 @@ CASES = [
 @pytest.mark.parametrize(
     ("name", "node", "desired", "now", "decision"), [pytest.param(*c, id=c[0]) for c in CASES]
 )
-def test_row(name, node, desired, now, decision):
+def test_each_decision_table_row_matches_its_example_and_gives_the_expected_decision(
+    name, node, desired, now, decision
+):
     assert row_of(node, desired, at(now)).name == name
     assert reconcile_node(node, desired, at(now)) == decision
 
 
-def test_the_rows_are_tried_in_this_order():
+def test_decision_table_rows_are_in_the_expected_order_and_all_have_examples():
     names = [row.name for row in ROWS]
 
     assert names == [
@@ -122,7 +124,7 @@ def test_the_rows_are_tried_in_this_order():
     assert {case[0] for case in CASES} == set(names)
 
 
-def test_a_table_without_its_last_row_names_the_node(monkeypatch):
+def test_a_node_that_matches_no_decision_table_row_raises_an_error_naming_it(monkeypatch):
     monkeypatch.setattr(node_table, "_ACTIVE_ROWS", node_table._ACTIVE_ROWS[:-1])
 
     with pytest.raises(AssertionError, match=r"^g-0: no row holds for ManagedNode"):
@@ -138,19 +140,19 @@ def test_a_create_that_succeeds_during_cleanup_is_destroyed_by_its_own_handle():
 
 
 @pytest.mark.parametrize("answer", [failed("no answer"), m.BootstrapAbsent(conclusive=False)])
-def test_a_search_for_a_session_that_keeps_failing_is_given_up(answer):
+def test_cleanup_abandons_a_failing_session_lookup_after_a_minute(answer):
     node = answered(w.dispatched(UNKNOWN_START, at(1), None), answer, at(4))
 
     assert [row_of(node, None, at(t)).name for t in (59.999, 60)] == ["adopt start", "destroy"]
 
 
-def test_a_search_for_a_machine_is_never_given_up():
+def test_cleanup_never_abandons_the_lookup_of_a_possibly_created_machine():
     node = answered(w.dispatched(UNKNOWN_CREATE, at(1), None), failed("no answer"), at(2))
 
     assert row_of(node, None, at(10_000)).name == "adopt create"
 
 
-def test_specs_are_compared_by_their_values():
+def test_an_equal_copy_of_a_spec_gives_the_same_decision():
     extra_machine = replace(SPEC, shape=replace(SPEC.shape, options={}))
 
     for node in (

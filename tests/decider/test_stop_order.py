@@ -62,7 +62,7 @@ def test_the_head_stops_when_its_last_worker_has_stopped(kind, ending):
 
 
 @both
-def test_the_status_names_whom_it_waits_for_and_the_limit(kind):
+def test_status_shows_which_workers_the_head_waits_for_and_until_when(kind):
     world = World(kind("head"), kind("w", 2, env=HEAD))
     takes(world, 5, "w-0", "w-1")
 
@@ -74,7 +74,7 @@ def test_the_status_names_whom_it_waits_for_and_the_limit(kind):
     world.run(10)
 
 
-def test_a_node_waits_for_none_that_goes_on():
+def test_stopping_only_the_head_does_not_wait_for_running_workers():
     world = World(plain("head"), plain("w", env=HEAD))
 
     world.order("stop", "head")
@@ -82,7 +82,7 @@ def test_a_node_waits_for_none_that_goes_on():
     assert stops(world) == {"head-0": 0}
 
 
-def test_a_chain_stops_from_its_end_and_each_link_gets_its_whole_stop_time():
+def test_a_dependency_chain_stops_in_reverse_order_with_a_full_stop_time_each():
     world = World(plain("head"), plain("api", env=HEAD), service("web", env={"A": "address:api-0"}))
     takes(world, 9, "api-0", "web-0")
 
@@ -91,7 +91,7 @@ def test_a_chain_stops_from_its_end_and_each_link_gets_its_whole_stop_time():
     assert stops(world) == {"web-0": 0, "api-0": 9, "head-0": 18}
 
 
-def test_the_head_waits_for_all_rounds_of_in_flight():
+def test_the_head_waits_for_workers_that_stop_in_batches_under_the_provider_limit():
     limits = {"memory": ProviderLimits(2)}
     world = Rented(plain("head"), plain("w", 5, env=HEAD), limits=limits)
     takes(world, 9, *(f"w-{n}" for n in range(5)))
@@ -101,7 +101,7 @@ def test_the_head_waits_for_all_rounds_of_in_flight():
     assert stops(world)["head-0"] == 27
 
 
-def test_a_node_that_its_own_group_names_stops_last():
+def test_a_node_whose_address_its_own_group_uses_stops_last():
     world = World(plain("head", 2, env=HEAD))
     takes(world, 3, "head-1")
 
@@ -110,7 +110,7 @@ def test_a_node_that_its_own_group_names_stops_last():
     assert stops(world) == {"head-1": 0, "head-0": 3}
 
 
-def test_a_gang_stops_as_one_after_the_nodes_that_name_a_member():
+def test_a_gang_stops_together_after_the_nodes_that_use_a_members_address():
     world = World(service("head", 2, together=True), plain("w", env=HEAD))
     takes(world, 3, "w-0", "head-1")
 
@@ -119,7 +119,7 @@ def test_a_gang_stops_as_one_after_the_nodes_that_name_a_member():
     assert stops(world) == {"w-0": 0, "head-0": 3, "head-1": 3}
 
 
-def test_a_gang_that_names_the_head_stops_as_one_before_it():
+def test_a_gang_that_uses_the_heads_address_stops_together_before_the_head():
     world = World(plain("head"), gang("w", 2, env=HEAD))
     takes(world, 3, "w-1")
 
@@ -128,7 +128,7 @@ def test_a_gang_that_names_the_head_stops_as_one_before_it():
     assert stops(world) == {"w-0": 0, "w-1": 0, "head-0": 3}
 
 
-def test_attempts_of_two_shapes_that_name_each_other_stop_at_once():
+def test_nodes_with_a_circular_address_dependency_stop_at_the_same_time():
     # Given an old a-0 that names b-0, and a new b-0 that names a-0
     world = World(plain("a", env={"B": "address:b-0"}), plain("b"))
     a, b = (world.node(name) for name in ("a-0", "b-0"))
@@ -141,7 +141,7 @@ def test_attempts_of_two_shapes_that_name_each_other_stop_at_once():
 
 
 @both
-def test_a_worker_that_does_not_answer_keeps_the_head_only_for_its_stop_time(kind):
+def test_an_unresponsive_worker_delays_the_head_only_for_its_stop_time(kind):
     world = World(kind("head"), kind("w", env=HEAD))
     takes(world, 100, "w-0")
 
@@ -150,7 +150,7 @@ def test_a_worker_that_does_not_answer_keeps_the_head_only_for_its_stop_time(kin
     assert stops(world) == {"w-0": 0, "head-0": 14}
 
 
-def test_a_worker_whose_stop_fails_does_not_keep_the_head():
+def test_a_worker_whose_stop_fails_does_not_delay_the_head():
     world = World(plain("head"), plain("w", env=HEAD, stop_time=600))
     world.provider.script.destroy("w-0").refuse(times=5)
 
@@ -159,7 +159,7 @@ def test_a_worker_whose_stop_fails_does_not_keep_the_head():
     assert stops(world) == {"w-0": 0, "head-0": 0}
 
 
-def test_a_worker_that_is_stuck_in_another_call_keeps_the_head_only_for_its_stop_time():
+def test_a_worker_stuck_in_another_call_delays_the_head_only_for_its_stop_time():
     world = World(plain("head"))
     world.slow(world.provider.script.start("w-0"), 100)
     world.change(plain("head"), plain("w", env=HEAD))
@@ -169,7 +169,7 @@ def test_a_worker_that_is_stuck_in_another_call_keeps_the_head_only_for_its_stop
     assert stops(world) == {"head-0": 14, "w-0": 100}
 
 
-def test_the_head_does_not_wait_for_a_fetch():
+def test_the_head_stops_without_waiting_for_a_workers_output_fetch():
     world = World(plain("head"), job("w", env=HEAD, outputs=("model.pt",)))
     takes(world, 2, "w-0")
     world.slow(world.provider.script.fetch("w-0"), 100)
@@ -179,7 +179,7 @@ def test_the_head_does_not_wait_for_a_fetch():
     assert stops(world) == {"w-0": 0, "head-0": 2}
 
 
-def test_a_drain_with_a_limit_cuts_a_wait_that_has_begun():
+def test_a_second_drain_with_a_time_limit_shortens_the_heads_wait():
     world = World(plain("head"), plain("w", env=HEAD, stop_time=600))
     takes(world, 100, "w-0")
     world.cluster.tell(Drain())
@@ -190,7 +190,7 @@ def test_a_drain_with_a_limit_cuts_a_wait_that_has_begun():
     assert stops(world) == {"head-0": 20}
 
 
-def test_a_budget_ends_in_order_and_the_head_is_gone_within_the_margin():
+def test_a_spent_budget_stops_workers_first_and_the_head_within_the_margin():
     budget = Budget(total=2.0, margin=timedelta(seconds=60))
     world = Rented(plain("head"), plain("w", env=HEAD, stop_time=600), budget=budget)
     takes(world, 100, "w-0")
@@ -210,11 +210,13 @@ def test_a_budget_ends_in_order_and_the_head_is_gone_within_the_margin():
         (-1, BootSpec(), 0),
     ],
 )
-def test_a_limit_leaves_the_head_its_own_time(limit, boot, wait):
+def test_the_wait_for_workers_leaves_the_head_time_to_stop_within_the_drain_timeout(
+    limit, boot, wait
+):
     assert longest_wait(timedelta(seconds=limit), [boot]) == timedelta(seconds=wait)
 
 
-def test_the_default_limit_of_a_drain_has_room_for_one_after_another():
+def test_the_default_drain_timeout_allows_workers_and_head_to_stop_in_sequence():
     groups = plain("head", stop_time=96), plain("w", 2, env=HEAD, stop_time=596)
     nodes = shape(*groups).expand().values()
 
@@ -225,7 +227,7 @@ def test_the_default_limit_of_a_drain_has_room_for_one_after_another():
     assert time_to_wait(timedelta(seconds=200), nodes, {}) == timedelta(seconds=80)
 
 
-def test_a_trace_replays_by_the_rule_that_its_header_names(tmp_path):
+def test_replay_uses_the_stop_order_rule_recorded_in_the_trace_header(tmp_path):
     world = SteppingWorld(shape(plain("head"), plain("w", env=HEAD)), retry=NO_JITTER)
     writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
     world.settle()
@@ -241,6 +243,6 @@ def test_a_trace_replays_by_the_rule_that_its_header_names(tmp_path):
 
 
 @pytest.mark.parametrize(("said", "check"), BROKEN_ORDER)
-def test_the_checks_find_a_wrong_plan(said, check):
+def test_invariant_checks_report_plans_that_violate_the_stop_order(said, check):
     with pytest.raises(AssertionError, match=said):
         check()

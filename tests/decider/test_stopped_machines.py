@@ -48,7 +48,7 @@ class Machine:
 
 @pytest.mark.parametrize("restart", ["never", "on-failure"])
 @pytest.mark.parametrize("outputs", [(), MODEL])
-def test_a_success_counts_when_the_machine_runs_again(restart, outputs):
+def test_a_success_on_a_powered_off_machine_is_recorded_when_it_starts_again(restart, outputs):
     world = World(job(restart=restart, outputs=outputs))
     machine = Machine(world)
 
@@ -60,7 +60,7 @@ def test_a_success_counts_when_the_machine_runs_again(restart, outputs):
 
 
 @pytest.mark.parametrize("code", [1, None])
-def test_no_other_end_becomes_a_success(code):
+def test_a_failed_or_missing_exit_on_a_powered_off_machine_fails_the_job(code):
     world = World(job(restart="never", outputs=MODEL))
     machine = Machine(world, code)
 
@@ -70,7 +70,7 @@ def test_no_other_end_becomes_a_success(code):
     assert world.states == {"g-0": "failed"}
 
 
-def test_a_gang_waits_for_the_end_of_its_last_member():
+def test_a_gang_waits_for_the_result_of_a_member_on_a_powered_off_machine():
     world = World(gang(count=2))
     machine = Machine(world)
     world.exit("g-1")
@@ -82,7 +82,7 @@ def test_a_gang_waits_for_the_end_of_its_last_member():
     assert world.commands("g-1") == [(2, "run")]
 
 
-def test_stops_that_failed_before_do_not_end_the_wait():
+def test_earlier_failed_stops_do_not_end_the_wait_for_a_powered_off_machine():
     world = World(job(outputs=MODEL))
     machine = Machine(world)
     machine.fault = ProviderError("it does not answer")
@@ -95,7 +95,7 @@ def test_stops_that_failed_before_do_not_end_the_wait():
 
 
 @pytest.mark.parametrize(("outputs", "seconds"), [(MODEL, 400), ((), 300)])
-def test_a_machine_that_does_not_start_is_given_up(outputs, seconds):
+def test_a_powered_off_machine_that_never_starts_is_destroyed_and_its_job_fails(outputs, seconds):
     world = World(job(restart="never", outputs=outputs, fetch_timeout=400))
     world.provider.script.fetch("g-0").play(lambda *_: Fetching(), None)
 
@@ -107,7 +107,7 @@ def test_a_machine_that_does_not_start_is_given_up(outputs, seconds):
     assert (world.states, bool(world.live)) == ({"g-0": "failed"}, False)
 
 
-def test_abandoning_the_outputs_ends_the_wait():
+def test_abandoning_outputs_ends_the_wait_for_a_powered_off_machine():
     world = World(job(outputs=MODEL))
     Machine(world)
     world.cluster.tell(Drain())
@@ -121,7 +121,7 @@ def test_abandoning_the_outputs_ends_the_wait():
 
 
 @pytest.mark.parametrize("group", [job(), service(outputs=MODEL)])
-def test_a_drain_does_not_wait_for_an_end_that_nobody_needs(group):
+def test_a_drain_does_not_wait_for_a_powered_off_machine_whose_result_is_not_needed(group):
     world = World(group)
     machine = Machine(world)
 
@@ -131,7 +131,7 @@ def test_a_drain_does_not_wait_for_an_end_that_nobody_needs(group):
     assert (machine.stops, bool(world.live)) == (1, False)
 
 
-def test_an_exit_that_was_heard_is_not_asked_for_again():
+def test_a_job_with_a_known_exit_does_not_wait_for_its_powered_off_machine():
     world = World(job())
     machine = Machine(world)
 
@@ -152,7 +152,9 @@ def keeping(*groups):
 @pytest.mark.parametrize("fault", [MachineOff("it is off"), ProviderError("it is silent")])
 @pytest.mark.parametrize("outputs", [(), MODEL])
 @pytest.mark.parametrize("is_down", [False, True])
-def test_a_kept_result_outlasts_every_timeout(fault, outputs, is_down):
+def test_a_machine_that_keeps_its_disk_is_not_destroyed_before_its_result_is_read(
+    fault, outputs, is_down
+):
     world = keeping(job(outputs=outputs, fetch_timeout=10))
     machine = Machine(world)
     machine.fault = fault
@@ -169,7 +171,7 @@ def test_a_kept_result_outlasts_every_timeout(fault, outputs, is_down):
     assert is_down or world.states == {"g-0": "succeeded"}
 
 
-def test_kept_outputs_outlast_fetch_timeout():
+def test_the_fetch_timeout_does_not_apply_to_a_machine_that_keeps_its_disk():
     world = keeping(job(outputs=MODEL, fetch_timeout=5))
     world.provider.script.fetch("g-0").play(lambda *_: Fetching(), None)
 
@@ -180,7 +182,7 @@ def test_kept_outputs_outlast_fetch_timeout():
 
 
 @pytest.mark.parametrize(("code", "failures"), [(0, 0), (3, 1), (None, 1)])
-def test_a_failure_is_told_only_when_the_machine_has_been_asked(code, failures):
+def test_a_failure_is_reported_only_after_the_powered_off_machine_has_been_read(code, failures):
     world = keeping(job(restart="never"))
     machine = Machine(world, code)
 
@@ -192,7 +194,7 @@ def test_a_failure_is_told_only_when_the_machine_has_been_asked(code, failures):
     assert len(world.told("failed")) == failures
 
 
-def test_a_kept_failure_has_its_own_cause():
+def test_a_failure_read_from_a_kept_disk_has_its_real_exit_code():
     world = keeping(job(restart="never"))
     machine = Machine(world, 3)
 
@@ -203,7 +205,7 @@ def test_a_kept_failure_has_its_own_cause():
 
 
 @pytest.mark.parametrize(("code", "starts"), [(3, 1), (None, 2)])
-def test_a_kept_failure_after_a_copy_is_no_preemption(code, starts):
+def test_a_failure_read_from_a_kept_disk_earns_no_free_retry_after_a_checkpoint(code, starts):
     world = keeping(job(retries=0, outputs=MODEL, checkpoints=MODEL))
     machine = Machine(world, code)
     world.cluster.observe("g-0", 1, Saved(1, "/copy"))
@@ -215,7 +217,7 @@ def test_a_kept_failure_after_a_copy_is_no_preemption(code, starts):
 
 
 @pytest.mark.parametrize("outputs", [(), MODEL])
-def test_the_user_can_abandon_a_kept_result(outputs):
+def test_abandoning_outputs_destroys_a_powered_off_machine_that_keeps_its_disk(outputs):
     world = keeping(job(outputs=outputs))
     Machine(world)
     world.cluster.tell(Drain())
@@ -228,7 +230,7 @@ def test_the_user_can_abandon_a_kept_result(outputs):
 
 
 @pytest.mark.parametrize(("code", "starts"), [(0, 1), (3, 2)])
-def test_a_gang_runs_on_until_the_result_of_a_stopped_member_is_read(code, starts):
+def test_a_gang_keeps_running_until_the_result_of_a_powered_off_member_is_read(code, starts):
     world = keeping(gang(count=2, outputs=MODEL))
     machine = Machine(world, code)
 

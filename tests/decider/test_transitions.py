@@ -133,7 +133,7 @@ def test_a_dispatch_records_the_operation():
 
 
 @pytest.mark.parametrize("node", [w.unsure_create(), w.unsure_start()], ids=["create", "start"])
-def test_a_search_during_cleanup_is_recorded_as_one_and_changes_no_stage(node):
+def test_a_lookup_during_cleanup_is_recorded_as_adopt_only_and_changes_no_stage(node):
     looking = w.dispatched(deleting(node), at(1), None)
 
     assert looking.pending.adopt_only
@@ -145,7 +145,7 @@ def test_a_search_during_cleanup_is_recorded_as_one_and_changes_no_stage(node):
     [w.starting(), ready(), w.unsure_create(), w.answered(w.creating(), w.failed())],
     ids=["start pending", "ready", "unknown outcome", "backing off"],
 )
-def test_begin_delete_keeps_all_but_an_old_backoff(before):
+def test_begin_delete_clears_the_backoff_unless_an_operation_is_ambiguous(before):
     unsure = before.retry.ambiguous_operation is not None
 
     assert applied(before, BEGIN, at(3)) == but(

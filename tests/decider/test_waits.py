@@ -77,7 +77,7 @@ def test_a_deadline_takes_effect_exactly_when_it_is_reached(node, due):
 
 @pytest.mark.parametrize("touched", [False, True])
 @pytest.mark.parametrize(("node", "due"), [(w.creating(), 120), (bootstrapping(), 600)])
-def test_the_incremental_reconciler_names_an_overdue_node_until_it_is_changed(node, due, touched):
+def test_the_incremental_reconciler_keeps_listing_an_unchanged_overdue_node(node, due, touched):
     state, incremental = ClusterState(nodes={w.G0: node}), IncrementalReconciler()
     incremental.reconcile(state, expand_shape(w.shape(w.group())), at(0))
     if touched:
@@ -132,7 +132,7 @@ def test_an_expired_destroy_is_an_ordinary_failure():
     [EndpointLookup(), LeaseAbsent(conclusive=False), w.failed("busy"), w.AMBIGUOUS],
     ids=lambda answer: type(answer).__name__,
 )
-def test_a_look_up_that_is_answered_too_late_fails_the_attempt(answer):
+def test_an_unsuccessful_lookup_after_the_endpoint_timeout_fails_the_attempt(answer):
     node = dispatched(w.leased(), at(590))
     assert answered(node, answer, at(599.999)).record.failed_at is None
 
@@ -143,7 +143,7 @@ def test_a_look_up_that_is_answered_too_late_fails_the_attempt(answer):
     assert over.retry.consecutive_failures == 1
 
 
-def test_an_expired_look_up_fails_the_attempt_too_but_a_late_endpoint_counts():
+def test_after_the_endpoint_timeout_an_expired_lookup_fails_but_a_found_endpoint_counts():
     node = dispatched(w.leased(), at(590))
 
     assert expire(node, at(710), POLICY).record.stage is NodeStage.FAILED
@@ -167,7 +167,7 @@ def test_the_join_deadline_begins_with_the_first_start_and_again_with_its_succes
 @pytest.mark.parametrize(
     "answer", [w.AMBIGUOUS, BootstrapAbsent(), BootstrapAbsent(conclusive=False)], ids=str
 )
-def test_a_start_that_is_answered_too_late_fails_the_attempt(answer):
+def test_an_unsuccessful_start_after_the_join_timeout_fails_the_attempt(answer):
     node = dispatched(answered(w.starting(), w.AMBIGUOUS, at(1)), at(599))
 
     assert answered(node, answer, at(599.999)).record.failed_at is None
@@ -197,7 +197,7 @@ def test_a_node_that_does_not_join_in_time_fails():
     assert (over.record.failed_reason, over.retry.restart_at) == (JOIN_OVER, at(601))
 
 
-def test_an_error_of_an_earlier_attempt_is_not_part_of_the_reason():
+def test_a_join_timeout_reason_omits_errors_of_earlier_attempts():
     # else each reason would contain the one before
     node = w.but(bootstrapping(), last_error="boot check failed", last_error_attempt=7)
 
@@ -208,7 +208,7 @@ def test_an_error_of_an_earlier_attempt_is_not_part_of_the_reason():
 
 
 @pytest.mark.parametrize("make", [w.leased, w.starting, bootstrapping, w.joined])
-def test_a_deadline_ends_with_its_wait(make):
+def test_deleting_or_losing_a_node_clears_its_progress_deadline(make):
     assert make().progress is not None
     assert w.deleting(make()).progress is None
     assert w.lost(make()).progress is None
@@ -217,7 +217,7 @@ def test_a_deadline_ends_with_its_wait(make):
 # -- two deadlines at once ------------------------------------------------------------------------
 
 
-def test_an_operation_and_a_wait_that_end_together_count_as_one_failure():
+def test_simultaneous_operation_and_join_timeouts_count_as_a_single_failure():
     node = dispatched(w.joined(), at(480))
 
     for over in (expire(node, at(600), POLICY), answered(node, w.failed("refused"), at(600))):
@@ -240,7 +240,7 @@ def test_a_hand_over_is_tried_again_until_the_join_deadline():
 
 
 @pytest.mark.parametrize(("begun", "wakes"), [(100, 220), (479, 599), (480, 600), (500, 600)])
-def test_the_earlier_deadline_of_a_hand_over_and_its_join_wakes(begun, wakes):
+def test_the_next_pass_is_due_at_the_earlier_of_the_hand_over_and_join_deadlines(begun, wakes):
     assert reconcile_node(w.joined(), SPEC, at(begun)).requeue_at == at(600)
 
     node = dispatched(w.joined(), at(begun))
@@ -253,7 +253,7 @@ def test_the_earlier_deadline_of_a_hand_over_and_its_join_wakes(begun, wakes):
     [(w.looking_up, ENDPOINT_OVER), (w.starting, NO_JOIN)],
     ids=["look-up", "start"],
 )
-def test_without_a_session_a_deadline_counts_only_at_the_next_answer(make, reason):
+def test_without_a_session_a_progress_deadline_is_enforced_only_at_the_next_result(make, reason):
     node = answered(make(), replace(BUSY, disposition=Disposition.AMBIGUOUS), at(5))
     assert node.progress.deadline == at(600)
 
@@ -285,13 +285,13 @@ def test_a_cancel_that_fails_for_a_minute_is_followed_by_the_destroy(node):
 
 
 @pytest.mark.parametrize("seconds", [60, 61])
-def test_a_cancel_that_fails_after_it_gave_way_has_its_ordinary_backoff(seconds):
+def test_a_cancel_that_fails_after_the_cancel_deadline_gets_the_normal_backoff(seconds):
     node = w.cancelling()
     assert node.cancel_deadline == at(60)
     assert answered(node, w.failed(), at(seconds)).retry.next_effect_at == at(seconds + 1)
 
 
-def test_deadlines_stop_at_the_end_of_time():
+def test_node_deadlines_do_not_overflow_at_the_maximum_datetime():
     node = answered(dispatched(w.reachable(), END_OF_TIME), w.STARTED, END_OF_TIME)
     node = dispatched(fold(node, w.JOINED, END_OF_TIME), END_OF_TIME)
     node = answered(node, w.ACCEPTED, END_OF_TIME)

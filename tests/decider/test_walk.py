@@ -19,7 +19,7 @@ from tests.kits.decider.decider_walk import POLICY, SHAPES, deadlines, moves, wa
 from tests.kits.decider.decider_words import ENDPOINT, LEASE
 
 
-def test_the_walk_ends_and_meets_every_row_and_stage():
+def test_state_exploration_terminates_and_covers_every_table_row_and_stage():
     found = walk()
 
     assert found.closed
@@ -30,7 +30,7 @@ def test_the_walk_ends_and_meets_every_row_and_stage():
     assert stages == set(m.NodeStage) - {m.NodeStage.HANDED_OFF}
 
 
-def test_no_move_changes_the_place_that_it_starts_from():
+def test_no_transition_mutates_its_source_state():
     for place in list(walk().places.values())[::25]:
         before = msgspec.json.encode(place)
         list(moves(place))
@@ -39,7 +39,7 @@ def test_no_move_changes_the_place_that_it_starts_from():
 
 
 @pytest.mark.parametrize("wanted", range(len(SHAPES)), ids=["as it is", "another spec", "none"])
-def test_from_every_place_the_cluster_converges_once_all_answers_are_good(wanted):
+def test_sampled_reachable_states_converge_once_all_operations_succeed(wanted):
     for found in list(walk().places.values())[wanted::12]:
         place = replace(found, wanted=wanted)
         for _ in range(60):
@@ -93,7 +93,7 @@ def _good(pending):
 @pytest.mark.parametrize(
     "judgement", ["folding.results.is_live", "folding.failures.is_live", "steps.holds_nothing"]
 )
-def test_a_fault_planted_in_the_decider_is_found_by_the_walk(monkeypatch, judgement):
+def test_state_exploration_catches_bugs_injected_into_the_decider(monkeypatch, judgement):
     monkeypatch.setattr(f"cluster_reconciler.decider.{judgement}", lambda _node: True)
 
     with pytest.raises(AssertionError):

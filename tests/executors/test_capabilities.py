@@ -13,13 +13,13 @@ class Locking:
     def lock_run(self, run_id): ...
 
 
-def test_a_provider_is_each_part_that_it_implements():
+def test_capabilities_lists_the_optional_interfaces_that_a_provider_implements():
     provider = Locking()
 
     assert Capabilities.of(provider) == Capabilities(locks=provider)
 
 
-def test_a_provider_that_was_asked_is_not_kept_alive():
+def test_capabilities_lookup_does_not_prevent_garbage_collection_of_the_provider():
     provider = Locking()
     Capabilities.of(provider)
     reference = weakref.ref(provider)
@@ -30,7 +30,7 @@ def test_a_provider_that_was_asked_is_not_kept_alive():
     assert reference() is None
 
 
-def test_a_class_with_slots_has_capabilities():
+def test_capabilities_are_detected_on_a_provider_class_with_slots():
     class Slotted:
         __slots__ = ()
         machine_prices = "free"
@@ -42,7 +42,7 @@ def test_a_class_with_slots_has_capabilities():
     assert Capabilities.of(provider) == Capabilities(runs=provider, prices="free")
 
 
-def test_prepare_lease_counts_without_the_other_methods_for_renting():
+def test_prepare_lease_is_detected_without_the_other_renting_methods():
     class Pacing:
         def prepare_lease(self, identity, spec, price_max): ...
 
@@ -51,7 +51,7 @@ def test_prepare_lease_counts_without_the_other_methods_for_renting():
     assert can.prepare_lease is not None and can.renting is None
 
 
-def test_a_plug_in_may_use_the_names_of_withheld_parts_for_something_else():
+def test_plug_in_methods_named_like_internal_capabilities_are_ignored():
     class PlugIn(Locking):
         def change_settings(self): ...
 

@@ -34,7 +34,7 @@ def probe(folder):
     return checkpoints.probe(str(folder), f"{folder}/work", PATHS, 1)
 
 
-def test_only_what_the_running_life_has_saved_is_news(tmp_path):
+def test_checkpoint_probe_ignores_logs_and_files_from_before_the_current_start(tmp_path):
     record_life(tmp_path, time.time() - 60)
     write(tmp_path / "work/ckpt/runs/events.out.tfevents.1", "loss")
     assert not probe(tmp_path)
@@ -60,7 +60,7 @@ def test_only_what_the_running_life_has_saved_is_news(tmp_path):
         ("stopped", None, -5, 25, False, True),
     ],
 )
-def test_a_command_may_have_ended_during_a_save(
+def test_a_checkpoint_counts_as_incomplete_if_the_command_ended_during_a_save(
     tmp_path, *, cause, code, ended, gone, is_open, is_cut
 ):
     """`ended`: its exit or its signal, and `gone`: its last process; in seconds after the save."""
@@ -76,7 +76,9 @@ def test_a_command_may_have_ended_during_a_save(
     assert checkpoints.is_cut(str(tmp_path), f"{tmp_path}/work", 30) is is_cut
 
 
-def test_a_retry_must_do_more_than_begin_beside_the_files_of_the_try_before(tmp_path, monkeypatch):
+def test_a_retrys_startup_files_do_not_make_an_old_partial_checkpoint_count_as_new(
+    tmp_path, monkeypatch
+):
     write(tmp_path / "begun", at=time.time() - 60)
     write(torn := tmp_path / "work/ckpt/model", "half")
     record_life(tmp_path, begun := torn.stat().st_ctime + 0.001)
@@ -92,7 +94,7 @@ def test_a_retry_must_do_more_than_begin_beside_the_files_of_the_try_before(tmp_
 
 
 @pytest.mark.parametrize(("name", "is_cut"), [("step-2/rank0", True), ("samples", False)])
-def test_an_empty_folder_may_be_the_beginning_of_a_save(tmp_path, name, is_cut):
+def test_an_empty_step_folder_marks_the_checkpoint_as_incomplete(tmp_path, name, is_cut):
     record_life(tmp_path, time.time() - 100)
     write(tmp_path / "work/ckpt/step-1/model", "whole")
     probe(tmp_path)
@@ -103,7 +105,9 @@ def test_an_empty_folder_may_be_the_beginning_of_a_save(tmp_path, name, is_cut):
     assert checkpoints.is_cut(str(tmp_path), f"{tmp_path}/work", 30) is is_cut
 
 
-def test_a_copy_lets_go_of_removed_files_when_room_is_short(tmp_path, monkeypatch):
+def test_checkpoint_copy_aborts_when_holding_deleted_files_would_fill_the_disk(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr("resource.setrlimit", lambda *_: None)
     monkeypatch.setattr(f"{_OpenCheckpoints.__module__}.free_bytes", lambda _: 100)
     write(old := tmp_path / "ckpt/a", "x" * 10_000)
@@ -116,7 +120,7 @@ def test_a_copy_lets_go_of_removed_files_when_room_is_short(tmp_path, monkeypatc
     held.freeze([])
 
 
-def test_a_fifo_a_missing_path_and_links_that_lead_away_hold_up_no_copy(tmp_path):
+def test_checkpoint_copy_tolerates_pipes_missing_paths_and_broken_or_looping_symlinks(tmp_path):
     write(tmp_path / "elsewhere", "weights")
     (ckpt := tmp_path / "work/ckpt").mkdir(parents=True)
     os.mkfifo(ckpt / "fifo")
@@ -132,14 +136,16 @@ def test_a_fifo_a_missing_path_and_links_that_lead_away_hold_up_no_copy(tmp_path
     assert (files, look.outputs.unreadable) == ({"ckpt/far": [(0, b"weights")]}, {})
 
 
-def test_a_file_that_stays_open_is_named(tmp_path):
+def test_checkpoint_scan_times_out_and_names_a_file_still_open_for_writing(tmp_path):
     write(tmp_path / "ckpt/db")
 
     with (tmp_path / "ckpt/db").open("a"), pytest.raises(OSError, match="'ckpt/db' is open"):
         checkpoints.at_rest(str(tmp_path), PATHS, 0, 0.05, lambda: None)
 
 
-def test_files_may_be_removed_and_overwritten_during_their_transfer(tmp_path, monkeypatch):
+def test_checkpoint_transfer_keeps_the_content_of_files_deleted_or_overwritten_meanwhile(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr("resource.setrlimit", lambda *_: None)
     write(removed := tmp_path / "ckpt/a", "first")
     write(overwritten := tmp_path / "ckpt/b", "second")
@@ -169,7 +175,9 @@ def test_files_may_be_removed_and_overwritten_during_their_transfer(tmp_path, mo
         ),
     ],
 )
-def test_a_member_gets_the_newest_whole_checkpoints_of_all(tmp_path, other, own, expected):
+def test_a_gang_member_resumes_with_the_newest_complete_checkpoints_of_all_members(
+    tmp_path, other, own, expected
+):
     for rank, paths in enumerate([other, own]):
         for path in paths.split():
             write(tmp_path / str(rank) / path, f"{rank}:{path}", 1000 + rank)

@@ -41,11 +41,11 @@ def app(tmp_path):
     return folder
 
 
-def test_a_folder_has_the_fingerprint_that_the_releases_gave_it(app):
+def test_the_code_fingerprint_of_a_folder_is_stable_across_releases(app):
     assert code.tree_in(app)[0] == "7b4c02a42405e89c"
 
 
-def test_the_tree_of_a_folder_builds_an_equal_folder(tmp_path):
+def test_delivering_the_tree_of_a_random_folder_reproduces_that_folder(tmp_path):
     folder = random_tree(tmp_path / "app", random.Random(1), 20)
     assert described(built(code.tree_in(folder)[1], tmp_path / "node")) == described(folder)
 
@@ -60,7 +60,7 @@ def _any_age(request, monkeypatch):
 
 
 @pytest.mark.usefixtures("_any_age")
-def test_a_snapshot_builds_the_folder_as_it_was_with_hard_links_and_holes(tmp_path):
+def test_a_snapshot_restores_a_deleted_folder_with_hard_links_and_sparse_files(tmp_path):
     folder = random_tree(tmp_path / "app", random.Random(3), 20)
     before, saved = described(folder), code.snapshot(folder, tmp_path / "saved")
     shutil.rmtree(folder)
@@ -75,7 +75,7 @@ def test_a_snapshot_after_an_edit_stores_only_that_file(app, tmp_path):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux syncs one file system")
-def test_many_files_take_no_more_syncs_than_one(tmp_path, monkeypatch):
+def test_snapshot_sync_calls_do_not_grow_with_the_number_of_files(tmp_path, monkeypatch):
     syncs = []
     monkeypatch.setattr(os, "fsync", syncs.append)
     monkeypatch.setattr(synced, "_sync_file_system", lambda fd: syncs.append(fd) or True)
@@ -87,7 +87,7 @@ def test_many_files_take_no_more_syncs_than_one(tmp_path, monkeypatch):
 
 @pytest.mark.usefixtures("_any_age")
 @pytest.mark.parametrize("text", ["TWO", "a longer text", "", None])
-def test_a_snapshot_is_named_by_what_it_holds_if_a_file_changes_meanwhile(
+def test_snapshot_fingerprint_matches_its_content_when_a_file_changes_during_capture(
     app, tmp_path, monkeypatch, text
 ):
     def read_and_change(*given):
@@ -104,7 +104,7 @@ def test_a_snapshot_is_named_by_what_it_holds_if_a_file_changes_meanwhile(
     assert read(work) == read(app) and code.fingerprint(work) == code.fingerprint_in(saved)
 
 
-def test_a_frozen_tree_holds_a_log_that_grows_and_goes_with_its_tree(app, tmp_path):
+def test_a_frozen_tree_ignores_later_edits_and_deletes_its_copies_when_released(app, tmp_path):
     before, (name, tree) = read(app), code.frozen_tree_in(app)
     write(app, {"a.py": "one more"})
     assert read(work := built(tree, tmp_path / "node")) == before
@@ -114,7 +114,7 @@ def test_a_frozen_tree_holds_a_log_that_grows_and_goes_with_its_tree(app, tmp_pa
     assert not any(map(os.path.exists, paths))
 
 
-def test_pruning_spares_what_is_used_or_being_uploaded(app, tmp_path):
+def test_pruning_keeps_snapshots_that_are_in_use_or_being_uploaded(app, tmp_path):
     saved = tmp_path / "saved"
     paths = [code.snapshot(write(app, {"lib/b.py": text}), saved) for text in "123"]
     write(saved, {"trees/new-of-a-kill/x": ""})
@@ -129,14 +129,16 @@ def test_pruning_spares_what_is_used_or_being_uploaded(app, tmp_path):
 
 
 @pytest.mark.parametrize("lost", ["*.list", "content/*"])
-def test_the_next_snapshot_repairs_a_damaged_one(app, tmp_path, lost):
+def test_taking_a_snapshot_again_repairs_its_missing_files(app, tmp_path, lost):
     saved = code.snapshot(app, tmp_path / "saved")
     next((tmp_path / "saved/trees").glob(lost)).unlink()
     assert code.snapshot(app, tmp_path / "saved") == saved
     assert read(built(code.saved_tree(saved), tmp_path / "node")) == read(app)
 
 
-def test_the_archive_of_a_release_opens_and_stays(app, tmp_path):
+def test_an_older_releases_tar_snapshot_is_readable_and_a_truncated_archive_is_rejected(
+    app, tmp_path
+):
     with tarfile.open(saved := tmp_path / "0123.tar.gz", "w:gz") as archive:
         for path in app.iterdir():
             archive.add(path, path.name)
@@ -147,7 +149,7 @@ def test_the_archive_of_a_release_opens_and_stays(app, tmp_path):
         code.saved_tree(str(cut))
 
 
-def test_only_a_provider_of_a_third_party_gets_an_archive(app, tmp_path):
+def test_a_code_tar_archive_is_built_only_for_third_party_providers(app, tmp_path):
     class Own(MemoryProvider):
         def start_bootstrap(self, session, context):
             with tarfile.open(session.life.code, "r:gz") as archive:
@@ -168,7 +170,7 @@ def test_only_a_provider_of_a_third_party_gets_an_archive(app, tmp_path):
     assert got == {"a.py": b"one", "same.py": b"one", "lib/b.py": b"two", "empty": b""}
 
 
-def test_inputs_lie_over_what_is_resumed_and_no_path_comes_twice(tmp_path):
+def test_job_inputs_override_resumed_files_at_the_same_path(tmp_path):
     resumes = write(tmp_path / "own", {"ckpt": "1", "outputs/a-0/x/old": "2", "outputs/a-0/y": "3"})
     inputs = write(tmp_path / "a-0", {"x": "new"}), write(tmp_path / "b-0", {"z": "4"})
     life = LifeSpec(1, inputs=(*map(str, inputs), str(tmp_path / "none")), resumes=str(resumes))
@@ -182,7 +184,7 @@ def test_inputs_lie_over_what_is_resumed_and_no_path_comes_twice(tmp_path):
     assert [one.path for one in alone.entries] == ["outputs", "outputs/b-0", "outputs/b-0/z"]
 
 
-def test_an_input_may_lose_a_hard_link_but_not_change_while_it_is_copied(tmp_path):
+def test_input_copy_tolerates_a_removed_hard_link_but_fails_on_changed_content(tmp_path):
     saved = write(tmp_path / "w-0", {"step": "1"})
     os.utime(saved / "step", (1e9, 1e9))
     os.link(saved / "step", tmp_path / "of a local node")

@@ -37,7 +37,9 @@ def blocked():
     loguru.logger.remove(number)
 
 
-def test_nobody_waits_for_a_sink_and_what_it_misses_is_counted(blocked, monkeypatch):
+def test_a_blocked_log_sink_does_not_block_callers_and_dropped_messages_are_counted(
+    blocked, monkeypatch
+):
     # given a sink that has blocked with the first message
     monkeypatch.setattr(logger._messages, "_capacity", 2)
     logger.info("first")
@@ -55,7 +57,7 @@ def test_nobody_waits_for_a_sink_and_what_it_misses_is_counted(blocked, monkeypa
     assert blocked.lines == ["first", "message 0", "message 1", missing]
 
 
-def test_a_sink_sees_place_time_thread_and_context_of_the_event(blocked):
+def test_a_delayed_log_record_keeps_its_source_location_time_thread_and_context(blocked):
     # given a message that waits for another sink
     text = "{name} {function} {line} {file} {thread.name} {extra} {message}"
     records = []
@@ -85,7 +87,7 @@ def test_a_sink_sees_place_time_thread_and_context_of_the_event(blocked):
     assert record["time"] <= told
 
 
-def test_a_module_can_be_silenced():
+def test_loguru_disable_silences_the_messages_of_a_module():
     with logged() as lines:
         loguru.logger.disable(__name__)
         logger.info("first")  # loguru knows the module after this one
@@ -96,7 +98,7 @@ def test_a_module_can_be_silenced():
         assert lines == ["INFO third"]
 
 
-def test_a_sink_that_raises_loses_its_message_only(monkeypatch):
+def test_a_log_sink_exception_does_not_affect_later_messages(monkeypatch):
     raised = []
     monkeypatch.setattr(threading, "excepthook", lambda hook: raised.append(repr(hook.exc_value)))
 
@@ -113,7 +115,7 @@ def test_a_sink_that_raises_loses_its_message_only(monkeypatch):
     assert raised == ["OSError('no space left')"]
 
 
-def test_there_is_a_thread_only_while_something_is_logged():
+def test_the_log_thread_exits_when_no_messages_are_pending():
     with logged() as lines:
         logger.info("said")
         assert lines == ["INFO said"]
@@ -147,7 +149,7 @@ os.wait()
     ],
     ids=["end", "fork", "blocked"],
 )
-def test_a_process_ends_with_all_that_was_logged_or_without_what_nobody_takes(sink, then, told):
+def test_process_exit_flushes_the_log_but_does_not_hang_on_a_blocked_sink(sink, then, told):
     program = ENDS.format(sink=sink, then=then)
     done = subprocess.run(
         [sys.executable, "-c", program],
@@ -156,7 +158,7 @@ def test_a_process_ends_with_all_that_was_logged_or_without_what_nobody_takes(si
     assert sorted(done.stderr.split()) == told
 
 
-def test_a_thread_that_cannot_be_started_is_tried_again_with_the_next_item(monkeypatch):
+def test_backlog_retries_a_failed_thread_start_with_the_next_item(monkeypatch):
     taken = []
     backlog = Backlog("test", taken.extend, 10)
 

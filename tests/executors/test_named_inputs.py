@@ -26,7 +26,7 @@ def prepare_remote(lease, life):
 
 
 @pytest.mark.parametrize("prepare", [prepare_local, prepare_remote])
-def test_a_checkpoint_that_is_put_back_changes_neither_an_input_nor_its_source(tmp_path, prepare):
+def test_restoring_a_checkpoint_overwrites_neither_a_named_input_nor_its_source(tmp_path, prepare):
     for name in ("set/rows", "resumes/a/data/rows", "resumes/a/step", "resumes/b"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(name)
@@ -43,12 +43,12 @@ def test_a_checkpoint_that_is_put_back_changes_neither_an_input_nor_its_source(t
 
 
 @pytest.mark.parametrize("prepare", [prepare_local, prepare_remote])
-def test_a_source_that_is_gone_stops_the_start(tmp_path, prepare):
+def test_a_missing_input_source_fails_the_node_startup(tmp_path, prepare):
     with pytest.raises((OSError, ProviderError), match=r"No such file.*gone"):
         prepare(tmp_path, LifeSpec(1, named_inputs={"data": f"{tmp_path}/gone"}))
 
 
-def test_nothing_in_a_workdir_is_replaced(tmp_path):
+def test_linking_an_input_refuses_to_replace_an_existing_workdir_file(tmp_path):
     (tmp_path / "data").write_text("mine")
 
     with pytest.raises(OSError, match="cannot replace the file"):
@@ -57,7 +57,7 @@ def test_nothing_in_a_workdir_is_replaced(tmp_path):
     assert (tmp_path / "data").read_text() == "mine"
 
 
-def test_a_source_is_not_replaced_through_a_link_of_the_code(tmp_path):
+def test_an_input_under_a_symlinked_code_folder_does_not_overwrite_its_source(tmp_path):
     for folder in ("store", "code", "lease"):
         (tmp_path / folder).mkdir()
     (source := tmp_path / "store/base.pt").write_text("weights")

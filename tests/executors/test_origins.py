@@ -27,7 +27,7 @@ def run_job(tmp_path, provider, **keys):
 
 
 @pytest.mark.process
-def test_a_folder_has_its_record_before_it_has_its_name(tmp_path, monkeypatch):
+def test_an_output_folder_gets_its_origin_record_before_its_final_rename(tmp_path, monkeypatch):
     rename, seen = os.rename, []
 
     def watched(source, target, **more):
@@ -43,7 +43,7 @@ def test_a_folder_has_its_record_before_it_has_its_name(tmp_path, monkeypatch):
 
 
 @pytest.mark.process
-def test_a_plug_in_that_fetches_in_its_own_way_gets_a_record_too(tmp_path):
+def test_outputs_fetched_by_a_custom_provider_get_an_origin_record(tmp_path):
     class Own(ProcessProvider):
         def fetch_outputs(self, identity, lease, paths, folder):
             os.mkdir(folder)
@@ -55,7 +55,7 @@ def test_a_plug_in_that_fetches_in_its_own_way_gets_a_record_too(tmp_path):
     assert (found.ids, found.command, found.exit_code) == ((node.origin,), "echo 1 > o", 0)
 
 
-def test_a_folder_that_moves_between_a_start_and_its_upload_is_followed(tmp_path):
+def test_inputs_follow_an_output_folder_moved_aside_by_another_run(tmp_path):
     # given a start that was given a folder, which another run has then taken
     folder = str(tmp_path / "n-0")
     life = LifeSpec(1, inputs=(folder,), resumes=folder, origins={folder: "ours"})
@@ -69,7 +69,7 @@ def test_a_folder_that_moves_between_a_start_and_its_upload_is_followed(tmp_path
     assert paths == {"right", "outputs", "outputs/n-0", "outputs/n-0/right"}
 
 
-def test_a_record_of_any_length_moves_with_its_folder(tmp_path):
+def test_a_very_long_origin_record_is_still_found_after_its_folder_moves(tmp_path):
     fetched(tmp_path / "n-0", "i" * 100_000, "file")
     (tmp_path / "earlier").mkdir()
 
@@ -79,7 +79,7 @@ def test_a_record_of_any_length_moves_with_its_folder(tmp_path):
 
 
 @pytest.mark.process
-def test_an_env_file_is_recorded_by_its_path_alone(tmp_path):
+def test_an_origin_record_stores_the_env_file_path_but_not_its_values(tmp_path):
     (tmp_path / ".env").write_text("RATE=0.125\n")
 
     node = run_job(tmp_path, ProcessProvider(), env_file=str(tmp_path / ".env"))

@@ -212,7 +212,7 @@ def _values(hint):
 
 
 @pytest.mark.parametrize("struct", STRUCTS, ids=_name)
-def test_every_struct_is_a_frozen_value_that_the_collector_skips(struct):
+def test_every_struct_is_frozen_documented_and_untracked_by_the_garbage_collector(struct):
     assert struct.__struct_config__.frozen, "a decision could change the state"
     assert not struct.__struct_config__.gc, "a large state would slow the garbage collector"
     assert struct.__doc__, "a public type has a docstring"
@@ -233,7 +233,7 @@ def test_the_members_of_every_union_have_different_tags():
 )
 @settings(max_examples=5, suppress_health_check=list(HealthCheck))
 @given(data=st.data())
-def test_every_value_survives_json(kind, data):
+def test_every_message_type_round_trips_through_json(kind, data):
     value = data.draw(_values(kind))
 
     back = msgspec.json.decode(msgspec.json.encode(value), type=kind)
@@ -249,7 +249,9 @@ def test_every_value_survives_json(kind, data):
         for name, fields in structs.items()
     ],
 )
-def test_the_fields_keep_their_order_and_new_ones_have_defaults(package, name, fields):
+def test_released_struct_fields_keep_their_order_and_new_fields_have_defaults(
+    package, name, fields
+):
     struct = getattr(importlib.import_module(f"cluster_reconciler.{package}"), name)
     listed = tuple(fields.split())
 
@@ -259,7 +261,7 @@ def test_the_fields_keep_their_order_and_new_ones_have_defaults(package, name, f
 
 
 @pytest.mark.parametrize("package", PACKAGES, ids=_name)
-def test_every_promised_name_is_public(package):
+def test_every_released_name_is_still_exported(package):
     short = package.__name__.rpartition(".")[2]
     promised = {*FIELDS[short], *OTHER_NAMES[short].split()}
     assert promised - set(package.__all__) == set()
@@ -274,7 +276,7 @@ def test_enumerations_are_upper_case_in_code_and_snake_case_on_the_wire(name):
     assert [member.value for member in enumeration] == [member.lower() for member in members]
 
 
-def test_identities_are_plain_on_the_wire_and_operations_are_ordered():
+def test_operation_ids_are_ordered_and_encode_as_plain_json():
     early, late = OperationId(1, 9), OperationId(2, 0)
     assert early < late
     assert msgspec.json.encode(late) == b'{"attempt":2,"sequence":0}'

@@ -19,7 +19,7 @@ from cluster_reconciler.decider import expand_shape, reconcile
 from tests.kits.decider.decider_words import T0, group, shape, state_of
 
 
-def test_a_group_expands_to_nodes_that_carry_all_of_it():
+def test_a_group_expands_to_nodes_that_inherit_all_its_settings():
     wanted = replace(
         group("web", 2, provider="cloud", command="serve"),
         shape=m.DesiredNodeShape(image="debian"),
@@ -52,7 +52,7 @@ MOUNTS = m.ProviderMount("/a", "/data"), m.ProviderMount("/b", "/cache", readonl
         ({"mounts": MOUNTS}, {"mounts": [*MOUNTS]}, False),
     ],
 )
-def test_only_the_order_of_mounts_and_log_sources_means_nothing(before, after, is_same):
+def test_spec_equality_ignores_order_only_for_mounts_and_log_sources(before, after, is_same):
     specs = [
         shape(replace(group(), boot=m.BootSpec(**boot)), generation=generation).groups[0]
         for generation, boot in enumerate((before, after), start=1)
@@ -150,14 +150,14 @@ ENDLESS.append(ENDLESS)
         ),
     ],
 )
-def test_a_field_takes_only_values_of_its_type(field, values, says):
+def test_a_shape_field_refuses_values_of_the_wrong_type(field, values, says):
     for value in values:
         with pytest.raises(m.ShapeError, match=says):
             wanting(**{field: value}).expand()
 
 
 @pytest.mark.parametrize("commands", ["true", {"true"}, frozenset({"true"}), 3], ids=repr)
-def test_commands_must_have_an_order(commands):
+def test_verify_commands_must_be_an_ordered_sequence(commands):
     # the order of a set differs from one process to the next
     boot = replace(m.BootSpec(), verify_commands=commands)
 
@@ -166,12 +166,12 @@ def test_commands_must_have_an_order(commands):
 
 
 @pytest.mark.parametrize("groups", [None, 5, ([],), ENDLESS], ids=["None", "5", "list", "endless"])
-def test_groups_must_be_groups(groups):
+def test_the_groups_field_refuses_anything_but_a_sequence_of_group_specs(groups):
     with pytest.raises(m.ShapeError, match="wrong type"):
         replace(shape(), groups=groups).expand()
 
 
-def test_a_caller_who_changes_lists_and_dicts_afterwards_changes_no_accepted_shape():
+def test_mutating_the_callers_lists_and_dicts_does_not_change_an_accepted_shape():
     labels, env, commands = {"zone": "a"}, {"A": "1"}, ["true"]
     groups = [group("extra")]
     boot = replace(m.BootSpec(env=env), verify_commands=commands)
@@ -191,7 +191,7 @@ def test_a_caller_who_changes_lists_and_dicts_afterwards_changes_no_accepted_sha
     assert accepted.nodes["g-0"].shape.provider_labels == {"zone": "a"}
 
 
-def test_a_change_concerns_only_its_own_nodes_and_equal_specs_stay_the_same_objects():
+def test_expanding_a_changed_shape_reuses_the_spec_objects_of_unchanged_nodes():
     first = expand_shape(shape(group("a", 2), group("b", 2), limits={"memory": 1}))
 
     changed = shape(group("a", 2), group("b", 2, command="x"), group("c"), generation=2)
@@ -248,7 +248,7 @@ def toml(value):
 
 
 @pytest.mark.parametrize("through", [through_json, through_yaml, through_toml])
-def test_a_shape_read_from_a_file_replaces_nothing(through):
+def test_a_shape_round_trips_through_json_yaml_and_toml(through):
     built = shape(RICH)
 
     read = msgspec.convert(through(msgspec.to_builtins(built)), m.ClusterShape)
@@ -256,7 +256,7 @@ def test_a_shape_read_from_a_file_replaces_nothing(through):
     assert read.expand() == built.expand()
 
 
-def test_a_rate_may_be_written_as_a_whole_number():
+def test_integer_and_float_bandwidths_give_the_same_spec():
     whole, fraction = wanting(min_up_mbps=5), wanting(min_up_mbps=5.0)
 
     assert msgspec.json.encode(whole.expand()) == msgspec.json.encode(fraction.expand())

@@ -40,7 +40,7 @@ def decoded(kind, fields):
         ("its ready command to succeed", WaitKind.OTHER),
     ],
 )
-def test_a_wait_in_an_older_status_gets_its_kind(text, kind):
+def test_the_wait_kind_is_derived_from_the_text_of_an_older_status(text, kind):
     assert decoded(NodeView, NODE | {"waits_for": text}).wait_kind == kind
 
 
@@ -71,17 +71,17 @@ def test_a_wait_in_an_older_status_gets_its_kind(text, kind):
         ("failed", "exited with code 1: its outputs were not fetched: ", Step.OTHER),
     ],
 )
-def test_an_event_in_an_older_journal_gets_its_step(kind, text, step):
+def test_the_step_code_is_derived_from_the_text_of_an_older_event(kind, text, step):
     assert decoded(RunEvent, EVENT | {"kind": kind, "text": text}).step == step
 
 
 @pytest.mark.parametrize("text", ["busy", "busy, next try in 2 s", "busy (restart 3 in 8 s)"])
-def test_a_failure_in_an_older_journal_gets_its_cause(text):
+def test_the_failure_cause_is_derived_from_the_text_of_an_older_event(text):
     assert decoded(RunEvent, EVENT | {"kind": "failed", "text": text}).cause == "busy"
 
 
 @pytest.mark.parametrize("code", ["other", "of_a_later_release"])
-def test_a_code_is_kept_whatever_the_text_says(code):
+def test_an_explicit_wait_kind_or_step_code_overrides_the_text(code):
     node = decoded(NodeView, NODE | {"waits_for": "its gang", "wait_kind": code})
     event = decoded(RunEvent, EVENT | {"kind": "stage", "text": "its start begins", "step": code})
     assert (node.wait_kind, event.step) == (code, code)
@@ -95,7 +95,7 @@ def test_a_code_is_kept_whatever_the_text_says(code):
         ("; its command: train; its last output: one | two", ("train", ["one", "two"])),
     ],
 )
-def test_the_reason_of_a_keeper_is_taken_apart(details, parts):
+def test_a_keepers_failure_reason_splits_into_cause_command_and_output(details, parts):
     assert split_reason(f"exited with code 1{details}") == ("exited with code 1", details)
     assert command_and_output(details) == parts
 
@@ -112,6 +112,6 @@ def test_the_reason_of_a_keeper_is_taken_apart(details, parts):
         (ProviderError("no key"), "no key", ("no key", "")),
     ],
 )
-def test_the_advice_of_an_error_is_in_its_text_and_can_be_had_apart(error, text, parts):
+def test_a_provider_error_splits_into_cause_and_advice_even_after_pickling(error, text, parts):
     copy = pickle.loads(pickle.dumps(error))
     assert (str(copy), copy.error.reason, copy.cause_and_advice()) == (text, text, parts)

@@ -66,7 +66,7 @@ def plant(copy, place, text):
     (copy / place).write_text(f'"""A fault."""\n\n{text}\n')
 
 
-def test_ruff_names_each_fault(copy):
+def test_ruff_reports_injected_unused_and_banned_imports(copy):
     expected = []
     for folder in (*FOLDERS, "tests"):
         plant(copy, f"{folder}/planted.py", "import json\nimport messages\n\nA = messages")
@@ -85,7 +85,7 @@ def test_ruff_names_each_fault(copy):
     ] == []
 
 
-def test_import_linter_names_each_step_up_the_floors(copy):
+def test_import_linter_reports_injected_layer_violations(copy):
     for lower, higher in UPWARDS.items():
         package, name = f"cluster_reconciler.{higher}".rsplit(".", 1)
         plant(copy, f"{lower.replace('.', '/')}/planted.py", f"from {package} import {name}")
@@ -108,7 +108,7 @@ def test_import_linter_names_each_step_up_the_floors(copy):
 
 
 @pytest.mark.proof
-def test_mypy_sees_every_module(copy):
+def test_mypy_checks_every_source_module(copy):
     modules = [path for folder in FOLDERS for path in (copy / folder).rglob("*.py")]
     for module in modules:
         with module.open("a") as text:

@@ -72,12 +72,12 @@ def readings(source):
         "caution.text.startswith(UNREADABLE)",
     ],
 )
-def test_the_search_finds_the_usual_ways(code):
+def test_the_scanner_detects_common_ways_of_parsing_message_text(code):
     assert readings(code)
 
 
 @pytest.mark.slow
-def test_no_further_module_reads_our_own_sentences(repository):
+def test_only_allowlisted_code_parses_our_own_message_texts(repository):
     found = {
         (str(path.relative_to(repository)), code)
         for folder in ("actors", "decider", "executors", "messages")
@@ -96,7 +96,7 @@ def looks_for_a_phrase(node):
     return False
 
 
-def test_the_command_line_and_the_service_look_for_no_phrase(repository):
+def test_cli_and_service_code_do_not_match_on_message_phrases(repository):
     found = [
         path.name
         for folder in ("actors/cli", "actors/service")

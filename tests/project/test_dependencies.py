@@ -35,12 +35,14 @@ def test_no_private_name_of_pykka_is_imported(repository, committed_files):
         "pykka.messages._ActorStop()",
     ],
 )
-def test_a_private_name_is_found(source):
+def test_the_scanner_detects_each_way_of_using_a_private_pykka_name(source):
     assert private_names(source)
 
 
 @pytest.mark.parametrize(("name", "least"), [("pyyaml", (6, 0, 2)), ("msgspec", (0, 20))])
-def test_a_lower_bound_allows_nothing_that_fails_on_a_newer_python(repository, name, least):
+def test_dependency_lower_bounds_exclude_versions_that_fail_on_newer_python(
+    repository, name, least
+):
     project = tomllib.loads((repository / "pyproject.toml").read_text())["project"]
 
     bound = re.search(rf"{name}>=([\d.]+)", " ".join(project["dependencies"]))[1]

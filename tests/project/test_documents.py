@@ -76,7 +76,7 @@ RUNS = [
 @pytest.mark.process
 @pytest.mark.timeout(SECONDS_MAX + 30)
 @pytest.mark.parametrize(("document", "words"), RUNS)
-def test_commands_and_snippets_run_and_leave_no_lease(document, words, tmp_path):
+def test_documented_commands_and_snippets_run_and_leave_no_machine(document, words, tmp_path):
     work, state = tmp_path / "work", tmp_path / "state"
     work.mkdir()
     for name in ("docs", "examples", "tests", "README.md"):
@@ -101,7 +101,7 @@ def test_commands_and_snippets_run_and_leave_no_lease(document, words, tmp_path)
 
 
 @pytest.mark.parametrize("document", [page for page in DOCUMENTS if blocks(page, "toml")])
-def test_the_whole_shape_files_of_a_page_are_valid(document, tmp_path):
+def test_complete_shape_files_in_the_docs_are_valid(document, tmp_path):
     for text in blocks(document, "toml"):
         groups = tomllib.loads(text).get("groups", {}).values()
         is_an_addition = "address:" in text and len(groups) == 1
@@ -145,7 +145,7 @@ def test_every_path_and_module_that_a_page_names_exists():
 
 
 @pytest.mark.process
-def test_every_name_of_the_code_in_the_design_exists(committed_files):
+def test_every_identifier_in_the_design_document_exists_in_the_code(committed_files):
     text = re.sub(r"<!-- (.+) -->.*<!-- /\1 -->", "", read("docs/design.md"), flags=re.DOTALL)
     named = {*NAME.findall(text)}
     assert len(named) > 25
@@ -161,7 +161,7 @@ def test_every_name_of_the_code_in_the_design_exists(committed_files):
 
 
 @pytest.mark.process
-def test_the_code_names_only_pages_and_headings_that_exist(committed_files):
+def test_doc_pages_and_headings_cited_in_the_code_exist(committed_files):
     elsewhere = re.compile(r"(?:spec|design) §|design rul[e]|case [F]\d")
     wrong, known = [], {page: {"", *headings(page)} for page in PAGES}
     for path in (path for path in committed_files if path.suffix in {".py", ".toml", ".yaml"}):
@@ -174,14 +174,14 @@ def test_the_code_names_only_pages_and_headings_that_exist(committed_files):
 
 
 @pytest.mark.parametrize("page", DRAWN)
-def test_what_the_code_draws_is_up_to_date(page):
+def test_generated_sections_of_the_docs_are_up_to_date(page):
     text = read(f"docs/{page}")
     assert text == filled(text, page), "run: python -m tests.project.lifecycle_documents --write"
     with pytest.raises(ValueError, match="once each"):
         filled("no markers", page)
 
 
-def test_every_exception_is_explained():
+def test_every_public_exception_is_in_the_python_reference():
     public = [getattr(actors, name) for name in actors.__all__]
     errors = {kind.__name__ for kind in public if issubclass(kind, Exception)}
     errors |= {kind.__name__ for kind in ShapeRefused.__subclasses__()}
@@ -189,7 +189,7 @@ def test_every_exception_is_explained():
     assert errors - {*NAME.findall(read("docs/reference/python.md"))} == set()
 
 
-def test_every_key_of_the_schema_is_explained():
+def test_every_shape_file_key_is_documented():
     """Finds a table of the schema for which nothing is generated."""
     pages = ["docs/reference/shape-file.md", *(page for page in PAGES if "/machines/" in page)]
     keys = {key for table in json_schema()["$defs"].values() for key in table["properties"]}

@@ -13,7 +13,7 @@ from tests.kits.documents import blocks, read
 GUIDES = "docs/guides/training.md", "docs/guides/sweeps.md"
 
 
-def test_the_guides_show_the_files_of_the_examples_and_they_have_no_warnings(repository):
+def test_the_guides_match_the_example_files_which_load_without_warnings(repository):
     files = [repository / "examples" / name / "cluster.toml" for name in ("train", "sweep")]
 
     shown = [tomllib.loads(blocks(page, "toml")[0]) for page in GUIDES]
@@ -22,7 +22,9 @@ def test_the_guides_show_the_files_of_the_examples_and_they_have_no_warnings(rep
     assert [warning for file in files for warning in load_shape(file).warnings] == []
 
 
-def test_the_recipes_are_shown_as_they_are_run_and_have_no_warnings(repository, monkeypatch):
+def test_the_frameworks_guide_matches_the_recipe_files_which_load_without_warnings(
+    repository, monkeypatch
+):
     monkeypatch.setenv("STUDY", "/shared/study")
     page, recipes = "docs/guides/frameworks.md", repository / "examples" / "recipes"
     folders = [recipes / name for name in re.findall(r"`examples/recipes/(\w+)/`", read(page))]
@@ -37,7 +39,7 @@ def test_the_recipes_are_shown_as_they_are_run_and_have_no_warnings(repository, 
 
 
 @pytest.mark.proof  # The README's commands run it in CI.
-def test_the_sweep_picks_the_best_of_all_its_trials(repository, tmp_path, monkeypatch):
+def test_the_sweep_example_picks_the_best_of_all_its_trials(repository, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     folder, earlier = tmp_path / "sweep", shutil.ignore_patterns("outputs")
     shutil.copytree(repository / "examples" / "sweep", folder, ignore=earlier)

@@ -40,7 +40,7 @@ def test_every_folder_with_python_files_is_installed(project, committed_files):
 
 
 @pytest.mark.process
-def test_the_top_of_the_repository_holds_only_what_belongs_there(committed_files):
+def test_the_repository_root_contains_only_allowlisted_entries(committed_files):
     top = {path.parts[0] for path in committed_files}
     assert {name for name in top if not name.startswith(".")} - AT_THE_TOP == set()
 
@@ -63,7 +63,9 @@ def statements(node):
 
 
 @pytest.mark.process
-def test_functions_are_short_and_files_say_what_they_are_for(repository, committed_files):
+def test_functions_are_within_the_length_limit_and_modules_have_docstrings(
+    repository, committed_files
+):
     found = []
     for path in (path for path in committed_files if path.suffix == ".py"):
         text = (repository / path).read_text(encoding="utf-8")
@@ -94,7 +96,7 @@ def test_nothing_imports_a_test_module(repository, committed_files):
 
 
 @pytest.mark.process
-def test_no_committed_text_names_a_registry_or_a_place_on_somebodys_machine(
+def test_no_committed_file_contains_a_registry_host_or_a_machine_specific_path(
     repository, committed_files
 ):
     # The words are put together here, so that this file does not hold what it looks for.
@@ -113,7 +115,7 @@ def test_no_committed_text_names_a_registry_or_a_place_on_somebodys_machine(
     assert found == []
 
 
-def test_the_first_screen_of_the_readme_gives_the_two_commands_that_the_build_runs(repository):
+def test_the_readme_opens_with_the_install_commands_that_ci_runs(repository):
     readme = (repository / "README.md").read_text(encoding="utf-8").splitlines()
     build = (repository / ".ci" / "run").read_text(encoding="utf-8").splitlines()
     for command in (INSTALL_AND_RUN, INSTALL_AND_TEST):
@@ -121,7 +123,7 @@ def test_the_first_screen_of_the_readme_gives_the_two_commands_that_the_build_ru
         assert [line.strip() for line in build].count(command) == 1
 
 
-def test_the_changelog_speaks_of_this_version(repository, project):
+def test_the_changelog_has_an_unreleased_section_and_the_current_version(repository, project):
     changelog = (repository / "CHANGELOG.md").read_text(encoding="utf-8")
     assert "## [Unreleased]" in changelog
     assert project["project"]["version"] in changelog

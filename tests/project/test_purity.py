@@ -32,7 +32,7 @@ def nodes(folder, repository):
 
 
 @both
-def test_a_pure_package_imports_only_what_is_known_to_be_pure(folder, repository):
+def test_decider_and_messages_import_only_allowlisted_modules(folder, repository):
     found = []
     for place, node in nodes(folder, repository):
         names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
@@ -44,7 +44,7 @@ def test_a_pure_package_imports_only_what_is_known_to_be_pure(folder, repository
 
 
 @both
-def test_a_pure_package_calls_nothing_that_reaches_outside(folder, repository):
+def test_decider_and_messages_call_no_impure_builtins(folder, repository):
     assert [
         f"{place} calls {node.func.id}"
         for place, node in nodes(folder, repository)
@@ -54,7 +54,7 @@ def test_a_pure_package_calls_nothing_that_reaches_outside(folder, repository):
 
 @pytest.mark.process
 @both
-def test_importing_a_pure_package_loads_nothing_impure(folder):
+def test_importing_decider_or_messages_loads_no_impure_module(folder):
     # given an interpreter that has loaded only what the pure packages use
     program = f"""
 import datetime, enum, hashlib, msgspec, msgspec.json, msgspec.structs, sys, typing

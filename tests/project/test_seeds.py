@@ -25,7 +25,9 @@ def test_draw():
 
 
 @pytest.mark.proof
-def test_only_the_seed_decides_hashes_random_numbers_and_examples(repository, tmp_path):
+def test_hashes_random_numbers_and_generated_examples_depend_only_on_the_test_seed(
+    repository, tmp_path
+):
     (tmp_path / "tests" / "kits").mkdir(parents=True)
     for name in (
         "tests/conftest.py",

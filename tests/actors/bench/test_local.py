@@ -15,7 +15,7 @@ __all__ = ["command"]
 
 
 @pytest.mark.process
-def test_it_gives_every_figure_and_leaves_nothing(command, tmp_path):
+def test_bench_local_reports_all_its_figures_and_leaves_no_process_or_file(command, tmp_path):
     (folder := tmp_path / "state").mkdir()
 
     running = command("bench", "--only", "local", "--quick", "--json", TMPDIR=str(folder))
@@ -27,11 +27,11 @@ def test_it_gives_every_figure_and_leaves_nothing(command, tmp_path):
     assert (running.processes(), list(folder.iterdir())) == ([], [])
 
 
-def test_it_runs_only_when_it_is_named():
+def test_bench_does_not_run_the_local_measure_by_default():
     assert "local" not in make_parser().parse_args(["bench"]).only
 
 
-def test_a_machine_without_local_nodes_says_so(monkeypatch, capsys):
+def test_bench_local_exits_2_where_local_nodes_are_unsupported(monkeypatch, capsys):
     def refuse(_folder):
         raise ProviderError("nodes on this machine need Linux")
 

@@ -41,7 +41,7 @@ def ready():
 
 
 @pytest.mark.parametrize(("nodes", "sizes"), [(3, {1}), (50, {1}), (120, {2, 3})])
-def test_the_nodes_are_in_groups_of_nearly_one_size(nodes, sizes):
+def test_the_bench_shape_divides_nodes_evenly_among_groups(nodes, sizes):
     shape = shape_of(nodes)
     assert len(expand_shape(shape).nodes) == nodes
     assert {group.count for group in shape.groups} == sizes
@@ -57,13 +57,15 @@ def test_the_nodes_are_in_groups_of_nearly_one_size(nodes, sizes):
         (1, True, 1 + 2 + 3 * 4 * 2),
     ],
 )
-def test_converging_takes_so_many_messages(in_flight, one_at_a_time, messages):
+def test_the_convergence_benchmark_handles_the_expected_number_of_messages(
+    in_flight, one_at_a_time, messages
+):
     ready, work = converge(shape_of(3, in_flight=in_flight), one_at_a_time=one_at_a_time)
     assert is_converged(ready.state, ready.desired)
     assert work.messages == messages
 
 
-def test_passes_look_at_every_node_and_leave_the_cluster_as_it_was(ready):
+def test_the_pass_benchmark_visits_every_node_and_does_not_change_the_state(ready):
     before = dict(ready.state.nodes)
     cost = pass_cost(ready, turns=2, planned=3)
     assert min(cost.values()) > 0
@@ -73,7 +75,7 @@ def test_passes_look_at_every_node_and_leave_the_cluster_as_it_was(ready):
     assert ready.state.nodes == before
 
 
-def test_a_repair_takes_seventeen_messages(ready):
+def test_repairing_a_lost_node_takes_seventeen_driver_messages(ready):
     production = Production(ready.desired.shape, ready=ready)
     production.connect(production.reply)
 
@@ -96,7 +98,7 @@ def test_a_repair_takes_seventeen_messages(ready):
     assert all(node.record.ready for node in production.driver.state.nodes.values())
 
 
-def test_a_profile_names_what_one_event_calls(ready):
+def test_the_event_profile_counts_calls_per_function_and_sorts_by_own_time(ready):
     lines = event_profile(ready, events=3, lines=1_000)
     calls = {line.function: line.calls for line in lines if line.place.startswith("actors/")}
     # The loss and two passes are handled, and one effect is submitted.
@@ -105,7 +107,7 @@ def test_a_profile_names_what_one_event_calls(ready):
     assert len(event_profile(ready, events=1, lines=2)) == 2
 
 
-def test_repairs_do_not_exceed_their_rate_and_each_is_counted(ready):
+def test_the_repair_benchmark_stays_within_the_requested_repair_rate(ready):
     cost = repair_cost(ready, rate=200, seconds=0.3)
     assert 0 < cost["repairs_rate"] <= 200 * 1.02
     assert cost["repairs_messages"] >= 6  # Lost, destroyed, created, started, joined, handed over.
@@ -113,7 +115,7 @@ def test_repairs_do_not_exceed_their_rate_and_each_is_counted(ready):
     assert 0 < cost["repairs_share"] <= cost["repairs_share_all"]
 
 
-def test_the_other_measures_find_something(ready):
+def test_the_event_trace_and_memory_benchmarks_give_positive_consistent_figures(ready):
     event, traced = event_cost(ready, events=4), trace_cost(12, pairs=1, repairs=2)
     assert 0 < event["event_p50"] <= event["event_p99"]
     assert event["event_p50"] < event["repair"]
@@ -124,7 +126,7 @@ def test_the_other_measures_find_something(ready):
     assert 0 < memory["memory_planner"] < memory["memory_planner_busy"] < memory["memory_state"]
 
 
-def test_the_measures_give_the_figures_that_are_defined_for_them(ready):
+def test_each_benchmark_returns_exactly_its_declared_figures(ready):
     found = {
         ("pass", "plan"): [*pass_cost(ready, turns=1, planned=1), "plan_growth"],
         ("event",): [*event_cost(ready, events=1)],
@@ -143,7 +145,7 @@ def ready_with(nodes):
     return converge(shape_of(nodes, in_flight=nodes), one_at_a_time=False)[0]
 
 
-def test_a_profile_counts_no_time_in_which_the_thread_waits(monkeypatch):
+def test_the_event_profile_excludes_time_spent_sleeping(monkeypatch):
     def waits(*of):
         time.sleep(0.005)
         lose(*of)
@@ -154,14 +156,14 @@ def test_a_profile_counts_no_time_in_which_the_thread_waits(monkeypatch):
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3, 21, 1_000, 7_919])
-def test_each_node_is_lost_once_and_far_from_the_one_before(nodes):
+def test_far_apart_yields_each_node_once_with_large_gaps_between_consecutive_nodes(nodes):
     order = list(repairs.far_apart(range(nodes)))
     assert sorted(order) == list(range(nodes))
     steps = {(after - before) % nodes for before, after in itertools.pairwise(order)}
     assert all(min(step, nodes - step) >= nodes // 4 for step in steps)
 
 
-def test_repairs_lose_the_nodes_in_that_order(monkeypatch):
+def test_the_repair_benchmark_loses_nodes_in_far_apart_order(monkeypatch):
     lost, tell = [], Production.lose
 
     def told(production, node):
@@ -223,7 +225,7 @@ def test_the_speed_of_a_replay_includes_reading_the_file(monkeypatch, tmp_path, 
     assert (messages > 10, speed < 1_000) == (True, True)
 
 
-def test_each_turn_plans_as_many_nodes_as_it_is_told(monkeypatch):
+def test_the_pass_benchmark_plans_the_requested_number_of_nodes_per_round(monkeypatch):
     planned, after_loss = [], passes._after_loss
 
     def noted(*of):
@@ -242,12 +244,12 @@ def test_each_turn_plans_as_many_nodes_as_it_is_told(monkeypatch):
     assert sorted(planned) == sorted(cluster.state.nodes)
 
 
-def test_large_clusters_are_measured_less_often():
+def test_bench_uses_fewer_repeats_for_large_clusters():
     assert [repeats_with(nodes, quick=False) for nodes in (10_000, 10_001)] == [THOROUGH, LARGE]
     assert repeats_with(100_000, quick=True) == QUICK
 
 
-def test_every_wait_has_an_end(monkeypatch):
+def test_benchmark_waits_time_out_when_the_cluster_is_stuck(monkeypatch):
     monkeypatch.setattr(production, "SECONDS_MAX", 0)
     cluster = ready_with(1)
     [node] = cluster.state.nodes
@@ -267,7 +269,7 @@ class Pair(Struct):
     right: object
 
 
-def test_an_object_that_is_held_several_times_is_counted_once():
+def test_size_of_counts_a_shared_object_once():
     text = "held by several"
     value = Pair({text: [text]}, (text,))
     sizes = map(sys.getsizeof, (value, value.left, [text], value.right, text))
@@ -276,12 +278,12 @@ def test_an_object_that_is_held_several_times_is_counted_once():
     assert size_of(text, seen) == 0
 
 
-def test_of_each_stretch_the_fastest_run_counts():
+def test_the_cost_per_message_uses_the_fastest_run_of_each_segment():
     runs = [[Stretch(100, 10), Stretch(900, 5)], [Stretch(700, 10), Stretch(50, 5)]]
     assert of_a_message(runs) == (100 + 50) / 15
 
 
-def test_percentiles_and_evenly_spread_samples():
+def test_percentile_and_spread_pick_the_expected_samples():
     times = [float(number) for number in range(200, 0, -1)]
     assert [percentile(times, percent) for percent in (50, 99, 100)] == [100.0, 198.0, 200.0]
     assert percentile([7.0], 99) == 7.0

@@ -73,7 +73,7 @@ def known_version(monkeypatch):
     monkeypatch.setattr(metadata, "version", lambda n: "1.2.3" if n == THERE else real(n))
 
 
-def test_both_take_turns_and_the_median_counts():
+def test_the_peer_benchmark_alternates_both_sides_and_reports_medians():
     script = Script(theirs=[7.0, 90.0, 5.0], ours=[4.0, 1.0, 2.0])
     rest = 7.0 / 2.0, 0.7, 0.2, 0.7 / 0.2, 0.4, 0.7 / 0.4
     assert script.measure() == [Compared(THERE, "1.2.3", 50, 7.0, 2.0, *rest, None, None)]
@@ -82,7 +82,7 @@ def test_both_take_turns_and_the_median_counts():
     assert script.said == [f"{turn} {what}" for turn in turns for what in ("converges", "ends")]
 
 
-def test_the_ratios_are_those_of_the_medians():
+def test_peer_ratios_are_computed_from_median_times():
     theirs, ours = Times(), Times()
     theirs.converge, theirs.steady = [9.0, 6.0, 0.1], [0.3]
     ours.converge, ours.steady, ours.full_pass = [0.5], [0.0001], [0.01, 0.01, 5.0]
@@ -105,21 +105,21 @@ def test_a_peer_that_is_missing_or_unusable_is_reported_and_the_others_are_measu
     assert len(script.heard) == 3
 
 
-def test_a_peer_that_fails_in_its_trial_is_closed():
+def test_a_peer_that_fails_its_trial_run_is_closed_and_reported_as_unusable():
     script = Script(trial=None)
     reason = "1.2.3 is unusable: RuntimeError('it has changed')"
     assert script.measure() == [Missing(THERE, "m>=1", reason)]
     assert script.said == ["theirs 3 converges", "theirs 3 ends"]
 
 
-def test_an_exception_of_ours_is_not_reported_as_a_missing_peer():
+def test_an_exception_in_our_benchmark_is_not_reported_as_a_missing_peer():
     script = Script(ours=[None])
     with pytest.raises(RuntimeError, match="it has changed"):
         script.measure()
     assert script.said[-1] == "ours 50 ends"
 
 
-def test_our_side_makes_every_node_ready_and_its_full_pass_looks_at_every_node():
+def test_our_cluster_in_the_peer_benchmark_converges_and_runs_a_real_full_pass():
     ours = OurCluster(20)
     assert ours.converge() > 0
     driver = ours.loop.driver
@@ -135,7 +135,7 @@ def test_our_side_makes_every_node_ready_and_its_full_pass_looks_at_every_node()
 
 @pytest.mark.process
 @pytest.mark.parametrize("after", range(8))
-def test_dask_can_be_interrupted_at_any_time_and_says_nothing_more(after):
+def test_ctrl_c_at_any_point_of_the_dask_benchmark_closes_its_event_loop(after):
     pytest.importorskip("distributed")
     cluster = DaskCluster(20)
     loop = cluster._runner.get_loop()
@@ -161,7 +161,7 @@ def test_dask_can_be_interrupted_at_any_time_and_says_nothing_more(after):
 
 @pytest.mark.process
 @pytest.mark.parametrize("peer", PEERS, ids=lambda peer: peer.name)
-def test_a_peer_that_is_installed_does_the_work_and_leaves_nothing(peer):
+def test_measuring_an_installed_peer_leaves_threads_and_log_levels_unchanged(peer):
     pytest.importorskip(peer.name)
     before = threading.active_count(), logging.getLogger(peer.name).level
     found = measure_peer(peer, 20, lambda _text: None)

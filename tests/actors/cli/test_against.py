@@ -31,7 +31,7 @@ def write(name, run_id=7, generation=None, count=2):
 @pytest.mark.parametrize("run_id", [7, 8])
 @pytest.mark.parametrize("generation", [2, 3, 4])
 @pytest.mark.parametrize("count", [2, 3])
-def test_it_refuses_exactly_what_the_driver_would(run_id, generation, count):
+def test_validate_against_refuses_the_same_shapes_as_the_driver(run_id, generation, count):
     old, new = write("old.yaml", generation=3), write("new.yaml", run_id, generation, count)
     try:
         accepted_offer(new.shape, expand_shape(old.shape), None)
@@ -41,7 +41,7 @@ def test_it_refuses_exactly_what_the_driver_would(run_id, generation, count):
     assert bool(succession_faults(old, new)) == refused
 
 
-def test_each_of_several_files_is_judged_and_a_broken_one_keeps_its_own_faults(capsys):
+def test_validate_against_reports_the_errors_of_each_file_separately(capsys):
     write("old.yaml", generation=3)
     write("lower.yaml", generation=2)
     write("same.yaml", generation=3)
@@ -63,7 +63,7 @@ def test_each_of_several_files_is_judged_and_a_broken_one_keeps_its_own_faults(c
     ]
 
 
-def test_a_missing_file_to_compare_with_is_wrong_usage(capsys):
+def test_validate_against_a_missing_file_exits_2(capsys):
     write("new.yaml")
     assert main(["validate", "new.yaml", "--against", "newer.yaml"]) == 2
     assert capsys.readouterr().out == (

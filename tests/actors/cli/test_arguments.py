@@ -19,14 +19,14 @@ SOUND = "sound.yaml: valid: run 1, 1 node\n"
 BROKEN = 'broken.toml:2:1: gruops: expected a known key, found "gruops" (did you mean "groups"?)\n'
 
 
-def test_every_file_is_reported_and_one_broken_file_makes_the_exit_code_2(capsys):
+def test_validate_reports_every_file_and_exits_2_if_any_is_invalid(capsys):
     assert main(["validate", "sound.yaml"]) == 0
     assert capsys.readouterr() == (SOUND, "")
     assert main(["validate", "broken.toml", "sound.yaml"]) == 2
     assert capsys.readouterr() == (BROKEN + SOUND, "")
 
 
-def test_a_file_name_that_is_no_unicode_is_in_the_document_too(capsys):
+def test_validate_json_reports_a_file_whose_name_is_not_valid_unicode(capsys):
     assert main(["validate", "--json", "no-\udcff.toml", "sound.yaml"]) == 2
     report = json.loads(capsys.readouterr().out)
     assert [(each["file"], each["valid"]) for each in report["files"]] == [
@@ -35,6 +35,6 @@ def test_a_file_name_that_is_no_unicode_is_in_the_document_too(capsys):
     ]
 
 
-def test_version(capsys):
+def test_the_version_flag_prints_the_program_name_and_version(capsys):
     assert main(["--version"]) == 0
     assert capsys.readouterr().out.startswith("cluster-reconciler 0.")

@@ -69,7 +69,7 @@ def rows(report):
 # -- the report -----------------------------------------------------------------------------------
 
 
-def test_each_figure_is_a_line():
+def test_the_bench_table_has_a_row_per_figure():
     assert rows(REPORT) == [
         ["Some CPU, 2 cores, CPython 3.11.7, load 0.25"],
         ["FIGURE", "UNIT", "1000 NODES", "10000 NODES"],
@@ -82,7 +82,7 @@ def test_each_figure_is_a_line():
     assert rows(rough)[-1] == ["these figures are rough: --quick"]
 
 
-def test_peers_have_a_table_of_their_own():
+def test_bench_prints_peer_comparisons_in_a_separate_table():
     assert rows(BenchReport(MACHINE, False, (), PEERS, (MISSING,)))[1:] == [
         ["PEER", "NODES", "CONVERGE", "OURS", "RATIO", "STEADY", "OURS", "RATIO",
          "OURS, FULL", "RATIO"],
@@ -94,7 +94,7 @@ def test_peers_have_a_table_of_their_own():
     ]  # fmt: skip
 
 
-def test_a_profile_has_a_table_of_its_own():
+def test_bench_prints_the_profile_in_a_separate_table():
     lines = (
         ProfileLine("handle", "actors/driver/driver.py:117", 3.0, 12.34, 150.1),
         ProfileLine("<method 'get' of 'dict' objects>", "", 21.0, 1.5, 1.5),
@@ -106,7 +106,7 @@ def test_a_profile_has_a_table_of_its_own():
     ]
 
 
-def test_the_document_holds_all_that_the_tables_do():
+def test_bench_json_contains_the_complete_report():
     report = BenchReport(MACHINE, True, VALUES, PEERS, (MISSING,))
     assert msgspec.json.decode(shown(report, json=True), type=BenchReport) == report
 
@@ -114,7 +114,7 @@ def test_the_document_holds_all_that_the_tables_do():
 # -- the verb -------------------------------------------------------------------------------------
 
 
-def test_each_measure_is_taken_once_for_each_number_of_nodes(capsys):
+def test_bench_measures_each_distinct_node_count_once(capsys):
     words = "bench --nodes 30 20 30 --only plan memory --quick --json"
     assert main(words.split()) == 0
     out, errors = capsys.readouterr()
@@ -146,7 +146,7 @@ def test_peers_are_compared_with_at_most_ten_thousand_nodes(monkeypatch, capsys)
         assert (report.peers, report.missing_peers) == (PEERS, (MISSING,))
 
 
-def test_the_arguments_name_every_measure_and_the_machine_is_named():
+def test_bench_arguments_match_the_measures_and_the_host_description_is_filled_in():
     # `arguments` repeats them, so that other verbs need not import the measures.
     measures = tuple(dict.fromkeys(figure.measure for figure in FIGURES))
     assert (measures, run.NODES) == (
@@ -159,7 +159,7 @@ def test_the_arguments_name_every_measure_and_the_machine_is_named():
 
 @pytest.mark.parametrize("found", [True, False], ids=["after a figure", "before any"])
 @pytest.mark.parametrize("flags", [[], ["--json"]])
-def test_ctrl_c_shows_what_was_measured_but_prints_no_part_of_a_document(
+def test_an_interrupted_bench_prints_a_partial_table_but_no_partial_json(
     monkeypatch, capsys, found, flags
 ):
     def interrupted(_wanted, _progress):
@@ -181,7 +181,7 @@ def test_ctrl_c_shows_what_was_measured_but_prints_no_part_of_a_document(
 
 
 @pytest.mark.process
-def test_a_real_ctrl_c_ends_the_measure():
+def test_sigint_ends_a_running_bench_without_further_output():
     words = [sys.executable, "-m", "cluster_reconciler.actors", "bench", "--nodes", "1000000"]
     with subprocess.Popen(
         words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True

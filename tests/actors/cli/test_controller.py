@@ -53,7 +53,7 @@ def started(file):
         (FAR.replace("controller", '"\\u0063ontroller"'), "up", "controller"),
     ],
 )
-def test_what_cannot_be_forwarded_is_refused(file, capfd, text, words, said):
+def test_options_that_cannot_be_forwarded_to_a_controller_exit_2(file, capfd, text, words, said):
     file.write_text(text)
 
     assert main(words.split()) == 2
@@ -63,7 +63,7 @@ def test_what_cannot_be_forwarded_is_refused(file, capfd, text, words, said):
 
 @pytest.mark.parametrize("words", ["up", "up -d", "apply -y", "up copy/cluster.toml"])
 @pytest.mark.parametrize("key", ["", 'controller = "lab2"'])
-def test_a_run_does_not_move_with_its_key(file, capfd, words, key):
+def test_changing_or_removing_the_controller_key_of_a_live_run_is_refused(file, capfd, words, key):
     started(file)
     (file.parent / "copy").mkdir()
     for one in file, file.parent / "copy/cluster.toml":
@@ -74,7 +74,7 @@ def test_a_run_does_not_move_with_its_key(file, capfd, words, key):
 
 
 @pytest.mark.parametrize("words", ["up", "up -d --failed", "down", "wait"])
-def test_a_moved_project_is_not_taken_for_one_without_a_run(file, capfd, words):
+def test_commands_in_a_moved_project_with_a_controller_run_ask_to_move_it_back(file, capfd, words):
     started(file.parent / "old/cluster.toml")
     file.write_text(FAR)
 
@@ -82,7 +82,7 @@ def test_a_moved_project_is_not_taken_for_one_without_a_run(file, capfd, words):
     assert "move the project back" in capfd.readouterr().err
 
 
-def test_gc_leaves_a_controllers_machines_alone_until_it_is_forgotten(file, capfd):
+def test_gc_spares_a_controllers_machines_until_gc_forget(file, capfd):
     started(file)
     assert is_kept_elsewhere(7)
 
@@ -92,7 +92,7 @@ def test_gc_leaves_a_controllers_machines_alone_until_it_is_forgotten(file, capf
     assert controlled_runs() == [] and not is_kept_elsewhere(7)
 
 
-def test_python_neither_starts_nor_reaches_such_a_run(file):
+def test_the_python_api_refuses_to_start_or_connect_to_a_controller_run(file):
     file.write_text(FAR)
     with pytest.raises(StartFailed, match="only the command line"):
         Cluster.from_file(file)
@@ -104,9 +104,7 @@ def test_python_neither_starts_nor_reaches_such_a_run(file):
         connect()
 
 
-def test_the_mirror_has_what_the_file_names_but_no_secret_account_or_path_of_the_host(
-    file, tmp_path
-):
+def test_the_controller_mirror_holds_project_files_but_no_secrets_or_outputs(file, tmp_path):
     Controlled(
         "lab1", file="/other.toml", secret_files={f"{tmp_path}/its.env": ""}, is_open=True
     ).save()
@@ -136,7 +134,7 @@ def test_the_mirror_has_what_the_file_names_but_no_secret_account_or_path_of_the
     assert project.run.outputs == (f"{tmp_path}/outputs",)
 
 
-def test_a_start_keeps_its_record_open_and_another_host_out(file):
+def test_a_starting_controller_run_stays_recorded_and_blocks_a_second_controller(file):
     run = Controlled("lab1", file=str(file), names=("train",))
 
     with run.starting(""):
@@ -150,14 +148,14 @@ def test_a_start_keeps_its_record_open_and_another_host_out(file):
     assert [one.is_open for one in controlled_runs()] == [False]
 
 
-def test_a_file_that_only_the_host_names_is_not_read(file):
+def test_a_local_file_named_only_by_the_controller_is_not_read(file):
     file.write_text(FAR)
     run = Controlled("lab1", file="/started.toml")
 
     assert commands._applied_since(str(file), run, Options(verb="restart")) is None
 
 
-def test_a_stream_that_is_not_read_holds_no_other_up_and_a_break_ends_both():
+def test_link_streams_do_not_block_each_other_and_fail_when_the_connection_breaks():
     with ExitStack() as opened:
         ends = [opened.enter_context(end) for end in socket.socketpair()]
         near, far = (
@@ -180,7 +178,7 @@ def test_a_stream_that_is_not_read_holds_no_other_up_and_a_break_ends_both():
 
 
 @pytest.mark.process
-def test_the_way_of_status_imports_nothing_slow():
+def test_controller_commands_import_no_slow_modules():
     program = "import sys, cluster_reconciler.actors.cli.controller.commands; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
 

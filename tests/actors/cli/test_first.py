@@ -23,7 +23,9 @@ def _here(tmp_path, monkeypatch):
         (['python -c "print(1)" \\ \x7f\n'], 'python -c "print(1)" \\ \x7f\n'),
     ],
 )
-def test_init_writes_a_valid_file_whose_command_runs_where_it_was_typed(capsys, words, command):
+def test_init_writes_a_valid_file_that_runs_the_command_in_the_current_folder(
+    capsys, words, command
+):
     assert main(["init", *words]) == 0
     [group] = tomllib.loads(Path("cluster.toml").read_text())["groups"].values()
     assert group["command"] == command
@@ -33,7 +35,7 @@ def test_init_writes_a_valid_file_whose_command_runs_where_it_was_typed(capsys, 
     assert "cluster.toml: valid" in capsys.readouterr().out
 
 
-def test_init_never_overwrites(capsys):
+def test_init_does_not_overwrite_an_existing_file(capsys):
     Path("cluster.toml").write_text("mine")
     assert main(["init"]) == 2
     assert Path("cluster.toml").read_text() == "mine"
@@ -41,12 +43,12 @@ def test_init_never_overwrites(capsys):
 
 
 @pytest.mark.parametrize("verb", ["up", "validate", "plan"])
-def test_without_a_file_the_way_to_one_is_told(capsys, verb):
+def test_a_missing_cluster_file_exits_2_and_suggests_init(capsys, verb):
     assert main([verb]) == 2
     assert "`cluster-reconciler init`" in "".join(capsys.readouterr())
 
 
-def test_people_call_a_run_by_its_name(capsys, monkeypatch, tmp_path):
+def test_validate_reports_a_named_run_by_name_and_writes_no_state(capsys, monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     Path("cluster.toml").write_text('name = "training"\n[groups.w]\ncount = 3\n')
     assert main(["validate"]) == 0

@@ -13,7 +13,7 @@ FORMATS = {"shape.toml", "shape.yaml", "shape.json"}
 
 
 @pytest.mark.parametrize("path", goldens(), ids=lambda path: path.stem)
-def test_the_command_prints_what_the_golden_says(path):
+def test_validate_and_plan_output_matches_the_golden_file(path):
     golden = path.read_text(encoding="utf-8")
     assert replayed(golden) == golden
 
@@ -29,14 +29,14 @@ def documents(path):
             )
 
 
-def test_every_document_in_a_golden_agrees_with_its_exit_code():
+def test_json_in_golden_files_has_the_same_exit_code_as_the_command():
     for path in goldens():
         codes = [(f"[exit {document['exit_code']}]", code) for document, code in documents(path)]
         assert codes, f"{path.name} shows no --json"
         assert all(told == code for told, code in codes), path.name
 
 
-def test_more_than_twenty_kinds_of_fault_are_shown_in_every_format():
+def test_golden_files_cover_over_twenty_errors_in_every_file_format():
     shown = [
         path.stem
         for path in goldens()

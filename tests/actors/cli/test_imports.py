@@ -50,7 +50,9 @@ sys.exit(code or " ".join(name for name in {LATE!r} if name in sys.modules))
 
 @pytest.mark.process
 @pytest.mark.parametrize("words", [["up", "--once", "local.toml"], ["validate", "far.toml"]])
-def test_only_up_with_other_machines_imports_their_providers(tmp_path, monkeypatch, words):
+def test_validate_and_local_up_do_not_import_remote_provider_libraries(
+    tmp_path, monkeypatch, words
+):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     local = '[groups.w]\ncommand = "echo up; exec sleep 60"\nready.output = "up"\n'
     (tmp_path / "local.toml").write_text(local)
@@ -81,9 +83,7 @@ print(*sys.modules)
         for kind in ("docker", "kubernetes", "process", "remote", "slurm", "vast")
     ],
 )
-def test_a_lazy_package_gives_every_name_that_it_promises_from_where_the_type_checker_sees_it(
-    folder, repository
-):
+def test_lazy_package_exports_match_their_type_checking_imports(folder, repository):
     # given what the package imports for the type checker alone
     tree = ast.parse((repository / folder / "__init__.py").read_text(encoding="utf-8"))
     told = {

@@ -22,16 +22,16 @@ class Note(Struct):
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"])))
-def test_what_is_printed_is_one_printable_line_and_says_the_same(text):
+def test_json_output_is_a_single_printable_line_that_decodes_to_the_original_text(text):
     printed = as_json(Note(text))
     assert (json.loads(printed), printed.isprintable()) == ({"text": text}, True)
 
 
-def test_letters_of_any_language_stay_as_they_are():
+def test_json_output_does_not_escape_non_ascii_letters():
     assert as_json(Note("größer, 日本, 🚀")) == '{"text":"größer, 日本, 🚀"}'
 
 
-def test_what_stdout_cannot_encode_is_escaped_as_json_has_it(monkeypatch):
+def test_json_output_escapes_non_ascii_letters_when_stdout_is_not_utf8(monkeypatch):
     monkeypatch.setattr("sys.stdout", io.TextIOWrapper(io.BytesIO(), "latin-1"))
     assert as_json(Note("ü")) == '{"text":"\\u00fc"}'
 
@@ -46,7 +46,9 @@ def test_what_stdout_cannot_encode_is_escaped_as_json_has_it(monkeypatch):
         ("up wrong.yaml", 2),
     ],
 )
-def test_every_verb_prints_harmless_json(arguments, expected, tmp_path, monkeypatch, capsys):
+def test_validate_plan_and_up_escape_control_characters_in_json(
+    arguments, expected, tmp_path, monkeypatch, capsys
+):
     monkeypatch.chdir(tmp_path)
     hostile = '"\\x9b31m \\u202e \\u2066 \\x7f"'
     new = YAML.replace("process}", f"process, boot: {{env: {{A: {hostile}}}}}}}")
@@ -58,7 +60,7 @@ def test_every_verb_prints_harmless_json(arguments, expected, tmp_path, monkeypa
     assert printed.removesuffix("\n").isprintable()
 
 
-def test_a_trace_is_printed_as_harmless_json(tmp_path):
+def test_trace_json_escapes_control_characters(tmp_path):
     run = Recording(tmp_path / "run.jsonl")
     first, _ = run.begin()
     run.fail(first, HOSTILE)

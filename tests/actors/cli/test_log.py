@@ -58,7 +58,7 @@ LONG = "what the cloud says " * 100
     ],
     ids=["numbers", "exit codes", "restarts", "next try", "long"],
 )  # fmt: skip
-def test_failures_that_differ_only_in_numbers_are_one_failure(texts, written):
+def test_the_log_merges_failures_that_differ_only_in_numbers(texts, written):
     folding = LogFolding(timedelta(seconds=60))
     assert written == [
         folding.line(

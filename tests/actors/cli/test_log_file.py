@@ -26,7 +26,7 @@ def configure(file=None, *, verbose=0, quiet=False):
     configure_log(options, output, output.say)
 
 
-def test_a_full_file_holds_all_that_fitted(tmp_path, capsys):
+def test_a_log_file_at_the_size_limit_keeps_its_content_and_is_reported_once(tmp_path, capsys):
     log, (soft, hard) = tmp_path / "log", resource.getrlimit(resource.RLIMIT_FSIZE)
     configure(log, quiet=True)
     resource.setrlimit(resource.RLIMIT_FSIZE, (300, hard))
@@ -40,7 +40,7 @@ def test_a_full_file_holds_all_that_fitted(tmp_path, capsys):
     assert capsys.readouterr().err == (f"--log: '{log}' cannot be written: File too large\n")
 
 
-def test_a_stderr_that_was_redirected_for_the_command_may_be_closed(capsys):
+def test_logging_after_a_redirected_stderr_is_closed_prints_no_error(capsys):
     with contextlib.redirect_stderr(io.StringIO()) as redirected:
         restore_log()
     redirected.close()
@@ -87,7 +87,7 @@ def test_a_traceback_is_one_line_on_stderr_and_whole_in_the_file(tmp_path, capsy
 
 
 @pytest.mark.parametrize("way", ["renamed", "renamed and created", "removed", "truncated"])
-def test_a_rotated_log_goes_on_under_its_name(tmp_path, way):
+def test_logging_continues_at_the_original_path_after_rotation(tmp_path, way):
     log = tmp_path / "log"
     log.touch(0o600)
     configure(log)

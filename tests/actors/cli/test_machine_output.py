@@ -64,7 +64,7 @@ BROKEN = {
 }
 
 
-def test_all_broken_files_are_reported_in_one_run_as_text_and_as_a_document(tmp_path, monkeypatch):
+def test_validate_reports_all_invalid_files_alike_in_text_and_json(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name, (text, _) in BROKEN.items():
         (tmp_path / name).write_text(text)
@@ -163,7 +163,7 @@ def assert_documented(lines, kind):
 
 @pytest.mark.process
 @pytest.mark.parametrize(("words", "kind", "code"), [*DOCUMENTS, *STREAMS])
-def test_stdout_has_documents_of_the_documented_shape_and_nothing_else(here, words, kind, code):
+def test_with_json_stdout_holds_only_objects_of_the_documented_schema(here, words, kind, code):
     told = said([*words.split(), "--json"])
     assert (told.code, told.out[-1], "\x1b" in told.out) == (code, "\n", False), told.err
     documents = told.out.splitlines()
@@ -178,7 +178,7 @@ def test_stdout_has_documents_of_the_documented_shape_and_nothing_else(here, wor
         assert "API_KEY" in told.err or last["warnings"]
 
 
-def test_every_verb_is_checked():
+def test_the_json_output_tests_account_for_every_subcommand():
     verbs = set(re.findall(r"^ {4}(\w+) {2,}", run_verb("--help").out, re.MULTILINE))
     # Those for a running cluster are checked with `control`, `exec` and `web`.
     of_a_run = {"ps", "status", "logs", "events", "apply", "scale", "restart", "stop", "start"}
@@ -190,7 +190,7 @@ def test_every_verb_is_checked():
 
 
 @pytest.mark.process
-def test_a_followed_trace_prints_the_same_lines_until_ctrl_c(here, command, tmp_path):
+def test_trace_follow_prints_the_same_json_as_trace_and_exits_0_on_ctrl_c(here, command, tmp_path):
     text = (here / "run.jsonl").read_text()
     half = text.index("\n", len(text) // 2) + 1
     log = tmp_path / "run.jsonl"

@@ -44,7 +44,7 @@ def report(*words):
     return found
 
 
-def test_offers_shows_what_fits_what_it_costs_and_how_long_the_budget_lasts():
+def test_offers_lists_matching_machines_their_cost_and_how_long_the_budget_lasts():
     write("budget = { per_hour = 2, total = 9 }", 'groups.web.command = "true"', w="count = 2")
 
     said = run_verb("offers")
@@ -63,7 +63,7 @@ def test_offers_shows_what_fits_what_it_costs_and_how_long_the_budget_lasts():
     assert "leave out traffic" in said.err
 
 
-def test_offers_takes_a_file_groups_and_a_limit():
+def test_offers_accepts_a_file_group_names_and_a_limit():
     write(a="", b="count = 2")
     Path("cluster.toml").rename("other.toml")
 
@@ -86,13 +86,13 @@ def test_offers_takes_a_file_groups_and_a_limit():
         ({"a": "count = 0"}, 0),
     ],
 )
-def test_the_price_of_a_file_is_that_of_the_machines_that_run_together(groups, per_hour):
+def test_the_offers_total_counts_only_machines_that_run_at_the_same_time(groups, per_hour):
     write(**groups)
 
     assert offers_for(load_shape("cluster.toml")).per_hour == per_hour
 
 
-def test_the_price_follows_the_order_of_renting_and_the_list_begins_with_the_cheapest():
+def test_offers_lists_the_cheapest_first_but_prices_the_machines_it_would_rent():
     write(mood="types", w="count = 3")
 
     [group] = offers_for(load_shape("cluster.toml")).groups
@@ -102,7 +102,7 @@ def test_the_price_follows_the_order_of_renting_and_the_list_begins_with_the_che
     assert offers_for(load_shape("cluster.toml"), limit=1).groups[0].offers[0].id == "large"
 
 
-def test_too_few_offers_are_named():
+def test_offers_warns_when_a_gang_needs_more_machines_than_are_available():
     write(w="count = 4\ntogether = true")
 
     said = run_verb("offers")
@@ -111,7 +111,7 @@ def test_too_few_offers_are_named():
     assert "in all: $2.70 an hour" in said.out and "nothing limits the bill" in said.out
 
 
-def test_when_nothing_fits_one_group_the_others_are_still_shown():
+def test_offers_shows_other_groups_and_exits_1_when_a_group_has_no_match():
     write(a="max_price = 0.1", b="max_price = 0.45")
 
     said = run_verb("offers")
@@ -122,13 +122,13 @@ def test_when_nothing_fits_one_group_the_others_are_still_shown():
 
 
 @pytest.mark.parametrize(("mood", "text"), [("busy", "for $0.40"), ("closed", "; try again")])
-def test_a_rate_limit_is_waited_out_if_there_is_time(mood, text):
+def test_offers_retries_after_a_rate_limit_only_if_time_remains(mood, text):
     write(mood=mood, w="")
 
     assert text in run_verb("offers").out
 
 
-def test_a_file_that_rents_nothing_says_so():
+def test_offers_says_nothing_to_rent_for_local_nodes():
     Path("cluster.toml").write_text('groups.w.command = "true"')
 
     said = run_verb("offers")
@@ -140,7 +140,7 @@ def test_a_file_that_rents_nothing_says_so():
 
 
 @pytest.mark.parametrize("verb", ["offers", "doctor"])
-def test_a_file_with_faults_asks_nobody(verb):
+def test_offers_and_doctor_call_no_provider_when_the_file_is_invalid(verb):
     write("budget.total = 0", w="")
 
     assert [fault["path"] for fault in report(verb)["faults"]] == ["budget.total"]
@@ -148,7 +148,7 @@ def test_a_file_with_faults_asks_nobody(verb):
 
 
 @pytest.mark.parametrize("verb", ["offers", "doctor"])
-def test_a_provider_that_hangs_has_a_time_limit(verb):
+def test_offers_and_doctor_time_out_when_a_provider_hangs(verb):
     write(mood="hangs", w="")
 
     said = run_verb(verb, "--timeout", "300ms")
@@ -182,7 +182,7 @@ def problems():
     return [f"{one.level} {one.topic}: {one.text}" for one in every if one.level != "ok"]
 
 
-def test_doctor_names_each_secret_that_cannot_be_read_once(monkeypatch):
+def test_doctor_reports_each_unreadable_or_empty_secret_once(monkeypatch):
     write(w='env = { A = "file:none", B = "env:EMPTY" }')
     monkeypatch.delenv("SHOP_TOKEN")
     monkeypatch.setenv("EMPTY", "")
@@ -220,7 +220,7 @@ def test_doctor_asks_all_providers_at_the_same_time():
         ({"a": "max_price = 0.1"}, "error offers: a: "),
     ],
 )
-def test_doctor_tells_what_cannot_fit_under_the_budget(groups, problem):
+def test_doctor_reports_groups_that_exceed_the_hourly_budget(groups, problem):
     write("budget.per_hour = 0.9", **groups)
 
     assert [text[: len(problem)] for text in problems()] == [problem] * bool(problem)
@@ -252,7 +252,7 @@ def test_doctor_says_how_to_install_an_extra_and_passes_on_other_warnings(monkey
     assert "-m pip install not_installed" in run_verb("doctor").out
 
 
-def test_an_environment_without_pip_is_told_to_use_uv(monkeypatch):
+def test_doctor_suggests_uv_when_pip_is_not_installed(monkeypatch):
     monkeypatch.setattr(docker.KIND, "extras", {"docker": "not_installed"})
     monkeypatch.setitem(sys.modules, "pip", None)
     Path("cluster.toml").write_text('[groups.w]\nprovider = "docker"\nimage = "a"')
@@ -262,7 +262,9 @@ def test_an_environment_without_pip_is_told_to_use_uv(monkeypatch):
     assert f"uv pip install --python {sys.executable} not_installed" in advice
 
 
-def test_doctor_checks_this_machine_and_writes_nothing(monkeypatch, tmp_path):
+def test_doctor_checks_the_local_state_folder_and_containment_without_writing(
+    monkeypatch, tmp_path
+):
     file = (
         'groups.w.command = "true"\nproviders.process = {{ state_dir = "{}", containment = "{}" }}'
     )

@@ -58,13 +58,13 @@ BENCH = "sys.exit(main('bench --quick --nodes 20'.split()))"
 
 @pytest.mark.process
 @pytest.mark.parametrize("program", [VERBS, BENCH], ids=["verbs", "bench"])
-def test_it_works_without_the_calls_of_linux(command, program):
+def test_subcommands_work_without_linux_only_system_calls(command, program):
     running = command(program=("-c", NO_LINUX + IMPORT_START_WITH + program))
 
     assert running.wait() == 0, running.errors
 
 
-def test_a_terminal_that_cannot_be_polled_is_not_taken_for_gone(monkeypatch, capfd):
+def test_a_terminal_that_cannot_be_polled_is_not_treated_as_closed(monkeypatch, capfd):
     watch = SimpleNamespace(register=lambda *_: None, poll=lambda _: [(1, select.POLLNVAL)])
     monkeypatch.setattr(select, "poll", lambda: watch)
     output = Output(colour=False)
@@ -75,7 +75,7 @@ def test_a_terminal_that_cannot_be_polled_is_not_taken_for_gone(monkeypatch, cap
 
 
 @pytest.mark.parametrize("verb", [[], ["up"], ["bench"], ["init"]])
-def test_no_color_reaches_the_help(monkeypatch, capsys, verb):
+def test_the_no_color_flag_removes_colours_from_help(monkeypatch, capsys, verb):
     monkeypatch.setenv("PYTHON_COLORS", "1")
     main([*verb, "--help"])
     assert ("\x1b" in capsys.readouterr().out) == (sys.version_info >= (3, 14))
@@ -85,7 +85,7 @@ def test_no_color_reaches_the_help(monkeypatch, capsys, verb):
     assert "\x1b" not in capsys.readouterr().out
 
 
-def test_a_wrong_usage_names_the_help_without_colours(monkeypatch, capsys):
+def test_a_json_usage_error_names_the_help_command_without_colours(monkeypatch, capsys):
     monkeypatch.setenv("PYTHON_COLORS", "1")
 
     main(["up", "--wrong", "--json"])

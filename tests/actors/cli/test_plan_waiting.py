@@ -31,7 +31,7 @@ def _three_lost_nodes(tmp_path, monkeypatch):
         Path(f"{name}.yaml").write_text(f"run_id: {run}\ngroups: {groups}\n")
 
 
-def test_plan_names_those_that_wait_and_that_it_keeps():
+def test_plan_with_a_trace_lists_kept_nodes_that_are_waiting_for_repair():
     words = "plan", "new.yaml", "--from", "old.yaml", "--trace", "log"
     assert run_verb(*words).out.endswith(f"removed\n! g-1: preempted; waits for {TURN}\n")
     assert json.loads(run_verb(*words, "--json").out)["waiting"] == [
@@ -39,7 +39,7 @@ def test_plan_names_those_that_wait_and_that_it_keeps():
     ]
 
 
-def test_the_state_of_a_replay_names_them():
+def test_replay_state_lists_nodes_that_are_waiting_for_repair():
     assert replay("log", "--state").out.count(TURN) == 2
     assert [n["waits_for"] for n in report("log", "--state").state["nodes"][1:]] == [TURN] * 2
 
@@ -60,7 +60,7 @@ def test_the_state_of_a_replay_names_them():
         ("new.yaml --from old.yaml --trace /dev/null", "expected a trace"),
     ],
 )
-def test_a_trace_that_does_not_fit_is_a_fault(words, found, monkeypatch):
+def test_plan_exits_2_for_a_mismatched_or_unreadable_trace(words, found, monkeypatch):
     monkeypatch.setattr(reader, "LINE_BYTES_MAX", 2**20)
     whole = Path("log").read_bytes()
     Path("ended").write_bytes(whole + ENDED)

@@ -17,7 +17,7 @@ from tests.kits.waiting import DEADLINE_S
 @pytest.mark.parametrize(
     ("apart_s", "expected"), [(0.0, [(SIGINT, 1), (SIGTERM, 2)]), (60.0, [(SIGINT, 1)])]
 )
-def test_signals_count_as_one_unless_they_are_apart(monkeypatch, apart_s, expected):
+def test_signals_in_quick_succession_count_as_a_single_signal(monkeypatch, apart_s, expected):
     # given what `timeout` does: it signals the process and then its group
     monkeypatch.setattr(signals_module, "SAME_S", apart_s)
     heard, before = SimpleQueue(), signal.getsignal(SIGTERM)
@@ -30,7 +30,7 @@ def test_signals_count_as_one_unless_they_are_apart(monkeypatch, apart_s, expect
 
 
 @pytest.mark.process
-def test_a_signal_while_python_ends_does_not_replace_the_exit_code():
+def test_a_signal_during_interpreter_shutdown_does_not_change_the_exit_code():
     words = """
 import atexit, os, signal, sys
 from cluster_reconciler.actors.cli.signals import on_signals
@@ -42,7 +42,7 @@ with on_signals(print):
 
 
 @pytest.mark.process
-def test_ctrl_c_while_the_program_is_imported_ends_it_whatever_a_module_catches():
+def test_ctrl_c_during_imports_ends_the_program_even_if_a_module_catches_exceptions():
     words = """
 import signal, cluster_reconciler.actors.cli.program
 try:

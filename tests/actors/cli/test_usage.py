@@ -35,7 +35,9 @@ VERBS = list(make_parser().verbs)
         ("up a \x1b[31m", "unrecognized arguments: \\x1b[31m", "up", None),
     ],
 )  # fmt: skip
-def test_wrong_usage_is_one_line_and_one_document(capsys, words, told, verb, nearest):
+def test_a_usage_error_exits_2_with_a_single_line_and_a_json_error(
+    capsys, words, told, verb, nearest
+):
     # given the option --json, where it is one of the verb
     assert main([*words.split(), "--json"] if verb else words.split()) == 2
     out, errors = capsys.readouterr()
@@ -50,7 +52,7 @@ def test_wrong_usage_is_one_line_and_one_document(capsys, words, told, verb, nea
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_the_help_of_a_verb_has_examples_and_fits_a_terminal(capsys, monkeypatch, verb):
+def test_subcommand_help_has_an_example_and_fits_80_columns(capsys, monkeypatch, verb):
     monkeypatch.setenv("COLUMNS", "80")
     assert main([verb, "--help"]) == 0
     out, errors = capsys.readouterr()
@@ -58,7 +60,7 @@ def test_the_help_of_a_verb_has_examples_and_fits_a_terminal(capsys, monkeypatch
     assert f"\nexample: cluster-reconciler {verb}" in out
 
 
-def test_the_help_of_the_program_has_each_verb_under_one_task(capsys, monkeypatch):
+def test_top_level_help_lists_each_subcommand_exactly_once(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
 
     assert main(["--help"]) == 0
@@ -71,7 +73,7 @@ def test_the_help_of_the_program_has_each_verb_under_one_task(capsys, monkeypatc
     assert [line for line in out.splitlines() if len(line) > 80] == []
 
 
-def test_no_color_reaches_help_texts(capsys, monkeypatch):
+def test_the_no_color_flag_disables_colour_in_the_argument_parser(capsys, monkeypatch):
     # given an argparse that colours, as it does from Python 3.14 on
     monkeypatch.setattr("argparse.ArgumentParser.format_help", lambda parser: f"{parser.color}\n")
     assert [main(["up", "--help", *more]) for more in ([], ["--no-color"])] == [0, 0]

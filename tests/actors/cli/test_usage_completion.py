@@ -82,7 +82,9 @@ def typed(line, folder):
         (f"up x 2> err\\ {TAB}", ["up", "x"]),
     ],
 )  # fmt: skip
-def test_bash_completes_verbs_options_and_files_whatever_their_names(tmp_path, capsys, line, words):
+def test_bash_completes_subcommands_options_runs_and_unusual_file_names(
+    tmp_path, capsys, line, words
+):
     assert main(["--completion", "bash"]) == 0
     (tmp_path / "completion.bash").write_text(capsys.readouterr().out)
     for run, names in {"job": "group web\nnode web-0", "other": "node a b-0"}.items():
@@ -99,13 +101,13 @@ def test_bash_completes_verbs_options_and_files_whatever_their_names(tmp_path, c
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_there_is_a_script_for_each_shell(shell, capsys):
+def test_completion_prints_a_script_for_each_supported_shell(shell, capsys):
     code = main(["--completion", shell])
     out, errors = capsys.readouterr()
     assert (code, "drain-timeout" in out, errors) == (0, True, "")
 
 
-def test_without_the_package_it_says_where_that_comes_from(monkeypatch, capsys):
+def test_completion_without_shtab_says_how_to_install_it(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "shtab", None)
     monkeypatch.setitem(sys.modules, "pip", None)  # As under `uv tool`.
     assert main(["--completion", "bash"]) == 2

@@ -39,24 +39,24 @@ def ended(tmp_path):
 
 
 @pytest.mark.parametrize("words", ["--version", "validate shape.toml", "plan shape.toml --json"])
-def test_closed_streams_are_like_dev_null(ended, words):
+def test_commands_succeed_when_the_standard_streams_are_closed(ended, words):
     assert ended(words, ">&- 2>&- <&-") == (0, "", "")
 
 
 @pytest.mark.parametrize("words", ["--version", "validate shape.toml", "plan shape.toml --json"])
-def test_a_full_disk_is_no_success_and_is_told(ended, words):
+def test_stdout_on_a_full_disk_exits_1_with_a_message(ended, words):
     assert ended(words, ">/dev/full") == (1, "", f"{NO_MORE}No space left on device\n")
 
 
 @pytest.mark.parametrize("words", ["--version", "validate shape.toml", "plan shape.toml --json"])
-def test_a_reader_that_has_gone_gets_neither_traceback_nor_success(ended, words):
+def test_a_broken_stdout_pipe_exits_141_without_a_traceback(ended, words):
     read_end, write_end = os.pipe()
     os.close(read_end)
     with os.fdopen(write_end, "wb") as nobody_reads:
         assert ended(words, "", stdout=nobody_reads) == (141, None, "")
 
 
-def test_a_file_that_is_opened_does_not_take_the_place_of_a_closed_stream(ended):
+def test_an_opened_file_does_not_reuse_the_descriptor_of_a_closed_standard_stream(ended):
     # given closed streams, whose numbers the next files to be opened would get
     program = (
         "import os; from cluster_reconciler.actors.cli.output import prepare_streams; "

@@ -38,11 +38,11 @@ SOON = {"waits_for": "its restart after a failure", "until": T0 + timedelta(seco
         (replace(leaving("w-0"), **DELETED), "stopped"),
     ],
 )
-def test_a_node_has_one_word_for_its_state(node, word):
+def test_each_node_status_maps_to_its_displayed_state_word(node, word):
     assert state_word(node) == word
 
 
-def test_nodes_with_trouble_stand_first_and_those_without_room_are_counted():
+def test_the_node_table_lists_troubled_nodes_first_and_counts_rows_that_do_not_fit():
     torch = "exited with code 1: No module named 'torch'; its command: 'python -m w'; its last ..."
     nodes = [*(ready(f"w-{n}") for n in range(1000)), starting("x-0"), failing("x-1", error=torch)]
     lines = [line for line, _ in node_lines(nodes, T0 + timedelta(seconds=9), height=8)]
@@ -60,7 +60,7 @@ def test_nodes_with_trouble_stand_first_and_those_without_room_are_counted():
 @pytest.mark.parametrize(
     ("verbose", "end"), [(False, ""), (True, "; its command: 'exit 3'; it printed nothing")]
 )
-def test_an_event_says_the_cause_and_only_with_verbose_the_command(verbose, end):
+def test_a_failure_event_shows_the_command_only_when_verbose(verbose, end):
     cause = "exited with code 3 (restart 1 in 2 s)"
     details = "; its command: 'exit 3'; it printed nothing"
     event = ClusterEvent(T0, EventKind.FAILED, "w-0", 4, cause + details, details=details)
@@ -70,7 +70,7 @@ def test_an_event_says_the_cause_and_only_with_verbose_the_command(verbose, end)
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quiet_log")
-def test_no_event_has_a_word_that_only_the_code_knows():
+def test_event_texts_contain_no_internal_terms():
     told = set()
     for seed in range(8):
         life = Life(seed)
@@ -96,6 +96,6 @@ def test_no_event_has_a_word_that_only_the_code_knows():
         ("no join, its bootstrap is at boot_checking", "no join, last step: its checks run"),
     ],
 )
-def test_a_reason_is_shown_in_the_words_that_people_know(recorded, shown):
+def test_recorded_failure_reasons_are_reworded_for_users(recorded, shown):
     details = "; its command: 'python -m the.lease'; it printed nothing"
     assert cause_and_details(recorded + details) == (shown, details)

@@ -25,7 +25,7 @@ def on_login1(tmp_path, monkeypatch):
 
 
 @pytest.mark.process
-def test_the_verbs_name_the_host_and_down_works(user, monkeypatch):
+def test_subcommands_name_the_host_of_a_remote_reconciler_and_down_still_works(user, monkeypatch):
     user("up -d")
     folder, host = find_run(None), socket.gethostname()
     pid = folder.pid()
@@ -46,7 +46,7 @@ def test_a_pid_of_another_host_gets_no_signal(on_login1, monkeypatch):
         earlier_run._stop_retrying(on_login1, on_login1.pid())
 
 
-def test_a_lock_that_holds_only_on_its_host_keeps_others_out_until_it_is_stale(on_login1, tmp_path):
+def test_a_run_lock_from_another_host_is_respected_until_it_is_stale(on_login1, tmp_path):
     (here := RunFolder(tmp_path / "runs" / "2-a")).path.mkdir()
     here.lock.write_bytes(on_login1.lock.read_bytes())
     assert (here.pid(), here.other_host(), here.acquire()) == (os.getpid(), "login1", False)
@@ -57,13 +57,13 @@ def test_a_lock_that_holds_only_on_its_host_keeps_others_out_until_it_is_stale(o
     here.release()
 
 
-def test_a_clean_end_lets_another_host_in_at_once(on_login1):
+def test_a_released_run_lock_can_be_acquired_by_another_host_at_once(on_login1):
     on_login1.release()
 
     assert on_login1.pid() is None and on_login1.acquire()
 
 
-def test_the_lock_is_shared_with_earlier_releases(on_login1):
+def test_the_run_lock_format_is_compatible_with_earlier_releases(on_login1):
     assert int(on_login1.lock.read_bytes()[:20]) == os.getpid()
 
     with on_login1.lock.open("r+b") as lock:

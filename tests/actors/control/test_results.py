@@ -58,7 +58,7 @@ def column(table, name):
     return [row[name] for row in table.rows]
 
 
-def test_values_and_numbers_stand_under_their_own_names():
+def test_results_has_a_column_for_each_matrix_value_and_summary_field():
     first = job(0, '{"loss": 0.123456789, "val": {"ok": true}, "curve": [1, 2]}', lr="1e-3")
     second = replace(job(1, '{"loss": NaN}', state="failed", lr="1e-4"), cost=0.25)
 
@@ -69,7 +69,7 @@ def test_values_and_numbers_stand_under_their_own_names():
     ]
 
 
-def test_a_name_that_is_taken_loses_nothing():
+def test_results_renames_columns_whose_names_collide():
     numbers = '{"lr": 1, "summary.lr": 2, "cost": 3, "a.b": 4, "a": {"b": 5}, "wd": 0.001}'
     one = replace(job(0, numbers), values={"lr": "x", "node": "y", "wd": "1e-3"})
 
@@ -98,7 +98,7 @@ def test_a_name_that_is_taken_loses_nothing():
     ],
     ids=lambda value: str(value)[:20] * (not callable(value)),
 )
-def test_a_summary_that_cannot_be_used_is_named_and_affects_no_other(content, note):
+def test_results_notes_an_unusable_summary_and_still_shows_other_jobs(content, note):
     jobs = job(0, None if callable(content) else content), job(1, '{"loss": 1}')
     if callable(content):
         content("outputs/t-0/m.json")
@@ -109,7 +109,7 @@ def test_a_summary_that_cannot_be_used_is_named_and_affects_no_other(content, no
     assert column(table, "loss") == [None, 1]
 
 
-def test_too_many_columns_are_cut_and_named():
+def test_results_shows_at_most_200_summary_columns_and_notes_the_limit():
     many = json.dumps({f"n{index}": index for index in range(300)})
 
     table = table_of(job(0, '{"loss": 1}'), job(1, many))
@@ -122,7 +122,7 @@ def test_too_many_columns_are_cut_and_named():
     ("descending", "losses", "rates"),
     [(False, [2, 3, 4, 1, 5, 0], [1, 0, 3, 2, 4, 5]), (True, [3, 2, 4, 1, 5, 0], [2, 3, 0, 1, 4, 5])],
 )  # fmt: skip
-def test_numbers_sort_first_in_both_directions(descending, losses, rates):
+def test_results_sorts_numbers_before_other_values_in_both_directions(descending, losses, rates):
     found = "null", "NaN", "-2", "1e3", '"n/a"', "-" + "9" * 5000
     given = "1e-3", "2e-4", "10", "9", "auto", "auto"
     table = table_of(*(job(n, f'{{"loss": {found[n]}}}', lr=given[n]) for n in range(6)))
@@ -141,7 +141,7 @@ def grid(*losses):
     ))  # fmt: skip
 
 
-def test_later_keys_decide_among_equal_rows():
+def test_results_breaks_ties_with_later_sort_keys():
     table = grid(2, 1, 1, 3)
 
     assert column(table.sorted_by("seed", "loss"), "node") == ["t-2", "t-0", "t-1", "t-3"]
@@ -149,7 +149,7 @@ def test_later_keys_decide_among_equal_rows():
     assert table.sorted_by("node", "loss") == table
 
 
-def test_a_mean_counts_only_successes_and_hides_no_divergence():
+def test_results_averages_only_succeeded_jobs_and_propagates_nan():
     table = grid(1, 2, 4, None, 1, math.nan, None, None).mean_over("seed").without_nan()
 
     assert (table.settings, "seed" in table.columns) == (("lr",), False)
@@ -161,7 +161,7 @@ def test_a_mean_counts_only_successes_and_hides_no_divergence():
     ]
 
 
-def test_chosen_columns_stand_between_the_settings_and_the_note():
+def test_results_puts_selected_columns_between_the_state_and_the_note():
     table = grid(1, 2).narrowed("val_*", "duration", "lr", "val_a")
 
     assert as_csv(table).split("\n")[:2] == [
@@ -173,7 +173,7 @@ def test_chosen_columns_stand_between_the_settings_and_the_note():
 
 
 @pytest.mark.process
-def test_a_sweep_names_the_command_that_ranks_its_settings(user):
+def test_a_matrix_run_suggests_a_results_command_that_can_average_and_sort(user):
     Path("code").mkdir()
     Path("code/t").write_text('echo "{\\"loss\\": $((seed - lr)), \\"n\\": 1}" > m')
     said = user("run --name s --copy code --matrix lr=1,2 --matrix seed=3,4 --summary m -- sh t")
@@ -192,7 +192,7 @@ def test_a_sweep_names_the_command_that_ranks_its_settings(user):
     assert "there is no column x*" in user("results s --columns loss,x*", 2)
 
 
-def test_text_stays_text_in_each_format():
+def test_results_escapes_formulas_and_control_characters_per_output_format():
     numbers = {"=a": " =1+1", "b": "\x1b[2J\n\ud800", "c": -0.5, "d": -math.inf}
     table = table_of(job(0, json.dumps(numbers), flag="--fast", shift="-1e-3"))
 
@@ -206,7 +206,7 @@ def test_text_stays_text_in_each_format():
     assert (row["=a"], row["d"]) == (" =1+1", "-Infinity")
 
 
-def test_a_job_never_shows_the_numbers_of_another_run_and_a_file_is_read_once(monkeypatch):
+def test_results_reads_a_summary_once_and_never_shows_that_of_another_run(monkeypatch):
     reader, ours, reads, read = Summaries(), job(0, '{"loss": 1}'), [], summaries._numbers_in
     monkeypatch.setattr(summaries, "_numbers_in", lambda text: reads.append(text) or read(text))
     assert table_of(ours, reader=reader) == table_of(ours, reader=reader)
@@ -221,7 +221,7 @@ def test_a_job_never_shows_the_numbers_of_another_run_and_a_file_is_read_once(mo
     assert (table.numbers, column(table, "note")) == ((), ["its outputs are gone"])
 
 
-def test_what_an_earlier_try_or_run_has_written_does_not_count():
+def test_results_ignores_a_summary_from_an_earlier_try_or_run():
     again, old = job(0, '{"loss": 1}', state="running"), job(1, '{"loss": 2}')
     os.utime("outputs/t-1/m.json", (0, (NOW - timedelta(minutes=1)).timestamp()))
 
@@ -231,14 +231,14 @@ def test_what_an_earlier_try_or_run_has_written_does_not_count():
     assert column(table, "note") == [None, "m.json is older than the job's last start"]
 
 
-def test_in_a_gang_one_summary_is_enough():
+def test_results_needs_a_summary_from_only_one_gang_member():
     gang, members = replace(GROUP, together=True), (job(0), job(1, '{"loss": 1}'))
 
     assert column(table_of(*members, group=gang), "note") == [None, None]
     assert column(table_of(members[0], group=gang), "note") == ["m.json is missing"]
 
 
-def test_the_key_is_an_output_that_restarts_nothing_and_needs_no_new_store():
+def test_the_summary_key_adds_an_output_without_a_restart_or_a_new_store_version():
     keys = {"command": "go", "restart": "never", "outputs": "model"}
     before, after = Group("w", **keys), Group("w", summary=Path("m.json"), **keys)
 
@@ -258,7 +258,7 @@ def test_the_key_is_an_output_that_restarts_nothing_and_needs_no_new_store():
         ('summary = "m.json"', "is no job"),
     ],
 )
-def test_a_mistake_in_the_key_is_named(keys, cause):
+def test_an_invalid_summary_key_is_reported_with_the_cause(keys, cause):
     Path("shape.toml").write_text(f'[groups.w]\ncommand = "go"\n{keys}\n')
 
     [fault] = load("shape.toml").faults
@@ -267,7 +267,7 @@ def test_a_mistake_in_the_key_is_named(keys, cause):
 
 
 @pytest.mark.process
-def test_the_table_grows_during_a_run_and_stays_after_it(user):
+def test_results_fills_in_during_a_run_and_remains_available_afterwards(user):
     # given three jobs: one writes no summary, and one waits
     command = """i=$CLUSTER_RECONCILER_INDEX; [ $i = 1 ] && exit
 until [ $i = 0 -o -e {here}/go ]; do sleep 0.05; done; echo "{{\\"loss\\": -$i}}" > m.json"""
@@ -294,7 +294,7 @@ until [ $i = 0 -o -e {here}/go ]; do sleep 0.05; done; echo "{{\\"loss\\": -$i}}
 
 
 @pytest.mark.process
-def test_the_costs_of_the_jobs_add_up_and_outlast_a_takeover_and_a_rerun(shop, user):
+def test_job_costs_sum_to_the_spend_and_survive_a_takeover_and_a_rerun(shop, user):
     # given a job that has succeeded on its second machine, and one that goes on
     line = "if [ $CLUSTER_RECONCILER_INDEX = 0 ]; then ! mkdir FOLDER/tried; else "
     line += "until [ -e FOLDER/go ]; do sleep 0.05; done; fi"

@@ -37,7 +37,7 @@ def served(tmp_path):
     folder.release()
 
 
-def test_silent_and_wrong_clients_hold_up_nobody(served):
+def test_idle_or_malformed_clients_do_not_block_the_control_socket(served):
     folder, dial = served
     for _ in range(2 * CLIENTS_MAX):
         dial().sendall(b"{")
@@ -47,7 +47,7 @@ def test_silent_and_wrong_clients_hold_up_nobody(served):
     assert Run(folder).status().run.pid == os.getpid()
 
 
-def test_another_user_gets_no_answer(served, monkeypatch):
+def test_the_control_socket_rejects_another_user(served, monkeypatch):
     folder, dial = served
     assert folder.path.stat().st_mode & 0o777 == 0o700
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
@@ -55,7 +55,7 @@ def test_another_user_gets_no_answer(served, monkeypatch):
         dial()
 
 
-def test_a_reconciler_of_another_version_is_named(served, monkeypatch):
+def test_a_reconciler_with_another_protocol_version_is_reported_as_such(served, monkeypatch):
     monkeypatch.setattr(protocol, "send", lambda peer, *_: peer.sendall(b'{"version":99}\n'))
     with pytest.raises(RequestRefused, match="another version"):
         Run(served[0]).status()
@@ -69,7 +69,7 @@ def printed(kept, numbers, node="w-0", attempt=1, stream="stdout"):
     kept.flush()
 
 
-def test_lines_that_come_again_after_a_takeover_are_kept_once(tmp_path, monkeypatch):
+def test_the_journal_drops_output_lines_repeated_after_a_takeover(tmp_path, monkeypatch):
     # given a line of stderr that is overwritten, and a last line that a kill has cut
     monkeypatch.setattr(journal, "OUTPUT_PART", 50)
     first, reader = Journal(tmp_path), OutputReader(tmp_path)
@@ -87,7 +87,7 @@ def test_lines_that_come_again_after_a_takeover_are_kept_once(tmp_path, monkeypa
     assert texts == ["100", "[lines that were not kept: 3]", "104"]
 
 
-def test_a_line_is_not_written_before_the_restart_that_it_follows(tmp_path):
+def test_the_journal_assigns_output_after_a_restart_to_the_new_start(tmp_path):
     # given a restart between two lines, whose event is still on its way
     at = datetime.fromtimestamp(1.5, UTC)
     restart = RunEvent(at, "restarted", "w-0", 1, "restarting", same_machine=True)
@@ -98,7 +98,7 @@ def test_a_line_is_not_written_before_the_restart_that_it_follows(tmp_path):
     assert [line.life for line in OutputReader(tmp_path).read("w-0")] == [0, 1]
 
 
-def test_the_files_are_bounded(tmp_path, monkeypatch):
+def test_journal_files_are_limited_in_number_and_size(tmp_path, monkeypatch):
     for name, value in {"OUTPUT_PART": 20, "EVENTS_PART": 500, "REMOVED_MAX": 1}.items():
         monkeypatch.setattr(journal, name, value)
     kept = Journal(tmp_path)
@@ -113,7 +113,7 @@ def test_the_files_are_bounded(tmp_path, monkeypatch):
     assert max(sizes) <= 500 + max(map(len, lines))
 
 
-def test_a_full_disk_is_reported_until_there_is_room(tmp_path):
+def test_the_journal_reports_a_full_disk_until_a_write_succeeds(tmp_path):
     kept, file = Journal(tmp_path), tmp_path / "output" / "w-0" / "1.0"
     printed(kept, [1])
     file.unlink()

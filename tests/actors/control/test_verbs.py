@@ -13,7 +13,7 @@ from tests.kits.waiting import DEADLINE_S, until
 pytestmark = pytest.mark.process
 
 
-def test_nodes_are_shown_scaled_restarted_stopped_and_started(user):
+def test_status_scale_restart_stop_and_start_work_on_a_background_run(user):
     user("up -d")
     run = connect("job")
     followed = ThreadPoolExecutor().submit(list, run.logs("w", tail=0, follow=True))
@@ -52,7 +52,7 @@ def test_nodes_are_shown_scaled_restarted_stopped_and_started(user):
     assert [line.node for line in followed.result(DEADLINE_S)] == ["w-2", "w-0", "w-1"]
 
 
-def test_apply_asks_and_refuses_an_old_plan_and_reports_a_stall(user, monkeypatch):
+def test_apply_asks_for_confirmation_refuses_a_stale_plan_and_reports_a_stall(user, monkeypatch):
     user("up -d")
     run = connect()
     user.write(count=3, top='name = "job"\nunattended = "2h"')
@@ -74,7 +74,7 @@ def test_apply_asks_and_refuses_an_old_plan_and_reports_a_stall(user, monkeypatc
     user.commands(2)
 
 
-def test_a_failing_node_ends_the_wait_and_can_be_looked_into(user):
+def test_a_failing_node_makes_detached_up_exit_4_and_shows_in_status_and_logs(user):
     user.write(count=1, command="echo no such model >&2; exit 3")
     assert "5 times the same way" in user("up -d", 4)
     assert "code 3" in user("status w-0", 0) and "no such model" in user.out
@@ -86,7 +86,7 @@ def test_a_failing_node_ends_the_wait_and_can_be_looked_into(user):
     assert "waiting for w-0" in user("wait --timeout 0", 4)
 
 
-def test_an_edit_under_watch_keeps_a_scale_and_down_ends_the_foreground(user):
+def test_a_watched_edit_preserves_a_manual_scale_and_down_ends_the_foreground_up(user):
     with subprocess.Popen([*PROGRAM, "up", "--watch", "-q"]) as up:
         try:
             until(lambda: [run.state for run in list_runs()] == ["running"])
@@ -102,7 +102,7 @@ def test_an_edit_under_watch_keeps_a_scale_and_down_ends_the_foreground(user):
             up.kill()
 
 
-def test_runs_of_one_number_in_different_places_are_told_apart(user):
+def test_runs_with_the_same_number_in_different_state_folders_are_distinguished(user):
     for name in "ab":
         user.write(f"{name}.toml", top=f'providers.process.state_dir = "{name}"', count=1)
         user(f"up -d {name}.toml")

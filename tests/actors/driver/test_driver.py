@@ -67,7 +67,7 @@ def test_the_pass_that_reaps_the_last_node_reports_convergence():
     ],
     ids=repr,
 )
-def test_no_message_kills_the_driver_or_changes_the_state(garbage):
+def test_a_malformed_message_neither_kills_the_driver_nor_changes_its_state(garbage):
     c = Stepped()
     [create] = c.drive()
     before = c.state, c.desired
@@ -104,7 +104,7 @@ def test_a_pass_that_raises_is_shown_in_the_status_until_the_next_one_succeeds(m
     assert (type(create.command), c.status().warnings) == (m.CreateLease, ())
 
 
-def test_a_shape_that_is_told_and_refused_is_reported_with_the_reason():
+def test_a_refused_shape_update_emits_an_event_with_the_reason():
     c = Stepped(shape(generation=3))
     c.tell(m.UpdateDesired(shape(generation=2)))
     c.drive()
@@ -123,7 +123,7 @@ ACTIONS = [
 ]
 
 
-def test_other_messages_are_refused_by_their_type_and_actions_queue_a_pass():
+def test_the_driver_refuses_unknown_messages_and_an_action_message_only_queues_a_pass():
     c = Stepped()
     c.ready()
     before = c.state
@@ -150,7 +150,7 @@ def ask(c, message):
     return reply.result(timeout=0)
 
 
-def test_questions_are_answered_and_a_drained_cluster_takes_no_shape():
+def test_the_driver_answers_requests_and_refuses_a_new_shape_after_a_drain():
     c = Stepped()
     c.drive()
     assert ask(c, StatusQuery()) == c.status()
@@ -190,7 +190,7 @@ def test_mounts_in_another_order_replace_no_node_and_change_no_stored_spec():
     assert c.node("g-0").record.desired.boot.mounts == before.record.desired.boot.mounts
 
 
-def test_a_question_whose_sender_has_given_up_changes_nothing():
+def test_the_driver_does_not_apply_a_cancelled_request():
     c, reply = Stepped(), Future()
     reply.cancel()
     c.tell(Asked(m.UpdateDesired(shape(generation=2)), reply))
@@ -198,7 +198,7 @@ def test_a_question_whose_sender_has_given_up_changes_nothing():
     assert c.desired == shape()
 
 
-def test_a_driver_can_be_limited_to_providers_and_can_compare_each_plan():
+def test_driver_options_restrict_providers_and_enable_plan_checking():
     compared = []
     for options in ({}, {"providers": ["memory"], "check_plans": True}):
         driver = Driver(shape(), d.RetryPolicy(), **options)
@@ -291,7 +291,7 @@ def test_the_status_says_what_a_node_waits_for_and_until_when():
     assert waits(c)[1][0] == "the node to join the swarm"
 
 
-def test_a_node_that_waits_under_a_limit_is_looked_at_when_the_running_create_must_have_ended():
+def test_a_node_held_by_a_provider_limit_waits_until_the_running_creates_deadline():
     c = Stepped(replace(shape(group(count=2)), limits={"memory": m.ProviderLimits(1)}))
     c.drive()
     assert waits(c) == [

@@ -36,7 +36,7 @@ def poisoned(monkeypatch, error):
 
 @pytest.mark.parametrize("error", [RuntimeError("a bug"), KeyError("g-7"), RecursionError()])
 @pytest.mark.usefixtures("poisoned")
-def test_a_message_that_raises_is_lost_and_the_driver_goes_on():
+def test_the_driver_continues_after_an_exception_while_handling_a_message():
     # given a caller that waits for a node whose lease is being made
     provider = MemoryProvider()
     hang = provider.script.create("g-1").hang()

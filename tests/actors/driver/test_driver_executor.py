@@ -71,7 +71,7 @@ def test_an_operation_that_was_withdrawn_is_not_ambiguous():
 JOIN_IN_60_S = RetryPolicy(jitter=0.0, join_timeout=timedelta(seconds=60))
 
 
-def test_an_operation_in_time_is_not_expired_when_its_node_fails_to_join():
+def test_a_join_timeout_does_not_expire_an_operation_before_its_own_deadline():
     executor = Withdrawing()
     c = Stepped(retry=JOIN_IN_60_S, executor=executor)
     c.bootstrapping()

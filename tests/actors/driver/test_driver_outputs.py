@@ -58,7 +58,7 @@ def test_a_pass_returns_the_events_the_effects_and_the_next_deadline():
     ]
 
 
-def test_an_effect_that_is_refused_at_once_has_failed():
+def test_an_effect_whose_submission_fails_is_scheduled_for_retry():
     driver = creating()
     refused = Answered(Submit(CREATE), error=RuntimeError("no thread"))
     assert driver.handle(refused, T0) == [
@@ -68,7 +68,7 @@ def test_an_effect_that_is_refused_at_once_has_failed():
 
 
 @pytest.mark.parametrize("never_runs", [False, True])
-def test_an_overdue_operation_fails_when_the_executors_have_said_whether_it_began(never_runs):
+def test_an_overdue_operation_fails_only_after_the_executor_answers_the_expiry(never_runs):
     driver, late = creating(), at(120)
     assert driver.handle(m.DeadlineDue(), late) == [Tell(m.DeadlineDue(judged=True))]
     expire = Expire("g-0", op(1, 1))
@@ -104,7 +104,7 @@ def test_a_node_that_is_deleted_withdraws_its_operation_and_is_retired_at_the_en
     ]
 
 
-def test_what_a_failed_pass_has_decided_is_still_carried_out(monkeypatch):
+def test_a_pass_that_raises_returns_a_warning_and_a_defect(monkeypatch):
     error = ZeroDivisionError("a defect")
 
     def fail(*_):
@@ -129,7 +129,7 @@ class Host:
         self.done.append((generation, converged))
 
 
-def test_an_output_that_fails_does_not_stop_the_others():
+def test_a_failing_driver_output_does_not_prevent_the_remaining_outputs():
     driver, host = Driver(shape(), NO_JITTER), Host()
     driver.handle(m.RunPass(), T0)
     with pytest.raises(OSError, match="disk is full"):

@@ -14,7 +14,7 @@ def codes(cluster):
 
 
 @pytest.mark.parametrize(("given", "shown"), [(0, 0), (3, 3), (-15, 143), (None, None)])
-def test_the_first_report_gives_the_code_and_its_text_does_not(given, shown):
+def test_the_exit_code_comes_from_the_first_failure_report_and_not_from_its_text(given, shown):
     cluster = Stepped()
     cluster.bootstrapping()
 
@@ -24,7 +24,7 @@ def test_the_first_report_gives_the_code_and_its_text_does_not(given, shown):
     assert codes(cluster) == [shown]
 
 
-def test_a_report_that_overtakes_its_start_keeps_its_code():
+def test_a_failure_reported_before_the_start_result_keeps_its_exit_code():
     cluster = Stepped()
     start = cluster.leased()
     cluster.seen(m.BootstrapFailed(SESSION + 1, "over", 1))
@@ -43,7 +43,7 @@ def test_a_report_that_overtakes_its_start_keeps_its_code():
         b'{"type":"NodeLost","reason":"r"}',
     ],
 )
-def test_a_value_of_an_older_trace_keeps_the_encoding_that_was_summed(old):
+def test_messages_from_older_traces_encode_to_the_same_bytes(old):
     value = msgspec.json.decode(old, type=m.Endpoint | m.NodeObservation)
 
     assert msgspec.json.encode(value) == old

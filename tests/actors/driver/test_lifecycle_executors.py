@@ -19,7 +19,7 @@ def test_an_effect_that_is_submitted_twice_is_one_call_and_one_result():
     assert (world.cluster.state, world.made()) == (before, 1)
 
 
-def test_attempts_run_at_the_same_time_and_each_has_one_operation():
+def test_attempts_run_concurrently_with_a_single_operation_each():
     world = World(3)
     world.slow(world.script.create(), seconds=200, times=3)
     world.run(150)

@@ -92,7 +92,7 @@ def test_a_session_that_fails_while_its_node_is_replaced_delays_nothing():
     assert (create.operation, c.node().retry.consecutive_failures) == (op(2, 1), 0)
 
 
-def test_a_failed_attempt_ignores_later_news_of_its_session():
+def test_a_failed_attempt_ignores_later_reports_from_its_session():
     c = Stepped()
     c.bootstrapping()
     c.seen(m.BootstrapFailed(SESSION, "exit code 3"))
@@ -110,7 +110,7 @@ def test_a_deleted_node_never_becomes_ready():
     assert (c.node().intent, c.node().record.ready) == (m.NodeIntent.DELETING, False)
 
 
-def test_a_loss_counts_once_and_only_for_its_attempt():
+def test_duplicate_and_stale_node_loss_reports_are_ignored():
     c = Stepped()
     c.ready()
     [destroy] = c.seen(m.NodeLost("heartbeat"))
@@ -185,7 +185,7 @@ def test_the_status_says_which_lost_nodes_wait_for_the_repair_of_others():
     ],
     ids=["machine", "session", "failure"],
 )
-def test_a_result_of_an_earlier_attempt_is_refused_and_what_it_made_is_named(result, made):
+def test_a_result_from_an_earlier_attempt_is_refused_and_its_resources_are_reported(result, made):
     c = Stepped()
     [create] = c.drive()
     assert c.seen(m.NodeLost("gone")) == []
@@ -201,7 +201,7 @@ def test_a_result_of_an_earlier_attempt_is_refused_and_what_it_made_is_named(res
     assert event.text.endswith(stale)
 
 
-def test_a_result_that_comes_twice_is_folded_once():
+def test_a_duplicate_operation_result_is_applied_once():
     c = Stepped()
     [create] = c.drive()
     c.answer(create, LEASED)
@@ -211,7 +211,7 @@ def test_a_result_that_comes_twice_is_folded_once():
     assert (c.node(), c.queued) == (before, False)
 
 
-def test_an_outcome_of_another_kind_is_ambiguous_and_not_a_success():
+def test_an_outcome_of_the_wrong_type_makes_the_operation_ambiguous():
     c = Stepped()
     [create] = c.drive()
     before = c.node().record
@@ -243,7 +243,7 @@ def test_an_expired_create_is_ambiguous_and_its_late_results_are_refused():
 
 
 @pytest.mark.parametrize("deadline_first", [False, True])
-def test_a_result_that_is_in_the_mailbox_when_the_deadline_is_judged_counts(deadline_first):
+def test_a_result_already_in_the_mailbox_at_the_deadline_is_accepted(deadline_first):
     c = Stepped()
     [create] = c.drive()
     c.advance(119.9)
@@ -255,7 +255,7 @@ def test_a_result_that_is_in_the_mailbox_when_the_deadline_is_judged_counts(dead
     assert c.node().retry.ambiguous_operation is None
 
 
-def test_an_expired_start_is_tried_again_by_its_attempt():
+def test_an_expired_start_is_retried_within_the_same_attempt():
     c = Stepped()
     start = c.leased()
     c.advance(120)
@@ -265,7 +265,7 @@ def test_an_expired_start_is_tried_again_by_its_attempt():
     assert brief(c.advance(1)) == [(op(1, 3), m.StartBootstrap)]
 
 
-def test_a_session_that_may_run_is_looked_for_and_cancelled_before_the_destroy():
+def test_after_an_ambiguous_start_the_session_is_found_and_cancelled_before_the_destroy():
     c = Stepped()
     c.fail(c.leased(), "connection reset", ambiguous=True)
     c.drive()

@@ -10,7 +10,7 @@ from cluster_reconciler.decider import END_OF_TIME
 from tests.kits.driver.driver_kit import Stepped, Submitting, brief
 
 
-def test_retries_go_on_at_the_end_of_time():
+def test_retries_continue_near_the_maximum_datetime():
     c = Stepped(start=END_OF_TIME - timedelta(seconds=20))
     dispatched = c.drive()
     while len(dispatched) < 8:
@@ -29,7 +29,7 @@ def test_after_each_step_the_next_deadline_is_in_the_future():
         assert c.requeue_at is None or c.requeue_at > c.now
 
 
-def test_submit_may_return_the_result():
+def test_an_executor_may_return_the_result_directly_from_submit():
     class Returning:
         def submit(self, effect):
             outcome = LEASED if isinstance(effect.command, m.CreateLease) else None
@@ -43,7 +43,7 @@ def test_submit_may_return_the_result():
     assert c.node().record.failed_reason == "no such image"
 
 
-def test_results_that_come_during_submit_lead_to_ready():
+def test_a_node_becomes_ready_when_results_arrive_during_submit():
     def at_once(effect):
         match effect.command:
             case m.CreateLease():

@@ -66,7 +66,7 @@ def test_a_generation_that_is_replaced_before_a_pass_is_never_created():
 # -- passes ---------------------------------------------------------------------------------------
 
 
-def test_each_pass_takes_one_step_of_a_node():
+def test_each_pass_advances_a_node_by_a_single_step():
     c = Stepped()
     assert (c.step(), c.planned()) == ([], [d.Insert(1, SPEC)])
     create = m.PlannedEffect(G0, op(1, 1), m.CreateLease(SPEC))
@@ -100,7 +100,7 @@ def test_a_submission_that_raises_is_a_failed_operation(error, reason):
     assert (retry.last_error, retry.ambiguous_operation) == (reason, None)
 
 
-def test_messages_during_a_pass_queue_exactly_one_more():
+def test_messages_during_a_pass_queue_exactly_one_more_pass():
     def during_the_pass(effect):
         c.trigger()
         c.succeed(effect, m.LeaseCreated(lease()))

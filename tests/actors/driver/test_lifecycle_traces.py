@@ -41,7 +41,7 @@ def test_when_the_faults_end_the_cluster_soon_converges_and_nothing_leaks(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS[:8])
-def test_the_same_moves_lead_to_equal_states_calls_and_events(seed):
+def test_the_same_seed_gives_equal_states_provider_calls_and_events(seed):
     ends = []
     for life in (Life(seed), Life(seed)):
         with told(life):

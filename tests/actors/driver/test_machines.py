@@ -21,7 +21,7 @@ def two_nodes():
     return c, second
 
 
-def test_the_answer_is_refused_and_the_next_attempt_asks_anew():
+def test_a_create_that_returns_another_nodes_machine_fails_the_attempt():
     # given a node, and another that is given the same machine
     c, create = two_nodes()
     kept = c.node("g-0")
@@ -37,7 +37,7 @@ def test_the_answer_is_refused_and_the_next_attempt_asks_anew():
     assert c.node("g-0") == kept
 
 
-def test_a_provider_that_knows_only_one_machine_is_asked_less_and_less_often():
+def test_creates_back_off_when_the_provider_always_returns_the_same_machine():
     c, create = two_nodes()
     waiting, creates = [create], 0
     for _ in range(600):
@@ -52,7 +52,7 @@ def test_a_provider_that_knows_only_one_machine_is_asked_less_and_less_often():
     assert c.node("g-0").record.lease == TAKEN.lease
 
 
-def test_a_machine_whose_node_is_being_deleted_is_ended_when_that_one_is_gone():
+def test_a_machine_given_to_two_nodes_is_destroyed_for_the_second_after_the_first_is_gone():
     # given a node whose machine is being destroyed, and another that is given the same machine:
     # some providers give a name out again
     c, create = two_nodes()
@@ -75,7 +75,7 @@ def test_a_machine_whose_node_is_being_deleted_is_ended_when_that_one_is_gone():
     assert destroy.command == m.DestroyLease(TAKEN.lease.handle)
 
 
-def test_a_trace_without_this_check_is_replayed_as_it_was():
+def test_duplicate_machines_are_accepted_when_the_check_is_off_for_older_traces():
     driver = Driver(shape(group(count=2)), NO_JITTER, check_machines=False)
     for _ in range(2):
         driver.handle(m.RunPass(), T0)
@@ -84,7 +84,7 @@ def test_a_trace_without_this_check_is_replayed_as_it_was():
     assert [node.record.lease for node in driver.state.nodes.values()] == [TAKEN.lease] * 2
 
 
-def test_machines_that_no_node_has_any_more_are_forgotten():
+def test_the_duplicate_machine_check_forgets_machines_that_no_node_holds():
     c, machines = Stepped(), Machines()
     c.drive()
     for number in range(3_000):

@@ -74,7 +74,7 @@ def raise_at(patch, *moments):
 # -- in production --------------------------------------------------------------------------------
 
 
-def test_each_safety_tick_compares_one_pass_and_no_other_message_does():
+def test_only_a_safety_tick_compares_the_incremental_plan_with_the_full_plan():
     cluster = production()
     cluster.leased()
     for _ in range(3):
@@ -86,7 +86,7 @@ def test_each_safety_tick_compares_one_pass_and_no_other_message_does():
 
 
 @pytest.mark.parametrize("what", ["reconcile", "is_overdue", "is_converged"])
-def test_between_two_ticks_no_pass_looks_at_all_nodes(what, monkeypatch):
+def test_no_pass_scans_all_nodes_between_safety_ticks(what, monkeypatch):
     def asked(*_given):
         raise RuntimeError(f"{what} was asked of all nodes")
 
@@ -102,7 +102,7 @@ def test_between_two_ticks_no_pass_looks_at_all_nodes(what, monkeypatch):
     assert (warnings(cluster), counts(cluster)) == ([], (0, 0))
 
 
-def test_the_tick_finds_a_stale_decision_reports_it_once_and_uses_the_full_plan():
+def test_the_safety_tick_reports_a_stale_decision_once_and_uses_the_full_plan():
     with pytest.MonkeyPatch.context() as patch:
         forget_leases(patch)
         cluster = production()
@@ -118,7 +118,7 @@ def test_the_tick_finds_a_stale_decision_reports_it_once_and_uses_the_full_plan(
     assert (warnings(cluster), counts(cluster)) == ([told], (1, 1))
 
 
-def test_an_exception_of_the_reconciler_is_reported_once_and_the_full_plan_is_used():
+def test_an_incremental_planner_exception_is_reported_once_and_the_full_plan_is_used():
     with pytest.MonkeyPatch.context() as patch:
         raise_at(patch, 0.0)
         cluster = production()
@@ -149,7 +149,7 @@ def test_every_plan_names_the_nodes_that_wait_under_a_limit():
     assert planning.waiting == {"g-0", "g-2"}
 
 
-def test_after_a_difference_the_cluster_is_not_reported_as_converged_too_early():
+def test_falling_back_to_full_planning_does_not_report_convergence_early():
     with pytest.MonkeyPatch.context() as patch:
         raise_at(patch, TICK)
         cluster = production()
@@ -159,7 +159,7 @@ def test_after_a_difference_the_cluster_is_not_reported_as_converged_too_early()
     assert texts(cluster, EventKind.CONVERGED) == []
 
 
-def test_the_status_warns_of_a_difference_to_the_end():
+def test_status_keeps_warning_after_the_incremental_planner_has_failed():
     with pytest.MonkeyPatch.context() as patch:
         raise_at(patch, TICK)
         cluster = production()
@@ -171,7 +171,7 @@ def test_the_status_warns_of_a_difference_to_the_end():
     assert (before, cluster.status().warnings) == ((), (warning,))
 
 
-def test_a_node_is_looked_at_again_when_its_deadline_is_judged(monkeypatch):
+def test_a_due_deadline_replans_a_node_whose_cached_decision_is_stale(monkeypatch):
     # given a reconciler that does not know when a backoff ends
     STALE_FAULTS["backoff"].plant(monkeypatch.setattr)
     cluster = production()
@@ -183,7 +183,7 @@ def test_a_node_is_looked_at_again_when_its_deadline_is_judged(monkeypatch):
 # -- what else the tick compares ------------------------------------------------------------------
 
 
-def test_the_tick_finds_a_missing_overdue_node_which_expires_nevertheless(monkeypatch):
+def test_the_safety_tick_expires_an_overdue_operation_that_incremental_planning_missed(monkeypatch):
     monkeypatch.setattr(IncrementalReconciler, "overdue", lambda *_: [])
     cluster = production(safety_tick=None)
     cluster.drive()
@@ -195,7 +195,7 @@ def test_the_tick_finds_a_missing_overdue_node_which_expires_nevertheless(monkey
     assert cluster.node().pending is None
 
 
-def test_the_tick_finds_a_cluster_that_is_wrongly_called_converged(monkeypatch):
+def test_the_safety_tick_detects_wrongly_reported_convergence(monkeypatch):
     monkeypatch.setattr(IncrementalReconciler, "is_converged", lambda *_: True)
     cluster = production()
     cluster.drive()
@@ -205,7 +205,7 @@ def test_the_tick_finds_a_cluster_that_is_wrongly_called_converged(monkeypatch):
     assert [event.kind for event in cluster.events if event.kind in turns] == [*turns]
 
 
-def test_the_tick_finds_a_wrong_count_of_running_operations():
+def test_the_safety_tick_detects_a_wrong_count_of_running_operations():
     cluster = production()
     until_its_create_waits(cluster)
     gate = (MEMORY, False)
@@ -231,7 +231,7 @@ def test_the_tick_finds_a_wrong_count_of_running_operations():
     ],
     ids=["stale", "exception", "overdue", "converged"],
 )
-def test_with_checked_invariants_the_first_difference_breaks_the_pass(fault, found, monkeypatch):
+def test_a_plan_mismatch_raises_when_invariant_checks_are_on(fault, found, monkeypatch):
     fault(monkeypatch)
     cluster = Stepped()
 
@@ -245,7 +245,7 @@ def test_with_checked_invariants_the_first_difference_breaks_the_pass(fault, fou
 
 
 @pytest.mark.parametrize("plans_alone", [False, True])
-def test_a_simulated_life_ends_at_the_first_difference_and_counts_it(plans_alone, monkeypatch):
+def test_a_simulation_fails_at_the_first_plan_mismatch(plans_alone, monkeypatch):
     forget_leases(monkeypatch)
     outcome = run(draw(2), Mode.SAFETY, plans_alone=plans_alone)
     assert (outcome.failure.kind, outcome.compared.differences) == ("InvariantBroken", 1)

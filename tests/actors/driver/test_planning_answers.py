@@ -42,7 +42,7 @@ def test_before_the_first_pass_there_is_no_plan():
     assert Asked(creating()).named() is None
 
 
-def test_both_plans_are_reported_from_the_first_action_that_differs(monkeypatch):
+def test_a_plan_mismatch_shows_both_plans_from_the_first_differing_action(monkeypatch):
     # given an incremental plan with the last of four actions in the second one's place
     asked = Asked(count=4)
     full = reconcile(asked.state, asked.desired, T0)
@@ -62,7 +62,7 @@ def test_both_plans_are_reported_from_the_first_action_that_differs(monkeypatch)
     ]
 
 
-def test_after_a_difference_kept_decisions_are_not_used():
+def test_cached_decisions_are_not_used_after_a_plan_mismatch():
     # given a node that has changed without a report
     asked = Asked(creating())
     asked.plan()
@@ -74,7 +74,7 @@ def test_after_a_difference_kept_decisions_are_not_used():
 
 
 @pytest.mark.parametrize("found", [[], ["g-1"]])
-def test_with_always_overdue_nodes_are_compared(found, monkeypatch):
+def test_always_compare_mode_detects_a_wrong_list_of_overdue_nodes(found, monkeypatch):
     asked = Asked(*reversed(many(creating(), 3)), always=True)
     answer(monkeypatch, "overdue", found)
     every = ["g-0", "g-1", "g-2"]
@@ -83,14 +83,14 @@ def test_with_always_overdue_nodes_are_compared(found, monkeypatch):
 
 
 @pytest.mark.parametrize("converged", [False, True])
-def test_with_always_convergence_is_compared(converged, monkeypatch):
+def test_always_compare_mode_detects_a_wrong_convergence_result(converged, monkeypatch):
     asked = Asked(ready() if converged else creating(), always=True)
     answer(monkeypatch, "is_converged", not converged)
     assert asked.is_converged(asked.state, asked.desired) is converged
     assert asked.told == [f"{DIFFERS}converged is {not converged}; of all nodes it is {converged}"]
 
 
-def test_after_an_exception_every_answer_comes_from_all_nodes(monkeypatch):
+def test_planning_falls_back_to_full_scans_after_an_incremental_exception(monkeypatch):
     def raising(*_given):
         raise LookupError("a slot")
 

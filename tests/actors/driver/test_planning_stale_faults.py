@@ -116,7 +116,7 @@ ROWS = [
 
 
 @pytest.mark.parametrize(("fault", "proof"), ROWS)
-def test_a_stale_decision_is_caught(fault, proof, monkeypatch):
+def test_each_injected_stale_cache_bug_is_caught_by_its_check(fault, proof, monkeypatch):
     STALE_FAULTS[fault].plant(monkeypatch.setattr)
     with pytest.raises(Exception) as caught:
         proof()
@@ -125,7 +125,7 @@ def test_a_stale_decision_is_caught(fault, proof, monkeypatch):
 
 @pytest.mark.proof
 @pytest.mark.parametrize("proof", [traces, states])
-def test_without_a_fault_nothing_is_caught(proof):
+def test_the_stale_cache_checks_pass_without_an_injected_bug(proof):
     proof()  # The other proofs have tests of their own.
 
 
@@ -137,7 +137,9 @@ LIFE_OF = {"taken for done": short_of_ids, "cancel deadline": giving_way}
 
 
 @pytest.mark.parametrize("fault", STALE_FAULTS)
-def test_in_production_the_tick_reports_it_and_the_cluster_converges(fault, monkeypatch):
+def test_the_safety_tick_reports_an_injected_stale_cache_bug_and_the_cluster_converges(
+    fault, monkeypatch
+):
     STALE_FAULTS[fault].plant(monkeypatch.setattr)
     world = LIFE_OF.get(fault, eventful)()
     warnings = texts(world.cluster, EventKind.WARNING)
@@ -148,7 +150,7 @@ def test_in_production_the_tick_reports_it_and_the_cluster_converges(fault, monk
 
 
 @pytest.mark.parametrize("life", LIVES)
-def test_without_a_fault_the_same_lives_show_no_difference(life):
+def test_incremental_and_full_plans_match_without_an_injected_bug(life):
     world = life()
     planning = world.cluster._driver.planning
     assert (planning.differences, planning.compared >= 8) == (0, True)

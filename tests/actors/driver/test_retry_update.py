@@ -16,7 +16,7 @@ from tests.kits.driver.driver_kit import Stepped
 from tests.kits.waiting import DEADLINE_S
 
 
-def test_the_next_failure_waits_by_the_new_policy_and_the_present_wait_stays():
+def test_a_new_retry_policy_applies_to_the_next_failure_but_not_the_current_wait():
     c = Stepped()
     [first] = c.drive()
     c.refuse(first, "sold out")
@@ -29,7 +29,7 @@ def test_the_next_failure_waits_by_the_new_policy_and_the_present_wait_stays():
     assert [effect.operation for effect in c.advance(0.1)] == [op(1, 3)]
 
 
-def test_a_running_cluster_keeps_its_seed_unless_a_new_one_is_given():
+def test_update_retry_keeps_the_seed_unless_a_new_seed_is_given():
     first = RetryPolicy(seed=5)
     with Cluster.start(shape(), providers=[MemoryProvider()], retry=first) as running:
         running.update_retry(RetryPolicy(jitter=0.25))
@@ -42,7 +42,7 @@ def test_a_running_cluster_keeps_its_seed_unless_a_new_one_is_given():
     assert [kept, given] == [RetryPolicy(jitter=0.25, seed=5), RetryPolicy(jitter=0.0, seed=6)]
 
 
-def test_the_trace_contains_the_change_and_can_be_replayed(tmp_path):
+def test_a_retry_policy_update_is_traced_and_replays_identically(tmp_path):
     # given creates that fail before and after the change
     provider, trace = MemoryProvider(), tmp_path / "trace.jsonl"
     provider.script.create("g-0").refuse("sold out", times=6)

@@ -30,7 +30,7 @@ def workers(world):
     return common
 
 
-def test_a_long_wait_is_no_failure_and_costs_no_machine():
+def test_a_node_waiting_for_an_address_neither_fails_nor_gets_a_machine():
     world = world_of()
     world.provider.script.start().never_join(times=None)
     world.run(7200)
@@ -42,7 +42,7 @@ def test_a_long_wait_is_no_failure_and_costs_no_machine():
     assert workers(world) == ("running", None, 0, False, "a")
 
 
-def test_nodes_go_on_while_the_named_one_is_down_and_when_it_keeps_its_address():
+def test_dependent_nodes_keep_running_when_a_node_restarts_at_the_same_address():
     world = world_of()
     world.settle()
     world.lose("s-0")
@@ -51,7 +51,7 @@ def test_nodes_go_on_while_the_named_one_is_down_and_when_it_keeps_its_address()
     assert workers(world) == ("running", None, 0, False, "a")
 
 
-def test_a_new_address_restarts_them_and_the_trace_replays(tmp_path):
+def test_an_address_change_restarts_dependent_nodes_and_the_trace_replays(tmp_path):
     world = world_of(group("token"), group("w", 3, S="token-0", API_KEY="token-0"))
     writer = trace_world(world, tmp_path / "trace", NO_JITTER)
     world.settle()
@@ -67,7 +67,7 @@ def test_a_new_address_restarts_them_and_the_trace_replays(tmp_path):
     assert proved(tmp_path / "trace").state == world.cluster.state
 
 
-def test_a_start_of_unknown_outcome_keeps_its_address_until_the_node_is_replaced():
+def test_an_address_change_during_an_ambiguous_start_replaces_the_dependent_node():
     world = world_of(group("s"), group("w", S="s-0"))
     world.provider.script.start(node="w-0").lose_reply()
     world.settle()
@@ -77,7 +77,7 @@ def test_a_start_of_unknown_outcome_keeps_its_address_until_the_node_is_replaced
     assert workers(world) == ("running", None, 1, True, "b")
 
 
-def test_a_group_names_its_own_node_which_needs_no_place_for_its_repair():
+def test_a_node_whose_address_its_group_needs_is_repaired_despite_the_repair_limit():
     # Given w-1 with the only place for repairs
     world = world_of(group("w", 3, S="w-0"))
     world.settle()
@@ -95,7 +95,7 @@ def test_a_group_names_its_own_node_which_needs_no_place_for_its_repair():
     assert workers(world) == ("running", None, 1, True, "b")
 
 
-def test_a_host_is_neither_read_nor_hidden_as_a_secret():
+def test_an_injected_host_address_is_never_treated_as_a_secret():
     world = world_of(group("s"), group("w", TOKEN_SERVER="s-0"))
     world.provider.host = "env:HOME"
     world.settle()

@@ -37,7 +37,9 @@ def test_a_create_that_answers_after_its_deadline_leads_to_one_machine(late):
     ],
     ids=["lost reply", "exception", "exit", "generator exit", "not made"],
 )
-def test_a_create_of_unknown_outcome_is_looked_for_first(fault, arguments, then, seconds):
+def test_after_an_ambiguous_create_the_machine_is_looked_up_before_any_retry(
+    fault, arguments, then, seconds
+):
     world = World(3)
     getattr(world.script.create("g-1"), fault)(*arguments)
     world.settle()
@@ -50,7 +52,7 @@ def test_a_create_of_unknown_outcome_is_looked_for_first(fault, arguments, then,
 
 
 @pytest.mark.parametrize("lost", [False, True])
-def test_fifty_triggers_while_the_list_of_machines_lags_make_one_create(lost):
+def test_repeated_triggers_during_a_lagging_listing_create_only_one_machine(lost):
     world = World(settle_time=timedelta(seconds=4))
     world.provider.read_lag = timedelta(seconds=3)
     if lost:
@@ -137,7 +139,7 @@ def test_the_lease_check_reports_a_missing_machine_unless_the_swarm_says_alive(a
     assert ("g-1" in (warnings["dispute with memory"] or "")) is alive
 
 
-def test_a_shape_of_zero_removes_nodes_at_every_stage():
+def test_scaling_to_zero_removes_nodes_at_every_stage():
     # given two ready nodes, two without an endpoint, and one whose create is running
     world = World(5)
     for node_id in ("g-2", "g-3"):
@@ -151,7 +153,7 @@ def test_a_shape_of_zero_removes_nodes_at_every_stage():
 
 
 @pytest.mark.parametrize("late_reply", [False, True])
-def test_a_node_with_a_running_create_is_deleted_only_when_no_machine_can_follow(late_reply):
+def test_deleting_a_node_waits_for_its_running_create_and_leaks_no_machine(late_reply):
     world = World(settle_time=timedelta(seconds=10))
     world.provider.read_lag = timedelta(seconds=9)
     world.slow(world.script.create(), seconds=500, late_reply=late_reply)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 FOREVER = timedelta(days=30).total_seconds()
 
 
-def test_without_capacity_for_all_nodes_the_others_start():
+def test_nodes_start_up_to_the_provider_capacity_and_the_rest_follow_when_it_grows():
     # given a provider with room for two of five machines, and for all after a minute
     world = World(5)
     world.provider.capacity = 2
@@ -79,7 +79,7 @@ def test_a_node_that_never_joins_is_replaced_after_the_join_timeout():
     assert (world.cluster.converged, world.identity("g-0").attempt) == (True, first.attempt + 1)
 
 
-def test_nodes_that_are_being_deleted_do_not_count_as_present():
+def test_repeating_a_scale_down_during_slow_destroys_removes_no_extra_nodes():
     # given six nodes, of which two are being destroyed while four are asked for again
     world = World(6)
     world.settle()
@@ -93,7 +93,7 @@ def test_nodes_that_are_being_deleted_do_not_count_as_present():
     assert world.ready == {"g-0", "g-1", "g-2", "g-3"}
 
 
-def test_a_machine_that_never_ends_is_asked_about_ever_less_often():
+def test_an_unfinished_destroy_is_polled_with_growing_delays():
     # given a provider that always answers that the machine is still there
     world = World(6)
     world.settle()
@@ -112,7 +112,7 @@ def test_a_machine_that_never_ends_is_asked_about_ever_less_often():
     assert len(waits) < 30
 
 
-def test_a_converged_cluster_runs_passes_only_at_the_safety_tick_and_calls_nobody():
+def test_a_converged_cluster_runs_only_safety_tick_passes_and_calls_no_provider():
     world = World(50, safety_tick=timedelta(seconds=30))
     world.settle()
     assert world.cluster.converged
@@ -160,7 +160,7 @@ def test_a_bootstrap_that_always_fails_at_once_is_restarted_only_after_its_delay
     assert world.cluster.state.next_attempt_id - 1 - len(began) in (0, 1)
 
 
-def test_after_an_unknown_error_that_lasts_the_cluster_recovers_within_a_minute():
+def test_the_cluster_recovers_within_a_minute_after_a_long_provider_outage():
     class NeverSeenBeforeError(Exception):
         pass
 

@@ -47,7 +47,7 @@ def test_each_machine_that_vanishes_in_its_bootstrap_is_cleaned_up_and_replaced_
     assert world.cluster.state.next_attempt_id == 1 + 4 + losses
 
 
-def test_nodes_that_are_told_the_same_wait_come_back_at_different_times():
+def test_jitter_spreads_out_nodes_that_get_the_same_retry_after():
     world = World(50, retry=RetryPolicy(jitter=0.5))
     world.script.create().refuse("throttled", times=50, retry_after=timedelta(seconds=30))
     world.settle()
@@ -76,7 +76,7 @@ def test_a_slow_provider_and_one_that_refuses_do_not_delay_the_others():
     world.close()
 
 
-def test_a_create_that_waits_behind_an_overdue_one_never_runs_if_its_node_is_deleted():
+def test_a_queued_create_retry_never_runs_if_its_node_is_deleted():
     # given a create that is refused after its deadline, and a second one behind it
     world = World()
     world.slow(world.script.create(), seconds=130)
@@ -93,7 +93,7 @@ def test_a_create_that_waits_behind_an_overdue_one_never_runs_if_its_node_is_del
     assert len(world.calls(CallKind.CREATE_LEASE)) == 1
 
 
-def test_it_is_told_once_that_lost_nodes_wait_for_their_turn():
+def test_repairs_delayed_by_repair_share_cause_a_single_warning():
     world = SteppingWorld(shape(group(count=6)))
     world.settle()
 
@@ -106,7 +106,7 @@ def test_it_is_told_once_that_lost_nodes_wait_for_their_turn():
     assert len(world.ready) == 6
 
 
-def test_a_lost_node_gets_the_place_of_a_removed_one_without_waiting_for_a_tick():
+def test_removing_a_node_passes_its_repair_slot_to_a_lost_node_without_a_tick():
     world = SteppingWorld(shape(group(count=2)))
     world.settle()
     for node in ("g-1", "g-0"):

@@ -37,7 +37,7 @@ def all_running(cluster, restarts=0):
     until(holds, f"all nodes run after {restarts} restarts")
 
 
-def test_each_group_has_every_state_and_no_label_names_a_node():
+def test_metrics_have_every_state_per_group_and_no_node_labels():
     with started(shape=shape(group("web", 3), group("spare", 0))) as cluster:
         cluster.stop_nodes("web-2")
         cluster.wait_converged(DEADLINE_S)
@@ -53,7 +53,7 @@ def test_each_group_has_every_state_and_no_label_names_a_node():
 
 
 @pytest.mark.parametrize("keeps_machine", [False, True])
-def test_restarts_and_failures_do_not_fall_when_their_node_is_removed(keeps_machine):
+def test_restart_and_failure_counters_do_not_decrease_when_a_node_is_removed(keeps_machine):
     provider, one = MemoryProvider(), service(restart="always") if keeps_machine else group()
     with started(provider, shape=shape(one)) as cluster:
         if keeps_machine:
@@ -71,7 +71,7 @@ def test_restarts_and_failures_do_not_fall_when_their_node_is_removed(keeps_mach
     assert (page("node_restarts_total"), page("node_failures_total")) == (2, 1)
 
 
-def test_groups_that_are_long_gone_leave_no_series():
+def test_metrics_drop_the_series_of_long_removed_groups():
     with started(shape=shape(group("first"))) as cluster:
         cluster.restart("first")
         all_running(cluster, restarts=1)
@@ -83,7 +83,7 @@ def test_groups_that_are_long_gone_leave_no_series():
         assert {s.labels["group"] for s in collected(cluster).all("nodes")} == {"third"}
 
 
-def test_jobs_show_as_queued_and_then_with_their_results():
+def test_metrics_count_jobs_as_queued_and_then_by_result():
     provider = MemoryProvider()
     jobs = shape(job(count=2, restart="never"), job("next", after=("g",)))
     with started(provider, shape=jobs) as cluster:
@@ -102,7 +102,7 @@ def test_jobs_show_as_queued_and_then_with_their_results():
     assert [s.value for s in page.all("job_results_total", group="g")] == [1, 1]
 
 
-def test_a_node_that_does_not_answer_is_not_counted_as_running():
+def test_metrics_do_not_count_an_unreachable_node_as_running():
     with started() as cluster:
         cluster._assembly.notices.waits(identity("g-0", 1), Wait("its host", unreachable=True))
 
@@ -111,7 +111,7 @@ def test_a_node_that_does_not_answer_is_not_counted_as_running():
     assert (page.states("g"), page("converged")) == ({"unreachable": 1}, 0)
 
 
-def test_a_rolling_update_whose_new_node_fails_is_stalled():
+def test_metrics_report_a_failing_rolling_update_as_stalled():
     provider, old = MemoryProvider(), replace(group(count=2), max_unavailable=1)
     with started(provider, shape=shape(old)) as cluster:
         assert collected(cluster)("stalled") == 0
@@ -123,7 +123,7 @@ def test_a_rolling_update_whose_new_node_fails_is_stalled():
         until(lambda: collected(cluster)("stalled") == 1, "the change is stalled")
 
 
-def test_provider_calls_are_counted_from_the_start_with_errors_and_those_that_hang():
+def test_metrics_count_finished_failed_and_running_provider_calls():
     provider, create = MemoryProvider(), {"provider": "memory", "operation": "create_lease"}
     provider.script.create("g-0").refuse("a secret reason", times=2)
     stuck = provider.script.create("g-1").hang()
@@ -145,7 +145,7 @@ def test_provider_calls_are_counted_from_the_start_with_errors_and_those_that_ha
     assert "secret" not in during.text + after.text
 
 
-def test_a_duration_goes_into_the_first_bucket_whose_bound_it_keeps():
+def test_a_call_duration_is_counted_in_the_smallest_histogram_bucket_that_fits():
     counts = CallCounts(clock=iter([0.0, 1.0, 0.0, 1.5, 0.0, 5000.0]).__next__)
 
     for _ in range(3):
@@ -167,7 +167,7 @@ def rented(monkeypatch):
         yield cluster
 
 
-def test_the_use_of_a_group_is_summed_and_its_idle_paid_node_stands_out(rented):
+def test_metrics_sum_usage_per_group_and_count_idle_paid_nodes(rented):
     until(lambda: rented.status().nodes[0].is_idle, "g-0 is idle")
 
     page = collected(rented)
@@ -177,7 +177,7 @@ def test_the_use_of_a_group_is_summed_and_its_idle_paid_node_stands_out(rented):
     assert (page("nodes_idle"), page("idle_dollars_per_second")) == (1, 1 / 3600)
 
 
-def test_the_spend_and_the_budget_are_in_dollars_and_seconds(rented):
+def test_spend_and_budget_metrics_use_dollars_and_seconds(rented):
     until(lambda: collected(rented)("spend_dollars") > 0, "something is spent")
 
     page = collected(rented)
@@ -224,7 +224,7 @@ def test_a_scrape_is_answered_while_the_driver_is_busy_and_sends_it_nothing(monk
     assert pages[0].states("g") == {"running": 2}
 
 
-def test_the_nodes_are_counted_again_only_after_a_rest_that_grows_with_the_cost(monkeypatch):
+def test_node_counts_are_cached_for_a_time_proportional_to_their_cost(monkeypatch):
     now = [0.0]
     monkeypatch.setattr(samples, "monotonic", lambda: now[0])
     monkeypatch.setattr(samples, "thread_time", iter([0.0, 0.1, 0.1, 0.2]).__next__)
@@ -240,7 +240,7 @@ def test_the_nodes_are_counted_again_only_after_a_rest_that_grows_with_the_cost(
         assert collected(collector).states("g") == {"running": 2}
 
 
-def test_one_collector_takes_clusters_of_both_kinds_and_drops_the_closed_ones():
+def test_a_collector_serves_sync_and_async_clusters_and_drops_closed_clusters():
     async def host():
         two = shape(group(count=2, run=8), run=8)
         async with AsyncCluster.start(two, providers=[MemoryProvider()]) as second:
@@ -258,7 +258,7 @@ def test_one_collector_takes_clusters_of_both_kinds_and_drops_the_closed_ones():
     assert collected(collector).samples == []
 
 
-def test_what_would_give_a_series_twice_is_refused():
+def test_a_collector_refuses_duplicate_runs_duplicate_registration_and_non_clusters():
     registry = CollectorRegistry()
     with started() as cluster:
         registry.register(collector := MetricsCollector(cluster))

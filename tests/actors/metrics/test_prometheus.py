@@ -58,7 +58,7 @@ def prometheus(folder, manual, target):
                 process.kill()
 
 
-def test_the_alerts_and_queries_of_the_manual_work(repository, tmp_path, monkeypatch):
+def test_the_documented_alerts_and_queries_work_in_prometheus(repository, tmp_path, monkeypatch):
     find_idle_nodes_at_once(monkeypatch)
     manual, provider = (
         (repository / "docs/reference/monitoring.md").read_text(),

@@ -27,7 +27,7 @@ def no_client_timeout(monkeypatch):
         ("0.0.0.0:80", "http://0.0.0.0:80/metrics", True),
     ],
 )
-def test_an_address_is_loopback_unless_it_names_another_one(text, url, is_open):
+def test_the_metrics_address_defaults_to_loopback_and_warns_when_public(text, url, is_open):
     address = MetricsAddress.parse(text)
 
     assert (address.url, address.caution is not None) == (url, is_open)
@@ -36,12 +36,12 @@ def test_an_address_is_loopback_unless_it_names_another_one(text, url, is_open):
 @pytest.mark.parametrize(
     "text", ["", ":80", "127.0.0.1", "127.0.0.1:65536", "::1:80", "host:80", "-1", "²", None, True]
 )
-def test_a_wrong_address_is_refused_with_an_example(text):
+def test_an_invalid_metrics_address_is_refused_with_an_example(text):
     with pytest.raises(ValueError, match=r"such as 127\.0\.0\.1:9464"):
         MetricsAddress.parse(text)
 
 
-def test_the_server_of_a_cluster_ends_with_it_and_frees_its_port():
+def test_the_metrics_server_closes_with_its_cluster_and_frees_the_port():
     with started() as cluster, socket.socket() as silent:
         server = serve_metrics(cluster, 0)
         silent.connect(("127.0.0.1", server.port))
@@ -56,7 +56,7 @@ def test_the_server_of_a_cluster_ends_with_it_and_frees_its_port():
     serve_metrics(MetricsCollector(), server.port).close()
 
 
-def test_a_closed_cluster_leaves_no_server():
+def test_a_metrics_server_for_a_closed_cluster_closes_at_once():
     with started() as cluster:
         pass
 
@@ -69,19 +69,19 @@ def port():
         yield server.port
 
 
-def test_a_taken_port_is_named(port):
+def test_serve_metrics_reports_a_port_that_is_in_use(port):
     with pytest.raises(ClusterError, match=f"at 127.0.0.1:{port}: the port is in use"):
         serve_metrics(MetricsCollector(), port)
 
 
-def test_only_the_metrics_are_served(port, capfd):
+def test_the_metrics_server_rejects_other_paths_and_methods(port, capfd):
     assert request(port, "/metrics?name[]=x")[0] == 200
     assert request(port, "/")[0] == 404
     assert request(port, method="POST")[0] == 501
     assert capfd.readouterr() == ("", "")
 
 
-def test_silent_clients_are_pushed_out_and_keep_no_scrape_away(port):
+def test_idle_clients_are_evicted_and_do_not_block_a_scrape(port):
     with ExitStack() as stack:
         count = 2 * serving.CLIENTS_MAX
         connect = lambda: socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S)
@@ -92,7 +92,7 @@ def test_silent_clients_are_pushed_out_and_keep_no_scrape_away(port):
         assert {client.recv(1) for client in silent[: count - serving.CLIENTS_MAX + 1]} == {b""}
 
 
-def test_a_client_that_is_out_of_time_is_disconnected(port, monkeypatch):
+def test_the_metrics_server_disconnects_a_client_after_its_timeout(port, monkeypatch):
     monkeypatch.setattr(serving, "CLIENT_S", 0.0)
     with socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S) as client:
         assert client.recv(1) == b""

@@ -97,7 +97,7 @@ def project(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("words", [["up", "-y"], ["up", "-y", "--service"], ["run", "true"]])
-def test_a_taken_port_ends_the_start_before_anything_is_rented(project, taken, capfd, words):
+def test_a_busy_metrics_port_exits_2_before_anything_is_rented(project, taken, capfd, words):
     code = main([words[0], "--metrics", str(taken), *words[1:]])
 
     assert code == 2
@@ -107,7 +107,9 @@ def test_a_taken_port_ends_the_start_before_anything_is_rented(project, taken, c
 
 
 @pytest.mark.parametrize("mode", [[], ["-d"]])
-def test_a_wrong_address_or_a_missing_extra_is_refused(project, capfd, monkeypatch, mode):
+def test_up_metrics_exits_2_for_an_invalid_address_or_a_missing_extra(
+    project, capfd, monkeypatch, mode
+):
     assert main(["up", *mode, "--metrics", "here"]) == 2
     assert "--metrics: expected an IP address and a port" in capfd.readouterr().err
 
@@ -118,14 +120,14 @@ def test_a_wrong_address_or_a_missing_extra_is_refused(project, capfd, monkeypat
     assert advice in capfd.readouterr().err
 
 
-def test_a_free_port_that_nobody_would_learn_is_refused(project, capfd):
+def test_detached_up_refuses_metrics_port_0(project, capfd):
     assert main(["up", "-d", "--metrics", "0"]) == 2
     assert "expected a port other than 0" in capfd.readouterr().err
 
 
 @pytest.mark.process
 @pytest.mark.parametrize("ends", ["down", "service"])
-def test_a_background_run_serves_metrics_and_ends_although_its_port_is_lost(
+def test_a_background_run_serves_metrics_and_can_be_ended_after_its_port_is_taken(
     command, tmp_path, taken, ends
 ):
     (tmp_path / "cluster.toml").write_text(STEADY)

@@ -114,7 +114,7 @@ def test_the_status_is_right_after_every_message():
     assert stages | {m.NodeStage.HANDED_OFF} == set(m.NodeStage)
 
 
-def test_a_wrong_status_is_found():
+def test_the_status_checker_detects_each_falsified_field():
     # given the status of a ready node and of one that fails
     world = World(2)
     world.script.create("g-1").refuse("sold out", times=None)

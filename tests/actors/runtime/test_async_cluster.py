@@ -40,7 +40,9 @@ async def cancelled_at(hang, task):
 
 
 @pytest.mark.process
-def test_real_nodes_are_started_changed_and_followed(tmp_path, monkeypatch):
+def test_async_cluster_starts_and_restarts_local_nodes_and_streams_their_output(
+    tmp_path, monkeypatch
+):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     file = tmp_path / "cluster.toml"
     file.write_text('[groups.w]\ncommand = "echo up; exec sleep 300"\nready.output = "up"')
@@ -57,7 +59,7 @@ def test_real_nodes_are_started_changed_and_followed(tmp_path, monkeypatch):
     assert asyncio.run(host()) == ["up", "up"]
 
 
-def test_waits_hold_no_thread_and_a_cancelled_read_loses_no_event(provider):
+def test_async_waits_use_no_thread_and_a_cancelled_read_loses_no_event(provider):
     async def host():
         hang = provider.script.create("g-0").hang()
         async with AsyncCluster.start(nodes(1), providers=[provider]) as cluster:
@@ -80,7 +82,7 @@ def test_waits_hold_no_thread_and_a_cancelled_read_loses_no_event(provider):
 
 
 @pytest.mark.parametrize("call", ["list", "create", "destroy"])
-def test_a_task_that_is_cancelled_in_any_phase_leaves_no_machine(provider, call):
+def test_cancelling_the_asyncio_task_in_any_phase_leaves_no_machine(provider, call):
     async def work():
         async with AsyncCluster.start(nodes(2), providers=[provider]) as cluster:
             await cluster.wait_converged()
@@ -93,7 +95,7 @@ def test_a_task_that_is_cancelled_in_any_phase_leaves_no_machine(provider, call)
     assert not provider.list_leases(7)
 
 
-def test_a_cancellation_does_not_hide_machines_that_are_left(provider):
+def test_a_cancelled_async_close_still_reports_leftover_machines(provider):
     provider.script.destroy().refuse("no", times=None)
 
     async def host():
@@ -111,7 +113,7 @@ def test_a_cancellation_does_not_hide_machines_that_are_left(provider):
     asyncio.run(host())
 
 
-def test_it_has_the_methods_and_arguments_of_cluster():
+def test_async_cluster_has_the_same_methods_and_start_options_as_cluster():
     assert {name for name in vars(Cluster) if name[0] != "_"} <= {*vars(AsyncCluster)}
     arguments = {*inspect.signature(Cluster.start).parameters}
     assert arguments == {"shape", "providers", *StartOptions.__optional_keys__}

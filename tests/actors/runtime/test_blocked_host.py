@@ -10,7 +10,7 @@ from tests.kits.runtime.cluster_kit import nodes, start
 from tests.kits.waiting import DEADLINE_S, until
 
 
-def test_a_cluster_runs_answers_and_drains_while_a_sink_blocks():
+def test_a_blocked_log_sink_does_not_block_the_cluster():
     # given a sink that has blocked with the cluster's first message
     reached, free, lines = threading.Event(), threading.Event(), []
 
@@ -40,7 +40,7 @@ def test_a_cluster_runs_answers_and_drains_while_a_sink_blocks():
         loguru.logger.remove(number)
 
 
-def test_a_cluster_goes_on_while_the_programs_swarm_blocks():
+def test_a_blocked_swarm_listener_does_not_block_the_cluster():
     # given a swarm that blocks when an attempt is over
     reached, free, retired = threading.Event(), threading.Event(), []
 

@@ -50,7 +50,7 @@ def wanted(generation, kind, **counts):
 
 
 @pytest.mark.parametrize("kind", list(CallKind))
-def test_whichever_call_of_a_provider_blocks_nobody_else_waits(kind):
+def test_a_blocked_provider_call_does_not_delay_nodes_of_other_providers(kind):
     slow, picky, _ = providers = [MemoryProvider(name) for name in ("slow", "picky", "good")]
     hang = block(slow.script, kind)
     picky.script.create().refuse(REFUSAL, times=None)

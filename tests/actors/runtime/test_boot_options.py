@@ -31,12 +31,12 @@ def shape(**more):
 
 
 @pytest.mark.parametrize("name", OPTIONS)
-def test_a_group_that_sets_one_is_refused(name):
+def test_a_boot_option_that_the_provider_does_not_implement_is_refused(name):
     with pytest.raises(ShapeError, match=f"'web': provider memory does not implement {name}; rem"):
         Cluster.start(shape(**OPTIONS[name]), providers=[Plain()])
 
 
-def test_a_plug_in_is_given_those_that_it_lists():
+def test_a_plug_in_accepts_only_the_boot_options_that_it_declares():
     plug_in = Plain()
     plug_in.boot_options = ["stop_signal"]
     providers = [proxy_of(plug_in, "memory", [])]
@@ -48,6 +48,6 @@ def test_a_plug_in_is_given_those_that_it_lists():
         cluster.update_desired(shape(**OPTIONS["ready.http"]))
 
 
-def test_the_law_about_urls_is_skipped():
+def test_the_http_readiness_conformance_check_is_skipped_without_provider_support():
     with pytest.raises(SkipTest, match="boot_options"):
         check("a_node_joins_only_when_its_url_answers", Subject(Plain))

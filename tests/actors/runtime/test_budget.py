@@ -35,7 +35,9 @@ def age(store, by):
 
 
 @pytest.mark.parametrize(("has_ended", "cost"), [(False, 10.0), (True, 1.0)])
-def test_the_spend_survives_a_takeover_and_counts_the_absence(tmp_path, has_ended, cost):
+def test_spend_survives_a_takeover_and_includes_the_time_without_a_reconciler(
+    tmp_path, has_ended, cost
+):
     provider, store, one = renting(lasts=HOUR), RunStore(tmp_path / "store"), shape(group("g", 1))
     cluster = Cluster.start(one, providers=[provider], store=store)
     now = cluster.wait_converged(DEADLINE_S).at
@@ -49,7 +51,7 @@ def test_the_spend_survives_a_takeover_and_counts_the_absence(tmp_path, has_ende
         assert cluster.wait_converged(DEADLINE_S).spend.total == pytest.approx(cost, abs=0.01)
 
 
-def test_a_machine_that_had_stopped_before_the_absence_is_not_counted_at_its_full_price(tmp_path):
+def test_a_stopped_machine_is_billed_at_its_reduced_rate_while_no_reconciler_runs(tmp_path):
     provider, store, one = renting(), RunStore(tmp_path / "store"), shape(group("g", 1))
     cluster = Cluster.start(one, providers=[provider], store=store)
     cluster.wait_converged(DEADLINE_S)
@@ -64,7 +66,7 @@ def test_a_machine_that_had_stopped_before_the_absence_is_not_counted_at_its_ful
 
 
 @pytest.mark.parametrize(("is_listed", "rate"), [(True, 0.0), (False, 0.01)])
-def test_a_machine_that_is_gone_or_stopped_does_not_return_to_its_full_price(
+def test_a_takeover_does_not_bill_a_gone_or_stopped_machine_at_full_price(
     tmp_path, is_listed, rate
 ):
     provider, store, two = renting(), RunStore(tmp_path / "store"), shape(group("g", 2))
@@ -84,7 +86,7 @@ def test_a_machine_that_is_gone_or_stopped_does_not_return_to_its_full_price(
     assert [driver.state.nodes[name].bill.rate for name in ("g-0", "g-1")] == [rate, 1.0]
 
 
-def test_a_machine_whose_timer_has_kept_the_total_is_not_counted_beyond_it(tmp_path):
+def test_spend_is_capped_at_the_budget_when_a_machines_own_timer_ended_it(tmp_path):
     provider, store = renting(lasts=HOUR), RunStore(tmp_path / "store")
     one = replace(shape(group("g", 1)), budget=Budget(total=0.25))
     cluster = Cluster.start(one, providers=[provider], store=store)
@@ -102,7 +104,7 @@ def test_a_machine_whose_timer_has_kept_the_total_is_not_counted_beyond_it(tmp_p
     assert (alone.total, alone.machines) == (0.25, 0)
 
 
-def test_time_that_this_machine_sleeps_is_billed(monkeypatch):
+def test_spend_includes_time_while_the_local_host_was_suspended(monkeypatch):
     with Cluster.start(shape(group("g", 1)), providers=[renting(lasts=2 * HOUR)]) as cluster:
         cluster.wait_converged(DEADLINE_S)
 
@@ -113,7 +115,7 @@ def test_time_that_this_machine_sleeps_is_billed(monkeypatch):
         assert cluster.status().spend.total == pytest.approx(2.0, abs=0.01)
 
 
-def test_a_spent_total_ends_the_waits_and_is_not_spent_again_until_it_is_raised(tmp_path):
+def test_a_spent_budget_raises_and_rents_nothing_more_until_it_is_increased(tmp_path):
     provider, store = renting(prices=A_CENT_A_SECOND), RunStore(tmp_path / "store")
 
     def start(total):
@@ -138,7 +140,7 @@ def test_a_provider_can_refuse_a_group_before_it_rents():
         Cluster.start(shape(job(count=2)), providers=[provider])
 
 
-def test_a_budget_refuses_a_provider_that_tells_no_prices():
+def test_a_budget_refuses_a_provider_that_reports_no_prices():
     provider, plain = MemoryProvider(), shape(group("g", 1))
     provider.machine_prices = None
     limited = replace(plain, generation=2, budget=Budget(per_hour=1, margin=timedelta(seconds=1)))

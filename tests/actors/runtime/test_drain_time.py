@@ -36,7 +36,7 @@ def warnings():
     ],
     ids=["short", "long", "two rounds", "one slow node"],
 )
-def test_the_default_limit_grows_with_the_stop_times(groups, limit_s, warnings):
+def test_the_default_drain_timeout_grows_with_node_stop_times(groups, limit_s, warnings):
     wanted = replace(shape(*groups), limits={"memory": ProviderLimits(2)})
 
     with started(shape=wanted) as running:
@@ -45,7 +45,7 @@ def test_the_default_limit_grows_with_the_stop_times(groups, limit_s, warnings):
     assert warnings == []
 
 
-def test_a_given_limit_is_kept_and_warned_of_once(warnings):
+def test_a_configured_drain_timeout_that_is_too_short_is_kept_with_a_single_warning(warnings):
     with started(shape=shape(slow(600)), drain_timeout=timedelta(minutes=2)) as running:
         assert running.drain_timeout() == timedelta(minutes=2)
 
@@ -53,7 +53,7 @@ def test_a_given_limit_is_kept_and_warned_of_once(warnings):
     assert warning.startswith("the drain timeout is 2m, but the nodes may need 10m to stop")
 
 
-def test_a_short_limit_of_one_drain_is_warned_of(warnings):
+def test_drain_warns_when_its_timeout_argument_is_too_short(warnings):
     with started(shape=shape(slow(600))) as running:
         running.drain(30)
 
@@ -61,7 +61,7 @@ def test_a_short_limit_of_one_drain_is_warned_of(warnings):
 
 
 @pytest.mark.parametrize(("left_s", "shown"), [(100, "18s"), (3, "3s")])
-def test_the_line_of_a_drain_has_the_limit_that_comes_first(left_s, shown):
+def test_drain_progress_shows_the_earlier_of_the_stop_and_drain_deadlines(left_s, shown):
     stepped = cluster(shape(slow(20)))
     ready(stepped)
     stepped.tell(Drain())

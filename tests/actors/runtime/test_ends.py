@@ -103,7 +103,7 @@ def test_an_error_in_closing_is_logged_and_the_rest_is_closed():
     ]
 
 
-def test_a_drain_wins_over_updates_at_the_same_time():
+def test_close_leaves_no_machine_despite_concurrent_shape_updates():
     for _ in range(5):
         provider = MemoryProvider()
         cluster = started(provider)
@@ -122,7 +122,7 @@ def test_a_drain_wins_over_updates_at_the_same_time():
         assert provider.world.leases == ()
 
 
-def test_a_close_in_the_middle_of_a_start_ends_everything():
+def test_closing_during_startup_closes_the_provider_and_stops_all_threads():
     threads = threading.active_count()
     for number in range(20):
         provider = MemoryProvider()
@@ -135,7 +135,9 @@ def test_a_close_in_the_middle_of_a_start_ends_everything():
 
 
 @pytest.mark.parametrize("began", [False, True], ids=["not begun", "begun"])
-def test_a_call_during_a_close_fails_once_and_has_no_effect(began, caplog, monkeypatch):
+def test_a_call_pending_during_close_raises_cluster_closed_and_has_no_effect(
+    began, caplog, monkeypatch
+):
     # Given a driver that hangs in one call, with another call in its mailbox or not
     reached, release, status = threading.Event(), threading.Event(), Driver.status
 
@@ -167,7 +169,7 @@ def test_a_call_during_a_close_fails_once_and_has_no_effect(began, caplog, monke
 # -- a start that fails ----------------------------------------------------------------------------
 
 
-def test_a_failed_start_stops_what_it_has_started(tmp_path):
+def test_a_failed_cluster_start_releases_its_lock_swarm_and_threads(tmp_path):
     class Swarm(SwarmListener):
         closed = False
 
@@ -246,7 +248,7 @@ def test_a_trace_with_an_operation_that_timed_out_replays_equal(tmp_path, monkey
     assert [a.withdrawn for a in answers if a.call is ExecutorCall.EXPIRE] == [False]
 
 
-def test_each_cluster_draws_a_seed_unless_one_is_given():
+def test_each_cluster_picks_a_random_retry_seed_unless_given_a_seed():
     seeds = []
     for retry in (QUICK, QUICK, RetryPolicy(seed=5)):
         with start(retry=retry) as cluster:
@@ -254,7 +256,7 @@ def test_each_cluster_draws_a_seed_unless_one_is_given():
     assert (0 not in seeds, len(set(seeds)), seeds[-1]) == (True, 3, 5)
 
 
-def test_events_begin_with_the_call_or_with_the_start_and_end_with_the_cluster():
+def test_events_include_the_past_only_on_request_and_end_when_the_cluster_closes():
     cluster = started()
     readers = cluster.events(past=True), cluster.events()
     cluster.close()
@@ -264,7 +266,7 @@ def test_events_begin_with_the_call_or_with_the_start_and_end_with_the_cluster()
     assert past[-1] is now[-1] is EventKind.CONVERGED
 
 
-def test_a_dropped_reader_of_events_is_forgotten():
+def test_a_garbage_collected_event_reader_is_unsubscribed():
     with started() as cluster:
         for _ in range(100):
             cluster.events(past=True)
@@ -294,7 +296,7 @@ class Describing(MemoryProvider):
         (OSError("no"), "OSError: no"),
     ],
 )
-def test_details_from_a_provider_are_checked(says, shown):
+def test_node_details_from_a_provider_are_validated_escaped_and_capped(says, shown):
     provider = Describing()
     provider.says = says
     with started(provider) as cluster:

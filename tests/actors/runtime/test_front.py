@@ -67,7 +67,7 @@ def test_every_public_name_can_be_imported():
 
 
 @pytest.mark.process
-def test_the_example_runs_and_logs_nothing(tmp_path):
+def test_the_python_api_example_runs_without_log_output(tmp_path):
     done = run("-c", EXAMPLE, env={"XDG_STATE_HOME": str(tmp_path), "PATH": "/usr/bin:/bin"})
     assert (done.stdout[:31], done.stderr) == ("StatusCounts(wanted=3, ready=3,", "")
 
@@ -132,7 +132,9 @@ say()
         ("logger.add(sys.stderr)", "", {"LOGURU_AUTOINIT": "0"}, "info warning own / " * 2),
     ],
 )
-def test_our_info_is_logged_once_the_program_has_set_up_its_log(before, after, variables, shown):
+def test_library_info_logs_appear_only_after_the_application_configures_logging(
+    before, after, variables, shown
+):
     """On standard error: our INFO and WARNING, then the program's DEBUG; and the same again."""
     program = LOG.format(before=before, after=after)
     done = run("-c", program, env={"LOGURU_FORMAT": "{message}", **variables})
@@ -145,13 +147,13 @@ def workers(count, generation=-1):
 
 
 @pytest.mark.parametrize("text", ['{"group": []}', '{"groups": [{"group_id": "w", "coun": 3}]}'])
-def test_a_shape_that_is_read_must_name_its_groups_and_their_counts(text):
+def test_decoding_a_shape_requires_groups_and_their_counts(text):
     """A misspelt key would else end every node of a running cluster."""
     with pytest.raises(msgspec.ValidationError, match=r"needs (groups|a count)"):
         msgspec.json.decode(text, type=ClusterShape)
 
 
-def test_a_shape_has_defaults():
+def test_a_minimal_shape_gets_default_run_generation_and_role_values():
     filled = ClusterShape(1, 1, (RunNodeGroupSpec(1, "worker", "", 2, "memory"),))
     assert workers(2).canonical() == filled
 
@@ -164,12 +166,12 @@ def test_a_shape_has_defaults():
         (RunNodeGroupSpec(2, "worker", count=1, provider="memory"), "run 2, its shape to run 1"),
     ],
 )
-def test_what_has_no_default_must_be_given(group, says):
+def test_a_group_with_a_missing_or_inconsistent_required_field_is_refused(group, says):
     with pytest.raises(ShapeError, match=says):
         ClusterShape(groups=(group,)).expand()
 
 
-def test_the_driver_counts_generations():
+def test_the_driver_increments_the_generation_only_when_the_shape_changes():
     cluster = SteppingCluster(workers(1))
     accepted = []
     for shape in (workers(1), workers(2), workers(2), workers(2, generation=7), workers(1)):
@@ -178,7 +180,7 @@ def test_the_driver_counts_generations():
     assert accepted == [(1, 1), (2, 2), (2, 2), (7, 2), (8, 1)]
 
 
-def test_updates_of_two_threads_are_counted_apart_and_replay_equal(tmp_path):
+def test_concurrent_shape_updates_get_separate_generations_and_replay_identically(tmp_path):
     trace = tmp_path / "run.jsonl"
     with Cluster.start(workers(1), providers=[MemoryProvider()], trace=trace) as cluster:
         updates = [

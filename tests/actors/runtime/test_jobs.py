@@ -76,7 +76,7 @@ def test_a_gang_resumes_from_its_checkpoints_and_the_next_step_gets_its_outputs(
 
 
 @pytest.mark.process
-def test_retries_keep_their_code_and_an_edit_reaches_only_what_has_not_succeeded(project):
+def test_queued_tasks_use_the_code_snapshot_and_update_code_skips_succeeded_tasks(project):
     Path("task.sh").write_text('[ "$CLUSTER_RECONCILER_INDEX" = 0 ] || { echo bug >&2; exit 3; }')
     task = Group("task", count=2, parallel=1, copy=".", command="sh task.sh", restart="never")
 
@@ -92,7 +92,7 @@ def test_retries_keep_their_code_and_an_edit_reaches_only_what_has_not_succeeded
 
 
 @pytest.mark.process
-def test_an_edit_is_rolled_out_to_a_group_without_a_lifecycle_too(project):
+def test_update_code_restarts_a_plain_service_with_the_edited_files(project):
     Path("serve.sh").write_text("exec sleep 100")
 
     with start(Group("web", copy=".", command="sh serve.sh")) as cluster:
@@ -171,7 +171,7 @@ def test_a_drain_keeps_a_machine_whose_outputs_cannot_be_fetched_until_they_are_
 
 
 @pytest.mark.process
-def test_asyncio_waits_for_jobs_and_runs_the_failed_ones_again(project):
+def test_async_cluster_waits_for_jobs_and_reruns_failed_jobs(project):
     task = Group("task", workdir=".", command="[ -e again ] || ! touch again", restart="never")
 
     async def main():
@@ -185,7 +185,7 @@ def test_asyncio_waits_for_jobs_and_runs_the_failed_ones_again(project):
 
 
 @pytest.mark.parametrize("method", ["stop_command", "fetch_outputs"])
-def test_a_provider_without_the_optional_methods_is_refused(project, method):
+def test_jobs_are_refused_on_a_provider_without_stop_command_or_fetch_outputs(project, method):
     provider = type("Old", (MemoryProvider,), {method: None})("process")
     shape = ClusterShape(groups=[Group("task", command="true", restart="never", outputs="a")])
 

@@ -106,7 +106,9 @@ def clusters():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", [one_node_is_lost, one_node_more])
-def test_what_one_changed_node_costs_grows_with_the_shape_and_no_faster(change, clusters):
+def test_the_cost_of_changing_a_single_node_grows_at_most_linearly_with_the_cluster(
+    change, clusters
+):
     costs = {}
     for nodes, cluster in clusters.items():
         passes, dispatched = cluster.passes, []
@@ -132,7 +134,7 @@ def test_a_pass_over_ten_thousand_nodes_takes_far_less_than_a_second(change, clu
 
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [DEFAULT_IN_FLIGHT, 200])
-def test_ten_thousand_new_nodes_keep_to_the_limit_and_say_what_they_wait_for(limit):
+def test_ten_thousand_new_nodes_respect_the_in_flight_limit_and_show_why_they_wait(limit):
     cluster = large(10_000, limit)
     assert len(cluster.drive()) == limit
     status = cluster.status()
@@ -141,7 +143,7 @@ def test_ten_thousand_new_nodes_keep_to_the_limit_and_say_what_they_wait_for(lim
     assert status.counts.starting == status.counts.wanted == 10_000
 
 
-def test_every_node_gets_its_turn_under_the_limit():
+def test_a_thousand_nodes_converge_without_exceeding_the_in_flight_limit():
     cluster, most = large(1_000, DEFAULT_IN_FLIGHT), 0
     while effects := cluster.drive():
         acquiring = [e for e in effects if isinstance(e.command, CreateLease | StartBootstrap)]
@@ -154,7 +156,7 @@ def test_every_node_gets_its_turn_under_the_limit():
 
 
 @pytest.mark.slow
-def test_a_thousand_failed_attempts_leave_nothing_behind():
+def test_a_thousand_failed_attempts_leak_no_resources():
     life = FailingForLong()
     try:
         life.run(WARM_UP)
@@ -165,7 +167,7 @@ def test_a_thousand_failed_attempts_leave_nothing_behind():
         life.close()
 
 
-def test_growth_is_seen():
+def test_the_leak_detector_notices_extra_open_files_and_memory():
     life = FailingForLong(nodes=1)
     try:
         first = life.level()

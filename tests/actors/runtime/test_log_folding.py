@@ -44,13 +44,13 @@ def words(count):
     return ["x" * (number + 1) for number in range(count)]
 
 
-def test_each_step_of_a_node_is_written_once_and_at_most_64_of_them(line):
+def test_the_log_writes_each_stage_of_a_node_once_and_at_most_64_stages(line):
     steps = words(66)
     assert [line(STAGE, step) for step in steps] == [*steps[:64], None, None]
     assert (line(STAGE, steps[0]), line(STAGE, steps[65], node="g-1")) == (None, steps[65])
 
 
-def test_from_the_ninth_kind_on_the_failures_of_a_node_are_counted_as_one(line):
+def test_the_log_merges_a_nodes_failures_after_eight_distinct_causes(line):
     kinds = words(12)
     assert [line(FAILED, kind) for kind in kinds] == [
         *kinds[:9], f"{kinds[9]} (seen 2 times)", None, f"{kinds[11]} (seen 4 times)",
@@ -64,32 +64,32 @@ def test_from_the_ninth_kind_on_the_failures_of_a_node_are_counted_as_one(line):
     ("ready_s", "lines"),
     [(STABLE_S - 1, ["ended (seen 2 times)", None]), (STABLE_S, ["ended", "leased"])],
 )
-def test_after_a_node_was_ready_for_long_its_lines_are_written_again(line, ready_s, lines):
+def test_log_deduplication_resets_after_a_node_has_run_stably(line, ready_s, lines):
     for kind, text, seconds in ((FAILED, "ended", 0), (STAGE, "leased", 0), (READY, "ready", 10)):
         line(kind, text, seconds)
     again = [line(FAILED, "ended", 10 + ready_s), line(STAGE, "leased", 11 + ready_s)]
     assert again == lines
 
 
-def test_the_time_before_a_failure_does_not_count_as_ready(line):
+def test_a_brief_ready_period_does_not_reset_log_deduplication(line):
     line(READY, "ready", 0)
     line(FAILED, "ended", 1)
     assert line(FAILED, "ended", 1 + STABLE_S) == "ended (seen 2 times)"
 
 
-def test_a_node_that_was_reaped_is_forgotten(line):
+def test_log_deduplication_resets_when_a_node_is_removed(line):
     line(FAILED, "ended")
     events = [(EventKind.REAPED, "gone")] * 2 + [(FAILED, "ended")]
     assert [line(*event) for event in events] == ["gone", "gone", "ended"]
 
 
 @pytest.mark.parametrize("kind", [EventKind.OUTPUT, EventKind.REFUSED])
-def test_events_below_info_are_not_folded(line, kind):
+def test_events_below_info_level_are_not_deduplicated(line, kind):
     assert [line(kind, "same") for _ in range(3)] == ["same"] * 3
 
 
 @pytest.mark.parametrize("kind", [EventKind.CONVERGED, EventKind.DIVERGED])
-def test_changes_of_the_whole_cluster_are_folded_for_each_generation(line, kind):
+def test_convergence_log_lines_are_deduplicated_per_generation(line, kind):
     texts = ["generation 10001"] * 3 + ["generation 10002"]
     assert [line(kind, text, node=None) for text in texts] == [
         "generation 10001", "generation 10001 (seen 2 times)", None, "generation 10002",
@@ -97,13 +97,13 @@ def test_changes_of_the_whole_cluster_are_folded_for_each_generation(line, kind)
 
 
 @pytest.mark.parametrize(("length", "end"), [(200, ""), (201, "...")])
-def test_a_repeated_line_is_cut_after_200_characters(line, length, end):
+def test_a_repeated_log_line_is_truncated_to_200_characters(line, length, end):
     line(FAILED, "y" * length)
     assert line(FAILED, "y" * length) == f"{'y' * 200}{end} (seen 2 times)"
 
 
 @pytest.mark.parametrize("level", ["INFO", "WARNING"])
-def test_failures_are_folded_the_same_whether_or_not_the_log_shows_the_steps(host, level):
+def test_failures_are_deduplicated_the_same_way_at_info_and_warning_level(host, level):
     # given a node that fails, fails again, is stable for a while and fails, ends and fails
     loguru.logger.remove()
     with logged(level) as log:
@@ -118,7 +118,7 @@ def test_failures_are_folded_the_same_whether_or_not_the_log_shows_the_steps(hos
         assert [line for line in log if "WARNING" in line] == [first, again, first, first]
 
 
-def test_a_node_that_crashes_after_each_start_fills_no_log(host, log):
+def test_a_crash_looping_node_is_logged_at_doubling_intervals(host, log):
     # the lease, the last output and the time of the next try differ each time
     for life in range(5):
         for kind, text in (

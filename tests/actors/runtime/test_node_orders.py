@@ -13,7 +13,7 @@ from tests.kits.trace.replay_kit import proved
 from tests.kits.waiting import DEADLINE_S, until
 
 
-def test_orders_of_many_callers_all_count_and_leave_the_generation_to_the_caller(tmp_path):
+def test_concurrent_stop_nodes_calls_all_apply_and_survive_shape_updates(tmp_path):
     with started(count=6, trace=tmp_path / "trace") as cluster, ThreadPoolExecutor() as callers:
         before = cluster.shape
 
@@ -37,7 +37,7 @@ def test_orders_of_many_callers_all_count_and_leave_the_generation_to_the_caller
 
 
 @pytest.mark.parametrize("names", [None, [0], "h"])
-def test_what_is_no_name_of_a_node_is_refused(names):
+def test_restart_refuses_invalid_or_unknown_node_names(names):
     with started() as cluster, pytest.raises(ShapeRefused, match="node"):
         cluster.restart(names)
 
@@ -52,7 +52,7 @@ class Keeping(MemoryProvider):
         pass
 
 
-def test_the_next_process_keeps_a_stop_and_changes_one_node_at_a_time(tmp_path):
+def test_a_takeover_keeps_stopped_nodes_stopped_and_respects_max_unavailable(tmp_path):
     provider, store = Keeping(), tmp_path / "store"
     before = started(provider, 4, store=store)
     before.stop_nodes("g-3")

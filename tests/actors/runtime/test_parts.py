@@ -25,7 +25,7 @@ A_DURATION = "expected a timedelta or a number of seconds"
 # -- durations -------------------------------------------------------------------------------------
 
 
-def test_a_duration_may_equal_least_and_must_be_longer_than_above():
+def test_duration_arguments_support_inclusive_and_exclusive_lower_bounds():
     assert duration("wait", 0) == timedelta(0)
     assert duration("wait", SECOND, least=SECOND) == SECOND
     assert duration("wait", 1.000001, above=SECOND) == timedelta(seconds=1, microseconds=1)
@@ -36,7 +36,7 @@ def test_a_duration_may_equal_least_and_must_be_longer_than_above():
 @pytest.mark.parametrize(
     "wrong", [True, "5", math.nan, math.inf, 1e300, None, [5], -1, timedelta(-1)], ids=repr
 )
-def test_what_is_no_duration_is_refused(wrong):
+def test_an_invalid_duration_argument_raises_value_error(wrong):
     with pytest.raises(ValueError, match=A_DURATION) as raised:
         duration("wait", wrong)
     assert str(raised.value) == f"wait: {A_DURATION}, at least 0, found {wrong!r}"
@@ -57,12 +57,12 @@ def test_what_is_no_duration_is_refused(wrong):
     ],
 )
 @pytest.mark.parametrize("wrong", ["5", math.nan])
-def test_every_part_checks_its_durations(name, make, wrong):
+def test_listener_and_provider_constructors_validate_their_durations(name, make, wrong):
     with pytest.raises(ValueError, match=rf"^{name}: {A_DURATION}"):
         make(**{name: wrong})
 
 
-def test_every_part_takes_seconds():
+def test_duration_arguments_accept_plain_seconds():
     provider = MemoryProvider(settle_time=0.0)
     swarm = SwarmListener(heartbeat=0.5, grace=2, reconnect_grace=1, hello_timeout=3.0)
     times = {"drain_timeout": 20, "safety_tick": 5, "lease_check": 0.5}
@@ -73,7 +73,7 @@ def test_every_part_takes_seconds():
     assert ProviderError("later", retry_after=2).error.retry_after == 2 * SECOND
 
 
-def test_a_wrong_timeout_changes_nothing():
+def test_an_invalid_timeout_raises_and_leaves_the_cluster_usable():
     with started(count=2) as cluster:
         for ask in (cluster.wait_converged, cluster.drain):
             with pytest.raises(ValueError, match=f"^timeout: {A_DURATION}"):
@@ -138,7 +138,7 @@ HALF_SWARM = ": expected a SwarmSource, found HalfSwarm, which has no start, ret
         ("lease_check", "30", f": {A_DURATION} above 0, found '30'"),
     ],
 )
-def test_a_start_refuses_what_cannot_work(name, wrong, says):
+def test_cluster_start_refuses_invalid_arguments_before_any_side_effect(name, wrong, says):
     threads = threading.active_count()
     with pytest.raises((ValueError, ShapeError)) as raised:
         start(MEMORY, **{name: wrong})

@@ -56,7 +56,7 @@ def assert_survives(error):
     assert vars(back) == vars(error)
 
 
-def test_every_exception_survives():
+def test_every_exception_of_the_package_survives_pickling():
     with started() as cluster:
         status = cluster.status()
     arguments = {
@@ -101,12 +101,14 @@ class TooSlow(ProviderError, TimeoutError):
 
 
 @pytest.mark.parametrize("error", [SoldOut(region="north"), TooSlow("no answer")])
-def test_a_providers_own_subclass_survives(error):
+def test_a_user_defined_provider_error_survives_pickling(error):
     assert_survives(error)
 
 
 @pytest.mark.process
-def test_a_pool_of_processes_hands_over_the_error_and_goes_on(tmp_path, repository, monkeypatch):
+def test_a_cluster_error_crosses_a_process_pool_without_breaking_the_pool(
+    tmp_path, repository, monkeypatch
+):
     (tmp_path / "pool.py").write_text(POOL)
     monkeypatch.setenv("PYTHONPATH", str(repository))
 

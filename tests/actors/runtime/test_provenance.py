@@ -15,7 +15,7 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
 
-def test_a_run_without_a_name_shares_a_copy_that_a_cut_fetch_has_followed(tmp_path):
+def test_a_gang_in_an_unnamed_run_shares_its_checkpoint_after_an_incomplete_fetch(tmp_path):
     def describe(id_):
         run = world.cluster.desired.run_id
         return origins.Origin(ids=(id_,), run="", run_id=run, node="g-0", attempt=1, fetched_at=NOW)
@@ -52,7 +52,7 @@ def saved(tmp_path):
 
 
 @pytest.mark.parametrize("removed", [1, 3])
-def test_the_copy_before_serves_if_the_user_has_removed_the_newest(saved, removed):
+def test_a_job_resumes_from_the_previous_checkpoint_if_the_newest_was_deleted(saved, removed):
     node, provenance, copies = saved
     for copy in copies[-removed:]:
         copy.rmdir()
@@ -62,7 +62,7 @@ def test_the_copy_before_serves_if_the_user_has_removed_the_newest(saved, remove
     assert given.resumes == (str(copies[1]) if removed == 1 else "")
 
 
-def test_the_newest_copy_of_an_earlier_run_is_set_aside(saved):
+def test_only_the_newest_checkpoint_of_an_earlier_run_is_kept_under_a_new_name(saved):
     node, provenance, copies = saved
 
     provenance._set_aside(node)
@@ -72,7 +72,7 @@ def test_the_newest_copy_of_an_earlier_run_is_set_aside(saved):
 
 
 @pytest.mark.parametrize(("code", "left"), [(errno.ENOSPC, 2), (errno.ECONNRESET, 3)])
-def test_only_a_full_disk_costs_older_copies_and_never_one_that_was_renamed(saved, code, left):
+def test_a_full_disk_deletes_older_checkpoints_but_not_those_the_user_renamed(saved, code, left):
     node, provenance, copies = saved
     best = copies[0].rename(copies[0].with_name("best"))
 

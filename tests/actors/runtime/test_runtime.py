@@ -65,7 +65,7 @@ def test_a_lost_node_is_replaced_before_the_cluster_is_converged_again():
         assert any("its power failed" in line for line in cluster.story("g-0"))
 
 
-def test_not_converged_names_the_node_that_fails():
+def test_the_not_converged_error_names_the_failing_node():
     provider = MemoryProvider()
     provider.script.create("g-1").refuse("sold out", times=None)
 
@@ -83,7 +83,7 @@ def test_not_converged_names_the_node_that_fails():
         until(names_its_failures_and_wait, "g-0 is ready, g-1 fails")
 
 
-def test_not_converged_says_that_a_lost_node_waits_for_its_restart():
+def test_the_not_converged_error_says_that_a_lost_node_awaits_its_restart():
     provider = MemoryProvider()
     with started(provider, retry=replace(QUICK, initial_delay=timedelta(hours=1))) as cluster:
         provider.lose(identity("g-0", 1), "its power failed")
@@ -125,7 +125,7 @@ def test_a_refused_shape_changes_nothing(offered, error, says):
         assert (status.generation, status.counts.wanted) == (3, 1)
 
 
-def test_a_lease_that_cannot_be_ended_is_named_by_the_drain():
+def test_drain_reports_a_machine_that_cannot_be_destroyed():
     provider = MemoryProvider()
     provider.script.destroy("g-0").refuse("still attached", times=None)
     cluster = started(provider, count=2)
@@ -143,7 +143,7 @@ def test_a_lease_that_cannot_be_ended_is_named_by_the_drain():
     cluster.close(drain=False)
 
 
-def test_one_hanging_call_delays_nobody_else():
+def test_a_hanging_create_does_not_delay_other_nodes():
     provider = MemoryProvider()
     hang = provider.script.create("g-0").hang()
     with start(provider, count=5) as cluster:
@@ -158,7 +158,7 @@ def test_one_hanging_call_delays_nobody_else():
         assert cluster.wait_converged(timeout=DEADLINE_S).counts.ready == 5
 
 
-def test_a_call_fails_when_the_driver_dies_of_it(monkeypatch):
+def test_a_call_that_kills_the_driver_raises_driver_died(monkeypatch):
     cluster = started()
     monkeypatch.setattr(cluster._driver, "handle", lambda _message, _now: sys.exit("killed"))
     with pytest.raises(DriverDied, match="killed") as raised:
@@ -168,7 +168,7 @@ def test_a_call_fails_when_the_driver_dies_of_it(monkeypatch):
 
 
 @pytest.mark.parametrize("reclaim", [False, True])
-def test_leases_of_an_earlier_process_are_named_and_ended_on_request(reclaim):
+def test_machines_of_an_earlier_process_are_reported_and_destroyed_only_on_request(reclaim):
     provider, old = MemoryProvider(), identity("old-0", 41)
     provider.create_lease(old, shape(group("old", 1)).expand()["old-0"])
     with started(provider, reclaim_leftovers=reclaim) as cluster:
@@ -180,7 +180,7 @@ def test_leases_of_an_earlier_process_are_named_and_ended_on_request(reclaim):
     assert [lease.identity for lease in provider.world.leases] == ([] if reclaim else [old])
 
 
-def test_a_run_that_another_process_drives_is_refused():
+def test_starting_a_run_locked_by_another_process_raises_run_locked():
     class Locked(MemoryProvider):
         def lock_run(self, run_id):
             raise RuntimeError(f"process 4711 drives run {run_id}")
@@ -208,7 +208,7 @@ def test_a_node_whose_lease_is_gone_is_replaced_although_a_listing_has_failed():
 @pytest.mark.parametrize(
     "command", ["exec sleep 1000 >/dev/null 2>&1", "exec >&- 2>&-; sleep 1000"]
 )
-def test_a_command_that_closes_its_output_joins_all_the_same(tmp_path, command):
+def test_a_command_that_closes_stdout_and_stderr_still_becomes_ready(tmp_path, command):
     boot = BootSpec(start_swactor_command=command)
     wanted = shape(replace(group(), provider="process", boot=boot))
     provider = ProcessProvider(tmp_path, join_after=0.1)

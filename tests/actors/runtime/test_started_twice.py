@@ -6,7 +6,7 @@ from cluster_reconciler import Cluster, ClusterShape, ProcessProvider, RunLocked
 
 
 @pytest.mark.parametrize("folder", [None, "state", "link"])
-def test_a_second_start_says_that_this_program_has_the_run(tmp_path, folder):
+def test_starting_the_same_run_twice_in_a_program_raises_run_locked(tmp_path, folder):
     shape, provider = ClusterShape(groups=()), ProcessProvider(tmp_path / "state")
     (tmp_path / "link").symlink_to("state")
     with Cluster.start(shape, providers=[provider]):

@@ -18,7 +18,7 @@ def publish(subscriptions, kind, *texts):
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-def test_failures_outlast_a_flood_and_keep_their_place(is_late):
+def test_failure_events_survive_an_output_flood_in_their_original_order(is_late):
     subscriptions = Subscriptions(2, 2)
     slow = subscriptions.subscribe()
 
@@ -33,7 +33,7 @@ def test_failures_outlast_a_flood_and_keep_their_place(is_late):
     assert list(map(is_about_output, events)) == [False, True, True, False, True]
 
 
-def test_a_slow_reader_comes_to_a_failure_while_the_flood_goes_on():
+def test_a_slow_event_reader_reaches_a_failure_during_an_ongoing_output_flood():
     subscriptions = Subscriptions(2)
     events, read = subscriptions.subscribe(), []
 
@@ -45,7 +45,7 @@ def test_a_slow_reader_comes_to_a_failure_while_the_flood_goes_on():
     assert read == [EventKind.DROPPED, EventKind.OUTPUT, EventKind.FAILED]
 
 
-def test_gathered_events_are_those_of_any_reader_also_with_gaps():
+def test_batched_and_unbatched_readers_get_the_same_events_and_gaps():
     subscriptions = Subscriptions(events_max=3)
     single, gathering = subscriptions.subscribe(), subscriptions.gathered()
     publish(subscriptions, EventKind.FAILED, "first")
@@ -59,7 +59,7 @@ def test_gathered_events_are_those_of_any_reader_also_with_gaps():
     assert [event.text[0] for event in gathered] == [*"f2cdel"]
 
 
-def test_only_few_events_that_follow_others_have_to_gather(monkeypatch):
+def test_batching_does_not_delay_the_first_event_a_full_batch_or_the_close(monkeypatch):
     monkeypatch.setattr(subscriptions_module, "GATHER_S", 3600)
     subscriptions = Subscriptions()
     events = subscriptions.gathered()

@@ -27,7 +27,9 @@ def hours_ahead(moment):
 
 
 @pytest.mark.parametrize(("steps", "past"), [([8], 0), ([-3], -3), ([8, 0], 0), ([8, 16], 0)])
-def test_events_status_and_story_follow_the_wall_clock(set_ahead, tmp_path, steps, past):
+def test_displayed_times_follow_wall_clock_changes_and_the_trace_still_replays(
+    set_ahead, tmp_path, steps, past
+):
     with started(trace=tmp_path / "trace") as cluster:
         events = cluster.events()
 
@@ -44,7 +46,7 @@ def test_events_status_and_story_follow_the_wall_clock(set_ahead, tmp_path, step
 
 
 @pytest.mark.parametrize("hours", [8, -3])
-def test_a_wait_keeps_its_length(set_ahead, hours):
+def test_a_wall_clock_change_does_not_alter_a_retry_delay(set_ahead, hours):
     class Refusing(MemoryProvider):
         def create_lease(self, *_):
             raise ProviderError("sold out")
@@ -60,7 +62,7 @@ def test_a_wait_keeps_its_length(set_ahead, hours):
         assert hours_ahead(node.last_failure.at) == min(0, hours)
 
 
-def test_a_deadline_that_never_comes_stays(set_ahead):
+def test_a_wall_clock_change_leaves_an_infinite_deadline_unchanged(set_ahead):
     wall = WallClock(SystemClock())
 
     set_ahead(8)

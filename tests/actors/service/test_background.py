@@ -26,7 +26,7 @@ from tests.kits.waiting import DEADLINE_S, until
 
 
 @pytest.mark.process
-def test_two_starts_at_once_make_one_run_and_hold_no_pipe(user):
+def test_two_concurrent_detached_starts_create_a_single_run_and_release_their_pipes(user):
     def start(_):
         return subprocess.run(
             [*PROGRAM, "up", "-d"], capture_output=True, timeout=DEADLINE_S, check=False
@@ -48,7 +48,7 @@ def test_two_starts_at_once_make_one_run_and_hold_no_pipe(user):
 
 
 @pytest.mark.process
-def test_changes_nodes_and_output_outlast_the_reconciler(user):
+def test_applied_changes_nodes_and_logs_survive_a_killed_reconciler(user):
     # given a run that differs from the file of its start
     user("up -d")
     user.write("new.toml", word="b")
@@ -81,7 +81,7 @@ def test_changes_nodes_and_output_outlast_the_reconciler(user):
 
 
 @pytest.mark.process
-def test_another_unnamed_file_gets_no_nodes_and_down_needs_no_file(user):
+def test_another_unnamed_file_cannot_take_over_a_run_and_down_works_without_the_file(user):
     user.write(top="")
     user.write("other.toml", top="")
     user("up -d")
@@ -97,7 +97,7 @@ def test_another_unnamed_file_gets_no_nodes_and_down_needs_no_file(user):
 
 
 @pytest.mark.process
-def test_down_wins_over_a_pause_a_kill_and_a_restart_of_the_service(user, monkeypatch):
+def test_down_on_a_frozen_reconciler_is_completed_by_the_next_service_start(user, monkeypatch):
     user("up -d")
     os.kill(list_runs()[0].pid, signal.SIGSTOP)
     monkeypatch.setattr(connection, "HELLO_S", 0.2)
@@ -147,7 +147,7 @@ def test_gc_removes_only_the_machines_of_a_lost_run(user):
 
 
 @pytest.mark.parametrize("in_file", [True, False])
-def test_finish_is_stored_in_a_format_that_earlier_releases_refuse(user, in_file):
+def test_unattended_finish_is_stored_in_a_format_that_earlier_releases_refuse(user, in_file):
     path = Path("cluster.toml")
     path.write_text('unattended = "finish"\n' * in_file + path.read_text())
     stored = StoredRun(folder_of(loaded := load(str(path)).loaded))
@@ -172,7 +172,9 @@ def test_finish_is_stored_in_a_format_that_earlier_releases_refuse(user, in_file
         ('unattended = "finish"', "kubernetes", "outputs = ['a']", ""),
     ],
 )
-def test_the_start_says_what_a_night_would_cost(user, top, kind, keys, cost):
+def test_a_background_start_warns_how_jobs_suffer_if_the_reconciler_goes_offline(
+    user, top, kind, keys, cost
+):
     tables = {"ssh": "hosts = ['lab1']", "kubernetes": "image = 'a'", "process": ""}
     job = f"provider = '{kind}'\nrestart = 'never'\n{keys}\n[providers.{kind}]\n{tables[kind]}"
     user.write(top=top, more=job)

@@ -31,7 +31,7 @@ def write_shape(name, count=1, more=""):
 
 
 @pytest.mark.parametrize("more", ["", 'restart = "never"'], ids=["live folder", "snapshot"])
-def test_only_files_that_a_run_was_started_from_are_no_code(user, project, more):
+def test_editing_a_cluster_file_of_the_run_does_not_count_as_a_code_change(user, project, more):
     write_shape("cluster", 1, more)
     write_shape("big", 2, more)
     user("up -d")
@@ -50,7 +50,7 @@ def test_only_files_that_a_run_was_started_from_are_no_code(user, project, more)
     user("down")
 
 
-def test_a_notice_names_a_file_that_travels_though_git_ignores_it(user, project, monkeypatch):
+def test_validate_notes_a_git_ignored_file_that_is_copied_anyway(user, project, monkeypatch):
     run("git", "init", project)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(write(user.folder, {"git/ignore": ".env"})))
     write_shape("cluster")
@@ -58,7 +58,7 @@ def test_a_notice_names_a_file_that_travels_though_git_ignores_it(user, project,
     assert 'notice: files that git ignores are copied: ".env"' in user("validate --strict")
 
 
-def test_an_upgrade_is_no_edit_but_a_later_one_is(user, project):
+def test_an_upgrade_does_not_count_as_a_code_change_but_a_later_edit_does(user, project):
     # given the fingerprint of a release, which skipped the model and a committed file
     run("git", "init", write(project, {".gitignore": "log*", "logging.py": ""}))
     run("git", "add", "-f", ".")

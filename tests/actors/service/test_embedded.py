@@ -18,7 +18,7 @@ from tests.kits.waiting import DEADLINE_S, until
 
 
 @pytest.mark.process
-def test_a_file_is_run_with_its_providers_and_has_the_faults_of_validate(user):
+def test_from_file_uses_the_files_providers_and_raises_the_same_errors_as_validate(user):
     user.write(more='provider = "own"\n[providers.own]\nkind = "process"\nstate_dir = "nodes"')
     with Cluster.from_file(user.folder / "cluster.toml") as cluster:
         node = cluster.wait_converged(DEADLINE_S).nodes[0]
@@ -33,7 +33,7 @@ def test_a_file_is_run_with_its_providers_and_has_the_faults_of_validate(user):
 
 
 @pytest.mark.process
-def test_a_served_cluster_is_seen_and_leaves_no_thread(user):
+def test_a_served_cluster_is_visible_to_the_cli_and_leaves_no_thread_after_close(user):
     threads, shape = threading.active_count(), load_shape("cluster.toml").shape
 
     with Cluster.start(shape, providers=[ProcessProvider()], serve="mine"):
@@ -79,7 +79,7 @@ def test_the_command_line_changes_and_ends_a_served_cluster(user):
             cluster.status()
 
 
-def test_down_names_the_machines_of_a_program_that_is_gone(user):
+def test_down_lists_the_machines_left_by_an_exited_python_program(user):
     cluster = started(serve="mine")
     user("wait")
     cluster.close(drain=False)
@@ -89,7 +89,7 @@ def test_down_names_the_machines_of_a_program_that_is_gone(user):
     assert list_runs() == ()
 
 
-def test_a_failed_start_leaves_no_run(user):
+def test_a_served_cluster_that_fails_to_start_leaves_no_stored_run(user):
     with pytest.raises(FileNotFoundError):
         start(serve=True, trace=user.folder / "no" / "trace")
     with pytest.raises(ValueError, match="serve"):

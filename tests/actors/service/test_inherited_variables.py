@@ -27,7 +27,7 @@ def loaded(**keys):
 
 
 @pytest.mark.process
-def test_run_names_what_it_leaves_out(user):
+def test_run_lists_well_known_variables_that_nodes_do_not_inherit(user):
     said = user("run -- sh -c 'echo [$HF_HOME]'")
 
     assert "job-0 | []" in said
@@ -36,7 +36,7 @@ def test_run_names_what_it_leaves_out(user):
 
 
 @pytest.mark.process
-def test_inherited_values_arrive_and_are_not_stored(user, monkeypatch):
+def test_inherited_variables_reach_the_node_and_are_never_written_to_disk(user, monkeypatch):
     monkeypatch.setenv("UNPRINTED", "never-on-a-disk\udcff")
     monkeypatch.setenv("MINE", "shell")
     monkeypatch.setenv("CLUSTER_RECONCILER_SLOT", "7")
@@ -62,7 +62,7 @@ def test_inherited_values_arrive_and_are_not_stored(user, monkeypatch):
         ({"count": 0}, ""),
     ],
 )
-def test_a_start_has_one_notice_for_the_groups_that_lack_the_same(user, keys, names):
+def test_groups_that_lack_the_same_variables_share_a_single_notice(user, keys, names):
     Path(".env").write_text("HF_HOME=/other")
 
     causes = [one.text.partition(";")[0] for one in loaded(**keys).cautions]
@@ -70,6 +70,6 @@ def test_a_start_has_one_notice_for_the_groups_that_lack_the_same(user, keys, na
     assert causes == [f"the nodes of a, b do not get your variables {names}"] * bool(names)
 
 
-def test_writing_the_default_changes_no_node(user):
+def test_inherit_env_defaults_to_false_and_is_refused_for_remote_hosts(user):
     assert loaded(inherit_env=False).loaded.shape == loaded().loaded.shape
     assert "use -e or --secret" in user("run --inherit-env --hosts far true", 2)

@@ -36,7 +36,7 @@ def end_unseen(user, command, more, *, count, ends):
     return user("down")
 
 
-def test_down_keeps_the_results_that_only_the_machines_know(user):
+def test_down_collects_results_of_jobs_that_ended_without_a_reconciler(user):
     # given a task that succeeds, one that fails and one that goes on, when `down` finds them
     command = "[ $CLUSTER_RECONCILER_INDEX = 2 ] && exec sleep 300; exit $CLUSTER_RECONCILER_INDEX"
     said = end_unseen(user, command, NEVER, count=3, ends=2)
@@ -51,7 +51,7 @@ def test_down_keeps_the_results_that_only_the_machines_know(user):
     assert "task-0 stopped" not in said and "task-2 stopped" in said
 
 
-def test_a_success_that_down_has_found_does_not_run_again(user):
+def test_up_failed_does_not_rerun_a_success_that_down_collected(user):
     # given a success that no reconciler saw before `down`
     end_unseen(user, "true", NEVER, count=1, ends=1)
 
@@ -69,7 +69,7 @@ def test_a_success_that_down_has_found_does_not_run_again(user):
         ("exit $RANK", 'restart = "on-failure"\ntogether = true\n', 2, "stopped"),
     ],
 )
-def test_down_finds_one_result_for_a_whole_gang(user, command, more, ends, state):
+def test_down_gives_all_gang_members_the_same_result(user, command, more, ends, state):
     # given a gang whose first member has exited with 0, when `down` finds it
     end_unseen(user, command, more, count=2, ends=ends)
 
@@ -77,7 +77,7 @@ def test_down_finds_one_result_for_a_whole_gang(user, command, more, ends, state
     assert [node["state"] for node in user.json("status")["nodes"]] == [state] * 2
 
 
-def test_a_stopped_job_is_waited_for_and_has_not_succeeded(user):
+def test_wait_treats_a_stopped_job_as_unfinished_and_suggests_start(user):
     # given a sweep with a step after it
     step = '[groups.then]\ncommand = "true"\nrestart = "never"\nafter = "task"'
     write_jobs(user, "[ $CLUSTER_RECONCILER_INDEX = 0 ] || exec sleep 300", NEVER + step, count=2)
@@ -104,7 +104,7 @@ def test_a_stopped_job_is_waited_for_and_has_not_succeeded(user):
 
 
 @pytest.mark.parametrize("verb", ["up", "up -d"])
-def test_a_file_whose_jobs_have_no_node_ends_at_once(user, verb):
+def test_a_run_whose_jobs_have_count_zero_ends_at_once(user, verb):
     # given a job group without nodes
     write_jobs(user, "true", NEVER, count=0)
 
@@ -125,7 +125,7 @@ def test_a_run_ends_when_its_jobs_and_services_are_scaled_to_nothing(user):
     assert user.json("ps")["runs"] == []
 
 
-def test_keep_is_told_for_an_unchanged_file_and_holds_an_empty_run(user):
+def test_apply_keep_works_on_an_unchanged_file_and_keeps_an_empty_run_up(user):
     # given a run that is kept from now on
     write_jobs(user, "exec sleep 300", NEVER)
     user("up -d")
@@ -136,7 +136,7 @@ def test_keep_is_told_for_an_unchanged_file_and_holds_an_empty_run(user):
     assert "has ended: nothing is left" in user("down")
 
 
-def test_a_rerun_in_an_ended_run_points_to_up(user):
+def test_rerun_failed_on_an_ended_run_suggests_up_failed(user):
     # given a run that has failed, when Python asks it for a rerun, then it learns the command
     write_jobs(user, "false", NEVER)
     user("up", 5)

@@ -45,7 +45,7 @@ def rows(text):
 
 
 @pytest.mark.smoke
-def test_a_training_runs_to_its_end_and_its_results_stay_readable(user, monkeypatch):
+def test_a_training_gang_finishes_and_its_results_stay_readable_after_the_run(user, monkeypatch):
     # given a gang of which one rank crashes once
     (project := user.folder / "project").mkdir()
     monkeypatch.chdir(project)
@@ -69,7 +69,7 @@ def test_a_training_runs_to_its_end_and_its_results_stay_readable(user, monkeypa
 
 
 @pytest.mark.smoke
-def test_only_what_has_not_succeeded_runs_again(user):
+def test_up_failed_reruns_only_jobs_that_have_not_succeeded(user):
     # given a sweep in which task N needs N fixes, and a step after it
     command = "echo 1 > out; [ $CLUSTER_RECONCILER_INDEX -le $(cat {here}/fixes) ] || exit 3"
     merge = '[groups.merge]\ncommand = "true"\nrestart = "never"\nafter = "task"'
@@ -94,7 +94,7 @@ def test_only_what_has_not_succeeded_runs_again(user):
     assert results[1]["outputs"] == str(user.folder / "outputs/task-0")
 
 
-def test_once_ends_when_its_last_job_is_taken_away(user):
+def test_up_once_exits_0_when_its_last_job_is_scaled_away(user):
     write_jobs(user, "exec sleep 300", 'restart = "never"')
     with spawn("up", "--once") as first:
         user.commands(1)
@@ -103,7 +103,7 @@ def test_once_ends_when_its_last_job_is_taken_away(user):
         assert first.wait(DEADLINE_S) == 0
 
 
-def test_once_leaves_a_job_all_its_tries_and_only_a_given_timeout_ends_it(user):
+def test_up_once_allows_all_job_retries_and_stops_early_only_with_a_timeout(user):
     write_jobs(user, "[ $CLUSTER_RECONCILER_TRY = 7 ]", 'restart = "on-failure"\nretries = 6')
     assert "1 of 1 job succeeded" in user("up --once")
 
@@ -112,7 +112,7 @@ def test_once_leaves_a_job_all_its_tries_and_only_a_given_timeout_ends_it(user):
 
 
 @pytest.mark.parametrize("verb", ["up -d", "up --once", "wait"])
-def test_an_ending_that_was_interrupted_is_completed_and_nothing_runs(user, verb):
+def test_a_run_killed_during_its_final_drain_is_finished_without_rerunning_jobs(user, verb):
     # given a reconciler that is killed while a service holds up the last drain
     slow = f"trap 'touch {user.folder}/draining' TERM; touch {user.folder}/up; while :; do sleep 0.02; done"
     command = "until [ -e {here}/up ]; do sleep 0.01; done; exit $CLUSTER_RECONCILER_INDEX"
@@ -125,7 +125,7 @@ def test_an_ending_that_was_interrupted_is_completed_and_nothing_runs(user, verb
     assert starts() == ["task-0", "task-1"] and user.json("ps")["runs"] == []
 
 
-def test_results_that_were_never_reported_are_told_once_before_the_jobs_run_anew(user, monkeypatch):
+def test_up_shows_unreported_results_once_before_running_the_jobs_again(user, monkeypatch):
     # given a run without a name, whose reconciler did not get to its very last step
     Path("cluster.toml").write_text(
         '[groups.task]\nworkdir = "."\nrestart = "never"\ncommand = "echo ran >> witness"'
@@ -138,7 +138,7 @@ def test_results_that_were_never_reported_are_told_once_before_the_jobs_run_anew
     assert "nothing runs now" not in user("up") and starts() == ["ran", "ran"]
 
 
-def test_a_background_run_is_waited_for_and_ends_with_its_services(user):
+def test_wait_follows_a_background_run_until_its_jobs_finish_and_its_services_stop(user):
     # given a setup that does not end yet
     setup = f'setup = "until [ -e {user.folder}/go ]; do sleep 0.01; done"'
     write_jobs(user, "true", f'restart = "never"\ntime_limit = "3h"\n{setup}\n{SERVICE}')
@@ -156,7 +156,7 @@ def test_a_background_run_is_waited_for_and_ends_with_its_services(user):
     assert user.json("ps")["runs"] == [] and not user.processes("sleep")
 
 
-def test_a_kept_run_takes_edited_code_and_says_what_would_run_again(user):
+def test_apply_on_a_kept_run_deploys_edited_code_and_lists_jobs_that_would_rerun(user):
     # given a failed and a succeeded job, and services with and without a lifecycle
     Path("app").mkdir()
     Path("app/task.sh").write_text("exit $CLUSTER_RECONCILER_INDEX")
@@ -184,7 +184,7 @@ def test_a_kept_run_takes_edited_code_and_says_what_would_run_again(user):
     assert "2 of 2 jobs succeeded" in user("wait")
 
 
-def test_a_member_that_has_exited_before_its_gang_is_no_success_in_a_plan(user):
+def test_a_plan_does_not_count_an_early_exited_gang_member_as_succeeded(user):
     # given a gang of which one member has exited with 0
     command, more = "[ $RANK = 0 ] || exec sleep 300", 'restart = "never"\ntogether = true'
     write_jobs(user, command, more, count=2)
@@ -199,7 +199,7 @@ def test_a_member_that_has_exited_before_its_gang_is_no_success_in_a_plan(user):
 
 
 @pytest.mark.parametrize("end", ["Ctrl-C", "kill and down"])
-def test_a_sweep_that_is_ended_midway_fetches_and_goes_on_later(user, end):
+def test_an_interrupted_sweep_fetches_its_outputs_and_resumes_with_up_failed(user, end):
     wait = "[ $CLUSTER_RECONCILER_INDEX = 0 -o -e {here}/go ] || exec sleep 300"
     write_jobs(user, f"echo 1 > out; {wait}", 'restart = "never"\nparallel = 1\noutputs = "out"', 3)
     with spawn("up", "--unattended=60") as first:
@@ -232,7 +232,7 @@ def test_outputs_that_cannot_be_fetched_keep_their_machine_until_they_are_abando
     assert str(kept) in user("events") + user.out
 
 
-def test_the_results_of_a_served_program_stay_readable(user):
+def test_results_of_a_served_python_cluster_stay_readable_after_close(user):
     write_jobs(user, "echo 1 > out", 'restart = "never"\noutputs = "out"')
 
     with Cluster.from_file("cluster.toml", serve=True) as cluster:
@@ -244,7 +244,7 @@ def test_the_results_of_a_served_program_stay_readable(user):
     assert starts() == ["task-0"] * 2
 
 
-def test_down_does_not_leave_the_outputs_of_a_dead_program_to_gc(user):
+def test_down_refuses_to_drop_unfetched_outputs_of_an_exited_python_program(user):
     write_jobs(user, "echo 1 > out; exec sleep 300", 'restart = "never"\noutputs = "out"')
     loaded = load_shape("cluster.toml")
     cluster = Cluster.start(loaded.shape, providers=loaded.make_providers(), serve="job")
@@ -256,7 +256,7 @@ def test_down_does_not_leave_the_outputs_of_a_dead_program_to_gc(user):
     assert "gc --yes" in user("down --abandon-outputs", 1)
 
 
-def test_run_needs_no_file_and_meets_no_other_run(user):
+def test_the_run_subcommand_needs_no_file_and_does_not_affect_other_runs(user):
     # given the project's own run, and another `run`
     user("up -d")
     with spawn("run", "--name=other", "sleep", "300") as other:

@@ -55,7 +55,7 @@ def job_after_the_next_down(user):
     return job, report
 
 
-def test_the_success_of_a_job_that_was_changed_since_does_not_count(user):
+def test_a_killed_drain_does_not_record_the_success_of_a_job_that_was_since_changed(user):
     folder = job_that_cannot_be_fetched(user)
     write(user, "new")
     connect().apply("cluster.toml", wait=False)
@@ -67,7 +67,7 @@ def test_the_success_of_a_job_that_was_changed_since_does_not_count(user):
     assert (job.state, job.result, job.outputs) == ("stopped", None, None)
 
 
-def test_a_job_whose_outputs_were_given_up_has_failed(user):
+def test_a_job_with_abandoned_outputs_is_failed_even_after_a_killed_drain(user):
     folder = job_that_cannot_be_fetched(user)
     connect().down(0.1, abandon_outputs=True)
     until(lambda: [one.node for one in attempts(folder)] == ["s-0"])

@@ -28,7 +28,7 @@ def results(user, code=0):
     return {n["values"]["x"]: Path(n["outputs"], "saved").read_text().split() for n in nodes}
 
 
-def test_up_failed_runs_what_is_new_and_gives_each_task_only_its_own_files(user):
+def test_up_failed_runs_new_matrix_rows_and_gives_each_task_only_its_own_files(user):
     # given a grid of which b has failed
     line = f"test $x != b -o -e {user.folder}/fixed"
     write_grid(user, "abc", line)
@@ -68,7 +68,7 @@ def holding(user):
     return f"echo said $x; if [ $x = a -a -e {user.folder}/hold ]; then {wait}; fi"
 
 
-def test_up_failed_keeps_the_successes_that_a_mistaken_start_has_not_replaced(user):
+def test_up_failed_keeps_earlier_successes_that_an_aborted_run_has_not_replaced(user):
     # given a finished grid, and a plain start that has numbered its rows anew
     write_grid(user, "abc", holding(user), "parallel = 1")
     user("up")
@@ -85,7 +85,7 @@ def test_up_failed_keeps_the_successes_that_a_mistaken_start_has_not_replaced(us
     assert "said b" in (logs := user("logs t-1 --all")) and "said a" not in logs
 
 
-def test_a_later_step_follows_the_rows(user):
+def test_a_dependent_job_reruns_when_matrix_rows_are_added_or_removed(user):
     best = "[groups.best]\nafter = ['t']\nrestart = 'never'\ncopy = '.'\noutputs = ['all']\n"
     best += "command = 'cat outputs/t-*/saved > all'"
     seen = Path("outputs/best-0/all")
@@ -115,7 +115,7 @@ def test_a_later_step_follows_the_rows(user):
 
 
 @pytest.mark.parametrize("way", ["killed after apply", "edited after a kill", "down"])
-def test_a_later_step_does_not_keep_its_result_through_the_end_of_a_reconciler(user, way):
+def test_a_dependent_job_reruns_for_a_new_matrix_row_even_after_a_reconciler_restart(user, way):
     # given a step that has succeeded, and a new row that takes its time
     best = "[groups.best]\nafter = ['t']\nrestart = 'never'\noutputs = ['all']\n"
     best += "command = 'cat outputs/t-*/saved > all'"
@@ -137,7 +137,7 @@ def test_a_later_step_does_not_keep_its_result_through_the_end_of_a_reconciler(u
     assert set(Path("outputs/best-0/all").read_text().split()) == {"a", "b"}
 
 
-def test_a_removed_row_that_a_drain_overtakes_keeps_its_outputs(user):
+def test_a_matrix_row_removed_just_before_a_drain_keeps_its_outputs(user):
     hold = f'trap "until [ -e {user.folder}/go ]; do sleep 0.05; done; exit 1" TERM'
     run = f"touch {user.folder}/on; sleep 99 & wait"
     line = f"{hold}; test $x = a -o -e {user.folder}/go || {{ {run}; }}"
@@ -161,7 +161,7 @@ def test_a_removed_row_that_a_drain_overtakes_keeps_its_outputs(user):
 
 @pytest.mark.parametrize("loses_store", [False, True])
 @pytest.mark.smoke
-def test_an_applied_grid_keeps_its_tasks_through_a_kill(user, loses_store):
+def test_an_applied_matrix_keeps_its_task_numbers_after_the_reconciler_is_killed(user, loses_store):
     # given a run whose grid has got a value in front
     write_grid(user, "ab")
     user("up -d --keep")
@@ -197,7 +197,7 @@ def test_a_sweep_for_rented_machines_can_be_tried_locally_with_the_same_options(
     assert [(row["x"], row["loss"]) for row in rows] == [("1", 1), ("2", 2)]
 
 
-def test_values_of_a_command_stay_text(user):
+def test_run_passes_matrix_values_literally_without_shell_expansion(user):
     values = "--matrix 'x=a b,$(touch run),env:HOME' --matrix y=1"
     Path("show").write_text('printf "%s|" "$@" >> seen$CLUSTER_RECONCILER_INDEX')
 

@@ -14,7 +14,7 @@ JOB = (
 )
 
 
-def test_the_commands_that_it_names_reach_the_job_and_its_results(user):
+def test_detached_run_prints_wait_logs_and_down_commands_for_its_job(user):
     said = user(f"run -d -e A=3 {JOB}")
     wait, logs, down = re.findall("`(.*?)`", said)
     name = wait.removeprefix("wait -r ")
@@ -30,7 +30,7 @@ def test_the_commands_that_it_names_reach_the_job_and_its_results(user):
     assert Path("outputs/job-0/out").read_text() == "3\n"
 
 
-def test_the_job_outlasts_its_reconciler_and_runs_once(user):
+def test_a_detached_job_survives_its_reconciler_and_runs_only_once(user):
     user(f"run -d --name night -e A=0 {JOB}")
     until(lambda: "on" in user("logs night"))
 

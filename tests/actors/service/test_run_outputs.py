@@ -24,7 +24,7 @@ def write(*paths):
         path.write_text("")
 
 
-def test_files_that_outputs_keep_out_of_the_copy_are_named(user, project):
+def test_validate_lists_files_excluded_from_the_copy_because_they_match_outputs(user, project):
     # given inputs that match the outputs, beside fetched outputs and a file that git ignores
     write("config.json", "exp/run.sh", "train.py", "outputs/j-0/score.json", "ignored.json")
     Path(".gitignore").write_text("ignored.json\n")
@@ -43,7 +43,7 @@ def test_files_that_outputs_keep_out_of_the_copy_are_named(user, project):
 
 @pytest.mark.process
 @pytest.mark.parametrize("others", [(), ("train.py",)], ids=["empty copy", "other files"])
-def test_a_file_that_a_copy_lacks_gets_the_hint_for_copies(user, project, others):
+def test_a_job_that_misses_a_file_excluded_from_the_copy_gets_a_hint(user, project, others):
     # given an input that is left out of the copy
     write("config.json", *others)
 
@@ -63,7 +63,9 @@ def test_a_file_that_a_copy_lacks_gets_the_hint_for_copies(user, project, others
         ("", 'the read-only folder "." in its path'),
     ],
 )
-def test_no_run_begins_if_its_outputs_have_no_place(user, project, monkeypatch, key, found):
+def test_up_exits_2_when_the_outputs_folder_cannot_be_created(
+    user, project, monkeypatch, key, found
+):
     # given a place for the outputs that cannot become a folder; root could write anywhere
     Path("link").symlink_to("absent")
     access = os.access
@@ -85,7 +87,7 @@ def test_no_run_begins_if_its_outputs_have_no_place(user, project, monkeypatch, 
 
 @pytest.mark.process
 @pytest.mark.parametrize("in_the_way", ["results", "results/new"])
-def test_a_stored_run_is_taken_over_and_ended_without_a_place_for_outputs(
+def test_takeover_and_down_work_when_the_outputs_folder_cannot_be_created(
     user, project, in_the_way
 ):
     # given a run whose reconciler is killed, and then a file where its outputs are to go
@@ -137,7 +139,7 @@ def write_job_in(workdir, keys=""):
         ("outputs", "outputs", None),
     ],
 )
-def test_a_workdir_among_the_outputs_loses_no_file_and_gets_a_notice_if_a_fetch_moves_it(
+def test_a_workdir_inside_outputs_loses_no_file_and_gets_a_notice_if_a_fetch_moves_it(
     user, project, workdir, outputs_to, moved_to
 ):
     # given the user's script in a workdir
@@ -170,7 +172,7 @@ def test_run_warns_before_its_nodes_share_a_folder(user, project):
 
 
 @pytest.mark.process
-def test_runs_keep_their_outputs_apart_with_outputs_to(user, project):
+def test_outputs_to_gives_each_run_a_separate_outputs_folder(user, project):
     # given two runs with the same outputs, when each has a folder of its own
     for name in "xy":
         user(f"run --name {name} --outputs m --outputs-to outputs/{name} sh -c 'echo {name} > m'")
@@ -188,7 +190,9 @@ def test_runs_keep_their_outputs_apart_with_outputs_to(user, project):
         ("--outputs m --outputs-to file/x", "another folder with --outputs-to"),
     ],
 )
-def test_run_refuses_in_the_words_of_its_options(user, project, options, words):
+def test_errors_of_the_run_subcommand_name_command_line_options_and_not_file_keys(
+    user, project, options, words
+):
     # given options that cannot work, when they are used, then the message is about them
     write("file")
     said = user(f"run {options} true", 2)

@@ -54,13 +54,13 @@ def drained(first, last, *, wanted=SHAPE, view=VIEW, left=()):
         (LOST, LOST, "failed", ()),
     ],
 )
-def test_the_last_life_counts(first, last, state, unfetched):
+def test_a_drained_jobs_result_comes_from_its_final_state(first, last, state, unfetched):
     status = drained(first, last)
 
     assert (status.nodes[0].state, status.unfetched, status.finished) == (state, unfetched, True)
 
 
-def test_an_earlier_checkpoint_does_not_pass_for_outputs_that_are_still_on_their_machine():
+def test_a_job_with_unfetched_outputs_stays_finishing_despite_an_earlier_checkpoint():
     first, last = (replace(life, resumes="/results/w-0") for life in (RUNS, EXITED))
 
     status = drained(first, last, view=replace(VIEW, outputs="/results/w-0"), left={"w-0"})
@@ -68,7 +68,7 @@ def test_an_earlier_checkpoint_does_not_pass_for_outputs_that_are_still_on_their
     assert (status.nodes[0].state, status.finished) == ("finishing", False)
 
 
-def test_a_changed_job_that_awaits_its_turn_keeps_neither_its_old_success_nor_those_outputs():
+def test_a_changed_job_that_is_still_queued_drops_its_old_result_and_outputs():
     queued = replace(VIEW, state="queued", outputs=DONE.fetched_to)
 
     (node,) = drained(DONE, DONE, wanted=CHANGED, view=queued).nodes
@@ -87,7 +87,9 @@ def test_a_changed_job_that_awaits_its_turn_keeps_neither_its_old_success_nor_th
         ("succeeded", CHANGED, "resting", DONE, None),
     ],
 )
-def test_the_store_corrects_the_last_status(tmp_path, seen, wanted, where, life, result):
+def test_stored_job_results_override_the_last_saved_status(
+    tmp_path, seen, wanted, where, life, result
+):
     attempts = {where: (StoredAttempt("w-0", 1, 1, life=life),)}
     RunStore(store := tmp_path / "store.json").write(Stored(wanted, specs={1: SPEC}, **attempts))
 

@@ -40,7 +40,7 @@ def supervisor_of(tmp_path, monkeypatch):
 
 
 @pytest.mark.process
-def test_a_run_ends_with_its_jobs_and_prints_nothing(supervisor_of, capfd):
+def test_the_supervisor_ends_when_its_jobs_finish_and_prints_nothing(supervisor_of, capfd):
     supervisor, caller = supervisor_of(JOB), Caller()
 
     ending = supervisor.run(caller)
@@ -52,7 +52,7 @@ def test_a_run_ends_with_its_jobs_and_prints_nothing(supervisor_of, capfd):
 
 
 @pytest.mark.process
-def test_the_first_reason_to_stop_is_the_ending(supervisor_of):
+def test_the_supervisor_reports_the_first_of_several_stop_reasons(supervisor_of):
     supervisor = supervisor_of(SERVICE)
 
     def stop_twice():
@@ -64,7 +64,7 @@ def test_the_first_reason_to_stop_is_the_ending(supervisor_of):
 
 
 @pytest.mark.process
-def test_code_that_calls_exit_is_a_failure_and_the_nodes_are_removed(supervisor_of):
+def test_sys_exit_in_a_supervisor_callback_fails_the_run_and_removes_its_nodes(supervisor_of):
     supervisor = supervisor_of(SERVICE)
 
     assert supervisor.run(Caller(lambda: sys.exit(0))) is RunEnd.FAILED
@@ -80,6 +80,6 @@ def test_code_that_calls_exit_is_a_failure_and_the_nodes_are_removed(supervisor_
         (Phase.SEALED, Phase.SEALED),
     ],
 )
-def test_a_decision_about_the_end_is_final(first, second):
+def test_a_run_phase_cannot_switch_to_a_different_way_of_ending(first, second):
     phase = RunPhase()
     assert (phase.advance(first), phase.advance(second), phase.now) == (True, False, first)

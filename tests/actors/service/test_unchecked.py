@@ -38,7 +38,7 @@ def flaky(user, monkeypatch):
 
 
 @pytest.mark.process
-def test_up_says_what_it_could_not_check(user, flaky):
+def test_up_once_exits_1_when_it_cannot_check_for_leftover_machines(user, flaky):
     user.write(count=1, more=flaky)
 
     report = user.json("up --once", 1)
@@ -47,14 +47,14 @@ def test_up_says_what_it_could_not_check(user, flaky):
 
 
 @pytest.mark.process
-def test_jobs_keep_their_exit_code(user, flaky):
+def test_successful_jobs_exit_0_even_if_the_leftover_check_fails(user, flaky):
     user.write(count=1, command="echo up", more=f'restart = "never"\n{flaky}')
 
     assert NOT_CHECKED in user("up")
 
 
 @pytest.mark.process
-def test_down_does_not_take_it_for_clean(user, flaky):
+def test_down_exits_1_when_it_cannot_check_for_leftover_machines(user, flaky):
     user.write(count=1, more=flaky)
     user("up -d")
 
@@ -64,7 +64,7 @@ def test_down_does_not_take_it_for_clean(user, flaky):
 
 
 @pytest.mark.process
-def test_an_end_names_the_local_folders_of_its_run_whose_outputs_were_not_fetched(user):
+def test_up_lists_only_its_own_runs_folders_with_unfetched_outputs(user):
     user.write(top="", count=1)
     own, other = (default_state_dir() / "unfetched" / f"run-{n}-w-0-1-abc" for n in (1, 12))
     own.mkdir(parents=True), other.mkdir()
@@ -76,7 +76,7 @@ def test_an_end_names_the_local_folders_of_its_run_whose_outputs_were_not_fetche
 
 
 @pytest.mark.process
-def test_the_end_by_an_earlier_release_is_not_taken_for_checked(user):
+def test_a_run_ended_by_an_earlier_release_is_reported_as_unchecked_for_leftovers(user):
     user.write(count=1, command="echo up", more='restart = "never"')
     assert "not checked" not in user("up")
     [ended] = ended_runs()
@@ -93,7 +93,7 @@ def test_the_end_by_an_earlier_release_is_not_taken_for_checked(user):
 
 
 @pytest.mark.usefixtures("quiet_log")
-def test_a_program_learns_of_a_leftover_that_its_drain_has_spared():
+def test_cluster_unchecked_lists_an_earlier_leftover_machine_after_the_drain():
     provider = MemoryProvider()
     _, lease_id = make(provider, 9, "old-0")
 

@@ -134,12 +134,12 @@ CASES = [
 
 
 @pytest.mark.parametrize(("suffix", "text", "faults"), CASES)
-def test_each_fault_is_told_once_at_its_place(suffix, text, faults):
+def test_each_shape_file_error_is_reported_once_at_its_position(suffix, text, faults):
     assert told(text, suffix) == faults
 
 
 @pytest.mark.parametrize(("entry", "faults"), [("[%s]", 1), ("{<<: [%s]}", 13)])
-def test_aliases_that_explode_end_soon(monkeypatch, entry, faults):
+def test_exponentially_expanding_yaml_aliases_are_refused(monkeypatch, entry, faults):
     monkeypatch.setattr(yaml_tree, "_POSITIONS_MAX", 1000)
     lines = [f"a{n}: &a{n} {entry % ', '.join([f'*a{n - 1}'] * 9)}" for n in range(1, 12)]
     assert len(told("\n".join(["a0: &a0 {x: 1}", *lines]), "yaml")) == faults
@@ -155,7 +155,7 @@ def test_aliases_that_explode_end_soon(monkeypatch, entry, faults):
     ],
     ids=["syntax", "yaml", "key", "command"],
 )  # fmt: skip
-def test_a_space_that_is_none_is_named_with_its_column(suffix, text, fault, caution):
+def test_a_no_break_space_is_reported_with_its_column(suffix, text, fault, caution):
     loading = read(text, suffix)
     assert told(text, suffix) == ([fault] if fault else [])
     if caution:
@@ -219,7 +219,7 @@ def leaves(value, path=()):
     }
 
 
-def test_every_number_stands_on_the_line_that_it_names():
+def test_toml_and_json_values_are_mapped_to_their_source_lines():
     in_toml = Positions(NUMBERED, lambda text: tomllib.loads(f"key = {text}")["key"])
     in_json = Positions(NUMBERED_JSON, json.loads)
     for text, places, tree in (

@@ -63,7 +63,7 @@ def loaded(text):
          'provider = "box"\nimage = "a"\nmounts = ["./app:/a:ro"]\ngpus = "1"\ncpus = 2.0'),
     ],
 )  # fmt: skip
-def test_a_group_has_the_spec_and_the_digests_of_the_same_group_in_a_file(keys, text):
+def test_a_python_group_has_the_same_spec_and_digest_as_the_group_in_a_file(keys, text):
     of_file = loaded(f"{PROVIDERS}[groups.w]\n{text}").shape
 
     shape = ClusterShape(groups=[Group("w", **keys)])
@@ -86,27 +86,27 @@ def test_a_group_has_the_spec_and_the_digests_of_the_same_group_in_a_file(keys, 
         ({"env": "TOKEN=open-sesame"}, 'env: expected a table, found "TOKEN=***'),
     ],
 )
-def test_a_wrong_key_raises_the_fault_of_the_file(keys, text):
+def test_an_invalid_python_group_raises_the_same_error_as_a_file(keys, text):
     with pytest.raises(ShapeFileError, match=r'^Group\("w"\): ') as raised:
         Group("w", **keys)
 
     assert text in str(raised.value) and len(raised.value.faults) == 1
 
 
-def test_a_probable_mistake_is_a_warning_at_the_call():
+def test_a_suspicious_python_group_warns_at_the_callers_line():
     with pytest.warns(UserWarning, match="2 nodes on this machine cannot all have port 80") as seen:
         Group("w", count=2, ready={"port": 80})
 
     assert seen[0].filename == __file__
 
 
-def test_what_other_groups_and_the_provider_may_supply_is_not_missed():
+def test_a_python_group_may_rely_on_other_groups_and_provider_defaults():
     group = Group("w", provider="docker", env={"DB": "address:db-0"})
 
     assert [*ClusterShape(groups=[Group("db"), group]).expand()] == ["db-0", "w-0"]
 
 
-def test_a_group_is_a_plain_spec():
+def test_a_python_group_is_a_plain_picklable_group_spec():
     group = Group("w", command="a")
 
     assert type(group) is RunNodeGroupSpec and isinstance(group, Group)
@@ -115,7 +115,7 @@ def test_a_group_is_a_plain_spec():
 
 
 @pytest.mark.process
-def test_a_cluster_from_a_file_keeps_its_node_when_it_gets_the_same_group_from_python():
+def test_updating_a_file_cluster_with_the_same_python_group_keeps_its_node():
     command = "echo up; exec sleep 60"
     file = loaded(f'[groups.w]\ncommand = "{command}"\nready.output = "up"')
     with Cluster.start(file.shape, providers=file.make_providers()) as cluster:

@@ -7,7 +7,7 @@ from tests.kits.cli.shape_file_kit import TOML, read, told, unknown
 
 
 @pytest.mark.parametrize("name", ["dev", "root", "options"])
-def test_a_group_may_have_a_name_like_a_key(name):
+def test_a_group_name_may_resemble_a_configuration_key(name):
     groups = f"[groups.web]\ncommand = 'true'\n[groups.{name}]\ncommand = 'true'\n"
     below_a_list = f"{TOML}[groups.{name}]\ncommand = 'true'\n"
     assert [told(groups), told(below_a_list)] == [[], []]
@@ -21,16 +21,16 @@ def test_a_group_may_have_a_name_like_a_key(name):
         ("comand = 'x'", unknown("8:1: groups[0].web.comand", "comand", "command")),
     ],
 )
-def test_a_group_below_a_list_needs_no_certain_key(keys, fault):
+def test_a_named_group_after_a_group_list_is_recognised_with_any_keys(keys, fault):
     assert told(f"{TOML}[groups.web]\n{keys}\n") == [fault] * bool(fault)
 
 
-def test_a_group_named_env_below_a_list_is_warned_of():
+def test_a_group_named_env_after_a_group_list_gets_a_warning():
     [caution] = read(f"{TOML}[groups.env]\ncommand = 'x'\n").cautions
     assert (caution.path, caution.line) == ("groups[0].env", 7)
 
 
-def test_names_in_a_list_are_told_to_leave_it_out():
+def test_a_named_group_inside_a_yaml_list_gets_advice_to_remove_the_dash():
     [fault] = told("groups:\n- worker: {command: x}\n", "yaml")
     assert fault.endswith(
         "group_id: expected this key, found nothing; or leave out the list, in YAML the dash"
@@ -45,22 +45,24 @@ def test_names_in_a_list_are_told_to_leave_it_out():
         ("json", '{"$schema": "./cluster.schema.json", "groups": {"w": {"args": ["x"]}}}'),
     ],
 )
-def test_a_file_may_have_keys_of_its_own_at_the_top(suffix, text):
+def test_top_level_x_prefixed_and_schema_keys_are_accepted(suffix, text):
     assert read(text, suffix).loaded.shape.groups[0].boot.args == ("x",)
 
 
-def test_a_misplaced_table_is_no_group():
+def test_a_misplaced_options_table_is_not_read_as_a_group():
     [fault] = told(f"{TOML}[groups.options]\njoin_after = '1s'\n")
     assert "groups[0].options: expected" in fault
 
 
 @pytest.mark.parametrize("key", ["command = 'a\\u0000b'", "env = { A = 'a\\u0000b' }"])
-def test_a_command_with_a_nul_could_never_start(key):
+def test_a_nul_character_in_a_command_or_env_is_refused(key):
     [fault] = told("[groups.w]\n" + key.replace("'", '"') + "\n")
     assert "expected a text without NUL" in fault
 
 
-def test_a_secret_that_is_only_in_the_current_folder_is_found(tmp_path, monkeypatch):
+def test_a_secret_file_is_looked_up_beside_the_shape_file_then_in_the_current_folder(
+    tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "conf").mkdir()
     (tmp_path / "key").write_text("secret")
@@ -80,7 +82,7 @@ def test_a_secret_that_is_only_in_the_current_folder_is_found(tmp_path, monkeypa
         ("yaml", "groups: {w: {env: {DB_PASSWORD:8839201775}}}\n"),
     ],
 )
-def test_no_part_of_a_fault_shows_a_secret(suffix, text):
+def test_no_field_of_a_validation_error_contains_a_secret(suffix, text):
     [fault] = read(text, suffix).faults
     assert "8839201775" not in repr(fault)
     assert "***" in repr(fault)

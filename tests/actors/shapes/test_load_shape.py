@@ -22,13 +22,13 @@ def file(tmp_path, monkeypatch):
     return path
 
 
-def test_the_run_id_is_that_of_up_also_in_a_fresh_state_directory(file):
+def test_load_shape_gives_the_same_run_id_as_up_in_a_fresh_state_directory(file):
     first = load_shape(file)
 
     assert first.shape == load(str(file), starts=True).loaded.shape
 
 
-def test_warnings_are_returned_but_neither_stored_nor_compared(file):
+def test_load_shape_returns_warnings_but_they_are_not_stored_or_compared(file):
     loaded = load_shape(file)
 
     assert [each.path for each in loaded.warnings] == ["groups.w.env.DATA"]
@@ -37,7 +37,7 @@ def test_warnings_are_returned_but_neither_stored_nor_compared(file):
 
 
 @pytest.mark.process
-def test_the_error_says_what_validate_prints_also_in_another_process(file):
+def test_the_load_shape_error_matches_validate_output_and_survives_pickling(file):
     file.write_text(f"{WITH_A_WARNING}cuont = 2\nstop_time = true\n")
     command = [sys.executable, "-m", "cluster_reconciler", "validate", file]
     printed = subprocess.run(command, capture_output=True, text=True, check=False).stdout

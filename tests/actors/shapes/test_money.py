@@ -81,13 +81,13 @@ def test_a_budget_and_an_owner_reach_the_shape_and_the_provider_and_are_stored()
         ("{ total = 1, margin = 0 }", "a duration above 0"),
     ],
 )
-def test_a_wrong_budget_has_one_fault(budget, fault):
+def test_an_invalid_budget_gives_exactly_one_error(budget, fault):
     [found] = told(file(top=f"budget = {budget}"))
 
     assert fault in found
 
 
-def test_a_budget_that_has_slipped_into_a_table_is_a_fault():
+def test_a_budget_inside_a_group_or_provider_table_is_reported_as_misplaced():
     for text in file("budget.total = 5", top=""), file(top="", table="budget.total = 5"):
         [fault] = told(text)
         assert "move it to the top of the file" in fault
@@ -95,7 +95,7 @@ def test_a_budget_that_has_slipped_into_a_table_is_a_fault():
     assert "does not limit the run" in notice.text
 
 
-def test_an_owner_keeps_the_run_id_without_the_state_directory(monkeypatch, tmp_path):
+def test_an_owner_makes_the_run_id_independent_of_the_state_directory(monkeypatch, tmp_path):
     def run_id(top, state):
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / state))
         (tmp_path / "a.toml").write_text(file(top=f'name = "train"\n{top}'))
@@ -116,7 +116,7 @@ def test_only_a_cloud_without_a_budget_gets_a_notice():
 
 
 @pytest.mark.parametrize("kind", ["sky", "os:Cloud"])
-def test_the_keys_of_clouds_become_options(kind):
+def test_gpu_max_price_and_spot_become_provider_options(kind):
     keys = 'gpu = "RTX 4090:2"\nmax_price = 0.60\nspot = true'
     options = {"gpu": "RTX 4090:2", "max_price": "0.6", "spot": "true"}
     if kind not in kinds.BUILT_IN:  # A plug-in may make a provider that needs this.
@@ -128,7 +128,7 @@ def test_the_keys_of_clouds_become_options(kind):
     assert in_python.shape.options == options
 
 
-def test_a_group_undoes_the_defaults_of_its_cloud():
+def test_a_group_can_unset_the_defaults_of_its_cloud_provider():
     table = "gpu = 2\nspot = true\nmax_price = 1"
 
     assert spec(table=table).shape.options == {"gpu": "2", "max_price": "1", "spot": "true"}
@@ -162,7 +162,7 @@ def test_the_options_and_arguments_of_a_plug_in_stay_as_they_are_written():
         ("process", "max_price = 1", "sky: give the group such a provider"),
     ],
 )
-def test_each_kind_checks_its_own_keys(kind, keys, fault):
+def test_each_provider_kind_validates_its_own_group_keys(kind, keys, fault):
     [found] = told(file(keys, kind=kind))
 
     assert fault in found
@@ -174,7 +174,7 @@ def test_ports_may_be_numbers():
     assert group.shape.options["ports"] == "8000 81:80"
 
 
-def test_a_cloud_keeps_its_machine_unless_the_group_says_otherwise():
+def test_cloud_nodes_restart_on_the_same_machine_by_default():
     assert spec().boot.lifecycle == Group("w", provider="sky").boot.lifecycle == Lifecycle()
     assert spec('restart_on = "same-machine"') == spec()
     assert spec('restart_on = "new-machine"').boot.lifecycle is None
@@ -207,7 +207,7 @@ def test_the_schema_has_the_budget_and_the_help_of_each_kind():
 
 
 @pytest.mark.parametrize(("more", "warns"), [("", True), ('copy = "."', False)])
-def test_a_local_file_that_nothing_copies_to_the_rented_machine_is_named(more, warns):
+def test_a_command_using_a_local_file_that_is_not_copied_gets_a_warning(more, warns):
     said = " ".join(map(str, read(file(f'command = "cat -n shape.toml"\n{more}')).cautions))
 
     assert ("shape.toml is on this machine, and nothing copies it" in said) == warns
@@ -229,7 +229,7 @@ def test_an_image_with_the_prefix_of_another_tool_is_refused(image, meant):
 
 
 @pytest.mark.parametrize("gpu", ["", "L4:1", "1"])
-def test_a_group_without_needs_must_name_an_instance_type(gpu):
+def test_an_ec2_group_without_resource_requirements_needs_an_instance_type(gpu):
     group = 'command = "x"\n' + f'gpu = "{gpu}"' * bool(gpu)
 
     faults = read(file(group, table='region = "us-east-1"', kind="ec2")).faults
@@ -254,11 +254,11 @@ def at_ec2(group, table='region = "eu-west-2"'):
         ("cpus = 8\nexclude_hosts = [7]", "for kind vast"),
     ],
 )
-def test_ec2_takes_the_needs_that_other_clouds_take(group, fault):
+def test_ec2_validates_gpu_cpus_memory_and_location_like_other_clouds(group, fault):
     assert [fault in str(one) for one in at_ec2(group).faults] == [True] * bool(fault)
 
 
-def test_at_ec2_only_the_short_keys_cpus_and_memory_exclude_a_listed_type():
+def test_ec2_enforces_cpus_as_a_group_key_but_not_inside_shape_options():
     released = at_ec2('instance_type = "c5.large"\nshape.options = { cpus = "8", memory = "x" }')
     short = at_ec2('instance_type = "c5.large"\ncpus = 8')
 

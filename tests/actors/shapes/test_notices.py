@@ -33,7 +33,7 @@ from tests.kits.waiting import DEADLINE_S
         ),
     ],
 )
-def test_a_notice_names_the_remedy_and_passes_strict(tmp_path, capsys, keys, words):
+def test_a_notice_suggests_a_fix_and_does_not_fail_validate_strict(tmp_path, capsys, keys, words):
     (file := tmp_path / "shape.json").write_text(json.dumps({"groups": {"w": keys}}))
 
     assert main(["validate", "--strict", str(file)]) == 0
@@ -49,7 +49,7 @@ def test_a_notice_names_the_remedy_and_passes_strict(tmp_path, capsys, keys, wor
         ("yaml", "groups:\n  w:\n    env:\n      N: 3\n      M: %s # a remark\n"),
     ],
 )
-def test_a_number_in_env_is_text_only_if_it_stays_as_it_is_written(suffix, text):
+def test_an_env_number_is_accepted_only_if_converting_it_preserves_its_spelling(suffix, text):
     [group] = read(text % "-1", suffix).loaded.shape.groups
 
     assert group.boot.env == {"N": "3", "M": "-1"}
@@ -58,7 +58,7 @@ def test_a_number_in_env_is_text_only_if_it_stays_as_it_is_written(suffix, text)
         assert fault.endswith("put it in quotes")
 
 
-def test_links_that_lead_out_of_a_copy_are_named_once(tmp_path):
+def test_symlinks_that_point_outside_the_copy_get_a_single_notice(tmp_path):
     (tmp_path / "data").symlink_to("/absent")
     (tmp_path / "inside").symlink_to("data.py")
 
@@ -68,7 +68,7 @@ def test_links_that_lead_out_of_a_copy_are_named_once(tmp_path):
     assert 'without their targets: "data"; put' in notice.text
 
 
-def test_a_check_does_not_wait_for_the_search_of_a_huge_folder(monkeypatch):
+def test_validation_does_not_wait_for_the_symlink_search_of_a_huge_folder(monkeypatch):
     released = threading.Event()
     monkeypatch.setattr(jobs, "SEARCH_S", 0.01)
     monkeypatch.setattr(

@@ -127,7 +127,7 @@ def test_a_shape_means_the_same_in_every_format():
         assert (found.run_id, found.generation, found.run_id_line) == (7, 3, 1)
 
 
-def test_what_a_file_leaves_out_is_the_default():
+def test_omitted_shape_file_keys_get_their_defaults():
     found = loaded("run_id: 1\ngroups: []\n")
     assert found.shape == ClusterShape(1, 1, ())
     assert (found.retry, found.providers) == (RetryPolicy(), {})
@@ -136,14 +136,14 @@ def test_what_a_file_leaves_out_is_the_default():
 
 
 @pytest.mark.parametrize("end", ["\r\n", "\r"])
-def test_a_file_may_have_the_line_ends_of_other_systems(end):
+def test_shape_files_may_use_crlf_or_cr_line_endings(end):
     text = ONE_NODE.replace("count: 1", "count: x")
     assert [fault.line for fault in read(text.replace("\n", end), "yaml").faults] == [3]
     assert loaded(TOML.replace("\n", end), "toml").shape == loaded(TOML, "toml").shape
 
 
 @pytest.mark.parametrize("word", ["on", "off", "yes", "no", "y", "12:30", "012", "2024-01-01"])
-def test_yaml_words_that_other_readers_turn_into_something_else_stay_words(word):
+def test_yaml_1_1_booleans_times_and_octals_are_read_as_strings(word):
     found = loaded(ONE_NODE.replace("role: r", f"role: {word}"))
     assert [group.role for group in found.shape.groups] == [word]
 
@@ -158,18 +158,18 @@ def test_yaml_aliases_give_a_value_to_many_groups():
     ("written", "seconds"),
     [("500ms", 0.5), ("10s", 10), ("2m", 120), ("1h", 3600), ("1h30m", 5400), (3, 3), (0.25, 0.25)],
 )
-def test_durations(written, seconds):
+def test_parse_duration_accepts_units_and_plain_seconds(written, seconds):
     assert parse_duration(written) == timedelta(seconds=seconds)
 
 
 @pytest.mark.parametrize("written", ["", "5", "-1s", "1 day", "s", "1s!", -1, True, None, 10**400])
-def test_what_is_no_duration_is_refused(written):
+def test_parse_duration_refuses_invalid_values(written):
     with pytest.raises(ValueError, match=r"\w"):
         parse_duration(written)
 
 
 @pytest.mark.parametrize("written", ["500ms", "1.5s", "2m", "1m30s", "1h", "26h1m1s"])
-def test_a_duration_is_told_as_it_is_written(written):
+def test_durations_round_trip_through_parse_and_format(written):
     assert format_duration(parse_duration(written)) == written
 
 
@@ -182,7 +182,7 @@ def test_a_duration_is_told_as_it_is_written(written):
     ],
     ids=["same_content", "other_content", "given_by_the_file"],
 )
-def test_the_next_generation(text, generation):
+def test_the_generation_increments_on_a_change_unless_the_file_sets_it(text, generation):
     old = msgspec.structs.replace(loaded(ONE_NODE).shape, generation=5)
     new = loaded(text)
     assert next_generation(old, new) == msgspec.structs.replace(new.shape, generation=generation)
@@ -243,7 +243,7 @@ CAUTIONS = {
 
 
 @pytest.mark.parametrize("case", CAUTIONS.values(), ids=CAUTIONS)
-def test_what_is_valid_and_probably_not_meant_gets_a_caution(monkeypatch, case):
+def test_valid_but_suspicious_settings_get_a_warning(monkeypatch, case):
     text, *cautions = case
     monkeypatch.setenv("MY_API_KEY", "one")
     monkeypatch.setenv("TOKEN", "two")
@@ -253,30 +253,30 @@ def test_what_is_valid_and_probably_not_meant_gets_a_caution(monkeypatch, case):
     assert [f"{each.line}: {each.path}: {each.text}" for each in loading.cautions] == cautions
 
 
-def test_nothing_is_compared_with_a_faulty_value():
+def test_an_invalid_value_causes_no_follow_up_warning():
     loading = read(f'{SOUND}[retry]\ninitial_delay = "1h"\nmax_delay = "2 hours"\n')
     assert [each.path for each in loading.faults] == ["retry.max_delay"]
     assert "retry.max_delay" not in [each.path for each in loading.cautions]
 
 
-def test_a_released_file_gets_no_new_warnings_as_strict_would_refuse_it():
+def test_files_in_the_released_long_form_get_no_new_warnings():
     released = RELEASED.replace("--fast", "$HOME/data").replace("-m worker", "-m\u00a0worker")
     in_short = IN_SHORT.replace("--fast", "$HOME/data").replace("-m worker", "-m\u00a0worker")
     assert [len(read(text).cautions) for text in (released, in_short)] == [0, 2]
 
 
-def test_a_group_may_leave_its_run_to_the_file():
+def test_a_group_with_a_null_run_id_inherits_that_of_the_file():
     assert loaded('{"run_id": 7, "groups": [{"group_id": "w", "run_id": null}]}').shape.run_id == 7
 
 
-def test_the_example_is_valid(repository):
+def test_the_local_example_file_has_no_errors_or_warnings(repository):
     loading = load(str(repository / "examples" / "local.toml"))
     assert [*loading.faults, *loading.cautions] == []
     groups = [(group.group_id, group.count) for group in loading.loaded.shape.groups]
     assert groups == [("web", 2), ("worker", 3)]
 
 
-def test_names_of_variables_groups_and_providers_may_be_words_of_ours():
+def test_variables_groups_and_providers_may_be_named_like_configuration_keys():
     text = '[groups.jitter]\nenv = { count = "3", role = "" }\n[limits.process]\n[providers.count]\nkind = "process"\n'
     assert loaded(text, "toml").shape.groups[0].boot.env == {"count": "3", "role": ""}
     assert told("[groups]\njitter = 5\n") == ["2:1: groups.jitter: expected a table, found 5"]
@@ -307,7 +307,7 @@ env = { GREETING = "hello" }
 """
 
 
-def test_a_group_in_short_is_the_group_of_the_released_form():
+def test_short_and_long_group_forms_give_the_same_shape():
     released, in_short = loaded(RELEASED, "toml"), loaded(IN_SHORT, "toml")
     assert in_short.shape == released.shape
     for suffix, written in (("yaml", msgspec.yaml.encode), ("json", msgspec.json.encode)):
@@ -315,7 +315,7 @@ def test_a_group_in_short_is_the_group_of_the_released_form():
         assert loaded(text, suffix).shape == released.shape
 
 
-def test_both_forms_stand_in_one_file():
+def test_short_and_long_group_forms_can_be_mixed_in_a_file():
     both = loaded(RELEASED + IN_SHORT.replace("groups.worker", "groups.web"), "toml").shape.groups
     assert [(each.group_id, each.role, each.count) for each in both] == [
         ("worker", "worker", 3),
@@ -324,7 +324,7 @@ def test_both_forms_stand_in_one_file():
     assert both[0].boot == both[1].boot
 
 
-def test_a_fault_is_told_in_the_form_that_it_was_written_in():
+def test_errors_name_keys_in_the_form_that_the_file_uses():
     text = (
         IN_SHORT.replace("3", "-3").replace('"hello"', "true")
         + "[groups.worker.boot]\nargs = ['x']"
@@ -336,7 +336,7 @@ def test_a_fault_is_told_in_the_form_that_it_was_written_in():
     ]
 
 
-def test_merged_keys_of_yaml_work_as_in_yaml_1_1():
+def test_yaml_merge_keys_work_as_in_yaml_1_1():
     text = """\
 x-base: &base {count: 2, command: serve, env: {A: a}}
 groups:
@@ -350,7 +350,7 @@ groups:
     ]
 
 
-def test_paths_begin_at_the_folder_of_the_file_and_home_is_known(tmp_path, monkeypatch):
+def test_paths_are_relative_to_the_shape_file_and_expand_the_home_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     (tmp_path / "key.txt").write_text("secret")
     (tmp_path / "home").mkdir()
@@ -374,7 +374,7 @@ state_dir = "$HOME/nodes"
     assert loading.loaded.providers["process"].settings["state_dir"] == f"{tmp_path}/home/nodes"
 
 
-def test_a_name_gives_a_run_its_own_number_for_each_user(tmp_path, monkeypatch):
+def test_a_run_name_maps_to_a_different_run_id_for_each_user(tmp_path, monkeypatch):
     def number(user, text, *, starts=True):
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / user))
         file = tmp_path / "shape.toml"
@@ -388,7 +388,7 @@ def test_a_name_gives_a_run_its_own_number_for_each_user(tmp_path, monkeypatch):
     assert number("me", 'name = "training"\nrun_id = 7') == 7
 
 
-def test_only_the_start_of_a_run_with_a_name_needs_a_state_directory(tmp_path, monkeypatch):
+def test_a_named_run_needs_a_state_directory_to_start_but_not_to_validate(tmp_path, monkeypatch):
     # given a state directory that cannot be made
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "file"))

@@ -69,7 +69,7 @@ def growth(work, size):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WORDS)
-def test_secrets_are_looked_for_in_linear_time(name):
+def test_secret_masking_takes_linear_time(name):
     size = min(1000, 10_000 // len(WORDS[name]))
 
     assert growth(lambda size: without_secrets(WORDS[name] * size), size) < TOO_LONG
@@ -77,6 +77,6 @@ def test_secrets_are_looked_for_in_linear_time(name):
 
 @pytest.mark.parametrize("name", FILES)
 @pytest.mark.slow
-def test_a_file_is_judged_in_linear_time(name):
+def test_validating_a_shape_file_takes_linear_time(name):
     suffix, text = FILES[name]
     assert growth(lambda size: read(text(size), suffix), 500) < TOO_LONG

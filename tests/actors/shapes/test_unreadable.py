@@ -21,11 +21,11 @@ def faults(file):
     return [str(fault).removeprefix(f"{file}:").lstrip() for fault in loading.faults]
 
 
-def test_a_missing_file():
+def test_a_missing_shape_file_is_reported():
     assert faults("nope.toml") == ["expected a file, found nothing there"]
 
 
-def test_a_pipe_or_socket_is_not_waited_for():
+def test_a_pipe_or_socket_as_shape_file_is_refused_without_blocking():
     os.mkfifo("shape.yaml")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind("shape.json")
@@ -34,12 +34,12 @@ def test_a_pipe_or_socket_is_not_waited_for():
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
-def test_a_file_that_may_not_be_read():
+def test_a_shape_file_without_read_permission_is_reported():
     Path("shape.toml").touch(0)
     assert faults("shape.toml") == ["expected a readable file, found Permission denied"]
 
 
-def test_a_name_that_no_file_can_have():
+def test_a_shape_file_name_with_a_nul_character_is_reported():
     [fault] = load("a\0b.toml").faults
     assert re.match(r"a\\x00b\.toml: expected a readable file, found .*embedded null", str(fault))
 
@@ -64,7 +64,7 @@ def test_a_name_that_no_file_can_have():
     ],
     ids=["not_utf_8", "utf_16", "huge", "empty"],
 )
-def test_in_every_format(suffix, content, told):
+def test_unusable_file_content_gives_the_same_error_in_every_format(suffix, content, told):
     Path(f"shape.{suffix}").write_bytes(content)
     assert faults(f"shape.{suffix}") == [told]
 
@@ -74,14 +74,14 @@ def test_in_every_format(suffix, content, told):
     [("toml", f"a = {'[' * 1000}"), ("yaml", "a: &a [*a]"), ("json", "[" * 200_000)],
     ids=["toml", "yaml", "json"],
 )
-def test_a_text_that_is_nested_without_end(suffix, text):
+def test_excessive_nesting_in_a_shape_file_is_reported(suffix, text):
     Path(f"shape.{suffix}").write_text(text)
     [fault] = faults(f"shape.{suffix}")
     assert fault.endswith("expected a shape, found a text that is nested, or expands, without end")
 
 
 @pytest.mark.parametrize(("text", "found"), [("[]", "a list"), ("0", "0"), ("false", "false")])
-def test_a_value_that_is_no_table_is_no_empty_file(text, found):
+def test_a_top_level_value_that_is_not_a_table_is_not_reported_as_an_empty_file(text, found):
     Path("shape.json").write_text(text)
     [fault] = faults("shape.json")
     assert fault.startswith(f"1:1: expected a table, found {found}")

@@ -29,7 +29,7 @@ def store(tmp_path):
     return RunStore(tmp_path / "run.json")
 
 
-def test_a_file_of_version_1_is_taken_over(store):
+def test_a_version_1_store_file_can_be_taken_over(store):
     store.path.write_bytes(GOLDEN.read_bytes())
     provider = Keeping()
     provider.create_lease(identity("g-0", 2), nodes(1).expand()["g-0"])
@@ -44,7 +44,7 @@ def test_a_file_of_version_1_is_taken_over(store):
         assert store.path.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_file_that_is_cut_off_or_has_a_changed_byte_is_refused():
+def test_a_truncated_or_corrupted_store_file_is_refused():
     content = GOLDEN.read_bytes().strip()
     for at in range(len(content)):
         for damaged in (content[:at], content[:at] + bytes([content[at] ^ 8]) + content[at + 1 :]):
@@ -52,7 +52,7 @@ def test_a_file_that_is_cut_off_or_has_a_changed_byte_is_refused():
                 decoded(damaged, "it")
 
 
-def test_the_file_has_each_fact_before_the_call_that_needs_it(store, monkeypatch):
+def test_the_store_is_written_before_each_create_start_and_destroy(store, monkeypatch):
     monkeypatch.setattr(writer, "WAIT_S", NEVER_S)
     provider, seen = Keeping(), []
 
@@ -67,7 +67,7 @@ def test_the_file_has_each_fact_before_the_call_that_needs_it(store, monkeypatch
     assert seen == [(False, False), (True, False), (True, True)]
 
 
-def test_many_nodes_share_writes_and_their_spec(store):
+def test_the_store_batches_writes_and_saves_a_shared_spec_once(store):
     written = []
     store.write = written.append
 
@@ -78,7 +78,9 @@ def test_many_nodes_share_writes_and_their_spec(store):
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-def test_a_full_or_hanging_disk_stops_nothing(store, monkeypatch, hangs):
+def test_the_cluster_runs_with_a_warning_while_the_store_disk_is_full_or_hangs(
+    store, monkeypatch, hangs
+):
     mended = threading.Event()
 
     def fsync(_descriptor):
@@ -100,7 +102,7 @@ def test_a_full_or_hanging_disk_stops_nothing(store, monkeypatch, hangs):
         until(lambda: len(store.read().attempts) == 3, "the file")
 
 
-def test_a_file_in_use_or_of_another_run_and_a_folder_are_left_alone(store):
+def test_start_refuses_a_store_that_is_in_use_of_another_run_or_a_directory(store):
     with started(store=store), pytest.raises(RunLocked, match="another cluster uses"):
         start(store=store.path)
     with pytest.raises(StartFailed, match="belongs to run 7"):
@@ -109,7 +111,7 @@ def test_a_file_in_use_or_of_another_run_and_a_folder_are_left_alone(store):
         start(store=store.path.parent)
 
 
-def test_without_a_file_a_start_needs_every_listing(store):
+def test_start_without_a_store_file_fails_when_a_provider_listing_fails(store):
     provider = Keeping()
     provider.script.list().refuse()
 
@@ -126,7 +128,7 @@ def sweep(count):
     return replace(stored, next_attempt=count + 9, resting=tuple(ended))
 
 
-def test_a_long_sweep_does_not_write_all_results_for_each_task(store):
+def test_the_store_is_not_rewritten_for_each_finished_task(store):
     files = set()
 
     for count in range(200, 260):
@@ -137,7 +139,7 @@ def test_a_long_sweep_does_not_write_all_results_for_each_task(store):
     assert 1 < len(files) < 5
 
 
-def test_a_crash_in_any_write_of_a_sweep_leaves_the_old_or_the_new_state(store):
+def test_a_crash_during_a_store_write_leaves_the_old_or_the_new_state(store):
     for count in (60, 61, 62):
         store.write(sweep(count))
     changes = Path(f"{store.path}.changes")
@@ -161,7 +163,7 @@ def ending(count):
     return replace(sweep(count), attempts=(done.pop(),), resting=tuple(done))
 
 
-def test_one_damaged_byte_of_a_change_loses_no_result_and_is_told(store):
+def test_a_damaged_byte_in_the_changes_file_is_reported_and_loses_no_result(store):
     for count in range(60, 64):
         store.write(ending(count))
     changes = Path(f"{store.path}.changes")
@@ -177,7 +179,7 @@ def test_one_damaged_byte_of_a_change_loses_no_result_and_is_told(store):
 
 
 @pytest.mark.parametrize("fault", ["is missing", "is damaged"])
-def test_the_changes_count_without_their_file(store, fault):
+def test_the_changes_file_is_used_when_the_main_store_file_is_missing_or_damaged(store, fault):
     for count in (60, 61, 62):
         store.write(sweep(count))
     store.path.unlink() if fault == "is missing" else store.path.write_text("torn")
@@ -207,7 +209,7 @@ def test_the_rows_of_a_matrix_are_written_once_and_not_with_each_change(store):
     assert store.read() == of(62, "first", "second")
 
 
-def test_missing_changes_are_told_unless_none_could_follow(store):
+def test_a_missing_changes_file_is_reported_except_after_the_final_write(store):
     changes = Path(f"{store.path}.changes")
     store.write(sweep(60))
     assert (store.read(), store.loss) == (sweep(60), None)
@@ -220,7 +222,7 @@ def test_missing_changes_are_told_unless_none_could_follow(store):
     assert (store.read(), store.loss, changes.exists()) == (sweep(61), None, False)
 
 
-def test_a_change_of_a_newer_release_is_not_taken_for_damage(store):
+def test_a_changes_file_from_a_newer_release_is_refused_as_newer_and_not_as_damaged(store):
     for count in (60, 61):
         store.write(sweep(count))
     changes = Path(f"{store.path}.changes")
@@ -232,7 +234,7 @@ def test_a_change_of_a_newer_release_is_not_taken_for_damage(store):
 
 
 @pytest.mark.parametrize("mishap", ["rerun", "run.json", "run.json.changes", "full"])
-def test_a_sweep_is_stored_whole_when_nothing_can_be_appended(store, mishap):
+def test_the_store_is_rewritten_in_full_when_a_change_cannot_be_appended(store, mishap):
     store.write(sweep(60))
     store.write(sweep(61))
     wanted = sweep(63)

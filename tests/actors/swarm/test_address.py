@@ -27,13 +27,13 @@ NODE = AttemptIdentity(7, "worker-0", 1)
         ("no.such.host.invalid:0", False, "no such host"),
     ],
 )
-def test_a_wrong_address_is_refused_with_the_reason(listen, remote, reason):
+def test_an_invalid_listen_address_is_refused_with_the_reason(listen, remote, reason):
     with pytest.raises(SwarmListenError, match=reason) as raised:
         SwarmListener(listen, allow_remote=remote)
     assert repr(listen) in str(raised.value)
 
 
-def test_a_taken_port_is_refused_and_nodes_are_told_the_advertised_host():
+def test_the_listener_advertises_the_configured_host_and_refuses_a_busy_port():
     listener = SwarmListener("127.0.0.1:0", allow_remote=True, advertise="fd00::1")
     try:
         host, _, port = listener.ticket(NODE).address.rpartition(":")
@@ -49,7 +49,7 @@ def test_a_grace_that_is_not_longer_than_the_heartbeat_is_refused():
         SwarmListener(heartbeat=timedelta(seconds=5))
 
 
-def test_each_attempt_has_another_token_at_each_listener():
+def test_join_tokens_differ_per_attempt_and_per_listener_secret():
     fields = [(1, "1:a", 1), (1, "a", 1), (11, "a", 1), (1, "a", 11), (1, "1:1:a", 1)]
     alike = [AttemptIdentity(*values) for values in fields]
     tokens = {token_of(secret, identity) for secret in (b"one", b"two") for identity in alike}

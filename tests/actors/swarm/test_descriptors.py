@@ -35,7 +35,7 @@ listener.close(timedelta(hours=1))
 """
 
 
-def test_silent_connections_that_take_every_descriptor_keep_no_node_out_and_cost_no_time():
+def test_a_node_joins_when_idle_connections_exhaust_the_listeners_descriptors():
     assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] > 2 * CROWD
     command, pipe = [sys.executable, "-c", LISTENER], subprocess.PIPE
     child = subprocess.Popen(

@@ -29,7 +29,7 @@ def connected(grace=NEVER, clock=None):
         each.close()
 
 
-def test_a_node_whose_machine_is_there_may_come_back_after_its_grace():
+def test_a_disconnected_node_may_rejoin_after_the_grace_if_its_machine_exists():
     with connected() as (world, provider, cluster):
         world.sockets[0].close()
         until(lambda: provider.world.calls(CallKind.LOOKUP_ENDPOINT), "a direct look")
@@ -41,7 +41,7 @@ def test_a_node_whose_machine_is_there_may_come_back_after_its_grace():
         assert provider.world.live == {NODE}
 
 
-def test_a_node_whose_machine_is_gone_is_lost_with_the_look():
+def test_a_disconnected_node_fails_when_a_lookup_finds_no_machine():
     with connected() as (world, provider, cluster):
         events = cluster.events()
         provider.remove(NODE)
@@ -50,7 +50,7 @@ def test_a_node_whose_machine_is_gone_is_lost_with_the_look():
 
 
 @pytest.mark.parametrize("looks_fail", [True, *proofs(False)])
-def test_a_node_that_stays_away_is_restarted_whatever_its_provider_says(looks_fail):
+def test_a_node_that_never_reconnects_is_restarted_whatever_its_provider_says(looks_fail):
     clock = SteppedClock()
     clock.pause()
     with connected(grace=0.5, clock=clock.for_actors()) as (world, provider, cluster):
@@ -64,7 +64,7 @@ def test_a_node_that_stays_away_is_restarted_whatever_its_provider_says(looks_fa
         assert first(events, EventKind.READY).attempt == 2
 
 
-def test_an_outage_restarts_one_node_and_the_status_says_so():
+def test_a_network_outage_restarts_only_a_single_node_and_status_warns():
     world, provider = World(), MemoryProvider()
     clock = SteppedClock()
     clock.pause()
@@ -83,7 +83,7 @@ def test_an_outage_restarts_one_node_and_the_status_says_so():
         assert len(old & provider.world.live) == 5
 
 
-def test_a_timeout_says_what_a_running_node_waits_for():
+def test_a_convergence_timeout_says_that_a_node_waits_for_a_machine_lookup():
     with connected() as (world, provider, cluster):
         hang = provider.script.lookup().hang()
         world.sockets[0].close()

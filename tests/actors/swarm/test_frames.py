@@ -30,7 +30,7 @@ def test_a_frame_is_its_length_and_a_json_object(message, fields):
 
 
 @given(st.lists(st.integers(1, 40), min_size=1))
-def test_messages_are_complete_however_the_stream_is_cut(cuts):
+def test_messages_decode_correctly_however_the_stream_is_split(cuts):
     messages = [
         HELLO,
         frames.Heartbeat(),
@@ -47,7 +47,7 @@ def test_messages_are_complete_however_the_stream_is_cut(cuts):
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_are_a_message_or_are_refused(data):
+def test_arbitrary_bytes_decode_to_a_message_or_raise_frame_error(data):
     try:
         assert isinstance(decode(data), Hello | frames.Heartbeat | frames.Leave)
     except FrameError as error:
@@ -82,6 +82,6 @@ def test_a_wrong_hello_is_refused_with_the_reason(changed, kind, reason):
     assert raised.value.kind == kind
 
 
-def test_deep_nesting_is_refused():
+def test_a_deeply_nested_frame_is_refused():
     with pytest.raises(FrameError):
         decode(b"[" * 60_000)

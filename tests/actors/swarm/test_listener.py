@@ -112,7 +112,7 @@ def test_a_retired_attempt_is_disconnected_and_its_token_refused(world):
     assert (world.present()[1], world.told) == (stale, [JOINED])
 
 
-def test_after_a_delay_of_the_listener_itself_every_grace_starts_again(world):
+def test_grace_periods_restart_after_the_listener_itself_has_stalled(world):
     # given a clock that jumps by an hour, as after a suspend
     clock = ManualClock(datetime(2026, 1, 1, tzinfo=UTC))
     listener = world.listen(grace=60, reconnect_grace=60, clock=clock)
@@ -167,7 +167,7 @@ def test_garbage_from_a_member_ends_its_connection_and_not_its_membership(world)
     assert (listener.is_alive(NODE), world.present()[1]) == (True, WELCOME)
 
 
-def test_a_keepers_heartbeat_does_not_replace_the_hello(world):
+def test_a_heartbeat_sent_before_the_hello_is_refused(world):
     world.listen()
     stranger = world.connect()
 
@@ -177,7 +177,7 @@ def test_a_keepers_heartbeat_does_not_replace_the_hello(world):
 
 
 @pytest.mark.parametrize("frame", [KEEPERS_HEARTBEAT, encode(Heartbeat())], ids=["keeper", "other"])
-def test_a_heartbeat_ends_a_doubt_however_it_is_spelled(world, frame):
+def test_a_heartbeat_in_either_encoding_clears_a_suspected_member(world, frame):
     clock = ManualClock(datetime(2026, 1, 1, tzinfo=UTC))
     listener = world.listen(clock=clock)
     listener.report_doubts(lambda *what: world.tell("doubted", *what))
@@ -192,7 +192,7 @@ def test_a_heartbeat_ends_a_doubt_however_it_is_spelled(world, frame):
     until(lambda: listener.is_alive(NODE), "the end of the doubt")
 
 
-def test_a_hello_that_comes_byte_by_byte_must_be_complete_in_time(world):
+def test_a_hello_sent_too_slowly_is_disconnected_at_the_timeout(world):
     world.listen(hello_timeout=0.2)
     connected = world.connect()
     connected.sendall((1000).to_bytes(4, "big"))
@@ -208,7 +208,7 @@ def test_a_hello_that_comes_byte_by_byte_must_be_complete_in_time(world):
     assert world.told == []
 
 
-def test_two_thousand_silent_or_wrong_connections_keep_no_node_out(world):
+def test_a_node_joins_despite_two_thousand_idle_or_invalid_connections(world):
     world.listen(strangers_max=64)
     with logged("WARNING") as lines:
         for number in range(2_000):

@@ -90,7 +90,7 @@ def test_a_member_without_a_connection_is_lost_after_the_reconnect_grace(members
     assert members.judge(START + RECONNECT) == [Lost(NODE, reason, None)]
 
 
-def test_a_reconnect_in_time_is_not_reported(members):
+def test_a_reconnect_within_the_grace_reports_neither_a_loss_nor_a_join(members):
     members.disconnected(1, START)
     assert members.hello(2, at=START + RECONNECT - MOMENT) == Admitted(None, None)
     assert members.judge(START + RECONNECT) == []
@@ -114,7 +114,7 @@ def test_a_later_session_replaces_an_earlier_one_without_a_loss(members):
     assert "has given way to session 6" in members.hello(3).reason
 
 
-def test_a_retired_attempt_is_not_reported_and_it_and_earlier_ones_cannot_join(members):
+def test_a_retired_attempt_is_not_reported_lost_and_it_and_older_attempts_cannot_join(members):
     assert (members.retire(NODE), members.retire(NODE)) == (1, None)
     assert (members.is_alive(NODE), members.judge(START + GRACE)) == (False, [])
     assert members.process_dead(NODE, "late") is None
@@ -125,7 +125,7 @@ def test_a_retired_attempt_is_not_reported_and_it_and_earlier_ones_cannot_join(m
     assert isinstance(members.hello(3, attempt(2)), Admitted)
 
 
-def test_after_a_delay_of_the_listener_every_grace_starts_again(members):
+def test_restarting_the_grace_periods_delays_the_loss_of_every_member(members):
     # given a second member, without a connection, and an hour in which nobody listened
     gone = attempt(2, "worker-1")
     members.expect(gone)
@@ -153,7 +153,7 @@ def test_thousands_of_members_are_lost_in_order_and_leave_nothing_behind():
     assert members.is_empty()
 
 
-def test_many_attempts_of_one_node_leave_one_number_behind():
+def test_many_retired_attempts_of_a_node_leave_a_single_membership_record():
     members = Swarm()
     for number in range(1, 10_000):
         members.expect(attempt(number))
@@ -227,7 +227,7 @@ def patient(count, *, local):
     return members
 
 
-def test_silence_behind_a_network_is_a_doubt_until_a_heartbeat_or_the_end_of_the_patience():
+def test_a_silent_remote_member_is_suspected_first_and_lost_only_after_a_longer_wait():
     members, back = patient(1, local=False), START + PATIENCE
     assert members.judge(START + GRACE) == [Suspected(NODE, SILENT)]
     assert (members.judge(back), members.is_alive(NODE)) == ([], False)
@@ -241,14 +241,14 @@ def test_silence_behind_a_network_is_a_doubt_until_a_heartbeat_or_the_end_of_the
 
 
 @pytest.mark.parametrize("count", [1, 2, 5])
-def test_one_local_member_that_is_silent_hangs(count):
+def test_a_single_silent_local_member_is_lost_right_after_the_grace(count):
     members = patient(count, local=True)
     for other in range(1, count):
         members.heard(other, START + GRACE)
     assert members.judge(START + GRACE) == [Lost(NODE, SILENT, 0)]
 
 
-def test_local_members_that_fall_silent_together_are_only_doubted():
+def test_local_members_that_fall_silent_together_are_only_suspected():
     members = patient(2, local=True)
     members.heard(1, START + timedelta(seconds=1))
     assert members.judge(START + GRACE) == [Suspected(NODE, SILENT)]
@@ -256,7 +256,7 @@ def test_local_members_that_fall_silent_together_are_only_doubted():
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_an_outage_costs_at_most_one_healthy_node_and_a_dead_one_is_lost_in_the_end(seed):
+def test_an_outage_loses_every_dead_node_and_at_most_one_healthy_node(seed):
     # given an outage for most members, after which each comes back in its own time
     draw = random.Random(seed)
     count, local = draw.randint(1, 9), draw.random() < 0.5

@@ -64,7 +64,7 @@ def is_handled(actor):
     return handled.wait(DEADLINE_S)
 
 
-def test_a_message_that_fails_is_logged_without_variables_and_the_actor_goes_on(system, log):
+def test_an_actor_logs_a_handler_exception_without_local_variables_and_continues(system, log):
     actor = Recorder(system, "driver")
     actor.tell(fail)
     actor.tell("after")
@@ -81,7 +81,7 @@ def test_a_message_that_fails_is_logged_without_variables_and_the_actor_goes_on(
 
 
 @pytest.mark.parametrize("threaded", [False, True])
-def test_a_base_exception_ends_only_its_actor_and_the_watchers_are_told(system, threaded):
+def test_a_base_exception_ends_only_its_actor_and_notifies_the_watchers(system, threaded):
     # given two actors, and a watcher that raises
     dying, other = Recorder(system, "dying"), Recorder(system, "other")
     dying.watch(lambda _reason: [].remove(1))
@@ -122,7 +122,7 @@ def test_ctrl_c_while_a_message_is_pumped_reaches_the_caller(system):
     assert actor.ended.is_set()
 
 
-def test_without_a_free_thread_the_start_fails_and_the_name_stays_free(system, monkeypatch):
+def test_an_actor_that_gets_no_thread_fails_to_start_and_releases_its_name(system, monkeypatch):
     def no_thread(_self):
         raise RuntimeError("can't start new thread")
 
@@ -135,7 +135,7 @@ def test_without_a_free_thread_the_start_fails_and_the_name_stays_free(system, m
     Recorder(system, "driver").start_contained()
 
 
-def test_messages_from_before_a_stop_are_handled_and_later_ones_reported(system, log):
+def test_messages_before_a_stop_are_handled_and_later_messages_count_as_undelivered(system, log):
     actor = Recorder(system, "driver")
     actor.tell("before")
     actor.stop()
@@ -167,7 +167,7 @@ def test_each_message_that_races_with_the_stop_is_handled_or_reported(system):
     assert len(actor.seen) + system.undelivered == 1000
 
 
-def test_a_full_mailbox_is_warned_about_each_time_it_doubles(system, log, monkeypatch):
+def test_a_mailbox_backlog_logs_a_warning_each_time_it_doubles(system, log, monkeypatch):
     monkeypatch.setattr("cluster_reconciler.actors.system.actor.HIGH_WATER", 10)
     actor = Recorder(system, "slow")
 

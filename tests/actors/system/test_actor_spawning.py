@@ -63,7 +63,7 @@ def system():
     assert system.stop(DEADLINE) == ()
 
 
-def test_a_thread_goes_on_after_failures_and_its_death_is_reported(system):
+def test_a_threaded_actor_survives_exceptions_and_reports_its_death_on_system_exit(system):
     told, said, deaths = threading.Event(), [], []
 
     def died(reason):
@@ -79,7 +79,7 @@ def test_a_thread_goes_on_after_failures_and_its_death_is_reported(system):
     handle.tell("this does not raise")
 
 
-def test_a_taken_name_gets_a_number_and_the_stack_size_is_restored(system):
+def test_spawning_numbers_duplicate_actor_names_and_restores_the_stack_size(system):
     spawner, before = ThreadSpawner(system), threading.stack_size()
     for _ in range(3):
         spawner.spawn("worker-0", Notes("a", []), nobody)
@@ -87,7 +87,9 @@ def test_a_taken_name_gets_a_number_and_the_stack_size_is_restored(system):
     assert threading.stack_size() == before
 
 
-def test_many_short_threads_leave_none_behind_and_are_numbered_in_order(system, monkeypatch):
+def test_short_lived_actors_leak_no_threads_and_their_messages_are_numbered_in_order(
+    system, monkeypatch
+):
     deliveries, receive = [], BehaviourActor.on_receive
 
     def noting(actor, message):
@@ -172,13 +174,13 @@ def test_a_system_stops_the_newest_actor_first_and_names_those_that_hang(system)
     release.set()
 
 
-def test_two_live_actors_of_one_name_are_refused(system):
+def test_a_second_live_actor_with_the_same_name_is_refused(system):
     ContainedActor(system, "driver")
     with pytest.raises(ActorStartFailed, match="already has a live actor of that name"):
         ContainedActor(system, "driver")
 
 
-def test_a_free_thread_takes_the_next_work_and_a_busy_one_delays_none(monkeypatch):
+def test_the_thread_pool_reuses_idle_threads_and_does_not_wait_for_busy_threads(monkeypatch):
     monkeypatch.setattr(threads, "LINGER_S", NEVER_S)
     pool, ran, go = threads.ReusedThreads(), SimpleQueue(), threading.Event()
 

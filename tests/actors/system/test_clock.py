@@ -20,7 +20,7 @@ def test_the_system_clock_reads_the_wall_once_and_then_follows_the_monotonic_clo
     assert clock.now() == END_OF_TIME
 
 
-def test_the_manual_clock_moves_only_when_it_is_told_to():
+def test_the_manual_clock_moves_only_by_advance_or_set():
     clock = ManualClock(START)
     assert clock.advance(timedelta(seconds=3)) == START + timedelta(seconds=3)
     assert clock.set(START + timedelta(seconds=4)) == clock.now()
@@ -42,6 +42,6 @@ def test_the_manual_clock_refuses_to_go_back():
     [ManualClock, lambda naive: SystemClock(wall=lambda: naive), ManualClock(START).set],
     ids=["manual", "system", "set"],
 )
-def test_a_time_without_a_zone_is_refused(use):
+def test_clocks_refuse_a_datetime_without_a_time_zone(use):
     with pytest.raises(ValueError, match="needs an aware time"):
         use(NAIVE)

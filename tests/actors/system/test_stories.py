@@ -73,11 +73,11 @@ def actor_after(*messages):
         ("anything at all", ()),
     ],
 )
-def test_what_a_message_is_about(message, expected):
+def test_correlate_extracts_the_node_attempt_and_operation_of_a_message(message, expected):
     assert correlate(message) == Correlation(*expected)
 
 
-def test_the_story_of_a_node_has_its_messages_failures_and_events_each_on_one_line():
+def test_node_history_has_a_line_per_message_failure_and_event():
     actor = actor_after(
         m.Trigger(),
         seen(m.BootstrapFailed(SESSION, "exit 1:\nfault\x1b[2J")),
@@ -94,13 +94,13 @@ def test_the_story_of_a_node_has_its_messages_failures_and_events_each_on_one_li
     ]
 
 
-def test_a_story_loses_its_oldest_lines(monkeypatch):
+def test_node_history_drops_its_oldest_lines_at_the_limit(monkeypatch):
     monkeypatch.setattr(driver_actor, "REMEMBERED_MAX", 3)
     actor = actor_after(*(seen(m.NodeLost(str(number))) for number in range(1, 6)))
     assert [line[-1] for line in actor.story(NODE)] == ["3", "4", "5"]
 
 
-def test_a_line_has_a_limited_length_and_no_control_characters():
+def test_a_history_line_is_truncated_and_has_control_characters_escaped():
     assert one_line("x" * 600) == "x" * 499 + "…"
     assert one_line("a\tb\u202e", 10) == r"a\tb\u202e"
 
@@ -126,7 +126,7 @@ def test_a_line_has_a_limited_length_and_no_control_characters():
         (m.LeaseDestroyed(confirmed=False), "its machine is still there"),
     ],
 )
-def test_every_outcome_is_described(outcome, words):
+def test_every_operation_outcome_has_a_readable_description(outcome, words):
     assert describe(m.ExecutorResult(NODE, OPERATION, outcome)) == f"op(3,2) {words}"
     assert describe(seen(m.OperationSucceeded(OPERATION, outcome))) == f"op(3,2) {words}"
 
@@ -161,5 +161,5 @@ CHECKING = m.BootstrapObserved(SESSION, m.BootstrapStage.BOOT_CHECKING, 7, None,
     ],
     ids=lambda value: value if isinstance(value, str) else type(value).__name__,
 )
-def test_every_message_is_described(message, words):
+def test_every_driver_message_has_a_readable_description(message, words):
     assert describe(message) == words

@@ -48,7 +48,7 @@ def soon():
     return datetime.now(UTC) + timedelta(milliseconds=10)
 
 
-def test_timers_fire_in_the_order_of_time_and_then_in_which_they_were_set(timers):
+def test_timers_fire_by_due_time_and_then_in_scheduling_order(timers):
     for key, seconds in (("late", 2), ("b", 1), ("a", 1), ("never", 9)):
         timers.set(key, seconds)
     assert (timers.next_due(), timers.fire_due()) == (START + SECOND, 0)
@@ -56,7 +56,7 @@ def test_timers_fire_in_the_order_of_time_and_then_in_which_they_were_set(timers
     assert timers.next_due() == START + 9 * SECOND
 
 
-def test_a_key_that_is_set_again_is_replaced_and_a_cancelled_one_never_fires(timers):
+def test_rescheduling_replaces_a_timer_and_a_cancelled_timer_never_fires(timers):
     timers.set("key", 1, "first")
     timers.set("key", 2, "second")
     timers.set("gone", 0)
@@ -66,7 +66,7 @@ def test_a_key_that_is_set_again_is_replaced_and_a_cancelled_one_never_fires(tim
     assert (timers.fired, timers.next_due()) == (["second"], None)
 
 
-def test_a_timer_that_is_set_by_a_callback_waits_for_the_next_call(timers):
+def test_a_timer_scheduled_by_a_callback_fires_only_in_the_next_round(timers):
     def again():
         timers.fired.append("again")
         timers.schedule("key", START - SECOND, again)
@@ -77,25 +77,25 @@ def test_a_timer_that_is_set_by_a_callback_waits_for_the_next_call(timers):
     assert (timers.fire_due(), timers.fired) == (1, ["again", "other", "again"])
 
 
-def test_a_callback_that_raises_does_not_stop_the_others(timers):
+def test_a_timer_callback_that_raises_does_not_stop_other_timers(timers):
     timers.schedule("bad", START, lambda: [].remove(1))
     timers.set("good", 0)
     assert (timers.fire_due(), timers.fired) == (2, ["good"])
 
 
-def test_a_key_that_is_replaced_very_often_does_not_fill_the_memory(timers):
+def test_rescheduling_a_timer_many_times_keeps_a_single_entry(timers):
     for number in range(20_000):
         timers.schedule("key", START + number * SECOND, nothing)
     assert len(timers.current) == 1
     assert timers.next_due() == START + 19_999 * SECOND
 
 
-def test_a_time_without_a_zone_is_refused(timers):
+def test_timers_refuse_a_datetime_without_a_time_zone(timers):
     with pytest.raises(ValueError, match="timer 'key' needs an aware time"):
         timers.schedule("key", START.replace(tzinfo=None), nothing)
 
 
-def test_the_thread_goes_on_after_callbacks_that_raise_and_calls_earlier_timers_first(threaded):
+def test_the_timer_thread_survives_callback_errors_and_wakes_for_earlier_timers(threaded):
     done, now = threading.Event(), datetime.now(UTC)
 
     def leave():
@@ -112,7 +112,7 @@ def test_the_thread_goes_on_after_callbacks_that_raise_and_calls_earlier_timers_
     assert again.wait(DEADLINE_S)
 
 
-def test_the_thread_is_woken_only_for_a_timer_that_it_would_miss(threaded, monkeypatch):
+def test_the_timer_thread_is_woken_only_for_an_earlier_deadline(threaded, monkeypatch):
     tomorrow, done, woken = datetime.now(UTC) + timedelta(days=1), threading.Event(), []
     monkeypatch.setattr("cluster_reconciler.actors.system.timers.FIRST_WAIT", timedelta(hours=1))
     threaded.schedule("key", tomorrow, nothing)
@@ -127,7 +127,7 @@ def test_the_thread_is_woken_only_for_a_timer_that_it_would_miss(threaded, monke
     assert done.wait(DEADLINE_S)
 
 
-def test_closing_waits_no_longer_than_it_may_and_later_timers_are_ignored():
+def test_closing_timers_respects_its_timeout_and_ignores_later_timers():
     timers = ThreadTimers(SystemClock(), name="timers-of-this-test")
     entered, release = threading.Event(), threading.Event()
 

@@ -25,12 +25,12 @@ assert logger.wants("INFO")
 
 
 @pytest.mark.process
-def test_details_are_not_wanted_until_the_program_sets_up_a_log():
+def test_detailed_logging_is_off_until_the_application_configures_a_log():
     plain = {name: value for name, value in os.environ.items() if not name.startswith("LOGURU_")}
     subprocess.run([sys.executable, "-c", PROGRAM], env=plain, check=True, timeout=DEADLINE_S)
 
 
-def test_a_log_that_begins_late_gets_the_next_failure_as_the_first(tmp_path, monkeypatch):
+def test_failures_before_logging_is_enabled_do_not_count_as_repeats(tmp_path, monkeypatch):
     run = Recording(tmp_path / "run.jsonl")
     failure = ClusterEvent(START, EventKind.FAILED, "g-0", 1, "no capacity")
     with monkeypatch.context() as unread:

@@ -47,7 +47,7 @@ def test_a_driver_that_has_died_raises_at_every_step(end):
         (float("nan"), "found nan"),
     ],
 )
-def test_a_wait_that_is_negative_or_no_number_is_refused(wait, said):
+def test_the_stepping_cluster_refuses_to_advance_by_a_negative_time_or_nan(wait, said):
     c = Stepped()
     with pytest.raises(ValueError, match=said):
         c.advance(wait)
@@ -62,12 +62,12 @@ def test_a_wait_that_is_negative_or_no_number_is_refused(wait, said):
         ({"start": datetime(2026, 1, 1)}, "start must be an aware time, found the naive 2026"),
     ],
 )
-def test_wrong_arguments_are_refused(wrong, said):
+def test_the_stepping_cluster_refuses_invalid_constructor_arguments(wrong, said):
     with pytest.raises(ValueError, match=said):
         Stepped(**wrong)
 
 
-def test_a_message_about_one_node_checks_only_that_node(monkeypatch):
+def test_a_message_about_a_node_checks_the_invariants_of_only_that_node(monkeypatch):
     c = Stepped(shape(group(count=50)))
     creates, checked = c.drive(), []
     monkeypatch.setattr(

@@ -8,7 +8,7 @@ from cluster_reconciler.executors import MemoryProvider
 from tests.kits.driver.driver_kit import World
 
 
-def test_a_world_converges_and_can_be_removed():
+def test_the_stepping_world_converges_and_scales_to_zero_without_leftovers():
     world = World(5)
     world.settle()
     assert (world.cluster.converged, len(world.live)) == (True, 5)
@@ -18,7 +18,7 @@ def test_a_world_converges_and_can_be_removed():
     assert (world.executors.attempts, world.executors.recorded) == (0, 0)
 
 
-def test_time_stops_at_each_moment_at_which_something_is_due():
+def test_run_to_next_advances_the_clock_to_each_deadline():
     world, moments = World(), []
     world.script.create().refuse(times=3)
     begun = world.now
@@ -27,7 +27,7 @@ def test_time_stops_at_each_moment_at_which_something_is_due():
     assert (moments, world.cluster.converged) == ([1, 3, 7], True)
 
 
-def test_a_slow_call_takes_its_time_and_delays_nobody_else():
+def test_a_scripted_slow_call_delays_only_its_own_node():
     world = World(2)
     world.slow(world.script.create("g-0"), seconds=50)
     for seconds in (0, 49.9):
@@ -37,14 +37,14 @@ def test_a_slow_call_takes_its_time_and_delays_nobody_else():
     assert world.ready == {"g-0", "g-1"}
 
 
-def test_a_condition_that_is_not_reached_in_time_is_an_error():
+def test_run_until_raises_when_its_condition_is_not_met_in_time():
     world = World()
     world.script.create().refuse(times=None)
     with pytest.raises(AssertionError, match="not reached within 30"):
         world.run_until(lambda: world.cluster.converged, within=30)
 
 
-def test_closing_ends_paused_calls():
+def test_closing_the_stepping_world_ends_its_slow_calls():
     world = World()
     world.slow(world.script.create(), seconds=86_400)
     world.settle()
@@ -80,7 +80,7 @@ def with_account():
     ("attempt", "found"),
     [(99, r"machines that nobody knows of.*attempt=99"), (1, "two machines or sessions of one")],
 )
-def test_a_machine_that_the_driver_did_not_ask_for_is_found(made, attempt, found):
+def test_the_stepping_world_detects_unknown_and_duplicate_machines(made, attempt, found):
     world, providers = made()
     world.settle()
     assert (world.cluster.converged, len(world.live)) == (True, 1)
@@ -94,7 +94,7 @@ def test_a_machine_that_the_driver_did_not_ask_for_is_found(made, attempt, found
             world.settle()
 
 
-def test_a_provider_that_lies_about_a_destroy_is_found():
+def test_the_stepping_world_detects_a_falsely_confirmed_destroy():
     world = World()
     world.settle()
     world.script.destroy().lie()

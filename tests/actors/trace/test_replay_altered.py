@@ -70,14 +70,14 @@ def changed(log, which, place, value):
     return number, found
 
 
-def test_an_unchanged_log_is_equal(log):
+def test_replay_reports_an_unchanged_trace_as_equal(log):
     for _ in range(2):
         found = report(log)
         assert (found.exit_code, found.equal, found.messages) == (0, True, len(lines_of(log)) - 1)
         log.write_bytes(sealed(lines_of(log)))
 
 
-def test_a_changed_byte_is_reported_at_its_line(log):
+def test_replay_reports_a_changed_byte_at_its_line(log):
     dice, lines = random.Random(SEED), lines_of(log)
     for number, line in enumerate(lines, 1):
         for place in (0, dice.randrange(len(line) - 1), len(line) - 3):
@@ -96,7 +96,7 @@ def test_a_changed_byte_is_reported_at_its_line(log):
 
 
 @pytest.mark.parametrize("what", ["removed", "doubled", "swapped"])
-def test_a_moved_line_is_reported_even_if_the_replay_is_equal(log, what):
+def test_replay_reports_removed_duplicated_or_swapped_lines_as_altered(log, what):
     # Given the pass after a trigger, which decided nothing
     lines, at = lines_of(log), number_of(log, "trigger") - 1
     moved = {
@@ -141,7 +141,7 @@ def test_a_moved_line_is_reported_even_if_the_replay_is_equal(log, what):
         )),
     ],
 )  # fmt: skip
-def test_a_difference_names_the_line_the_node_the_field_and_both_values(
+def test_a_replay_difference_names_the_line_node_field_and_both_values(
     log, which, place, value, expected
 ):
     number, found = changed(log, which, place, value)
@@ -167,7 +167,7 @@ def test_a_changed_header_is_reported_at_the_first_message_that_differs(log, pla
     assert field in (None, found.difference.field)
 
 
-def test_another_seed_is_reported_at_the_first_random_delay(tmp_path):
+def test_replay_detects_a_changed_seed_at_the_first_random_delay(tmp_path):
     policy = msgspec.structs.replace(POLICY, jitter=0.5)
     run = Recording(tmp_path / "run.jsonl", shape(), policy)
     [create] = run.begin()
@@ -178,7 +178,7 @@ def test_another_seed_is_reported_at_the_first_random_delay(tmp_path):
     )  # fmt: skip
 
 
-def test_a_difference_is_shown_with_what_led_to_it_and_the_node_s_story(log):
+def test_a_replay_difference_is_shown_with_preceding_messages_and_node_history(log):
     number, found = changed(log, "refusal", "at", EARLIER)
     said = replay(log)
     assert (said.code, said.err) == (1, "")

@@ -56,7 +56,7 @@ def with_node(**changes):
     return replace(STATE, nodes={NODE: replace(STATE.nodes[NODE], **changes)})
 
 
-def test_exceptions_of_one_type_are_no_difference():
+def test_replay_treats_exceptions_of_the_same_type_as_equal():
     assert unlike_raised("KeyError: 'a'", "KeyError: 'b'") is None
 
 
@@ -79,7 +79,9 @@ def test_exceptions_of_one_type_are_no_difference():
     ],
     ids=["a field", "gone", "there", "only a checksum"],
 )  # fmt: skip
-def test_a_node_that_differs(run, replayed, field, expected, found, words):
+def test_a_node_difference_names_the_field_and_both_values(
+    run, replayed, field, expected, found, words
+):
     unlike = unlike_state(line_of(run, NODE), replayed, [NODE])
     *_, told = unlike.reason.partition("the replay changed n-0; ")
     assert (unlike.node, unlike.field, unlike.expected, unlike.found, told) == (
@@ -94,7 +96,7 @@ def test_a_node_that_differs(run, replayed, field, expected, found, words):
         ([], [NODE], "the replay changed n-0; the replay changed n-0, the run did not"),
     ],
 )
-def test_a_node_that_only_one_of_the_two_changed(in_run, in_replay, end):
+def test_a_node_changed_only_in_the_run_or_only_in_the_replay_is_reported(in_run, in_replay, end):
     unlike = unlike_state(line_of(STATE, *in_run), STATE, in_replay)
     words = {True: "changed", False: "not changed"}
     assert unlike == Unlike(
@@ -103,7 +105,7 @@ def test_a_node_that_only_one_of_the_two_changed(in_run, in_replay, end):
     assert unlike.reason.endswith(end)
 
 
-def test_other_differences_of_a_state():
+def test_state_differences_describe_attempt_ids_unrecorded_messages_and_many_nodes():
     allocator = unlike_state(line_of(STATE), replace(STATE, next_attempt_id=10), [])
     assert (allocator.field, allocator.found) == ("next_attempt_id", "10")
     assert "the replay has 10 and 1" in allocator.reason
@@ -132,12 +134,12 @@ def test_other_differences_of_a_state():
     ],
     ids=["more", "another", "fewer"],
 )  # fmt: skip
-def test_other_calls_to_the_executor(calls, answers, reason):
+def test_differing_executor_calls_are_described(calls, answers, reason):
     unlike = unlike_calls(calls, answers)
     assert (unlike.reason, unlike.node, unlike.field) == (reason, None, "calls")
 
 
-def test_another_command_and_a_missing_plan():
+def test_a_differing_effect_and_a_missing_plan_are_described():
     other = replace(EFFECT, command=replace(CREATE, adopt_only=True))
     assert unlike_effects([other], [SubmitAnswer(ONE, effect=effect_mark(EFFECT).sum)]).reason == (
         "the effect op(1,1) of n-0, a create_lease, is not the one that the run submitted under "
@@ -146,7 +148,7 @@ def test_another_command_and_a_missing_plan():
     assert unlike_plan(PlanChecksum(0), None).reason == "the run had a plan, the replay has none"
 
 
-def test_the_mark_of_a_plan_holds_all_of_it():
+def test_the_plan_checksum_covers_every_field_of_the_plan():
     plan = ReconcilePlan((Dispatch(EFFECT), Dispatch(EFFECT)), 4, NOW, (), True)
     mark = plan_mark(plan, [], LATER, ["n-1"])
     sums = mark.actions_sum, mark.held_back_sum
@@ -156,7 +158,7 @@ def test_the_mark_of_a_plan_holds_all_of_it():
     assert submitted == mark
 
 
-def test_a_plan_with_many_nodes_held_back_has_only_their_number():
+def test_the_plan_checksum_has_only_a_count_when_many_nodes_are_held_back():
     plan = ReconcilePlan((), 1)
     names = [f"n-{number}" for number in range(NAMED_MAX + 1)]
     few = [plan_mark(plan, [], None, some) for some in (names[1:], set(names[1:]), names[:-1])]
@@ -166,7 +168,7 @@ def test_a_plan_with_many_nodes_held_back_has_only_their_number():
 
 
 @pytest.mark.parametrize("count", [0, 3])
-def test_the_digest_changes_with_every_field_of_every_node(count):
+def test_the_state_digest_changes_when_a_node_or_cluster_field_changes(count):
     nodes = {f"n-{number:02}": ready() for number in range(count)}
     state = ClusterState(3, 9, nodes)
     found, changed = state_checksums(state, set(nodes))
@@ -190,7 +192,7 @@ def test_the_digest_changes_with_every_field_of_every_node(count):
     assert len(digests) == 1 + len(others)
 
 
-def test_the_digest_depends_on_the_spec_and_not_on_the_cache(monkeypatch):
+def test_the_state_digest_depends_on_the_spec_and_not_on_the_checksum_cache(monkeypatch):
     monkeypatch.setattr(checksums, "SPECS_MAX", 2)
     record = STATE.nodes[NODE].record
     spec = record.desired

@@ -63,7 +63,7 @@ def runs(pid, *words):
 
 
 @pytest.mark.process
-def test_a_run_of_up_replays_equal(log):
+def test_the_trace_of_a_real_up_replays_identically(log):
     ran, lines = proved(log), lines_of(log)
     passes = [line for line in lines if isinstance(line.message, RunPass)]
     assert {type(line.message) for line in lines} >= {UpdateDesired, Drain, RunPass}
@@ -81,7 +81,7 @@ def test_a_run_of_up_replays_equal(log):
 
 
 @pytest.mark.process
-def test_trace_tells_each_node_s_life(log):
+def test_trace_summary_of_a_real_run_lists_its_nodes_operations_and_phases(log):
     summary = msgspec.json.decode(trace(log, "--summary", "--json").out, type=TraceSummary)
     assert [(node["node"], node["phase"]) for node in summary.nodes] == [
         ("w-0", "gone"), ("w-1", "gone"), ("w-2", "gone"),
@@ -93,7 +93,7 @@ def test_trace_tells_each_node_s_life(log):
 
 
 @pytest.mark.process
-def test_no_literal_secret_is_printed(log):
+def test_replay_never_prints_a_literal_secret(log):
     assert "a-literal-secret" in log.read_text()
     lines = lines_of(log)
     middle = lines[len(lines) // 2].sequence
@@ -104,7 +104,7 @@ def test_no_literal_secret_is_printed(log):
 
 
 @pytest.mark.usefixtures("quiet_log")
-def test_a_run_of_a_host_program_with_faults_replays_equal(tmp_path):
+def test_the_trace_of_a_python_cluster_with_provider_failures_replays_identically(tmp_path):
     path, provider = tmp_path / "trace.jsonl", MemoryProvider()
     provider.script.create("g-1").refuse("sold out", times=3)
     provider.script.create("g-2").lose_reply(times=1)

@@ -21,7 +21,7 @@ def run(tmp_path):
     return Recording(tmp_path / "run.jsonl", shape())
 
 
-def test_a_question_is_recorded_as_the_message_in_it(run):
+def test_a_request_is_traced_as_the_message_that_it_wraps(run):
     replies = {}
 
     def ask(name, message, *, cancelled=False):
@@ -50,7 +50,7 @@ def test_a_question_is_recorded_as_the_message_in_it(run):
     assert proved(path).status.generation == 3
 
 
-def test_a_replay_shows_commands_and_events_that_the_trace_does_not_hold(run):
+def test_replay_reconstructs_effects_and_events_that_the_trace_does_not_store(run):
     [create] = run.begin()
     run.answer(create)
     _, told = replayed(run.close())
@@ -68,7 +68,7 @@ def test_a_replay_shows_commands_and_events_that_the_trace_does_not_hold(run):
         ("plan_mark", "has no digest: TypeError('strange')", (0, 2, 0)),
     ],
 )
-def test_without_a_checksum_the_run_goes_on_and_the_replay_compares_less(
+def test_a_checksum_error_does_not_stop_the_run_and_replay_skips_that_comparison(
     run, monkeypatch, name, text, missing
 ):
     def fails(*_):
@@ -92,7 +92,7 @@ def test_without_a_checksum_the_run_goes_on_and_the_replay_compares_less(
     ) == missing
 
 
-def test_a_message_of_a_derived_type_is_recorded_by_its_name(run):
+def test_a_message_subclass_is_traced_only_by_its_type_name(run):
     class Trigger2(Trigger, frozen=True, tag=True):
         pass
 
@@ -114,7 +114,7 @@ def test_a_message_of_a_derived_type_is_recorded_by_its_name(run):
         ((1, 0, 2), (False, False, False)),
     ],
 )
-def test_lines_fit_in_their_order_alone(order, fit):
+def test_the_checksum_chain_accepts_lines_only_in_their_original_order(order, fit):
     chain = Chain()
     lines = [closed(chain, b'{"n":%d}' % number) for number in range(3)]
     reader, bare = Chain(), Chain()
@@ -123,11 +123,11 @@ def test_lines_fit_in_their_order_alone(order, fit):
 
 
 @pytest.mark.parametrize("raw", [b"", b"\n", b"{}\n", b'{"n":1,"chain":"zzzzzzzz"}\n'])
-def test_a_line_without_a_valid_checksum_does_not_fit(raw):
+def test_the_checksum_chain_rejects_a_line_without_a_valid_checksum(raw):
     assert not Chain().fits(raw)
 
 
-def test_a_changed_line_is_reported_once_behind_it(run):
+def test_the_trace_reader_reports_an_altered_line_once_right_after_that_line(run):
     run.begin()
     path = run.close()
     lines = path.read_bytes().splitlines(keepends=True)

@@ -46,7 +46,7 @@ def sequences(log):
         ("replay_node.txt", ["--node", "g-1", "--state"]),
     ],
 )
-def test_an_equal_log(log, golden, words):
+def test_replay_output_for_an_equal_trace_matches_the_golden_file(log, golden, words):
     numbers = {"the fourth last message": sequences(log)[-4]}
     said = replay(log, *(numbers.get(word, word) for word in words))
     assert (said.code, said.err) == (0, "")
@@ -54,7 +54,7 @@ def test_an_equal_log(log, golden, words):
     assert "\x1b" not in said.out + replay(log, *words[:1], "--json").out
 
 
-def test_a_difference(log):
+def test_replay_output_for_a_differing_trace_matches_the_golden_file(log):
     lines = log.read_bytes().splitlines(keepends=True)
     number = next(n for n, line in enumerate(lines) if b"the reply was lost" in line)
     lines[number] = lines[number].replace(
@@ -67,7 +67,7 @@ def test_a_difference(log):
     compare("replay_differs.txt", shown)
 
 
-def test_the_document(log):
+def test_replay_json_has_counts_node_state_and_node_history(log):
     found = report(log, "--state", "--node", "g-0")
     assert (found.messages, found.passes, found.nodes, found.ready) == (
         len(sequences(log)), found.plans_compared, 2, 0,
@@ -81,7 +81,7 @@ def test_the_document(log):
     assert (story, story[-1]) == (sorted(set(story)), found.state["sequence"])
 
 
-def test_until_stops_after_that_message(log):
+def test_replay_until_stops_after_the_given_message(log):
     numbers = sequences(log)
     found = [report(log, "--state", "--until", number) for number in [0, *numbers]]
     assert [(one.messages, one.state["sequence"], one.equal) for one in found] == [
@@ -90,13 +90,13 @@ def test_until_stops_after_that_message(log):
     assert "after message 0:" in replay(log, "--until", 0, "--state").out
 
 
-def test_an_unknown_node_is_told(log):
+def test_replay_says_nothing_matches_for_an_unknown_node(log):
     for flags in ((), ("--json",), ("--state",)):
         said = replay(log, "--node", "g1", *flags)
         assert (said.code, said.err) == (0, "nothing matches\n")
 
 
-def test_a_huge_line_is_read_like_any_other(log):
+def test_replay_handles_a_two_megabyte_line(log):
     lines = log.read_bytes().splitlines(keepends=True)
     blown = lines[0].replace(b'"versions":{', b'"versions":{"more":"%b",' % (b"x" * 2_000_000))
     log.write_bytes(b"".join([blown, *lines[1:]]))
@@ -115,7 +115,7 @@ def test_a_line_without_a_digest_is_not_counted_as_compared(log):
     assert (found.equal, found.messages - found.compared) == (True, 1)
 
 
-def test_it_writes_no_file(log, tmp_path, monkeypatch):
+def test_replay_writes_no_file(log, tmp_path, monkeypatch):
     elsewhere, before = tmp_path / "elsewhere", log.read_bytes()
     elsewhere.mkdir()
     monkeypatch.chdir(elsewhere)
@@ -124,7 +124,7 @@ def test_it_writes_no_file(log, tmp_path, monkeypatch):
     assert (list(elsewhere.iterdir()), log.read_bytes()) == ([], before)
 
 
-def test_a_terminal_gets_colours(log, monkeypatch):
+def test_replay_uses_colours_on_a_terminal_unless_disabled(log, monkeypatch):
     plain = replay(log, "--state").out
     monkeypatch.setattr(Output, "stdout_is_terminal", True)
     monkeypatch.setenv("TERM", "xterm-256color")

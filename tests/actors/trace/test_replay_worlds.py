@@ -51,7 +51,7 @@ def run(tmp_path):
 
 
 @pytest.mark.parametrize("seed", sorted({2, 5, SEED}))
-def test_a_simulated_life_replays_equal(tmp_path, seed):
+def test_the_trace_of_a_simulated_run_replays_identically(tmp_path, seed):
     life, path = draw(seed), tmp_path / "life.jsonl"
     world = SimulatedWorld(life)
     writer = trace_world(world, path, life.retry)
@@ -73,7 +73,7 @@ def test_a_simulated_life_replays_equal(tmp_path, seed):
     assert (quick.difference, quick.state) == (None, full.state)
 
 
-def test_a_trace_of_a_version_that_repaired_all_at_once_replays_equal(tmp_path):
+def test_a_trace_from_before_repair_share_existed_replays_identically(tmp_path):
     # given a run without a limit for repairs, in which six nodes are lost at once
     every = replace(group(count=6), repair_share=1.0)
     run = Recording(tmp_path / "life.jsonl", shape(every))
@@ -152,7 +152,7 @@ def every_message(generation, dice):
     ]
 
 
-def test_a_quick_replay_sees_another_state_and_other_calls(run):
+def test_a_quick_replay_detects_differing_state_and_executor_calls(run):
     [create] = run.begin()
     run.fail(create, "no reply", Disposition.AMBIGUOUS)
     run.tell(Drain())
@@ -193,7 +193,7 @@ def test_refused_expired_and_withdrawn_operations_replay_equal(run, answer):
 # -- defects --------------------------------------------------------------------------------------
 
 
-def test_an_exception_that_only_the_run_raised_is_a_difference(run):
+def test_replay_reports_an_exception_that_only_the_original_run_raised(run):
     plan_and_apply = run.driver._plan_and_apply
 
     def raises_once():
@@ -209,7 +209,7 @@ def test_an_exception_that_only_the_run_raised_is_a_difference(run):
     )  # fmt: skip
 
 
-def test_an_exception_that_both_raise_is_no_difference(run, monkeypatch):
+def test_replay_accepts_an_exception_raised_in_both_the_run_and_the_replay(run, monkeypatch):
     def fails_after_a_loss(state, desired, now):
         if any(node.record.failed_at is not None for node in state.nodes.values()):
             raise ZeroDivisionError("a defect")

@@ -114,7 +114,7 @@ def written(path, *messages, **options):
     return list(read_trace(path))
 
 
-def test_the_reader_returns_what_was_written(path):
+def test_the_trace_reader_returns_the_header_and_messages_that_were_written(path):
     result = ExecutorResult(NODE, OPERATION, None, ERROR)
     answers = SubmitAnswer(OPERATION, result), SubmitAnswer(OPERATION, raised="it is closed")
     header, *lines = written(path, *MESSAGES, calls=answers)
@@ -128,7 +128,7 @@ def test_the_reader_returns_what_was_written(path):
     ]
 
 
-def test_a_line_whose_checksums_are_given_is_written_in_its_turn(path):
+def test_a_trace_line_with_precomputed_checksums_is_written_in_order(path):
     traced = begin(path, Trigger())
     traced.write(Delivery(LOST, 2, NOW, "driver").record(), LOST, (), "0a1b2c3d", raised="odd")
     traced.close()
@@ -136,7 +136,7 @@ def test_a_line_whose_checksums_are_given_is_written_in_its_turn(path):
     assert line == TraceLine(2, NOW, "driver", LOST, (), "0a1b2c3d", raised="odd")
 
 
-def test_a_line_is_in_the_file_without_a_further_one_and_only_its_owner_may_read_it(path):
+def test_the_trace_is_flushed_promptly_is_private_and_ignores_writes_after_close(path):
     traced = begin(path, Trigger())
     # A killed process loses what is younger than this.
     until(lambda: path.read_bytes().count(b"\n") == 2, "both lines")
@@ -159,14 +159,14 @@ def test_the_traces_of_earlier_runs_are_kept(path, log):
     assert "is kept as on_another_disk.jsonl.2" in log[-1]
 
 
-def test_a_file_that_is_no_trace_is_not_touched(path):
+def test_the_trace_writer_refuses_to_overwrite_a_file_that_is_not_a_trace(path):
     path.write_text("[groups.worker]\n")
     with pytest.raises(FileExistsError, match="is no trace; choose another name"):
         begin(path, Trigger())
     assert [file.read_text() for file in path.parent.iterdir()] == ["[groups.worker]\n"]
 
 
-def test_other_messages_are_written_as_their_type(path, log):
+def test_unknown_or_unencodable_messages_are_traced_only_by_type_name(path, log):
     foreign = NodeObserved(NODE, ATTEMPT, NodeLost(object()))
     _, query, observed, trigger = written(path, {"secret": "hunter2"}, foreign, Trigger())
     assert (query.message, observed.message, trigger.message) == (
@@ -189,7 +189,7 @@ def test_redact_changes_shape_and_messages_before_they_are_written(path):
         begin(path, redact=lambda _: None)
 
 
-def test_a_message_is_written_as_it_was_when_it_was_handled(path, starved):
+def test_mutating_a_message_after_handling_does_not_change_its_trace_line(path, starved):
     lease = LeaseFacts(KIND, "lease-1", provider_metadata={"zone": "a"})
     traced = begin(path, ExecutorResult(NODE, OPERATION, LeaseCreated(lease)))
     lease.provider_metadata["zone"] = "b"
@@ -199,7 +199,7 @@ def test_a_message_is_written_as_it_was_when_it_was_handled(path, starved):
     assert line.message.outcome.lease.provider_metadata == {"zone": "a"}
 
 
-def test_a_driver_that_outruns_the_thread_fills_no_memory_and_loses_no_line(
+def test_the_trace_queue_stays_bounded_and_loses_no_line_when_its_thread_lags(
     path, starved, monkeypatch
 ):
     monkeypatch.setattr(writer, "WAITING_MAX", 50_000)
@@ -211,13 +211,15 @@ def test_a_driver_that_outruns_the_thread_fills_no_memory_and_loses_no_line(
     assert [line.sequence for line in lines] == [*range(1, 2_001)]
 
 
-def test_answers_that_cannot_be_encoded_are_left_out(path, log):
+def test_unencodable_executor_answers_are_omitted_from_the_trace(path, log):
     _, line = written(path, RunPass(), calls=[SubmitAnswer(OPERATION, object())])
     assert (line.message, line.answers) == (RunPass(), ())
     assert "a line cannot be encoded" in "".join(log)
 
 
-def test_a_disk_that_hangs_ends_the_trace_which_says_so_and_holds_nobody(path, log, monkeypatch):
+def test_a_hanging_disk_ends_the_trace_with_a_note_and_does_not_block_the_driver(
+    path, log, monkeypatch
+):
     # given a pipe that nobody reads, in place of a disk that hangs
     monkeypatch.setattr(writer, "BYTES_MAX", 50_000)
     monkeypatch.setattr(writer, "WAITING_MAX", 50_000)
@@ -246,7 +248,7 @@ def test_a_full_disk_ends_the_trace_and_not_the_driver(log):
     assert sum("ends here, it cannot be written" in line for line in log) == 1
 
 
-def test_a_trace_that_is_cut_anywhere_is_read_up_to_there(path):
+def test_a_truncated_trace_is_readable_up_to_the_cut(path):
     complete = written(path, Trigger(), LOST)
     whole = path.read_bytes()
     ends = [place for place, byte in enumerate(whole) if byte == ord("\n")]
@@ -261,14 +263,14 @@ def test_a_trace_that_is_cut_anywhere_is_read_up_to_there(path):
             assert [*read, last] == complete[: len(read) + 1]
 
 
-def test_another_version_is_refused_with_both_versions(path):
+def test_an_unsupported_trace_format_is_refused_with_both_version_numbers(path):
     path.write_bytes(b'{"type":"header","version":99,"something":"new"}\n')
     with pytest.raises(TraceVersionError, match="format 99, this program reads format 2") as raised:
         list(read_trace(path))
     assert (raised.value.found, raised.value.expected) == (99, TRACE_VERSION)
 
 
-def test_digests_are_the_same_in_every_process_and_differ_by_state():
+def test_state_digests_are_stable_and_differ_between_states():
     states = ((0, 1, ()), (1, 1, ()), (0, 2, ()), (0, 1, (NODE,)))
     found = [state_checksums(ClusterState(*counters), names)[0] for *counters, names in states]
     assert found[0] == "18cd84cd"

@@ -26,13 +26,13 @@ def log():
     ],
     ids=["fast", "slow"],
 )
-def test_repeats_are_written_at_powers_of_two_and_hourly(times, apart, written):
+def test_repeated_failures_are_logged_at_powers_of_two_and_hourly(times, apart, written):
     repeats = RepeatedFailureFilter()
     counts = [repeats.count("key", START + number * apart) for number in range(times)]
     assert [(n, count) for n, count in enumerate(counts, 1) if count] == [(n, n) for n in written]
 
 
-def test_keys_are_counted_apart_and_can_be_forgotten():
+def test_the_repeat_filter_counts_each_key_separately_and_can_forget_a_key():
     repeats = RepeatedFailureFilter()
     assert [repeats.count(key, START) for key in "aab"] == [1, 2, 1]
     repeats.forget("a")
@@ -40,14 +40,14 @@ def test_keys_are_counted_apart_and_can_be_forgotten():
     assert [repeats.count(key, START) for key in "ab"] == [1, 2]
 
 
-def test_the_number_of_keys_is_limited_and_the_oldest_goes_first():
+def test_the_repeat_filter_evicts_the_least_recently_used_key_at_its_limit():
     repeats = RepeatedFailureFilter(keys_max=2)
     assert [repeats.count(key, START) for key in "abacab"] == [1, 1, 2, 1, None, 1]
     with pytest.raises(ValueError, match="keys_max=0"):
         RepeatedFailureFilter(0)
 
 
-def test_the_log_shows_the_count(log):
+def test_a_repeated_log_line_shows_its_occurrence_count(log):
     folded = FoldedLog(ManualClock(START))
     counts = [folded.write("WARNING", "key", "no {capacity}", node="w-0") for _ in range(3)]
     assert counts == [1, 2, None]
@@ -57,7 +57,7 @@ def test_the_log_shows_the_count(log):
     ]
 
 
-def test_a_message_is_logged_at_trace_with_its_record(log):
+def test_a_mailbox_message_is_logged_at_trace_level_with_its_record(log):
     record = MailboxRecord(5, START, "driver", "Trigger", "", None, None, None, 0, 0.0)
     log_message(record)
     assert log == [f"TRACE driver handles Trigger #5 {{'mailbox': {record!r}}}"]

@@ -122,7 +122,7 @@ def next_update(page):
             page.evaluate("import('/assets/feeds.js').then((feeds) => feeds.expireFeeds())")
 
 
-def test_the_printed_address_leads_to_the_cause_of_a_failed_job(page, address):
+def test_the_dashboard_leads_from_the_overview_to_the_cause_of_a_failed_job(page, address):
     page.goto(address)
 
     expect(page.get_by_role("region", name="Health")).to_contain_text("4 jobs failed")
@@ -149,7 +149,7 @@ def test_the_printed_address_leads_to_the_cause_of_a_failed_job(page, address):
     assert not page.failed_loads
 
 
-def test_markup_and_terminal_codes_in_output_stay_text(page, address):
+def test_the_dashboard_renders_html_and_terminal_codes_in_output_safely(page, address):
     visit(page, address, "sweep")
     expect(page.locator(".problem h3")).to_contain_text("<i>no room</i>")
 
@@ -169,7 +169,7 @@ def test_markup_and_terminal_codes_in_output_stay_text(page, address):
     assert page.evaluate(shown, "10%\r\x1b[K\x1b[38;5;31m99%\r\nab\bc\u202e\x1b") == "99%\nac"
 
 
-def test_markup_in_names_stays_text(page, address):
+def test_the_dashboard_shows_html_in_names_as_plain_text(page, address):
     """A shape file admits no such names, so they are put into the server's real answers."""
 
     def rename(route):
@@ -189,7 +189,7 @@ def test_markup_in_names_stays_text(page, address):
     page.unroute_all(behavior="ignoreErrors")
 
 
-def test_the_results_are_sorted_and_plotted_and_stay_text(page, desk, address):
+def test_the_results_tab_sorts_plots_and_escapes_job_summaries(page, desk, address):
     losses = "0.5", "NaN", "0.25", "1e-5"
     files = {f"{n}.json": f'{{"loss": {x}, "{MARKUP}": "{MARKUP}"}}' for n, x in enumerate(losses)}
     group = 'count = 4\ncopy = "."\nrestart = "never"\nsummary = "m.json"'
@@ -212,7 +212,7 @@ def test_the_results_are_sorted_and_plotted_and_stay_text(page, desk, address):
     expect(page.get_by_role("complementary", name="Node t-3")).to_be_visible()
 
 
-def test_a_wide_table_of_results_shows_what_matters_first(page, desk, address):
+def test_a_wide_results_table_keeps_settings_and_failures_in_view(page, desk, address):
     # given many numbers, of which the first is a constant, and a job that has failed
     many = "".join(f', "a_long_name_of_a_number_{n}": $seed' for n in range(9))
     script = f"""[ $lr$seed = 22 ] && {{ echo out of memory; exit 3; }}
@@ -234,7 +234,7 @@ cat > m <<END\n{{"epoch": 1, "runtime": $seed, "eval_loss": $lr.$seed{many}}}\nE
     expect(page.get_by_role("button", name="lr", exact=True)).to_be_in_viewport()
 
 
-def test_a_machine_that_is_kept_for_the_next_start_is_shown(page, address):
+def test_the_dashboard_shows_an_idle_machine_kept_for_the_next_up(page, address):
     def warm(route):
         status = route.fetch().json()
         until = datetime.fromisoformat(status["at"]) + timedelta(minutes=10)
@@ -249,7 +249,7 @@ def test_a_machine_that_is_kept_for_the_next_start_is_shown(page, address):
     page.unroute_all(behavior="ignoreErrors")
 
 
-def test_no_script_turns_text_into_markup(repository):
+def test_dashboard_scripts_use_no_html_injection_sinks(repository):
     scripts = [path.read_text() for path in (repository / "actors/web/assets").glob("*.js")]
     sinks = r"(inner|outer|Adjacent|set)HTML|document\.write|DOMParser|srcdoc|\beval\("
 
@@ -257,7 +257,7 @@ def test_no_script_turns_text_into_markup(repository):
     assert not [script for script in scripts if re.search(sinks, script)]
 
 
-def test_without_the_token_it_shows_nothing_and_says_what_to_do(page, address):
+def test_the_dashboard_shows_only_an_error_without_a_valid_token(page, address):
     for end, says in ("", "has no token"), ("#token=é", "token is wrong"):
         page.goto(address.partition("#")[0] + end)
 
@@ -287,7 +287,7 @@ def test_scrolling_up_pauses_the_log_until_it_is_resumed(page, address):
     expect(lines.last).to_be_in_viewport()
 
 
-def test_the_keyboard_reaches_a_node_and_updates_keep_focus_and_selection(page, address):
+def test_keyboard_navigation_works_and_updates_preserve_focus_and_selection(page, address):
     visit(page, address, "sweep")
 
     page.keyboard.press("/")
@@ -315,7 +315,7 @@ def test_the_keyboard_reaches_a_node_and_updates_keep_focus_and_selection(page, 
     assert re.search(r"find=(batchx|xbatch)(&|$)", page.url)
 
 
-def test_a_hidden_tab_asks_nothing_and_does_not_come_back_as_live(page, address):
+def test_a_hidden_tab_stops_polling_and_is_marked_stale_until_it_refreshes(page, address):
     def hide(is_hidden):
         """Returns what the page says at once."""
         return page.evaluate(
@@ -341,7 +341,7 @@ def test_a_hidden_tab_asks_nothing_and_does_not_come_back_as_live(page, address)
     expect(page.locator(".liveness")).to_have_text("Live")
 
 
-def test_a_narrow_dark_screen_shows_the_cause_without_scrolling_sideways(browser, address):
+def test_the_dashboard_fits_a_phone_screen_and_remembers_the_theme(browser, address):
     with tab(browser, viewport={"width": 375, "height": 800}, color_scheme="dark") as page:
         visit(page, address, "sweep")
         expect(page.locator(".problem .excerpt div div").last).to_be_in_viewport(ratio=1)
@@ -357,7 +357,9 @@ def test_a_narrow_dark_screen_shows_the_cause_without_scrolling_sideways(browser
         expect(page.locator("body")).to_have_css("background-color", "rgb(246, 247, 249)")
 
 
-def test_a_change_happens_only_when_confirmed_and_does_to_files_what_was_said(page, address, desk):
+def test_dashboard_actions_need_confirmation_and_treat_files_as_the_dialog_says(
+    page, address, desk
+):
     desk.up("files", FILES, files={"look.sh": LOOK})
     (desk.folder / "files/edited").touch()
     visit(page, address, "files")
@@ -420,7 +422,7 @@ def test_a_change_happens_only_when_confirmed_and_does_to_files_what_was_said(pa
     expect(page.locator(".action, .tag")).to_have_count(0)
 
 
-def test_a_confirmation_tells_what_becomes_of_ended_jobs(page, address):
+def test_restart_and_scale_dialogs_explain_the_effect_on_finished_jobs(page, address):
     visit(page, address, "sweep")
     dialog = page.get_by_role("dialog")
 
@@ -435,7 +437,7 @@ def test_a_confirmation_tells_what_becomes_of_ended_jobs(page, address):
     expect(dialog).not_to_contain_text("stops")
 
 
-def test_the_list_flags_idle_and_failing_nodes_as_their_run_does(page, monkeypatch, tmp_path):
+def test_the_run_list_and_run_page_both_flag_idle_and_failing_nodes(page, monkeypatch, tmp_path):
     """A node is idle only after minutes, so the signs are put into the reconciler's real status."""
     now, real = datetime.now(UTC), Connection.status
     signs = (
@@ -478,7 +480,7 @@ def test_the_list_flags_idle_and_failing_nodes_as_their_run_does(page, monkeypat
         expect(page.get_by_role("region", name="Health")).to_contain_text("Healthy")
 
 
-def test_scaling_rents_only_at_the_price_that_was_shown(page, address, desk):
+def test_the_scale_dialog_asks_again_when_the_price_has_changed(page, address, desk):
     (shop := desk.folder / "shop").mkdir()
     (shop / "knobs").write_text('{"price": 0.5}')
     desk.env["PYTHONPATH"] = str(Path(__file__).parents[3])
@@ -502,7 +504,7 @@ def test_scaling_rents_only_at_the_price_that_was_shown(page, address, desk):
     expect(page.get_by_role("region", name="Nodes")).to_contain_text("2 of 2 running")
 
 
-def test_it_says_so_when_the_reconciler_and_then_its_own_server_are_gone(page, desk):
+def test_the_dashboard_reports_a_dead_reconciler_and_a_stopped_dashboard_server(page, desk):
     desk.up("alone", SERVICE)
     server = desk.dashboard("--run", "alone")
     page.goto(server.address)
@@ -523,7 +525,9 @@ def test_it_says_so_when_the_reconciler_and_then_its_own_server_are_gone(page, d
     expect(page.get_by_role("button", name="End run")).to_be_hidden()
 
 
-def test_of_many_nodes_only_those_in_view_are_elements(page, address, desk, monkeypatch):
+def test_the_node_table_renders_only_visible_rows_of_a_thousand_nodes(
+    page, address, desk, monkeypatch
+):
     monkeypatch.setenv("XDG_STATE_HOME", desk.env["XDG_STATE_HOME"])
     with simulated(1000, "many"):
         visit(page, address, "many")

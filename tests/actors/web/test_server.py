@@ -33,7 +33,7 @@ def texts(answer):
     return [line["text"] for line in answer["lines"]]
 
 
-def test_a_run_is_shown_and_changed_from_its_start_to_after_its_end(site):
+def test_the_dashboard_api_shows_scales_restarts_and_ends_a_run(site):
     # given a dashboard that was there before the run
     assert site.get("runs") == {"runs": [], "chosen": None}
     with simulated(2) as cluster:
@@ -61,9 +61,7 @@ def test_a_run_is_shown_and_changed_from_its_start_to_after_its_end(site):
 
 
 @pytest.mark.parametrize(("interval", "factor"), [(NEVER_S, 0), (0, 1e9)])
-def test_many_tabs_ask_once_in_an_interval_that_grows_with_the_cost(
-    site, monkeypatch, interval, factor
-):
+def test_concurrent_status_requests_share_a_cached_reply(site, monkeypatch, interval, factor):
     monkeypatch.setattr(runs, "INTERVAL_S", interval)
     monkeypatch.setattr(runs, "PAUSE_FACTOR", factor)
     monkeypatch.setattr(runs, "TIMEOUT_S", NEVER_S)
@@ -83,7 +81,7 @@ def printed(node, first, last):
     journal.flush()
 
 
-def test_output_is_followed_and_searched_in_bounded_answers(site, monkeypatch):
+def test_the_logs_api_follows_and_searches_output_in_bounded_pages(site, monkeypatch):
     monkeypatch.setattr(logs, "READ_S", NEVER_S)
     with simulated(2):
         path = f"{site.run('sim')}/logs"
@@ -111,7 +109,7 @@ def test_output_is_followed_and_searched_in_bounded_answers(site, monkeypatch):
 
 
 @pytest.mark.process
-def test_a_secret_that_a_node_prints_is_in_no_answer(site, user, monkeypatch):
+def test_a_secret_that_a_node_prints_appears_in_no_api_response(site, user, monkeypatch):
     monkeypatch.setenv("KEY", SECRET)
     script = "echo key $WORD; [ -e once ] || { touch once; exit 3; }; echo up; exec sleep 300"
     user.write(count=1, word="env:KEY", command=script, more='setup = "true"')
@@ -131,7 +129,9 @@ def test_a_secret_that_a_node_prints_is_in_no_answer(site, user, monkeypatch):
 
 
 @pytest.mark.process
-def test_a_paused_or_dead_reconciler_is_named_and_down_works_without_one(site, user, monkeypatch):
+def test_the_api_reports_a_paused_or_dead_reconciler_and_can_still_end_the_run(
+    site, user, monkeypatch
+):
     user("up -d")
     run, pid = site.run("job"), find_run("job").pid()
     site.until(run, lambda status: status["nodes"][0]["details"])
@@ -156,7 +156,7 @@ def test_a_paused_or_dead_reconciler_is_named_and_down_works_without_one(site, u
 
 
 @pytest.mark.process
-def test_renting_needs_a_yes_to_the_present_price_and_a_failed_down_shows(
+def test_the_api_rents_only_with_the_current_quote_and_reports_a_failed_down(
     site, user, shop, monkeypatch
 ):
     # given a run that rents, and a quote from before a rise of the price

@@ -33,7 +33,7 @@ def until_closed(peer):
     return data
 
 
-def test_nothing_is_read_or_changed_without_the_token(site, run):
+def test_every_api_request_without_the_right_token_gets_401(site, run):
     requests = [("GET", "/api/runs"), *(("GET", run + path) for path in READS)]
     requests += (("POST", run + path) for path in CHANGES)
     with dashboard() as other:
@@ -45,7 +45,7 @@ def test_nothing_is_read_or_changed_without_the_token(site, run):
             assert (answer.status, b"sim" in answer.data) == (401, False), (path, given)
 
 
-def test_another_site_is_refused_even_with_the_token(site, run):
+def test_cross_site_requests_are_refused_even_with_the_token(site, run):
     hosts = "evil.example", f"127.0.0.1.evil.example:{site.port}", "localhost:1@evil.example"
     origins = "null", "http://evil.example", f"http://127.0.0.1:{site.port + 1}", "http://127.0.0.1"
 
@@ -57,11 +57,11 @@ def test_another_site_is_refused_even_with_the_token(site, run):
 
 
 @pytest.mark.parametrize("host", ["localhost:9000", "127.0.0.1:9000", "[::1]:9000", "localhost"])
-def test_a_tunnel_may_have_another_port(site, host):
+def test_loopback_host_headers_with_any_port_are_accepted_for_tunnels(site, host):
     assert site.request("GET", "/api/runs", Host=host, Origin=f"http://{host}").status == 200
 
 
-def test_every_answer_confines_the_browser_and_only_assets_are_files(site):
+def test_responses_have_security_headers_and_path_traversal_gets_404(site):
     strange = "/assets/../server.py", "/assets/%2e%2e/server.py", "/assets/", "/api/runs/..%2f.."
     page = site.request("GET", "/", Authorization=None)
     others = [site.request("GET", path) for path in strange]
@@ -76,7 +76,7 @@ def test_every_answer_confines_the_browser_and_only_assets_are_files(site):
         assert [answer.headers[name] for name in names] == ["nosniff", "no-referrer", "no-store"]
 
 
-def test_bad_input_is_refused_with_its_cause(site, run):
+def test_invalid_api_requests_are_refused_with_the_cause(site, run):
     cases = [
         ("/restart", "{", 400, "not valid"),
         ("/restart", b'{"names": ["\xff"]}', 400, "not valid"),
@@ -108,7 +108,7 @@ def test_oversized_headers_are_refused_and_the_token_is_not_logged(site, caplog,
     assert site.token not in caplog.text + "".join(capfd.readouterr())
 
 
-def test_silent_connections_make_way_for_the_owner(site, monkeypatch):
+def test_idle_unauthenticated_connections_are_evicted_before_the_owners(site, monkeypatch):
     monkeypatch.setattr(access, "CONNECTIONS_MAX", 8)
     monkeypatch.setattr(access, "STRANGER_S", 3600)
     request = f"GET /api/runs HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {site.token}\r\n"
@@ -125,7 +125,7 @@ def test_silent_connections_make_way_for_the_owner(site, monkeypatch):
         assert b"HTTP/1.1 200" in until_closed(owner)
 
 
-def test_a_request_that_is_never_finished_is_cut_off(site, monkeypatch):
+def test_an_unfinished_http_request_is_disconnected_at_the_timeout(site, monkeypatch):
     monkeypatch.setattr(access, "STRANGER_S", 0.05)
     with connected(site) as peer:
         peer.sendall(b"GET / HTTP/1.1\r\nHost: loc")

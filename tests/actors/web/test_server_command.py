@@ -19,7 +19,7 @@ __all__ = ["command"]
 
 
 @pytest.mark.process
-def test_it_opens_a_browser_without_showing_the_token_and_ctrl_c_leaves_the_run(user, command):
+def test_dashboard_open_keeps_the_token_out_of_argv_and_ctrl_c_leaves_the_run_up(user, command):
     # given two runs, and a browser that notes its command line
     user("up -d")
     user.write("other/cluster.toml", top='name = "other"', count=0)
@@ -48,7 +48,7 @@ def test_it_opens_a_browser_without_showing_the_token_and_ctrl_c_leaves_the_run(
     assert user.json("status")["run"]["running"] == 2
 
 
-def test_what_keeps_it_from_starting_is_said_with_the_way_out(user, monkeypatch):
+def test_dashboard_exits_2_for_a_bad_port_an_unknown_run_or_a_missing_extra(user, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         said = user(f"dashboard --port {taken.getsockname()[1]}", 2)
     assert "address already in use" in said and "leave --port out" in said

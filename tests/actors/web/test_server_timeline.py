@@ -82,7 +82,7 @@ def served(user, text):
 
 
 @pytest.mark.process
-def test_jobs_wait_their_turn_fail_with_a_cause_and_are_run_again(site, user):
+def test_the_timeline_shows_queued_failed_and_rerun_jobs_with_causes(site, user):
     with served(user, JOBS):
         line = Timeline(site, "job")
         assert "parallel = 1" in line.becomes("sweep-1", "queued...")[0]
@@ -102,7 +102,7 @@ def test_jobs_wait_their_turn_fail_with_a_cause_and_are_run_again(site, user):
 
 
 @pytest.mark.process
-def test_a_gang_shows_who_has_failed_and_who_waits_for_the_rest(site, user):
+def test_the_timeline_shows_which_gang_member_failed_and_which_waits(site, user):
     with served(user, GANG) as cluster:
         line = Timeline(site, "job")
         cluster.wait_converged(DEADLINE_S)
@@ -118,7 +118,7 @@ def test_a_gang_shows_who_has_failed_and_who_waits_for_the_rest(site, user):
 
 
 @pytest.mark.process
-def test_a_service_goes_on_through_a_takeover(site, user):
+def test_the_timeline_of_a_service_continues_across_a_takeover(site, user):
     once = f"{user.folder}/once"
     user.write(count=1, command=f"[ -e {once} ] || {{ touch {once}; exit 3; }}; echo up; sleep 300")
     user("up -d")
@@ -135,7 +135,7 @@ def test_a_service_goes_on_through_a_takeover(site, user):
 
 
 @pytest.mark.process
-def test_a_job_on_a_rented_machine_has_the_same_phases(site, user, shop):
+def test_the_timeline_shows_setup_and_run_phases_on_a_rented_machine(site, user, shop):
     shop.write('setup = "true"\ncommand = "true"\nrestart = "never"', count=1)
     user("up --yes")
     Timeline(site, "job").becomes("w-0", "booting setup booting running:succeeded finishing")
@@ -144,7 +144,7 @@ def test_a_job_on_a_rented_machine_has_the_same_phases(site, user, shop):
 @pytest.mark.parametrize(
     "wait", [Wait("Priority", kind=WaitKind.QUEUE), Wait("2 free GPUs", in_line=True)]
 )
-def test_the_time_in_a_queue_is_apart_from_the_boot(site, wait):
+def test_the_timeline_separates_queue_time_from_boot_time(site, wait):
     provider = MemoryProvider(auto_join=False)
     with start(provider, serve="sim") as cluster:
         line, notices = Timeline(site, "sim"), cluster._assembly.notices
@@ -158,7 +158,9 @@ def test_the_time_in_a_queue_is_apart_from_the_boot(site, wait):
 
 
 @pytest.mark.parametrize("limit", [(journal, "EVENTS_PART", 512), (history, "EVENTS_MAX", 3)])
-def test_a_node_whose_events_are_gone_is_shown_as_it_is_now(site, monkeypatch, limit):
+def test_the_timeline_shows_the_current_phase_when_old_events_were_dropped(
+    site, monkeypatch, limit
+):
     monkeypatch.setattr(*limit)
     with simulated(1) as cluster:
         run = site.run("sim")

@@ -38,7 +38,7 @@ def started(node, session=SESSION):
     return answered(node, BootstrapStarted(session), at(500))
 
 
-def test_a_kept_join_counts_when_the_session_is_known(unknown):
+def test_an_early_join_report_is_applied_once_the_session_is_known(unknown):
     node = started(fold(fold(unknown, JOINED), SwactorJoined(SESSION, "swactor-2")))
 
     assert (node.record.stage, node.kept) == (NodeStage.SWACTOR_JOINED, ())
@@ -46,21 +46,21 @@ def test_a_kept_join_counts_when_the_session_is_known(unknown):
 
 
 @pytest.mark.parametrize("end", ENDS, ids=str)
-def test_a_kept_end_fails_the_attempt(unknown, end):
+def test_an_early_end_report_fails_the_attempt_once_the_session_is_known(unknown, end):
     node = started(fold(fold(unknown, end), seen(BootstrapStage.SSH_READY)))
 
     assert node.record.stage is NodeStage.FAILED
     assert node.retry.consecutive_failures == unknown.retry.consecutive_failures + 1
 
 
-def test_a_kept_join_counts_before_a_kept_end(unknown):
+def test_a_buffered_join_is_applied_before_a_buffered_end(unknown):
     node = fold(fold(unknown, CLOSED), JOINED)
 
     assert started(node).record.ready
     assert started(fold(node, seen(BootstrapStage.CANCELLED))) == started(node)
 
 
-def test_a_kept_earlier_stage_does_not_replace_a_later_one(unknown):
+def test_a_buffered_earlier_stage_does_not_replace_a_later_stage(unknown):
     node = fold(unknown, seen(BootstrapStage.BOOT_CHECKING, 10))
 
     facts = started(fold(node, seen(BootstrapStage.SSH_READY, 3))).record.bootstrap
@@ -70,26 +70,26 @@ def test_a_kept_earlier_stage_does_not_replace_a_later_one(unknown):
 
 @pytest.mark.parametrize("end", [BootstrapStage.CONVERGED, BootstrapStage.CLOSED])
 @pytest.mark.parametrize("stage", WAY)
-def test_no_stage_follows_a_kept_end(stage, end):
+def test_stage_reports_after_a_buffered_end_are_ignored(stage, end):
     node = fold(w.deleting(fold(starting(), JOINED)), seen(end))
 
     assert started(fold(node, seen(stage))).record.bootstrap.last_stage is end
 
 
-def test_what_was_kept_of_another_session_is_dropped(unknown):
+def test_buffered_reports_of_another_session_are_dropped(unknown):
     node = started(fold(unknown, JOINED), 42)
 
     assert (node.record.stage, node.kept) == (NodeStage.BOOTSTRAP_RUNNING, ())
 
 
-def test_a_report_that_is_kept_already_is_ignored(unknown):
+def test_a_duplicate_of_a_buffered_report_is_ignored(unknown):
     node = fold(unknown, JOINED)
 
     assert observe(node, JOINED, w.T0, w.POLICY) is node
     assert refusal(node, JOINED) == "kept already"
 
 
-def test_only_the_latest_reports_are_kept(unknown):
+def test_the_buffer_of_early_reports_keeps_only_the_newest(unknown):
     for number in range(100):
         unknown = fold(unknown, BootstrapClosed(number))
 
@@ -97,7 +97,7 @@ def test_only_the_latest_reports_are_kept(unknown):
 
 
 @pytest.mark.parametrize("first", [JOINED, *ENDS], ids=str)
-def test_much_output_displaces_neither_a_join_nor_an_end(unknown, first):
+def test_output_reports_do_not_evict_a_buffered_join_or_end(unknown, first):
     node = fold(unknown, first)
     for line in range(100):
         node = fold(node, seen(BootstrapStage.STDOUT_STREAMING, line))
@@ -106,7 +106,7 @@ def test_much_output_displaces_neither_a_join_nor_an_end(unknown, first):
     assert started(node).record.bootstrap.last_stdout_seq == 99
 
 
-def test_of_several_kept_ends_the_first_fails_the_attempt():
+def test_the_first_of_several_buffered_ends_gives_the_failure_reason():
     node = started(fold(fold(starting(), FAILED), CLOSED))
 
     assert (node.record.failed_reason, node.active_bootstrap) == ("exit 1", SESSION)
@@ -122,13 +122,13 @@ def test_of_several_kept_ends_the_first_fails_the_attempt():
     ],
     ids=str,
 )
-def test_reports_are_dropped_when_no_session_can_exist(answer, kept):
+def test_buffered_reports_are_dropped_when_no_session_can_exist(answer, kept):
     node = fold(w.dispatched(w.unsure_start(), at(500)), JOINED)
 
     assert answered(node, answer, at(500)).kept == kept
 
 
-def test_reports_are_dropped_when_the_start_or_the_attempt_has_failed():
+def test_buffered_reports_are_dropped_when_the_start_or_the_attempt_fails():
     node = fold(starting(), JOINED)
 
     assert answered(node, BootstrapAbsent(), at(500)).kept == ()
@@ -136,7 +136,7 @@ def test_reports_are_dropped_when_the_start_or_the_attempt_has_failed():
     assert w.lost(node).kept == ()
 
 
-def test_a_session_found_during_cleanup_gets_its_kept_reports():
+def test_a_session_found_during_cleanup_gets_its_buffered_reports():
     node = started(w.deleting(fold(starting(), JOINED)))
 
     assert (node.active_bootstrap, node.record.ready) == (SESSION, False)

@@ -37,7 +37,7 @@ def looked_for(node, now=w.T0):
     return w.dispatched(missed(node, now), now)
 
 
-def test_six_nodes_that_an_empty_listing_lacks_stay_ready_and_are_looked_for():
+def test_nodes_missing_from_a_listing_stay_ready_while_their_machines_are_looked_up():
     wanted = expand_shape(w.shape(w.group(count=6)))
     specs = enumerate(wanted.nodes.items(), start=1)
     ready = {
@@ -54,7 +54,7 @@ def test_six_nodes_that_an_empty_listing_lacks_stay_ready_and_are_looked_for():
 
 @GOING_ON
 @pytest.mark.parametrize("endpoint", [None, w.ENDPOINT, m.LocalEndpoint("elsewhere")])
-def test_a_machine_that_is_found_changes_nothing(node, endpoint):
+def test_a_successful_lookup_restores_a_node_that_was_missing_from_the_listing(node, endpoint):
     asked = looked_for(node)
 
     found = answered(asked, m.EndpointLookup(endpoint), at(5))
@@ -63,7 +63,7 @@ def test_a_machine_that_is_found_changes_nothing(node, endpoint):
 
 
 @GOING_ON
-def test_a_machine_that_is_not_found_either_is_lost(node):
+def test_a_node_is_lost_when_both_the_listing_and_the_lookup_miss_its_machine(node):
     gone = answered(looked_for(node), ABSENT, at(5))
 
     reason = "the node is lost: not listed, and a direct look does not find it either"
@@ -73,7 +73,7 @@ def test_a_machine_that_is_not_found_either_is_lost(node):
 
 @GOING_ON
 @pytest.mark.parametrize("answer", NO_ANSWERS, ids=str)
-def test_a_look_without_an_answer_is_repeated_and_counts_as_no_failure(node, answer):
+def test_an_inconclusive_lookup_is_retried_without_counting_as_a_failure(node, answer):
     asked = looked_for(node)
 
     unsure = answered(asked, answer, at(1))
@@ -82,7 +82,7 @@ def test_a_look_without_an_answer_is_repeated_and_counts_as_no_failure(node, ans
     assert next_step(unsure, 3) == "LookupEndpoint"
 
 
-def test_a_look_that_takes_too_long_is_repeated():
+def test_a_timed_out_lookup_is_retried_while_the_node_stays_ready():
     late = expire(looked_for(w.ready()), at(120), POLICY)
 
     assert late.record.ready
@@ -94,7 +94,7 @@ def test_a_look_that_takes_too_long_is_repeated():
     ("asked_at", "retry_after", "again_at"),
     [(1, None, 3), (10, None, 20), (3600, None, 3660), (10, 5, 20), (10, 300, 310)],
 )
-def test_the_looks_become_rarer_up_to_the_longest_delay(asked_at, retry_after, again_at):
+def test_failed_lookups_back_off_up_to_the_maximum_delay(asked_at, retry_after, again_at):
     after = None if retry_after is None else timedelta(seconds=retry_after)
     node = w.dispatched(missed(w.ready()), at(asked_at))
 
@@ -112,18 +112,18 @@ def test_the_looks_become_rarer_up_to_the_longest_delay(asked_at, retry_after, a
     ],
     ids=["leased", "reachable", "joined"],
 )
-def test_a_node_with_another_step_to_take_takes_it(node, step):
+def test_a_starting_node_continues_its_startup_while_missing_from_the_listing(node, step):
     assert next_step(missed(node)) == step
 
 
-def test_a_node_that_becomes_ready_meanwhile_is_still_looked_for():
+def test_an_unlisted_node_that_becomes_ready_is_still_looked_up():
     node = answered(missed(w.handing_over()), w.ACCEPTED)
 
     assert node.record.ready
     assert next_step(node) == "LookupEndpoint"
 
 
-def test_a_missing_machine_without_an_address_is_lost_when_its_look_up_agrees():
+def test_an_unlisted_machine_without_an_endpoint_is_lost_when_the_lookup_misses_it():
     gone = answered(missed(w.looking_up()), ABSENT)
 
     assert "a direct look does not find it either" in gone.record.failed_reason
@@ -139,21 +139,21 @@ def test_a_missing_machine_without_an_address_is_lost_when_its_look_up_agrees():
     ],
     ids=["creating", "missing", "lost", "deleting"],
 )
-def test_a_listing_that_says_nothing_new_is_refused(node, reason):
+def test_a_redundant_missing_machine_report_is_refused(node, reason):
     assert refusal(node, MISSING) == reason
 
 
-def test_what_the_node_itself_says_needs_no_other_witness():
+def test_a_node_lost_report_fails_an_unlisted_node_without_a_lookup():
     assert fold(missed(w.ready()), w.GONE).record.failed_reason == "the node is lost: gone"
 
 
-def test_looks_that_prove_nothing_become_rarer_too():
+def test_inconclusive_lookups_back_off():
     unsure = answered(looked_for(w.ready()), m.LeaseAbsent(conclusive=False), at(10))
 
     assert unsure.retry.next_effect_at == at(20)
 
 
-def test_a_look_that_fails_during_the_cleanup_does_not_delay_it():
+def test_a_failed_lookup_does_not_delay_the_cleanup():
     node = answered(w.deleting(looked_for(w.ready())), w.failed("no answer"), at(10))
 
     assert node.retry.next_effect_at is None

@@ -98,7 +98,7 @@ def test_the_reason_of_a_failed_stage_has_the_nodes_own_message():
     ]
 
 
-def test_an_attempt_fails_once():
+def test_a_failed_attempt_ignores_further_failures_and_reports():
     # given an attempt that fails because its session is cancelled after the join
     node = fold(w.handing_over(), seen(Stage.CANCELLED), at(1))
     assert (node.record.stage, node.active_bootstrap) == (NodeStage.FAILED, None)
@@ -133,7 +133,7 @@ def test_a_node_lost_within_a_minute_of_ready_continues_its_failure_count(lost_a
 
 
 @pytest.mark.parametrize("end", [end for end in ENDS if end != FAILED], ids=str)
-def test_the_end_of_a_session_during_cleanup_is_only_stored(end):
+def test_a_session_end_during_cleanup_is_recorded_without_failing_the_attempt(end):
     before = w.deleting(joined())
 
     node = fold(before, end, at(3))
@@ -152,7 +152,7 @@ def facts_after(*news):
     return node.record.bootstrap
 
 
-def test_a_report_changes_only_the_facts_of_the_session():
+def test_a_stage_report_changes_only_the_session_fields_of_the_node_record():
     node = fold(bootstrapping(), seen(Stage.BOOT_CHECKING, 3, 4), at(1))
 
     facts = BootstrapFacts(SESSION, Stage.BOOT_CHECKING, 3, 4, at(1), Stage.BOOT_CHECKING)
@@ -171,20 +171,20 @@ def test_a_later_stage_renews_the_join_deadline_and_an_earlier_one_is_ignored(ea
     assert refusal(after, seen(earlier)) == "it says nothing new"
 
 
-def test_new_output_with_an_earlier_stage_is_stored_without_the_stage():
+def test_a_report_with_an_earlier_stage_updates_only_the_output_positions():
     facts = facts_after(seen(Stage.BOOT_CHECKING, 3, 4), seen(Stage.SSH_READY, 5, 2))
 
     assert facts == BootstrapFacts(SESSION, Stage.BOOT_CHECKING, 5, 4, at(1), Stage.BOOT_CHECKING)
 
 
 @pytest.mark.parametrize(("stdout", "stderr"), [(7, None), (None, 7), (0, 0)])
-def test_output_of_one_stream_is_stored(stdout, stderr):
+def test_stdout_and_stderr_positions_are_stored_independently(stdout, stderr):
     facts = facts_after(seen(Stage.CREATED, stdout, stderr))
 
     assert (facts.last_stdout_seq, facts.last_stderr_seq) == (stdout, stderr)
 
 
-def test_a_stream_error_ends_nothing_and_hides_no_later_stage():
+def test_a_stream_error_neither_ends_the_session_nor_hides_later_stages():
     error, checking = seen(Stage.STREAM_ERROR), seen(Stage.BOOT_CHECKING)
 
     facts = facts_after(checking, error, error, seen(Stage.SSH_READY))
@@ -192,7 +192,7 @@ def test_a_stream_error_ends_nothing_and_hides_no_later_stage():
     assert facts_after(error, checking).last_stage is Stage.BOOT_CHECKING
 
 
-def test_each_report_of_a_copy_renews_the_deadline_and_keeps_the_stage():
+def test_copy_progress_renews_the_join_deadline_and_keeps_the_stage():
     node = bootstrapping()
     for second in 3, 5:
         progress = join_progress(node, at(second), w.POLICY)
@@ -205,7 +205,7 @@ def test_each_report_of_a_copy_renews_the_deadline_and_keeps_the_stage():
     assert fold(w.deleting(node), seen(Stage.COPYING), at(9)).progress is None
 
 
-def test_each_report_of_a_copy_renews_the_deadline_of_the_start_that_makes_it():
+def test_copy_progress_renews_the_deadline_of_the_pending_start():
     node = w.starting()
     for second in 3, 5:
         node = fold(node, seen(Stage.COPYING), at(second))
@@ -250,7 +250,7 @@ DELETED = "the node is being deleted already"
         (fold(joined(), seen(Stage.STREAM_ERROR)), seen(Stage.STREAM_ERROR), NOTHING_NEW),
     ],
 )
-def test_a_report_that_does_not_matter_is_ignored(node, news, reason):
+def test_an_irrelevant_session_report_is_refused_with_a_reason(node, news, reason):
     assert refused(node, news) == reason
 
 
@@ -263,7 +263,7 @@ def test_a_report_of_another_session_is_ignored(news):
 
 
 @pytest.mark.parametrize("news", [seen(Stage.BOOT_CHECKING, 3), w.JOINED, FAILED, CLOSED], ids=str)
-def test_a_node_that_a_caller_made_may_have_a_session_without_facts(news):
+def test_session_reports_work_on_a_hand_built_node_without_bootstrap_facts(news):
     by_hand = but(bootstrapping(), bootstrap=None)
 
     node = fold(by_hand, news, at(5))

@@ -24,7 +24,7 @@ from tests.kits.decider.invariants_kit import assert_reported
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_STEPS)
-def test_a_broken_change_is_reported(says, check):
+def test_invariant_checks_report_each_invalid_state_change(says, check):
     assert_reported(says, check)
 
 
@@ -85,15 +85,15 @@ HEALTHY = [
 
 
 @pytest.mark.parametrize(("old", "step"), HEALTHY, ids=range(len(HEALTHY)))
-def test_a_step_of_the_decider_passes(old, step):
+def test_invariant_checks_accept_the_deciders_state_changes(old, step):
     changing(old, step(old))()
 
 
-def test_a_step_that_takes_the_next_attempt_passes():
+def test_invariant_checks_accept_allocating_the_next_attempt_id():
     check_step(w.state_of(), w.state_of(new(100), next_attempt=101))
 
 
-def test_only_nodes_that_changed_are_checked():
+def test_the_step_invariant_checks_only_nodes_that_changed():
     broken = but(new(attempt=2), lease=w.LEASE)
     before = replace(w.state_of(w.creating()), nodes={w.G0: w.creating(), "b-0": broken})
 

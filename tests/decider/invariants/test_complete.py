@@ -28,7 +28,7 @@ def raised_at(check):
     raise AssertionError(f"nothing was raised by {check}")
 
 
-def test_every_assertion_has_been_seen_to_fail():
+def test_every_invariant_assertion_is_triggered_by_some_test_case():
     can_raise = {
         (path.name, node.lineno)
         for path in Path(invariants.__file__).parent.glob("*.py")

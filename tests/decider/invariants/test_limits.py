@@ -32,11 +32,11 @@ from tests.kits.decider.invariants_kit import assert_reported
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_OTHERS)
-def test_a_broken_rule_about_limits_plans_or_messages_is_reported(says, check):
+def test_invariant_checks_report_violations_of_limit_plan_and_message_rules(says, check):
     assert_reported(says, check)
 
 
-def test_nodes_that_only_the_driver_has_changed_pass():
+def test_the_ownership_check_accepts_nodes_that_only_the_driver_changed():
     check_owner(ALIKE, dict(ALIKE.nodes))
 
 
@@ -52,7 +52,7 @@ SOUND = [
 
 @pytest.mark.parametrize("wanted", [ONE, NONE, OTHER], ids=["same", "none", "other"])
 @pytest.mark.parametrize("seconds", [0, 1, 9, 100, 1000])
-def test_a_plan_of_the_decider_passes(wanted, seconds):
+def test_invariant_checks_accept_the_deciders_plan_for_any_single_node(wanted, seconds):
     for nodes in ([], *([make()] for make in SOUND)):
         for state in (state_of(*nodes), exhausted(*nodes)):
             check_plan(state, wanted, at(seconds), reconcile(state, wanted, at(seconds)))
@@ -60,7 +60,7 @@ def test_a_plan_of_the_decider_passes(wanted, seconds):
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3])
-def test_a_plan_under_a_limit_passes(limit):
+def test_invariant_checks_accept_the_deciders_plans_under_a_provider_limit(limit):
     wanted = expand_shape(w.shape(group(count=3), generation=3, limits={"memory": limit}))
     for nodes in (
         failures(0, 0, 1),
@@ -80,14 +80,14 @@ PAIRED = [node() for node in (*HEALTHY[:18], cancel_failed, looking)]
 @pytest.mark.parametrize("limit", [1, 2])
 @pytest.mark.parametrize("next_attempt", [100, ATTEMPT_ID_MAX])
 @pytest.mark.parametrize("seconds", [0, 9, 100])
-def test_a_plan_for_any_two_nodes_passes(limit, next_attempt, seconds):
+def test_invariant_checks_accept_the_deciders_plan_for_any_two_nodes(limit, next_attempt, seconds):
     wanted = expand_shape(w.shape(group(count=2), limits={"memory": limit}))
     for pair in product(PAIRED, repeat=2):
         state = side_by_side(pair, next_attempt=next_attempt)
         check_plan(state, wanted, at(seconds), reconcile(state, wanted, at(seconds)))
 
 
-def test_observations_of_the_current_attempt_and_recorded_effects_pass():
+def test_invariant_checks_accept_current_observations_and_recorded_effects():
     told(w.creating(), w.GONE)()
     told(w.creating(), OperationSucceeded(OperationId(1, 1), w.LEASED))()
     submitted(w.creating(), CreateLease(SPEC))()

@@ -9,7 +9,7 @@ from tests.kits.decider.broken.lives import BROKEN_LIVES, STOPPED, node
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_LIVES, ids=[says for says, _ in BROKEN_LIVES])
-def test_a_fault_is_noticed(says, check):
+def test_invariant_checks_report_each_command_lifecycle_violation(says, check):
     with pytest.raises(AssertionError, match=says):
         check()
 
@@ -28,5 +28,5 @@ def test_a_fault_is_noticed(says, check):
         ),
     ],
 )
-def test_an_action_for_another_life_or_state_is_stale(make, action, why):
+def test_a_command_action_with_the_wrong_start_number_or_state_is_refused(make, action, why):
     assert why in transitions.refusal(ClusterState(nodes={"g-0": make()}), action)

@@ -20,17 +20,17 @@ from tests.kits.decider.invariants_kit import assert_reported
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_NODES)
-def test_a_broken_node_is_reported(says, check):
+def test_invariant_checks_report_each_inconsistent_node(says, check):
     assert_reported(says, check)
 
 
 @pytest.mark.parametrize("make", HEALTHY)
-def test_a_sound_node_passes(make):
+def test_invariant_checks_accept_consistent_nodes(make):
     check_node(G0, make(), 2)
     check_state(w.state_of(make(), new(attempt=2, desired=BESIDE)))
     check_state(ClusterState())
 
 
-def test_the_checks_keep_their_released_import_paths():
+def test_invariant_checks_keep_their_released_import_paths():
     assert invariants_node.check_node is check_node
     assert invariants_change.check_change is check_change

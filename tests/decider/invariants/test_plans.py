@@ -10,5 +10,5 @@ from tests.kits.decider.invariants_kit import assert_reported
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_PLANS)
-def test_a_broken_plan_is_reported(says, check):
+def test_invariant_checks_report_each_invalid_plan(says, check):
     assert_reported(says, check)

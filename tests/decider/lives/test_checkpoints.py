@@ -37,7 +37,7 @@ def lose(world, node="g-0"):
     world.run(120)
 
 
-def test_a_job_goes_on_from_its_newest_copy_as_often_as_it_makes_progress():
+def test_a_lost_job_resumes_without_using_a_retry_while_it_saves_new_checkpoints():
     world = World(job(retries=0, setup="install", **KEYS))
 
     for number in range(5):
@@ -55,7 +55,7 @@ def test_a_job_goes_on_from_its_newest_copy_as_often_as_it_makes_progress():
 
 
 @pytest.mark.parametrize("shape", [job(retries=1, **KEYS), gang(count=2, retries=1, **SHARING)])
-def test_free_tries_have_an_end_and_a_restart_renews_them(shape, monkeypatch):
+def test_free_retries_after_checkpoints_are_limited_and_reset_by_a_restart(shape, monkeypatch):
     monkeypatch.setattr("cluster_reconciler.decider.life.FREE_TRIES", 2)
     world = World(shape)
 
@@ -79,7 +79,7 @@ def test_free_tries_have_an_end_and_a_restart_renews_them(shape, monkeypatch):
         (LifeEnd(1, EndCause.TIME_LIMIT), "on-failure", False),
     ],
 )
-def test_only_a_preemption_is_excused(end, restart, goes_on):
+def test_only_a_preemption_after_a_checkpoint_earns_a_free_retry(end, restart, goes_on):
     world = World(job(retries=0, restart=restart, **KEYS))
     save(world, "/copy")
 
@@ -91,7 +91,7 @@ def test_only_a_preemption_is_excused(end, restart, goes_on):
     assert bool(world.running) == goes_on
 
 
-def test_a_retry_on_the_same_machine_keeps_its_files_and_remembers_the_copy():
+def test_a_checkpoint_is_restored_on_a_new_machine_but_not_on_the_same_machine():
     world = World(job(**KEYS))
     save(world, "/copy")
 
@@ -114,7 +114,7 @@ def test_a_retry_on_the_same_machine_keeps_its_files_and_remembers_the_copy():
         (GONE, "/copy"),
     ],
 )
-def test_a_last_fetch_replaces_the_copy_only_with_whole_checkpoints(answer, folder):
+def test_the_final_fetch_replaces_the_saved_checkpoint_only_if_it_is_complete(answer, folder):
     world = World(job(**SHARING))
     save(world, "/copy")
 
@@ -134,7 +134,7 @@ def test_a_last_fetch_replaces_the_copy_only_with_whole_checkpoints(answer, fold
         (1, Fetched(2, is_cut=True), "/results/g-0"),
     ],
 )
-def test_without_a_copy_a_save_that_a_kill_may_have_cut_is_not_put_back(code, answer, folder):
+def test_a_possibly_truncated_checkpoint_of_a_killed_job_is_not_restored(code, answer, folder):
     world = World(job(**SHARING))
 
     fetches(world, answer)
@@ -148,7 +148,7 @@ def test_without_a_copy_a_save_that_a_kill_may_have_cut_is_not_put_back(code, an
 @pytest.mark.parametrize(
     ("answer", "state", "folder"), [(Fetched(2), "succeeded", ""), (GONE, "failed", "/copy")]
 )
-def test_a_copy_is_no_result_and_serves_a_restart_only_after_a_failure(answer, state, folder):
+def test_a_restarted_job_gets_its_checkpoint_only_if_it_had_failed(answer, state, folder):
     world = World(job(**KEYS))
     save(world, "/copy")
 
@@ -160,7 +160,7 @@ def test_a_copy_is_no_result_and_serves_a_restart_only_after_a_failure(answer, s
     assert world.running["g-0"].life.resumes == folder
 
 
-def test_a_late_report_changes_nothing():
+def test_a_stale_checkpoint_report_is_ignored():
     world = World(job(retries=1, **KEYS))
     world.exit("g-0", code=1)
     world.run(5)
@@ -173,7 +173,7 @@ def test_a_late_report_changes_nothing():
     assert world.status("g-0").checkpoint is None
 
 
-def test_both_keys_change_in_place():
+def test_changing_checkpoint_settings_does_not_restart_the_job():
     world = World(job())
 
     world.change(job(checkpoint_every=timedelta(minutes=1), **KEYS))
@@ -181,7 +181,7 @@ def test_both_keys_change_in_place():
     assert world.commands() == [(1, "run")]
 
 
-def test_a_gang_is_excused_if_one_member_saves_another_is_lost_and_a_third_exits():
+def test_a_gang_that_loses_a_member_gets_a_free_retry_if_any_member_saved_a_checkpoint():
     world = World(gang(retries=0, **SHARING))
 
     for number in range(3):
@@ -196,7 +196,7 @@ def test_a_gang_is_excused_if_one_member_saves_another_is_lost_and_a_third_exits
     assert set(world.states.values()) == {"failed"}
 
 
-def test_no_member_is_set_up_before_the_checkpoints_of_all_are_here():
+def test_a_restarting_gang_waits_for_the_checkpoints_of_all_members_before_setup():
     world = World(gang(count=2, setup="install", **SHARING))
     world.exit("g-0", "g-1")
 
@@ -219,7 +219,7 @@ def test_members_that_stay_on_their_machines_keep_their_own_checkpoints():
     assert not any(session.life.has_inputs for session in world.running.values())
 
 
-def test_a_save_at_the_notice_of_a_preemption_is_progress_and_outlasts_a_torn_one():
+def test_a_checkpoint_saved_at_preemption_earns_a_retry_and_outlasts_a_truncated_save():
     world = World(job(retries=1, **KEYS))
 
     for _ in range(3):

@@ -9,7 +9,7 @@ from tests.kits.decider.lives_kit import World, gang, job
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
 
-def test_the_session_of_the_setup_is_not_taken_for_a_start_that_got_lost():
+def test_the_setup_session_is_not_adopted_after_an_ambiguous_command_start():
     # Given a job whose command's first start never reaches the machine
     world = World(job(setup="install"))
     world.provider.script.start("g-0").fail(TimeoutError("no answer"))
@@ -23,7 +23,7 @@ def test_the_session_of_the_setup_is_not_taken_for_a_start_that_got_lost():
     assert world.states == {"g-0": "running"}
 
 
-def test_a_machine_that_is_ahead_of_the_state_keeps_its_outputs():
+def test_outputs_are_fetched_from_a_machine_that_ran_a_start_unknown_to_the_state():
     # Given a machine that has run a later life than the setup that the state knows
     world = World(job(setup="install", outputs=("model.pt",)))
     identity, lives = world.identity("g-0"), world.provider.lives
@@ -38,7 +38,7 @@ def test_a_machine_that_is_ahead_of_the_state_keeps_its_outputs():
     assert (list(lives.fetched), world.live) == ([identity], frozenset())
 
 
-def test_a_gang_keeps_its_successes_until_the_stop_of_a_lost_member_has_answered():
+def test_a_gang_succeeds_when_the_delayed_stop_of_a_lost_member_reveals_its_success():
     # Given a gang in which one member has succeeded, and the other has too, unreported
     world = World(gang(count=2, restart_on="new-machine"))
     world.exit("g-1")

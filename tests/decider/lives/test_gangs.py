@@ -17,7 +17,7 @@ def epochs(world):
     return {session.life.number for session in world.running.values()}
 
 
-def test_a_gang_starts_when_all_are_set_up_and_knows_where_to_meet():
+def test_a_gang_starts_after_all_setups_with_rank_and_master_address_variables():
     world = World(gang(setup="install", env={"MASTER_PORT": "1234"}))
     world.exit("g-0", "g-1")
     assert world.status("g-0").waits_for == "its gang: g-2 must get ready"
@@ -34,7 +34,7 @@ def test_a_gang_starts_when_all_are_set_up_and_knows_where_to_meet():
     assert len({session.life.variables["MASTER_PORT"] for session in world.running.values()}) == 1
 
 
-def test_one_failure_restarts_all_and_costs_one_try_and_the_first_is_named():
+def test_a_member_failure_restarts_the_gang_uses_one_try_and_names_the_first_failure():
     world = World(gang(retries=1, outputs=("model.pt",)))
     world.exit("g-0")
     assert (
@@ -52,7 +52,7 @@ def test_one_failure_restarts_all_and_costs_one_try_and_the_first_is_named():
     assert set(world.states.values()) == {"failed"} and len(world.provider.lives.fetched) == 3
 
 
-def test_no_epoch_begins_while_a_member_cannot_be_stopped():
+def test_a_gang_does_not_restart_while_a_member_cannot_be_stopped():
     world = World(gang())
     world.provider.script.stop("g-2").play(refuses("no answer"), 6)
 
@@ -108,7 +108,7 @@ def test_a_setup_that_keeps_failing_ends_the_other_setups_and_the_gang():
 
 @pytest.mark.parametrize("finished", [False, True])
 @pytest.mark.parametrize("count", [2, 4])
-def test_a_new_count_restarts_the_gang(count, finished):
+def test_changing_the_count_restarts_the_whole_gang(count, finished):
     world = World(gang())
     if finished:
         world.exit(*RANKS)
@@ -119,7 +119,7 @@ def test_a_new_count_restarts_the_gang(count, finished):
     assert sizes == [str(count)] * count and world.cluster.converged
 
 
-def test_an_order_for_one_member_is_for_all():
+def test_restart_stop_and_start_of_a_member_apply_to_the_whole_gang():
     world = World(gang())
 
     world.order("restart", "g-1")
@@ -133,7 +133,7 @@ def test_an_order_for_one_member_is_for_all():
     assert set(world.running) == set(RANKS)
 
 
-def test_a_gang_on_new_machines_and_a_gang_of_services_restart_as_one():
+def test_new_machine_gangs_and_service_gangs_restart_all_members_together():
     world = World(gang(restart_on="new-machine"), service("s", 2, together=True))
     world.exit("g-2")
 
@@ -143,7 +143,7 @@ def test_a_gang_on_new_machines_and_a_gang_of_services_restart_as_one():
     assert len(world.running) == 5 and world.provider.world.creations() == 8
 
 
-def test_a_sweep_holds_no_more_machines_than_parallel_and_goes_by_number():
+def test_a_sweep_runs_tasks_in_index_order_on_at_most_parallel_machines():
     world = World(job(count=12, parallel=2, restart="never"))
     assert world.status("g-5").waits_for == "its turn (parallel = 2)"
     assert world.cluster.converged and world.status().counts.queued == 10
@@ -156,7 +156,7 @@ def test_a_sweep_holds_no_more_machines_than_parallel_and_goes_by_number():
     assert (counts.succeeded, counts.failed, world.status().finished) == (11, 1, True)
 
 
-def test_a_step_gets_its_machine_after_the_jobs_before_it_and_their_outputs():
+def test_a_dependent_job_gets_a_machine_and_inputs_only_after_its_dependencies_succeed():
     prepare = job("prepare", 2, outputs=("data",))
     world = World(prepare, job("other"), gang("train", after=("prepare", "other")))
     world.exit("prepare-0", "other-0")
@@ -167,7 +167,7 @@ def test_a_step_gets_its_machine_after_the_jobs_before_it_and_their_outputs():
     assert world.running["train-2"].life.inputs == ("/results/prepare-0", "/results/prepare-1")
 
 
-def test_a_step_gets_no_folder_that_this_run_has_not_filled():
+def test_a_dependent_job_gets_only_output_folders_that_this_run_fetched():
     world = World(job("a", 2, outputs=("data",)), job("b", after=("a",)))
     world.provider.script.fetch("a-0").play(lambda *_: Fetched(missing=("data",)), 1)
     world.exit("a-0", "a-1")
@@ -179,7 +179,7 @@ def test_a_step_gets_no_folder_that_this_run_has_not_filled():
     assert [node.outputs for node in world.status().nodes[:2]] == [None, "/results/a-1"]
 
 
-def test_only_unfinished_work_gets_its_outputs_back_on_a_new_machine():
+def test_a_restart_restores_outputs_for_failed_jobs_but_not_for_succeeded_jobs():
     world = World(job("a", 2, outputs=("checkpoint",), restart="never"))
     world.exit("a-0")
     world.exit("a-1", code=1)
@@ -200,7 +200,7 @@ def test_a_stopped_gang_continues_from_its_outputs():
     assert len(epochs(world)) == 1
 
 
-def test_steps_behind_a_failure_are_skipped_until_it_is_run_again():
+def test_dependents_of_a_failed_job_are_skipped_until_the_job_is_rerun():
     world = World(
         job("a", restart="never"),
         service("api", after=("a",)),
@@ -220,7 +220,7 @@ def test_steps_behind_a_failure_are_skipped_until_it_is_run_again():
     assert set(world.running) == {"api-0", "b-0", "client-0"} and not world.status().finished
 
 
-def test_a_failure_skips_no_step_that_waits_for_another_job():
+def test_a_failed_job_does_not_skip_dependents_of_another_job():
     world = World(job("a", restart="never"), job("b"), job("c", after=("b",)))
 
     world.exit("a-0", code=1)
@@ -238,7 +238,7 @@ def test_a_gang_of_which_one_member_lacks_its_result_runs_again_as_a_whole():
     assert [type(action) for action in plan.actions] == [Restart, Insert]
 
 
-def test_a_member_without_a_life_is_not_blamed_for_the_stop_of_the_others():
+def test_a_gang_with_a_missing_member_is_stopped_as_incomplete():
     world = World(gang(count=2))
     nodes = {"g-0": world.node("g-0")}
 
@@ -247,7 +247,7 @@ def test_a_member_without_a_life_is_not_blamed_for_the_stop_of_the_others():
     assert plan.actions[0].reason == "its gang is not complete"
 
 
-def test_a_changed_step_waits_again_and_so_does_a_group_that_becomes_one():
+def test_a_changed_or_newly_dependent_group_waits_for_its_dependency():
     world = World(job("a"), job("b", after=("a",)), group("c"))
     world.exit("a-0")
     world.exit("b-0")
@@ -279,6 +279,6 @@ def test_a_changed_step_waits_again_and_so_does_a_group_that_becomes_one():
         ([gang(count=2001)], "at most 2000"),
     ],
 )
-def test_a_shape_that_could_never_work_is_refused(groups, cause):
+def test_contradictory_job_and_gang_settings_are_refused(groups, cause):
     with pytest.raises(ShapeError, match=cause):
         World(*groups)

@@ -33,7 +33,7 @@ def gathering(world, name="g"):
     return world.cluster.state.gatherings.get(name, Gathering())
 
 
-def test_holders_give_their_machines_back_after_15_minutes_and_the_queued_keep_their_places():
+def test_a_partial_gang_releases_machines_after_15_minutes_but_keeps_queued_requests():
     world = Queue(gang(retries=0), slots=2)
     world.run(899)
     assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3}
@@ -65,7 +65,7 @@ def test_holders_give_their_machines_back_after_15_minutes_and_the_queued_keep_t
     assert not world.status().warnings and not world.cluster.state.gatherings
 
 
-def test_released_members_ask_again_as_soon_as_a_queued_one_has_its_machine():
+def test_released_members_request_machines_as_soon_as_a_queued_member_gets_a_machine():
     world = Queue(impatient(gather_timeout=900), slots=2)
     world.run(1)
     world.provider.slots = 0
@@ -79,7 +79,7 @@ def test_released_members_ask_again_as_soon_as_a_queued_one_has_its_machine():
     assert machines(world)["g-2"] == 3
 
 
-def test_a_gang_that_never_fits_pauses_ever_longer_and_holds_nothing_meanwhile():
+def test_a_gang_that_never_fits_backs_off_and_holds_no_machine_while_waiting():
     world, pauses = Queue(impatient(count=2), slots=1), []
 
     for rounds in range(1, 4):
@@ -110,7 +110,7 @@ def test_two_gangs_that_block_each_other_both_finish(count, first):
     assert set(world.states.values()) == {"succeeded"}
 
 
-def test_a_long_setup_or_image_pull_is_no_lack():
+def test_a_long_setup_or_image_pull_does_not_trigger_the_gather_timeout():
     world = Queue(impatient(setup="install"), slots=2)
     world.provider.slots, world.provider.pulling = 3, {"g-2"}
     world.exit("g-0")
@@ -123,7 +123,7 @@ def test_a_long_setup_or_image_pull_is_no_lack():
     assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3} and len(world.running) == 3
 
 
-def test_a_running_gang_whose_replacement_queues_saves_its_checkpoints_and_goes_on_with_them():
+def test_a_gang_released_while_a_replacement_is_queued_resumes_from_its_checkpoints():
     world = Queue(impatient(count=2, outputs=("ckpt",), retries=1), slots=2)
     world.run(3 * LIMIT)
     world.provider.slots = 1
@@ -141,7 +141,9 @@ def test_a_running_gang_whose_replacement_queues_saves_its_checkpoints_and_goes_
     assert world.node("g-0").life.resumes == "/results/g-0" and world.node("g-0").life.tries == 1
 
 
-def test_a_node_carries_the_newest_files_that_its_command_made_or_got_back(tmp_path, monkeypatch):
+def test_a_released_member_keeps_its_newest_created_or_restored_files_up_to_a_limit(
+    tmp_path, monkeypatch
+):
     work = tmp_path / "work"
     work.mkdir()
     (tmp_path / "code.list").write_text("train.py\0")
@@ -159,7 +161,7 @@ def test_a_node_carries_the_newest_files_that_its_command_made_or_got_back(tmp_p
     assert files.left_behind(str(tmp_path), str(work)) == ["old"]
 
 
-def test_a_node_does_not_carry_its_inputs_home(tmp_path):
+def test_a_released_member_does_not_fetch_its_inputs(tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "inputs.list").write_text("restored\0data\0data/set\0")
     files.note_start(str(tmp_path), [])
@@ -172,7 +174,7 @@ def test_a_node_does_not_carry_its_inputs_home(tmp_path):
     assert not [path for path in paths if "data" in path]
 
 
-def test_the_users_own_machines_are_kept_once_the_command_has_run_there():
+def test_a_partial_gang_keeps_unrented_machines_once_its_command_has_run_there():
     world = World(impatient(count=2), retry=SLOW_RETRIES)
     world.provider.capacity = 1
     world.lose("g-1")
@@ -203,7 +205,7 @@ def renting(*groups):
     return world
 
 
-def test_rented_machines_are_not_rented_again_until_the_missing_one_is_there():
+def test_a_released_gang_rents_again_only_after_the_missing_member_has_a_machine():
     world = renting(impatient(count=2))
     world.provider.capacity = 0
 
@@ -228,7 +230,7 @@ def test_a_gang_that_exceeds_its_quota_stops_renting_until_it_is_restarted():
     world.run_until(lambda: len(world.running) == 2, 1)
 
 
-def test_a_changed_limit_counts_from_the_same_start_and_replaces_nothing():
+def test_a_changed_gather_timeout_counts_from_the_original_start_and_keeps_machines():
     world = Queue(impatient(), slots=2)
     world.run(LIMIT - 1)
 
@@ -240,7 +242,7 @@ def test_a_changed_limit_counts_from_the_same_start_and_replaces_nothing():
 
 
 @pytest.mark.parametrize("end", [lambda w: w.order("stop", "g"), lambda w: w.change(group("g"))])
-def test_a_gang_that_is_stopped_or_is_no_gang_any_more_is_forgotten(end):
+def test_the_gather_timer_is_dropped_when_the_gang_is_stopped_or_dissolved(end):
     world = Queue(impatient(), slots=2)
     world.run(LIMIT / 2)
 
@@ -249,7 +251,7 @@ def test_a_gang_that_is_stopped_or_is_no_gang_any_more_is_forgotten(end):
     assert not world.cluster.state.gatherings
 
 
-def test_the_limit_and_the_pause_go_on_across_takeovers():
+def test_the_gather_timeout_and_its_backoff_continue_across_takeovers():
     world = Queue(impatient(), slots=2)
     world.run(LIMIT / 2)
 
@@ -263,7 +265,7 @@ def test_the_limit_and_the_pause_go_on_across_takeovers():
     assert machines(world) == {"g-2": 3} and world.status("g-0").until == until
 
 
-def test_a_gang_that_has_become_whole_without_a_reconciler_starts_although_its_limit_is_over():
+def test_a_gang_completed_without_a_reconciler_starts_despite_an_expired_timeout():
     world = Queue(impatient(), slots=2)
     world.provider.slots = 3
 
@@ -272,7 +274,7 @@ def test_a_gang_that_has_become_whole_without_a_reconciler_starts_although_its_l
     assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3} and len(world.running) == 3
 
 
-def test_after_a_long_absence_a_partial_gang_gets_a_moment_and_its_rounds_are_remembered():
+def test_a_takeover_gives_an_overdue_partial_gang_30_seconds_and_keeps_its_round_count():
     world = Queue(impatient(), slots=2)
 
     world.take_over(down=2 * LIMIT)
@@ -288,7 +290,7 @@ def test_after_a_long_absence_a_partial_gang_gets_a_moment_and_its_rounds_are_re
     )
 
 
-def test_the_replay_of_an_older_trace_knows_no_limit():
+def test_the_gather_timeout_is_disabled_when_replaying_older_traces():
     partial = Queue(impatient(), slots=2).cluster.state
     driver = Driver(shape(impatient()), NO_JITTER, limits_gangs=False, first_attempt=4)
     driver.state.nodes.update(partial.nodes)
@@ -299,7 +301,7 @@ def test_the_replay_of_an_older_trace_knows_no_limit():
     assert driver.defect is None and driver.state.nodes["g-0"] == partial.nodes["g-0"]
 
 
-def test_the_key_is_checked_in_a_shape_and_in_a_group():
+def test_gather_timeout_must_be_positive_and_needs_a_gang():
     with pytest.raises(ShapeError, match="gather_timeout must be a duration above 0"):
         shape(impatient(gather_timeout=0)).expand()
     with pytest.raises(ShapeError, match="only a gang waits"):
@@ -311,12 +313,12 @@ def test_the_key_is_checked_in_a_shape_and_in_a_group():
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_GATHERINGS)
-def test_a_fault_is_noticed(says, check):
+def test_invariant_checks_report_each_gather_timeout_violation(says, check):
     with pytest.raises(AssertionError, match=says):
         check()
 
 
-def test_a_gang_of_an_old_trace_may_wait_without_a_limit():
+def test_invariant_checks_allow_unlimited_gang_waits_in_older_traces():
     world = Queue(impatient(count=2), slots=1)
     state = replace(world.cluster.state, gatherings=None)
 

@@ -25,7 +25,7 @@ def blamed(world):
 
 
 @pytest.mark.parametrize(("restart_on", "queues"), [("same-machine", True), ("new-machine", False)])
-def test_a_bad_host_is_named_and_gets_no_more_and_every_job_succeeds(restart_on, queues):
+def test_a_failing_host_is_reported_and_avoided_and_every_job_succeeds(restart_on, queues):
     world = Fleet(job(count=9, restart_on=restart_on), fails=on("a"), queues=queues)
 
     world.work()
@@ -38,7 +38,7 @@ def test_a_bad_host_is_named_and_gets_no_more_and_every_job_succeeds(restart_on,
     assert blamed(world) == [f"None {warning}"]
 
 
-def test_jobs_that_have_failed_before_the_first_success_run_again_with_their_outputs():
+def test_jobs_that_failed_on_a_bad_host_rerun_with_their_outputs_after_a_success():
     world = Fleet(job(count=7, retries=1, outputs=("log",)), fails=on("a"), seconds=60)
     world.work(until=lambda: world.results["failed"] == 3)
     assert not world.told(EventKind.PROGRESS)
@@ -52,7 +52,7 @@ def test_jobs_that_have_failed_before_the_first_success_run_again_with_their_out
     assert last.session.life.resumes == "/results/g-0"
 
 
-def test_two_bad_hosts_do_not_clear_each_other():
+def test_two_failing_hosts_are_both_reported():
     world = Fleet(job(count=3, retries=2), fails=on("a", "b"))
 
     world.work()
@@ -73,7 +73,7 @@ def test_a_host_that_breaks_after_a_success_is_avoided_too():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("restart_on", ["same-machine", "new-machine"])
-def test_if_all_jobs_fail_everywhere_they_get_their_tries_and_no_host_is_named(restart_on):
+def test_no_host_is_blamed_when_all_jobs_fail_on_every_host(restart_on):
     world = Fleet(job(count=10, retries=1, restart_on=restart_on), fails=on(*"abc"))
 
     world.work()
@@ -85,7 +85,7 @@ def test_if_all_jobs_fail_everywhere_they_get_their_tries_and_no_host_is_named(r
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("keys", "most"), [({"retries": 1}, 4), ({"restart": "never"}, 1)])
-def test_settings_that_fail_everywhere_end_and_blame_no_host(keys, most):
+def test_tasks_that_fail_on_every_host_end_without_a_host_being_blamed(keys, most):
     world = Fleet(job(count=12, **keys), fails=lambda index, _host: 2 <= index < 8, hosts="abc")
 
     world.work()
@@ -95,7 +95,7 @@ def test_settings_that_fail_everywhere_end_and_blame_no_host(keys, most):
     assert not blamed(world)
 
 
-def test_a_job_that_fails_everywhere_gets_back_what_a_bad_host_has_cost_it():
+def test_tries_spent_on_a_bad_host_are_refunded_even_if_the_job_fails_everywhere():
     world = Fleet(job(count=5), fails=lambda index, host: host == "a" or index == 0, seconds=30)
 
     world.work()
@@ -118,7 +118,7 @@ def test_with_zero_retries_a_task_that_fails_after_another_has_succeeded_runs_on
 
 
 @pytest.mark.parametrize("keys", [{"restart": "never"}, {"retries": 0}])
-def test_without_retries_no_command_runs_twice_and_the_host_takes_only_three(keys):
+def test_without_retries_no_job_runs_twice_and_a_bad_host_fails_only_three_jobs(keys):
     world = Fleet(job(count=9, **keys), fails=on("a"), seconds=30)
 
     world.work()
@@ -157,7 +157,7 @@ def test_an_older_trace_that_retried_despite_zero_retries_replays_by_the_older_r
     assert replayed(path, obeys_zero_retries=True)[0].difference is not None
 
 
-def test_a_failure_on_a_good_host_ends_the_doubt_of_another():
+def test_a_suspected_host_gets_jobs_again_when_a_job_also_fails_on_a_good_host():
     world = Fleet(job(count=9, parallel=3, restart="never"), fails=lambda n, _: n in {2, 3, 4, 6})
 
     world.work()
@@ -176,7 +176,7 @@ def test_a_job_keeps_its_machine_while_it_has_a_try_left():
     assert not world.status().warnings
 
 
-def test_the_last_host_is_used_and_a_job_that_fails_there_still_ends():
+def test_a_bad_host_is_used_if_no_other_remains_and_retries_there_are_finite():
     world = Fleet(job(count=3, retries=2), fails=on("a"), hosts="ab")
     world.order("stop", "g-2")
     world.work()
@@ -189,7 +189,7 @@ def test_the_last_host_is_used_and_a_job_that_fails_there_still_ends():
 
 
 @pytest.mark.slow
-def test_a_takeover_knows_the_bad_host_and_the_tries_that_were_given_back():
+def test_a_takeover_remembers_bad_hosts_and_refunded_tries():
     world = Fleet(job(count=8), fails=lambda index, host: host == "a" or index == 0, seconds=30)
     world.work(until=lambda: blamed(world))
     warnings, before = world.status().warnings, world.jobs_on("a")
@@ -215,7 +215,7 @@ def test_a_resumed_host_gets_jobs_again_also_after_a_takeover():
     assert not world.status().warnings
 
 
-def test_a_job_that_is_queued_for_another_host_shows_the_way_out():
+def test_a_retry_waiting_for_another_host_suggests_hosts_resume():
     world = Fleet(job(count=3, retries=1), fails=on("a"), hosts="ab", queues=True)
     world.order("stop", "g-2")
     world.exit("g-1")
@@ -233,7 +233,7 @@ def test_a_job_that_is_queued_for_another_host_shows_the_way_out():
     assert world.starts("g-0") == "aaa"
 
 
-def test_a_change_of_the_command_forgets_the_failures():
+def test_changing_the_command_clears_bad_host_warnings():
     world = Fleet(job(count=4), fails=on("a"))
     world.work()
 
@@ -243,7 +243,7 @@ def test_a_change_of_the_command_forgets_the_failures():
     assert not world.status().warnings
 
 
-def test_a_stopped_job_and_a_gang_get_no_tries_back():
+def test_stopped_jobs_and_gangs_get_no_tries_refunded_for_a_bad_host():
     groups = job(count=2, retries=1), gang("h", count=1, retries=1)
     world = Fleet(*groups, fails=on("a", "c"), seconds=30)
     world.work(until=lambda: world.results["failed"] == 2)
@@ -266,7 +266,7 @@ def test_a_host_stays_avoided_while_three_jobs_have_failed_only_there():
     assert not judge.standings()
 
 
-def test_a_success_on_an_unknown_host_proves_nothing():
+def test_a_success_on_an_unknown_host_blames_no_other_host():
     success = Ending(EndCause.EXIT, T0, result=JobResult.SUCCEEDED)
 
     judge = Judge({"g-0": Life(end=success, setbacks=(Setback("a", T0, 4),))})

@@ -24,7 +24,7 @@ def expire(world, node, cause, *, reported=EndCause.STOPPED, code=None):
 
 
 @pytest.mark.parametrize("make", [job, service])
-def test_a_node_survives_more_wall_times_than_it_has_retries(make):
+def test_a_clean_stop_at_the_wall_time_does_not_use_a_retry(make):
     world = World(make(retries=0, outputs=("model",)))
 
     for _ in range(3):
@@ -77,7 +77,7 @@ def take_back(world, ran=None):
     world.run(MINUTE)
 
 
-def test_a_job_fails_after_three_rentals_that_are_taken_back_during_its_setup():
+def test_a_job_fails_after_three_machines_are_preempted_during_setup():
     world = Rented(job(restart="never", setup="prepare"))
 
     for _ in range(3):
@@ -87,7 +87,7 @@ def test_a_job_fails_after_three_rentals_that_are_taken_back_during_its_setup():
     assert world.status("g-0").verdict.startswith("3 rented machines in a row were unusable")
 
 
-def test_a_service_pauses_after_three_rentals_that_are_taken_back_during_its_setup():
+def test_a_service_pauses_after_three_machines_are_preempted_during_setup():
     world = Rented(service(setup="prepare"))
 
     for _ in range(3):
@@ -97,7 +97,7 @@ def test_a_service_pauses_after_three_rentals_that_are_taken_back_during_its_set
     assert "unusable: `setup` taken back; the next is rented in an hour" in world.told("blocked")[0]
 
 
-def test_a_command_that_begins_resets_the_count_of_rentals_that_were_taken_back():
+def test_starting_the_command_resets_the_count_of_preempted_machines():
     world = Rented(job(restart="never", setup="prepare"))
     take_back(world)
     take_back(world)

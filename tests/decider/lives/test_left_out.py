@@ -12,7 +12,7 @@ def sweep(count=3):
     return World(trials, job("best", after=("t",)))
 
 
-def test_a_step_goes_on_with_the_successes_once_the_failed_job_is_stopped():
+def test_a_dependent_job_runs_with_the_successes_once_the_failed_task_is_stopped():
     world = sweep()
     world.exit("t-0")
     world.exit("t-1", code=1)
@@ -26,7 +26,7 @@ def test_a_step_goes_on_with_the_successes_once_the_failed_job_is_stopped():
     assert world.status().finished and world.states["t-1"] == "failed"
 
 
-def test_a_stopped_job_without_a_result_is_still_waited_for():
+def test_a_dependent_job_still_waits_for_a_stopped_task_without_a_result():
     world = sweep()
     world.exit("t-0", "t-2")
 
@@ -35,7 +35,7 @@ def test_a_stopped_job_without_a_result_is_still_waited_for():
     assert world.states["best-0"] == "queued"
 
 
-def test_a_step_does_not_run_without_any_success():
+def test_a_dependent_job_is_skipped_when_no_task_has_succeeded():
     world = sweep(2)
     world.exit("t-0", "t-1", code=1)
 
@@ -49,7 +49,7 @@ def test_a_step_does_not_run_without_any_success():
 
 @pytest.mark.parametrize("verb", ["restart", "start"])
 @pytest.mark.parametrize(("failures", "way"), [(2, "`stop t-1 t-2`"), (6, "`stop t`")])
-def test_an_order_for_a_skipped_step_is_refused_with_a_way_that_works(verb, failures, way):
+def test_starting_a_skipped_job_is_refused_with_a_working_stop_suggestion(verb, failures, way):
     world = sweep(failures + 1)
     world.exit("t-0")
     world.exit(*(f"t-{n + 1}" for n in range(failures)), code=1)
@@ -62,7 +62,7 @@ def test_an_order_for_a_skipped_step_is_refused_with_a_way_that_works(verb, fail
     assert set(world.running) == {"best-0"}
 
 
-def test_a_gang_cannot_be_left_out_but_restarts_together_with_its_step():
+def test_a_dependent_of_a_failed_gang_can_only_restart_together_with_the_gang():
     world = World(gang(restart="never"), job("best", after=("g",)))
     world.exit("g-0", code=1)
 

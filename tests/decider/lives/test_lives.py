@@ -68,7 +68,7 @@ def test_a_failed_setup_is_tried_again_on_the_same_machine_and_may_be_corrected(
         (service(restart_on="new-machine"), [(1, "run"), (2, "run")]),
     ],
 )
-def test_a_change_costs_no_more_than_it_must(changed, commands):
+def test_a_spec_change_restarts_or_replaces_a_node_only_when_needed(changed, commands):
     world = World(service())
 
     world.change(changed)
@@ -77,7 +77,7 @@ def test_a_change_costs_no_more_than_it_must(changed, commands):
 
 
 @pytest.mark.parametrize("most", [None, 1])
-def test_a_group_gets_a_lifecycle_and_loses_it_on_new_machines(most):
+def test_adding_or_removing_a_lifecycle_replaces_the_groups_machines(most):
     plain = replace(group(count=2), max_unavailable=most)
     world = World(plain)
 
@@ -91,7 +91,7 @@ def test_a_group_gets_a_lifecycle_and_loses_it_on_new_machines(most):
     assert world.provider.world.creations() == 6
 
 
-def test_a_rolling_update_restarts_one_command_at_a_time_and_a_broken_one_stalls():
+def test_a_rolling_update_restarts_commands_one_by_one_and_stalls_on_a_failure():
     world = World(service(count=3, max_unavailable=1))
 
     world.change(service(count=3, max_unavailable=1, command="broken"))
@@ -109,7 +109,7 @@ def test_a_rolling_update_restarts_one_command_at_a_time_and_a_broken_one_stalls
     assert world.cluster.converged and world.provider.world.creations() == 3
 
 
-def test_a_node_waits_for_its_turn_only_when_nothing_is_pending():
+def test_a_rolling_update_waits_for_a_pending_machine_lookup():
     world = World(service(count=2, max_unavailable=1))
     world.provider.script.lookup("g-0").play(refuses("no answer"), 1)
     world.cluster.observe("g-0", 1, NodeMissing("not listed"))
@@ -121,7 +121,7 @@ def test_a_node_waits_for_its_turn_only_when_nothing_is_pending():
     assert world.cluster.converged
 
 
-def test_a_new_address_restarts_the_command_that_names_it():
+def test_a_restarting_command_waits_for_the_node_whose_address_it_uses():
     user = service("user", env={"HEAD": "address:head-0"}, setup="install")
     world = World(group("head"), user)
     world.exit("user-0", code=1)
@@ -137,7 +137,7 @@ def test_a_new_address_restarts_the_command_that_names_it():
     assert world.running["user-0"].boot.env == {"HEAD": "127.0.0.1"}
 
 
-def test_no_machine_is_rented_while_a_named_node_is_down():
+def test_no_machine_is_created_while_an_address_dependency_is_stopped():
     world = World(replace(group("head")), job("user", count=0))
     world.order("stop", "head")
 
@@ -146,7 +146,7 @@ def test_no_machine_is_rented_while_a_named_node_is_down():
     assert not world.live
 
 
-def test_a_life_can_be_ended_before_a_takeover_has_reached_its_machine():
+def test_a_command_can_be_marked_ended_before_a_takeover_reaches_its_machine():
     ready = World(service()).node("g-0")
     found = replace(
         ready, record=replace(ready.record, connection=None, stage=NodeStage.LEASE_CREATED)
@@ -157,7 +157,7 @@ def test_a_life_can_be_ended_before_a_takeover_has_reached_its_machine():
     assert ended.record.stage is NodeStage.LEASE_CREATED and not ended.life.runs
 
 
-def test_a_job_is_fetched_before_its_machine_goes_and_then_rests():
+def test_a_finished_job_is_fetched_before_its_machine_is_destroyed_and_does_not_rerun():
     world = World(job(outputs=("model.pt",)))
     world.run(90)
 
@@ -210,7 +210,9 @@ def test_a_lost_machine_and_a_refused_start_cost_a_try_and_a_refused_create_does
 
 
 @pytest.mark.parametrize(("restart", "state"), [("on-failure", "running"), ("never", "failed")])
-def test_a_stop_for_lack_of_a_reconciler_costs_no_try_unless_it_may_run_only_once(restart, state):
+def test_a_job_stopped_without_a_reconciler_restarts_for_free_unless_restart_is_never(
+    restart, state
+):
     world = World(job(restart=restart, retries=0))
 
     world.provider.lives.end(world.identity("g-0"), EndCause.ORPHANED, "nobody was attached")
@@ -230,7 +232,7 @@ def test_a_machine_with_an_unknown_command_is_set_up_again():
 
 
 @pytest.mark.parametrize("cause", ["stop", "loss", "change"])
-def test_a_success_that_only_the_stop_reveals_is_kept(cause):
+def test_a_success_discovered_while_stopping_the_command_is_recorded(cause):
     world = World(job(outputs=("a",)))
     world.provider.lives._finish(world.identity("g-0"), EndCause.EXIT, "exited with code 0", 0)
 
@@ -247,7 +249,7 @@ def test_a_success_that_only_the_stop_reveals_is_kept(cause):
     assert world.commands() == [(1, "run")] + [(2, "new")] * (cause == "change")
 
 
-def test_an_end_counts_although_it_comes_before_the_result_of_the_start():
+def test_an_exit_reported_before_the_start_result_is_recorded():
     world = World(job(count=0))
 
     def ends_at_once(call, effect):
@@ -262,7 +264,7 @@ def test_an_end_counts_although_it_comes_before_the_result_of_the_start():
     assert world.states == {"g-0": "succeeded"}
 
 
-def test_reports_of_an_earlier_life_or_of_a_node_without_lives_are_ignored():
+def test_exit_reports_for_an_earlier_start_or_a_plain_service_are_ignored():
     world = World(job(), group("plain"))
     first = world.node("g-0").record.bootstrap.session_id
     world.exit("g-0", code=1)
@@ -277,7 +279,7 @@ def test_reports_of_an_earlier_life_or_of_a_node_without_lives_are_ignored():
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_start_that_is_under_way_when_its_life_ends_leaves_no_trace(fails):
+def test_changing_the_command_during_a_slow_start_runs_the_new_command(fails):
     world = World(service(count=0))
 
     def slow(_call, effect):
@@ -294,7 +296,7 @@ def test_a_start_that_is_under_way_when_its_life_ends_leaves_no_trace(fails):
     world.close()
 
 
-def test_a_start_whose_answer_is_lost_is_stopped_without_being_searched():
+def test_a_start_with_a_lost_reply_is_stopped_without_a_session_lookup():
     world = World(service(count=0))
     world.provider.script.start("g-0").lose_reply()
     world.change(service())
@@ -306,7 +308,7 @@ def test_a_start_whose_answer_is_lost_is_stopped_without_being_searched():
     assert world.commands() == [(1, "run"), (1, "new")]
 
 
-def test_failed_jobs_run_again_without_the_others_and_with_the_latest_code():
+def test_retries_keep_their_code_while_restart_rerun_and_update_use_the_latest():
     world = World(job(count=3, retries=1), code={"g": "first"})
     world.exit("g-0")
     world.exit("g-1", "g-2", code=1)
@@ -324,7 +326,7 @@ def test_failed_jobs_run_again_without_the_others_and_with_the_latest_code():
     assert {n: s.life.code for n, s in world.running.items()} == {"g-1": "third", "g-2": "third"}
 
 
-def test_a_result_outlasts_a_stop_and_a_change_in_place_but_not_a_new_command():
+def test_a_success_survives_stop_and_in_place_changes_but_not_a_new_command():
     world = World(job(count=2))
     world.exit("g-0")
 
@@ -338,7 +340,7 @@ def test_a_result_outlasts_a_stop_and_a_change_in_place_but_not_a_new_command():
     assert set(world.running) == {"g-0", "g-1"}
 
 
-def test_a_command_that_cannot_be_stopped_keeps_its_machine_for_a_while_only():
+def test_a_machine_is_replaced_when_its_command_cannot_be_stopped_in_time():
     world = World(service())
     world.provider.script.stop("g-0").play(refuses("it does not end"), None)
 
@@ -350,7 +352,7 @@ def test_a_command_that_cannot_be_stopped_keeps_its_machine_for_a_while_only():
     assert world.commands() == [(1, "run"), (2, "run")]
 
 
-def test_a_machine_that_is_gone_between_two_lives_is_replaced():
+def test_a_machine_that_disappears_between_two_starts_is_replaced():
     world = World(job(count=2, retries=1, outputs=("a",)))
     world.exit("g-0", code=1)
     world.provider.remove(world.identity("g-0"))
@@ -365,7 +367,7 @@ def test_a_machine_that_is_gone_between_two_lives_is_replaced():
     assert world.told("warning").count("g-1 its outputs were not fetched: its machine is gone") == 1
 
 
-def test_a_fetch_goes_on_while_it_makes_progress():
+def test_a_fetch_does_not_time_out_while_it_makes_progress():
     world = World(job(outputs=("a",), fetch_timeout=10))
     sizes = iter(range(1, 201))
     world.provider.script.fetch("g-0").play(lambda *_: Fetching(next(sizes) * 1000, 10**6), 200)
@@ -386,7 +388,7 @@ def test_a_fetch_goes_on_while_it_makes_progress():
         (lambda *_: NotFetched("they are on h0"), "they are on h0"),
     ],
 )
-def test_outputs_that_do_not_come_fail_the_job_and_it_is_not_repeated(fault, cause):
+def test_a_failed_output_fetch_fails_the_job_without_rerunning_it(fault, cause):
     world = World(job(outputs=("a",), fetch_timeout=100))
     world.provider.script.fetch("g-0").play(fault, None)
 
@@ -400,7 +402,7 @@ def test_outputs_that_do_not_come_fail_the_job_and_it_is_not_repeated(fault, cau
 
 
 @pytest.mark.parametrize("is_amid_outputs", [False, True])
-def test_a_reconciler_that_stood_still_during_a_start_does_not_repeat_the_job(is_amid_outputs):
+def test_a_reconciler_suspended_during_a_start_extends_the_start_deadline(is_amid_outputs):
     world = World(job(setup="install"))
     world.slow(world.provider.script.start("g-0"), 10)
     world.exit("g-0")
@@ -418,7 +420,9 @@ def test_a_reconciler_that_stood_still_during_a_start_does_not_repeat_the_job(is
 
 @pytest.mark.parametrize("first_answer", [refuses("the link broke"), lambda *_: Fetching(5)])
 @pytest.mark.parametrize("seconds", [101, 300, 8 * 3600])
-def test_a_reconciler_that_stood_still_during_a_fetch_goes_on_with_it(first_answer, seconds):
+def test_a_reconciler_suspended_during_a_fetch_completes_the_fetch_afterwards(
+    first_answer, seconds
+):
     world = World(job(outputs=("a",), fetch_timeout=100))
     script = world.provider.script.fetch("g-0")
     script.play(lambda *_: Fetching(5), 1)
@@ -431,7 +435,7 @@ def test_a_reconciler_that_stood_still_during_a_fetch_goes_on_with_it(first_answ
     assert world.states == {"g-0": "succeeded"}
 
 
-def test_a_stuck_fetch_can_be_pointed_at_another_folder():
+def test_changing_outputs_to_unblocks_a_fetch_into_a_full_folder():
     world = World(job(outputs=("a",)))
     full = lambda call, effect: effect() if "/large" in call.argument else refuses("full")(0, 0)
     world.provider.script.fetch("g-0").play(full, None)
@@ -460,7 +464,7 @@ def test_a_drain_waits_for_the_fetch_until_the_outputs_are_abandoned(answer):
 
 
 @pytest.mark.parametrize(("exit_code", "replaced"), [(None, 1), (137, 3)])
-def test_repair_share_holds_back_losses_but_no_command_that_was_seen_to_exit(exit_code, replaced):
+def test_repair_share_delays_lost_nodes_but_not_nodes_with_a_known_exit_code(exit_code, replaced):
     world = World(group(count=3))
     world.provider.auto_join = False
 
@@ -476,7 +480,7 @@ def is_away(_call, _effect):
 
 
 @pytest.mark.parametrize("timeout", [10, 600])
-def test_outputs_outlast_an_outage_of_their_service_and_a_slow_reconnect(timeout):
+def test_a_fetch_survives_a_provider_outage_longer_than_the_fetch_timeout(timeout):
     world, back = World(job(outputs=("a",), fetch_timeout=timeout)), []
     faults = iter([refuses("no link yet")])
 
@@ -493,7 +497,7 @@ def test_outputs_outlast_an_outage_of_their_service_and_a_slow_reconnect(timeout
     assert world.states == {"g-0": "succeeded"} and not world.live
 
 
-def test_a_success_during_a_long_outage_of_its_service_is_not_repeated():
+def test_a_job_that_succeeds_during_a_long_provider_outage_is_not_rerun():
     world, back = World(job(retries=1)), []
     faults = iter([refuses("no link yet")])
 
@@ -512,7 +516,7 @@ def test_a_success_during_a_long_outage_of_its_service_is_not_repeated():
 
 
 @pytest.mark.parametrize(("code", "warnings"), [(0, ["g-0 has no output a"]), (1, [])])
-def test_only_a_job_that_has_succeeded_is_expected_to_have_its_outputs(code, warnings):
+def test_missing_outputs_cause_a_warning_only_for_a_succeeded_job(code, warnings):
     world = World(job(outputs=("a",), retries=0))
     world.provider.script.fetch("g-0").play(lambda *_: Fetched(missing=("a",)), None)
 

@@ -14,7 +14,7 @@ def running(world):
     return {node: session.boot.env["x"] for node, session in world.running.items()}
 
 
-def test_a_value_in_the_middle_is_the_only_new_task():
+def test_inserting_a_matrix_value_starts_only_the_new_task():
     world = World(grid("a", "c"))
     world.exit("g-0")
 
@@ -25,7 +25,7 @@ def test_a_value_in_the_middle_is_the_only_new_task():
     assert [node.values["x"] for node in world.status().nodes] == ["a", "c", "b"]
 
 
-def test_nothing_waits_for_a_removed_row_and_no_step_gets_its_outputs():
+def test_a_dependent_job_neither_waits_for_a_removed_row_nor_gets_its_outputs():
     best = job("best", after=("g",))
     world = World(grid("a", "b", "c", outputs=("score",)), best)
     world.exit("g-0", "g-2")
@@ -40,7 +40,7 @@ def test_nothing_waits_for_a_removed_row_and_no_step_gets_its_outputs():
     assert "its row was taken out of the matrix" in world.told("refused")[-1]
 
 
-def test_the_jobs_have_not_ended_while_a_removed_row_has_its_machine():
+def test_the_run_finishes_only_after_the_machine_of_a_removed_row_is_destroyed():
     world = World(grid("done", "slow", outputs=("saved",)))
     world.exit("g-0")
 
@@ -50,7 +50,7 @@ def test_the_jobs_have_not_ended_while_a_removed_row_has_its_machine():
     assert "destroyed" not in kinds[kinds.index("finished") :]
 
 
-def test_a_row_that_comes_back_keeps_its_success_or_gets_its_own_outputs():
+def test_a_restored_matrix_row_keeps_its_success_or_resumes_from_its_outputs():
     world = World(grid("done", "begun", outputs=("saved",)))
     world.exit("g-0")
     world.change(grid("other", outputs=("saved",)))
@@ -62,7 +62,7 @@ def test_a_row_that_comes_back_keeps_its_success_or_gets_its_own_outputs():
     assert world.states["g-0"] == "succeeded"
 
 
-def test_a_node_with_other_values_gets_neither_the_result_nor_the_files_of_its_name():
+def test_a_task_with_new_matrix_values_inherits_neither_the_old_result_nor_its_files():
     world = World(job(count=2, outputs=("saved",)))
     world.exit("g-0")
 
@@ -73,7 +73,7 @@ def test_a_node_with_other_values_gets_neither_the_result_nor_the_files_of_its_n
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_whatever_the_edits_no_value_succeeds_twice_or_changes_its_node(seed):
+def test_random_matrix_edits_never_repeat_a_success_or_move_a_value_to_another_node(seed):
     chance, successes, nodes = random.Random(seed), Counter(), {}
     world = World(grid("a", parallel=2, outputs=("saved",)))
 

@@ -28,7 +28,9 @@ def finish(world):
         (rows("a"), None, "g-0", "0"),
     ],
 )
-def test_a_step_runs_again_after_new_work_before_it(first, then, due, inputs, has_succeeded):
+def test_a_dependent_job_reruns_after_a_matrix_task_is_added_changed_or_restarted(
+    first, then, due, inputs, has_succeeded
+):
     world = World(first, BEST)
     world.exit("g-0")
     if has_succeeded:
@@ -43,7 +45,7 @@ def test_a_step_runs_again_after_new_work_before_it(first, then, due, inputs, ha
     assert world.status().finished and len(world.commands("best-0")) == 2
 
 
-def test_a_step_runs_again_when_a_row_goes_and_when_it_comes_back():
+def test_a_dependent_job_reruns_when_a_matrix_row_is_removed_and_when_it_is_restored():
     world = World(rows("ab"), BEST)
     finish(world)
 
@@ -53,7 +55,7 @@ def test_a_step_runs_again_when_a_row_goes_and_when_it_comes_back():
         finish(world)
 
 
-def test_later_jobs_and_gangs_follow_in_their_order_and_a_service_stays():
+def test_a_new_matrix_row_reruns_dependent_jobs_in_order_but_not_services():
     later = gang("last", 2, after=("best",)), service("web", after=("best",)), BEST, job("other")
     world = World(rows("a"), *later)
     for nodes in (("g-0", "other-0"), ("best-0",), ("last-0", "last-1")):
@@ -67,7 +69,7 @@ def test_later_jobs_and_gangs_follow_in_their_order_and_a_service_stays():
     assert len(world.commands("web-0")) == 1
 
 
-def test_a_step_is_skipped_if_the_new_task_fails_and_follows_its_second_run():
+def test_a_dependent_job_is_skipped_if_a_new_task_fails_and_reruns_once_it_succeeds():
     world = World(rows("a", restart="never"), BEST)
     finish(world)
     world.change(rows("ab", restart="never"), BEST)
@@ -84,7 +86,7 @@ def test_a_step_is_skipped_if_the_new_task_fails_and_follows_its_second_run():
     assert len(world.running["best-0"].life.inputs) == 2
 
 
-def test_a_stopped_step_runs_again_once_it_is_started():
+def test_a_stopped_dependent_job_reruns_for_new_tasks_once_it_is_started():
     world = World(rows("a"), BEST)
     finish(world)
     world.order("stop", "best")
@@ -96,7 +98,7 @@ def test_a_stopped_step_runs_again_once_it_is_started():
     assert set(world.running) == {"best-0"}
 
 
-def test_a_step_that_names_another_job_waits_for_that():
+def test_adding_a_dependency_stops_a_running_job_until_that_dependency_finishes():
     world = World(rows("a"), job("early"), job("best", after=("early",), outputs=("all",)))
     world.exit("early-0")
 
@@ -105,7 +107,7 @@ def test_a_step_that_names_another_job_waits_for_that():
     assert set(world.running) == {"g-0"}
 
 
-def test_after_a_job_without_a_matrix_a_step_goes_on_as_it_was_released():
+def test_restarting_a_job_without_a_matrix_does_not_interrupt_its_dependent():
     world = World(job(), BEST)
     world.exit("g-0")
 
@@ -114,7 +116,7 @@ def test_after_a_job_without_a_matrix_a_step_goes_on_as_it_was_released():
     assert set(world.running) == {"g-0", "best-0"} and len(world.commands("best-0")) == 1
 
 
-def test_a_change_that_runs_no_task_leaves_the_step_alone():
+def test_a_change_that_reruns_no_task_does_not_rerun_the_dependent_job():
     world = World(rows("abc"), BEST)
     finish(world)
 

@@ -71,7 +71,7 @@ def vanish(world, task):
 # -- turns ----------------------------------------------------------------------------------------
 
 
-def test_tasks_take_turns_after_one_setup_for_each_machine():
+def test_pool_machines_are_set_up_once_and_run_tasks_in_turn():
     world = warm(sweep(4, 2))
     assert turns(world) == {"g-0": FIRST, "g-1": SECOND}
 
@@ -85,7 +85,7 @@ def test_tasks_take_turns_after_one_setup_for_each_machine():
     assert len(world.provider.lives.fetched) == 4
 
 
-def test_the_next_task_waits_for_the_fetch_and_the_removal_of_the_one_before():
+def test_the_next_pool_task_waits_for_the_previous_tasks_fetch_and_cleanup():
     world = warm(sweep(2, 2))
     world.order("stop", "g-1", SECOND)
     world.order("start", "g-1")
@@ -100,7 +100,7 @@ def test_the_next_task_waits_for_the_fetch_and_the_removal_of_the_one_before():
     assert not world.status(SECOND).is_job
 
 
-def test_a_machine_goes_as_soon_as_no_task_is_left_for_it_also_during_its_setup():
+def test_a_pool_machine_with_no_task_left_is_destroyed_even_during_setup():
     world = World(sweep(2, 2))
 
     world.exit(FIRST)
@@ -109,7 +109,7 @@ def test_a_machine_goes_as_soon_as_no_task_is_left_for_it_also_during_its_setup(
     assert (turns(world), machines(world)) == ({"g-1": FIRST}, [FIRST])
 
 
-def test_the_pool_follows_parallel_and_a_machine_that_must_go_lets_its_task_finish():
+def test_the_pool_resizes_with_parallel_and_lets_running_tasks_finish():
     world = warm(sweep(5, 1))
 
     world.change(sweep(5, 2))
@@ -123,7 +123,7 @@ def test_the_pool_follows_parallel_and_a_machine_that_must_go_lets_its_task_fini
 
 
 @pytest.mark.parametrize(("restart_on", "places"), [("same-machine", 1), ("new-machine", 2)])
-def test_a_failed_try_costs_no_machine(restart_on, places):
+def test_a_failed_task_is_retried_without_a_new_pool_machine(restart_on, places):
     world = warm(sweep(1, restart_on=restart_on))
 
     world.exit("g-0", code=1)
@@ -185,7 +185,7 @@ def test_a_machine_that_has_vanished_while_it_was_idle_costs_the_next_task_no_tr
     assert (world.states["g-0"], len(world.commands(FIRST))) == ("succeeded", 2)
 
 
-def test_a_machine_that_is_said_to_be_lost_stays_until_its_task_has_brought_its_outputs_home():
+def test_a_pool_machine_reported_lost_is_kept_until_its_running_task_ends():
     world = warm(sweep(1))
 
     world.lose(FIRST)
@@ -198,7 +198,7 @@ def test_a_machine_that_is_said_to_be_lost_stays_until_its_task_has_brought_its_
     assert FIRST not in world.states
 
 
-def test_a_spoiled_place_goes_with_its_machine_and_its_task_waits_for_that():
+def test_a_spoiled_pool_machine_is_destroyed_before_its_task_is_retried():
     world = warm(sweep(2, 2, restart_on="new-machine"))
     world.exit("g-1")
     world.provider.script.destroy("g-0").fail(MachineSpoiled("it has changed lib/a.py"), times=2)
@@ -216,7 +216,7 @@ def test_a_spoiled_place_goes_with_its_machine_and_its_task_waits_for_that():
     assert world.states == {"g-0": "succeeded", "g-1": "succeeded"}
 
 
-def test_a_place_whose_removal_keeps_failing_does_not_keep_its_machine():
+def test_a_pool_machine_is_destroyed_even_if_its_task_cleanup_keeps_failing():
     world = warm(sweep(1))
     world.provider.script.destroy("g-0", when=lambda _: machines(world)).refuse(times=None)
 
@@ -226,7 +226,7 @@ def test_a_place_whose_removal_keeps_failing_does_not_keep_its_machine():
     assert (world.states, world.live) == ({"g-0": "succeeded"}, frozenset())
 
 
-def test_a_place_and_its_machine_stay_while_the_success_cannot_be_stored(tmp_path):
+def test_a_pool_machine_is_kept_while_its_tasks_success_cannot_be_stored(tmp_path):
     world = warm(sweep(1))
     record = RunRecord(world.cluster._driver, first_state(None, {}, world.cluster.desired))
     (tmp_path / "disk").write_text("nothing can be written in here")
@@ -244,7 +244,7 @@ def test_a_place_and_its_machine_stay_while_the_success_cannot_be_stored(tmp_pat
     assert (world.states, len(world.commands("g-0"))) == ({"g-0": "succeeded"}, 1)
 
 
-def test_the_other_machines_go_on_if_the_setup_fails_on_one():
+def test_other_pool_machines_run_all_tasks_when_a_single_setup_fails():
     world = World(sweep(3, 2, retries=0))
 
     world.exit(FIRST, code=1)
@@ -270,7 +270,7 @@ def test_the_tasks_are_skipped_if_the_setup_fails_everywhere_until_it_is_tried_a
     assert {*world.states.values()} == {"succeeded"}
 
 
-def test_a_failed_setup_is_no_failure_once_no_task_needs_it():
+def test_a_failed_pool_setup_does_not_fail_the_run_once_no_task_needs_it():
     world = warm(sweep(1, retries=0))
     world.exit("g-0")
     world.change(sweep(2, retries=0))
@@ -281,7 +281,7 @@ def test_a_failed_setup_is_no_failure_once_no_task_needs_it():
     assert (world.status().finished, world.status().failure) == (True, None)
 
 
-def test_a_run_ends_if_its_tasks_name_a_service_that_is_skipped():
+def test_a_run_ends_if_its_tasks_need_the_address_of_a_skipped_service():
     tasks = sweep(env={"DB": "address:db-0"})
     world = World(job("data", restart="never"), service("db", after=("data",)), tasks)
 
@@ -321,7 +321,7 @@ def test_a_restart_of_the_pool_repeats_the_setup_between_two_tasks():
         ),
     ],
 )
-def test_a_change_repeats_only_what_it_concerns(then, starts, rented):
+def test_a_change_repeats_only_the_affected_pool_setups_and_tasks(then, starts, rented):
     world = warm(sweep(2))
 
     world.change(then)
@@ -342,7 +342,7 @@ def test_a_success_outlasts_turning_reuse_on():
     assert started(world)[3:] == [(FIRST, "install"), ("g-1", "run")]
 
 
-def test_a_stopped_group_gives_its_machines_back_and_goes_on_with_its_outputs():
+def test_a_stopped_pool_releases_its_machines_and_resumes_from_fetched_outputs():
     world = warm(sweep(2))
     world.exit("g-0")
 
@@ -355,7 +355,7 @@ def test_a_stopped_group_gives_its_machines_back_and_goes_on_with_its_outputs():
     assert lives(world)[-1].session.life.resumes == "/results/g-1"
 
 
-def test_down_stops_and_fetches_before_a_machine_goes_and_ends_a_named_service_last():
+def test_a_drain_stops_and_fetches_a_pool_task_before_destroying_its_machine():
     world = warm(service("db"), sweep(env={"DB": "address:db-0"}))
     world.provider.world.forget()
 
@@ -375,7 +375,7 @@ def test_down_stops_and_fetches_before_a_machine_goes_and_ends_a_named_service_l
 # -- money ----------------------------------------------------------------------------------------
 
 
-def test_a_task_costs_its_turn_and_the_run_counts_each_machine_once():
+def test_a_pool_task_costs_its_own_run_time_and_spend_counts_each_machine_once():
     world = Rented(sweep(2), prices=(2.0,))
     for node, hours in ((FIRST, 1), ("g-0", 2), ("g-1", 3)):
         world.run(hours * HOUR * (0.5 if node == FIRST else 1))
@@ -385,7 +385,7 @@ def test_a_task_costs_its_turn_and_the_run_counts_each_machine_once():
     assert world.status().spend.total == pytest.approx(world.provider.cost)
 
 
-def test_per_hour_limits_the_machines_and_all_tasks_get_their_turn():
+def test_the_hourly_budget_limits_the_pool_size_and_all_tasks_still_run():
     world = warm(sweep(3, 2), kind=Rented, budget=msg.Budget(per_hour=1.5))
     assert waits(world)[SECOND].startswith("room in budget.per_hour")
 
@@ -395,7 +395,7 @@ def test_per_hour_limits_the_machines_and_all_tasks_get_their_turn():
 
 
 @pytest.mark.parametrize("is_slow", [False, True])
-def test_the_total_stops_the_task_and_gives_up_only_a_fetch_that_would_pass_it(is_slow):
+def test_a_spent_budget_stops_a_pool_task_and_abandons_a_fetch_only_if_it_is_too_slow(is_slow):
     world = warm(sweep(), kind=Rented, budget=msg.Budget(total=1, margin=MINUTE))
     if is_slow:
         world.provider.script.fetch().refuse(times=None)
@@ -422,7 +422,7 @@ def test_a_machine_on_a_bad_host_is_given_back_and_every_task_succeeds():
     assert len(world.jobs_on("a") - {FIRST}) == 3
 
 
-def test_the_last_task_gets_another_host_even_if_the_pool_has_no_other_left():
+def test_the_last_task_gets_a_new_host_when_only_a_bad_pool_machine_is_left():
     world = Fleet(sweep(2, 2, retries=3), fails=on_a, seconds=0)
 
     world.work()
@@ -453,7 +453,7 @@ def step(world):
 
 
 @pytest.mark.slow
-def test_a_takeover_at_any_step_repeats_nothing():
+def test_a_takeover_at_any_point_repeats_no_pool_setup_or_task():
     for steps in count():
         world = Unbegun(shape(sweep(2)), retry=NO_JITTER)
         if not all(step(world) for _ in range(steps)):
@@ -478,7 +478,7 @@ def test_a_takeover_attaches_to_the_task_and_keeps_the_others_waiting():
     assert len(lives(world)) == 4
 
 
-def test_without_the_state_file_each_task_keeps_its_turn_and_its_result():
+def test_a_takeover_without_the_state_file_keeps_pool_assignments_and_results():
     world = warm(sweep(3, 2))
     world.provider.exit(world.identity("g-1"))
 
@@ -493,7 +493,7 @@ def test_without_the_state_file_each_task_keeps_its_turn_and_its_result():
 
 
 @pytest.mark.parametrize("is_ready", [False, True])
-def test_an_old_state_file_does_not_hide_the_task_that_has_come_since(is_ready):
+def test_a_takeover_with_a_stale_state_file_finds_the_task_that_started_since(is_ready):
     world = (warm if is_ready else World)(sweep(2))
     old = world.stored()
     while "g-1" not in world.running:
@@ -515,7 +515,7 @@ def test_an_old_state_file_does_not_hide_the_task_that_has_come_since(is_ready):
         (sweep(2, 2, shape=msg.DesiredNodeShape("other")), True),
     ],
 )
-def test_no_task_runs_before_the_machines_of_unknown_tasks_are_gone(then, has_notes):
+def test_no_task_starts_until_pool_machines_with_unknown_tasks_are_destroyed(then, has_notes):
     world = warm(sweep(2, 2))
     if not has_notes:
         world.provider.turns.clear()
@@ -533,7 +533,7 @@ def test_no_task_runs_before_the_machines_of_unknown_tasks_are_gone(then, has_no
     assert not any(life.session.life.resumes for life in lives(world))
 
 
-def test_a_machine_that_is_ahead_of_the_state_file_is_replaced():
+def test_a_pool_machine_that_reports_an_unknown_later_start_is_replaced():
     world = World(sweep(1))
     world.provider.script.stop(FIRST).answer(msg.LifeEnd(7, msg.EndCause.EXIT, "", 0), effect=True)
 
@@ -542,7 +542,7 @@ def test_a_machine_that_is_ahead_of_the_state_file_is_replaced():
     assert (world.states, len(world.commands(FIRST))) == ({"g-0": "succeeded"}, 2)
 
 
-def test_a_trace_replays_to_the_same_state(tmp_path):
+def test_the_trace_of_a_pool_run_replays_to_the_same_state(tmp_path):
     world = Unbegun(shape(sweep(2)), retry=NO_JITTER)
     trace = TraceWriter(tmp_path / "trace", shape=shape(sweep(2)), policy=NO_JITTER, started_at=T0)
     world.cluster.record(trace)
@@ -557,7 +557,7 @@ def test_a_trace_replays_to_the_same_state(tmp_path):
     assert (replay.difference, replay.state) == (None, world.cluster.state)
 
 
-def test_the_status_shows_each_wait_and_only_the_machines_that_exist():
+def test_status_shows_what_pool_tasks_and_machines_wait_for_and_counts_only_tasks():
     world = World(sweep(3, 2))
     assert world.states == {
         "g-0": "starting", "g-1": "starting", "g-2": "queued", FIRST: "setup", SECOND: "setup",

@@ -63,7 +63,7 @@ def results(spec, lives, wanted=None):
         pytest.param(exited(3, DRAIN + SECOND), None, id="fails in the drain"),
     ],
 )
-def test_the_result_of_a_job(life, result):
+def test_a_job_result_follows_from_how_its_command_ended(life, result):
     assert results(JOB, [life]) == [result]
 
 
@@ -89,7 +89,7 @@ BLAMED = Result(FAILED, "g-1 failed first: code 4")
         pytest.param([STOPPED, exited(4, DRAIN + SECOND)], [None] * 2, id="one loses its peer"),
     ],
 )
-def test_the_result_of_a_gang(lives, expected):
+def test_a_gang_result_follows_from_how_all_its_members_ended(lives, expected):
     assert results(GANG, lives) == expected
 
 
@@ -107,12 +107,12 @@ def test_the_result_of_a_gang(lives, expected):
         pytest.param(replace(shape(), groups=()), True, id="the shape of a drain"),
     ],
 )
-def test_a_success_holds_unless_the_job_is_to_run_again(success, wanted, holds):
+def test_a_success_stays_valid_unless_the_shape_asks_for_a_rerun(success, wanted, holds):
     assert results(JOB, [success], wanted) == [SUCCESS if holds else None]
 
 
 @pytest.mark.parametrize("failure", [GIVEN_UP, exited(3)], ids=["concluded", "exited"])
-def test_a_failure_does_not_hold_after_a_change(failure):
+def test_a_failed_result_is_cleared_when_the_jobs_resources_change(failure):
     assert results(JOB, [failure], shape(replace(JOB, shape=MORE_GPUS))) == [None]
 
 
@@ -148,5 +148,7 @@ def test_a_setup_has_no_duration_and_an_exit_code_only_if_it_fails(life, duratio
         (DONE, ""),
     ],
 )
-def test_earlier_outputs_count_only_for_unfinished_work_that_has_no_later_ones(life, outputs):
+def test_a_job_reports_its_earlier_outputs_only_if_unfinished_and_without_newer_outputs(
+    life, outputs
+):
     assert replace(life, resumes="/earlier").outputs == outputs

@@ -31,13 +31,13 @@ def starting(metadata):
 
 
 @pytest.mark.parametrize(("metadata", "first"), [({STARTS_ALONE: "true"}, "run"), ({}, "install")])
-def test_its_first_life_is_the_command(metadata, first):
+def test_a_self_starting_machine_runs_the_command_without_a_separate_setup_start(metadata, first):
     _, start = starting(metadata)
 
     assert start.command.session.boot.start_swactor_command == first
 
 
-def test_it_may_stay_queued_for_weeks():
+def test_a_self_starting_machine_may_stay_queued_for_weeks():
     cluster, start = starting({STARTS_ALONE: "true"})
     cluster.succeed(start, BootstrapStarted(7))
 
@@ -47,7 +47,7 @@ def test_it_may_stay_queued_for_weeks():
 
 
 @pytest.mark.parametrize(("metadata", "has_limit"), [({STARTS_ALONE: "true"}, False), ({}, True)])
-def test_the_status_shows_no_limit_for_its_wait(metadata, has_limit):
+def test_status_shows_no_deadline_for_a_queued_self_starting_machine(metadata, has_limit):
     cluster, start = starting(metadata)
     cluster.succeed(start, BootstrapStarted(7))
     cluster.drive()
@@ -58,7 +58,7 @@ def test_the_status_shows_no_limit_for_its_wait(metadata, has_limit):
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-def test_its_host_is_learnt_from_its_session(is_early):
+def test_the_host_of_a_self_starting_machine_comes_from_its_session_report(is_early):
     cluster, start = starting({STARTS_ALONE: "true"})
 
     if is_early:
@@ -72,7 +72,7 @@ def test_its_host_is_learnt_from_its_session(is_early):
     assert (host_of(node.record), node.life.host) == ("10.0.0.2", "n2")
 
 
-def test_the_endpoint_of_another_machine_never_changes():
+def test_a_session_report_does_not_change_the_endpoint_of_an_ordinary_machine():
     cluster, start = starting({})
     cluster.succeed(start, BootstrapStarted(7))
 

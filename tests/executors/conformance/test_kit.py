@@ -20,7 +20,7 @@ from tests.kits.waiting import DEADLINE_S
 ADOPTED = "a_lost_reply_is_adopted"
 
 
-def test_a_lawful_provider_keeps_every_law_that_another_breaks():
+def test_a_correct_provider_passes_every_conformance_law_that_a_broken_provider_fails():
     held = {law for law in LAWS if outcome(law, Cloud().subject(WithLives)) == "holds"}
 
     assert held == BROKEN.keys() == LAWS.keys() - {TAGS, *BROKEN_PROCESSES}
@@ -28,7 +28,7 @@ def test_a_lawful_provider_keeps_every_law_that_another_breaks():
 
 @pytest.mark.process
 @pytest.mark.parametrize("law", BROKEN_PROCESSES)
-def test_a_broken_exec_or_stop_is_caught_by_its_law(law, tmp_path):
+def test_a_provider_with_a_broken_exec_or_stop_fails_the_matching_conformance_law(law, tmp_path):
     assert outcome(law, broken_processes.subject(BROKEN_PROCESSES[law], tmp_path)) == "BROKEN"
 
 
@@ -42,14 +42,14 @@ def test_a_broken_exec_or_stop_is_caught_by_its_law(law, tmp_path):
         "a_before_stop_that_hangs_leaves_time_for_the_signal",
     ],
 )
-def test_a_provider_that_drops_output_during_a_stop_skips_the_laws_that_read_it(law, tmp_path):
+def test_conformance_skips_stop_laws_for_a_provider_that_drops_output_during_a_stop(law, tmp_path):
     subject = broken_processes.subject(broken_processes.DropsOutputDuringAStop, tmp_path)
 
     with pytest.raises(SkipTest, match="drops what a node prints"):
         check(law, subject)
 
 
-def test_a_provider_without_lives_and_outputs_skips_their_laws_and_makes_no_machine():
+def test_conformance_skips_restart_and_output_laws_for_a_provider_without_those_features():
     cloud, laws = Cloud(), [law for law, one in BROKEN.items() if issubclass(one, WithLives)]
 
     assert {outcome(law, cloud.subject(Lawful)) for law in laws} == {"skipped"}
@@ -58,7 +58,9 @@ def test_a_provider_without_lives_and_outputs_skips_their_laws_and_makes_no_mach
 
 @pytest.mark.slow
 @pytest.mark.parametrize("law", BROKEN)
-def test_a_broken_provider_is_caught_by_its_law_alone_and_nothing_is_left(law, monkeypatch):
+def test_each_broken_provider_fails_only_the_matching_conformance_law_and_leaks_no_machine(
+    law, monkeypatch
+):
     def at_once(target, args, **_):
         return SimpleNamespace(start=lambda: target(*args))
 
@@ -77,7 +79,7 @@ def test_a_broken_provider_is_caught_by_its_law_alone_and_nothing_is_left(law, m
     ("answer", "told"),
     [(lambda: 1 / 0, "raised ZeroDivisionError"), (lambda: "m1", "expected LeaseCreated")],
 )
-def test_the_machine_of_a_failed_create_is_destroyed(answer, told):
+def test_conformance_check_destroys_the_machine_of_a_failed_create(answer, told):
     class Failing(Lawful):
         def create_lease(self, identity, spec):
             self.make(identity)
@@ -104,7 +106,7 @@ def test_a_provider_without_exit_codes_skips_their_laws(law):
     assert outcome(law, Cloud().subject(WithoutCodes)) == "skipped"
 
 
-def test_a_create_that_hangs_fails_and_is_named_as_a_possible_leftover():
+def test_conformance_check_fails_a_hanging_create_and_warns_of_a_possible_leftover_machine():
     released = threading.Event()
 
     class Hanging(Lawful):
@@ -117,7 +119,7 @@ def test_a_create_that_hangs_fails_and_is_named_as_a_possible_leftover():
     released.set()
 
 
-def test_ctrl_c_leaves_no_machine():
+def test_ctrl_c_during_a_conformance_check_leaves_no_machine():
     def interrupt():
         raise KeyboardInterrupt
 
@@ -129,7 +131,7 @@ def test_ctrl_c_leaves_no_machine():
     assert cloud.ever and not cloud.machines
 
 
-def test_a_machine_that_is_left_fails_the_test_and_is_named():
+def test_conformance_check_fails_and_names_a_machine_that_survives_its_destroy():
     class Lying(Lawful):
         def destroy_lease(self, identity, handle):
             return True
@@ -138,7 +140,7 @@ def test_a_machine_that_is_left_fails_the_test_and_is_named():
         check(ADOPTED, Cloud().subject(Lying))
 
 
-def test_the_machines_of_others_stay_also_when_a_broken_listing_shows_them():
+def test_conformance_check_never_destroys_another_runs_machine_even_if_wrongly_listed():
     class Lax(Lawful):
         def list_leases(self, run):
             return [ListedLease(replace(m.identity, run_id=run), m.lease) for m in self.shown()]
@@ -152,7 +154,7 @@ def test_the_machines_of_others_stay_also_when_a_broken_listing_shows_them():
     assert list(cloud.machines.values()) == [other]
 
 
-def test_what_cannot_be_checked_is_skipped_with_the_reason():
+def test_a_conformance_law_that_cannot_be_checked_is_skipped_with_the_reason():
     subject = Cloud().subject(Lawful, skip={ADOPTED: "not today"})
     one = subject.make()
 
@@ -164,7 +166,7 @@ def test_what_cannot_be_checked_is_skipped_with_the_reason():
         check("a_new_object_finds_the_old_machines", replace(subject, make=lambda: one))
 
 
-def test_a_wrong_fixture_is_explained():
+def test_conformance_check_rejects_an_unknown_law_name_or_a_factory_that_returns_none():
     with pytest.raises(ValueError, match="there is no law 'typo'"):
         check(ADOPTED, Cloud().subject(Lawful, skip={"typo": "why"}))
     with pytest.raises(TypeError, match="has made a NoneType"):

@@ -44,7 +44,7 @@ class OnlyInMemory(Here):
         (OnlyInMemory, "a_new_object_lists_the_old_machines", "in any object"),
     ],
 )
-def test_a_usual_fault_is_caught(kind, law, told):
+def test_conformance_check_catches_common_bugs_in_a_machines_plug_in(kind, law, told):
     clock = Cloud()
     broken = replace(machines(kind), now=lambda: clock.time, sleep=clock.sleep, time_limit=0.02)
 
@@ -53,7 +53,7 @@ def test_a_usual_fault_is_caught(kind, law, told):
         check(law, broken)
 
 
-def test_the_fixture_may_give_the_object_itself():
+def test_conformance_check_accepts_a_machines_object_directly_as_its_subject():
     here = Here({})
 
     check("a_node_joins", here)
@@ -62,7 +62,7 @@ def test_the_fixture_may_give_the_object_itself():
 
 
 @pytest.mark.proof
-def test_a_list_that_ignores_tags_breaks_one_law():
+def test_a_machines_plug_in_whose_list_ignores_tags_fails_only_the_tag_law():
     assert catching(lambda: machines(IgnoresTags)) == [TAGS]
 
 

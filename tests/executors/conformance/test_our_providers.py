@@ -16,7 +16,7 @@ from tests.kits.conformance import subjects
 @pytest.mark.parametrize(
     "law", ["an_ended_command_is_not_run_again", "a_running_life_is_taken_over"]
 )
-def test_a_local_command_is_not_run_again_by_the_next_process(tmp_path, law):
+def test_process_provider_does_not_run_a_command_again_after_a_takeover(tmp_path, law):
     def make():
         return ProcessProvider(tmp_path, join_after=0.02, unattended=60)
 
@@ -24,7 +24,7 @@ def test_a_local_command_is_not_run_again_by_the_next_process(tmp_path, law):
 
 
 @pytest.mark.parametrize("kind", [ProcessProvider, DockerProvider, SshProvider, MachinesProvider])
-def test_no_kind_is_spared_the_laws_of_a_boot_option(kind):
+def test_built_in_providers_declare_support_for_every_boot_option(kind):
     options = {"ready.http", "stop_signal", "before_stop", "inputs"}
 
     assert {*Capabilities.of(kind).boot_options} == options

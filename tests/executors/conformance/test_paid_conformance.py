@@ -57,12 +57,12 @@ def started(project, *words, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT)
             process.kill()
 
 
-def test_every_law_has_one_place_in_the_order():
+def test_paid_conformance_schedules_every_law_exactly_once():
     assert sorted(laws_in_order()) == sorted([*LAWS, *ACCOUNT_LAWS])
     assert SKIPPED.keys() <= LAWS.keys()
 
 
-def test_timers_that_are_never_renewed_keep_the_amount():
+def test_paid_conformance_timers_keep_the_cost_within_the_spend_limit_without_renewal():
     now, ends = [0.0], []
     meter = Meter(1.00, 0.50, lambda: now[0])
 
@@ -74,7 +74,7 @@ def test_timers_that_are_never_renewed_keep_the_amount():
     assert 0.8 < sum(ends) <= 1.00
 
 
-def test_a_risen_price_counts_instead_of_the_offered_one():
+def test_spend_meter_checks_a_raised_price_instead_of_the_offered_price():
     meter = Meter(1.00, 0.50)
     assert meter.open(0, 0.25, 1.00) and meter.open(1, 0.25, 1.00)
 
@@ -82,7 +82,7 @@ def test_a_risen_price_counts_instead_of_the_offered_one():
 
 
 @pytest.mark.server
-def test_it_stops_before_the_amount_names_the_rest_and_spares_the_real_run(project):
+def test_paid_conformance_stops_before_the_spend_limit_and_leaves_the_users_run_untouched(project):
     project.up()
     project.until(lambda: "| started" in project.said(), "the real node runs")
     [real] = project.fake.running()
@@ -100,7 +100,7 @@ def test_it_stops_before_the_amount_names_the_rest_and_spares_the_real_run(proje
 
 
 @pytest.mark.server
-def test_at_ec2_the_chosen_laws_hold_and_nothing_is_left(tmp_path):
+def test_paid_conformance_on_ec2_runs_the_selected_laws_and_leaves_no_instance(tmp_path):
     with project_at_ec2(tmp_path) as project:
         project.write("[groups.worker]\ncommand = 'true'\ncopy = '.'")
         laws = "--law", "outputs_are_fetched", "--law", "cancel_ends_every_process"
@@ -116,7 +116,9 @@ def test_at_ec2_the_chosen_laws_hold_and_nothing_is_left(tmp_path):
 
 @pytest.mark.server
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_a_signal_during_a_boot_leaves_nothing_or_what_has_a_timer_and_gc_finds(project, number):
+def test_paid_conformance_cleans_up_on_sigint_and_leaves_a_timed_machine_for_gc_on_sigkill(
+    project, number
+):
     project.fake.load = 600
     with started(project, "0.05", "--from", "outputs_are_fetched") as process:
         until(project.fake.existing, "a machine is rented")
@@ -135,7 +137,7 @@ def test_a_signal_during_a_boot_leaves_nothing_or_what_has_a_timer_and_gc_finds(
 
 
 @pytest.mark.server
-def test_a_broken_law_is_told_and_its_machine_destroyed(project):
+def test_paid_conformance_reports_a_broken_law_and_destroys_the_machine(project):
     project.fake.load = 600
 
     code, said = project.run(*KIT, "1", "--law", "a_node_joins", "--timeout", "3s")
@@ -146,7 +148,7 @@ def test_a_broken_law_is_told_and_its_machine_destroyed(project):
 
 
 @pytest.mark.server
-def test_a_machine_that_cannot_be_destroyed_is_named(project):
+def test_paid_conformance_warns_of_a_billed_machine_that_cannot_be_destroyed(project):
     project.fake.load = 600
     with started(project, "1", "--from", "outputs_are_fetched") as process:
         until(project.fake.existing, "a machine is rented")
@@ -162,7 +164,7 @@ def test_a_machine_that_cannot_be_destroyed_is_named(project):
 
 
 @pytest.mark.server
-def test_on_a_terminal_it_asks_first(project):
+def test_paid_conformance_on_a_terminal_asks_for_confirmation_before_renting(project):
     ours, theirs = pty.openpty()
     with open(ours, "wb", 0) as keys, started(project, "1", stdin=theirs, stderr=theirs) as process:
         os.close(theirs)
@@ -182,7 +184,7 @@ def test_on_a_terminal_it_asks_first(project):
         (("1", "--law", "none"), "there is no law 'none'"),
     ],
 )
-def test_what_cannot_work_is_refused_before_renting(project, words, cause):
+def test_paid_conformance_rejects_an_invalid_spend_or_law_before_renting(project, words, cause):
     code, said = project.run(*KIT, *words)
 
     assert code == 2 and cause in said, said
@@ -190,7 +192,7 @@ def test_what_cannot_work_is_refused_before_renting(project, words, cause):
 
 
 @pytest.mark.server
-def test_an_unknown_price_is_refused(project):
+def test_paid_conformance_refuses_a_provider_that_reports_no_prices(project):
     (project.folder / "mine.py").write_text(
         "class Mine:\n    create = list = address = destroy = print\n"
     )
@@ -225,7 +227,7 @@ def report_in(said):
 
 
 @pytest.mark.server
-def test_at_vast_the_machines_end_with_their_own_keys_and_one_starts_again(project):
+def test_account_laws_on_vast_verify_cuda_and_that_machines_destroy_and_stop_themselves(project):
     with_cuda(project.fake)
 
     code, said = project.run(*KIT, "1", *only(*ACCOUNT_LAWS))
@@ -240,7 +242,7 @@ def test_at_vast_the_machines_end_with_their_own_keys_and_one_starts_again(proje
 
 
 @pytest.mark.proof
-def test_at_ec2_the_console_gives_the_host_key_and_the_timer_ends_and_stops(tmp_path):
+def test_account_laws_on_ec2_verify_the_host_key_and_the_shutdown_timer(tmp_path):
     with project_at_ec2(tmp_path) as project:
         project.write("[groups.worker]\ncommand = 'true'")
 
@@ -252,7 +254,7 @@ def test_at_ec2_the_console_gives_the_host_key_and_the_timer_ends_and_stops(tmp_
 
 
 @pytest.mark.proof
-def test_a_console_without_a_host_key_is_named(tmp_path):
+def test_paid_conformance_reports_an_ec2_console_that_shows_no_host_key(tmp_path):
     with project_at_ec2(tmp_path) as project:
         project.write("[groups.worker]\ncommand = 'true'")
         project.cloud.console_delay = 600
@@ -264,7 +266,7 @@ def test_a_console_without_a_host_key_is_named(tmp_path):
 
 
 @pytest.mark.proof
-def test_broken_cuda_and_a_timer_that_is_refused_are_named_without_secrets(project):
+def test_paid_conformance_reports_broken_cuda_and_failed_timers_without_secrets(project):
     with_cuda(project.fake, error=803)
     project.fake.env["CONTAINER_API_KEY"] = "not-its-key"
     laws = "the_command_sees_its_gpus", "the_timer_destroys_its_machine", STOPS_A_MACHINE
@@ -279,7 +281,7 @@ def test_broken_cuda_and_a_timer_that_is_refused_are_named_without_secrets(proje
 
 
 @pytest.mark.proof
-def test_an_empty_listing_does_not_prove_that_the_timer_works(project):
+def test_paid_conformance_does_not_pass_the_timer_law_because_of_an_empty_listing(project):
     project.fake.env["CONTAINER_API_KEY"] = "not-its-key"
     with started(project, "1", "--timeout=12s", *only("the_timer_destroys_its_machine")) as process:
         until(lambda: "destroy" in dict(project.fake.requests), "its timer is refused")
@@ -290,7 +292,7 @@ def test_an_empty_listing_does_not_prove_that_the_timer_works(project):
 
 
 @pytest.mark.server
-def test_ctrl_c_while_a_machine_is_stopped_leaves_nothing_but_the_report(project):
+def test_ctrl_c_in_paid_conformance_destroys_a_stopped_machine_and_writes_the_report(project):
     def is_stopped():
         project.fake.gpus_taken |= project.fake.rentals.keys()
         return any(one.status == "scheduling" for one in project.fake.existing())
@@ -321,11 +323,11 @@ def test_ctrl_c_while_a_machine_is_stopped_leaves_nothing_but_the_report(project
         (f"it refuses {'3fa9' * 16} now", "it refuses [key] now"),
     ],
 )
-def test_the_report_names_no_host_person_or_key(line, shown):
+def test_conformance_report_redacts_addresses_accounts_paths_and_keys(line, shown):
     assert anonymous(line) == shown
 
 
-def test_the_report_keeps_what_explains_a_fault():
+def test_conformance_report_redaction_keeps_law_names_times_and_prices():
     line = (
         "  held  outputs_are_fetched (12 s, $0.01) at 10:20:30; Ec2Machines.list; budget.per_hour"
     )

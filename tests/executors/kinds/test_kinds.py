@@ -78,7 +78,7 @@ def toy(monkeypatch, tmp_path):
     return kind
 
 
-def test_a_kind_in_the_table_is_in_the_schema(toy):
+def test_a_registered_provider_kind_appears_in_the_json_schema(toy):
     tables = json_schema()["$defs"]
 
     assert tables["ToyProvider"]["required"] == ["zone"]
@@ -97,13 +97,13 @@ def test_a_kind_in_the_table_is_in_the_schema(toy):
         ("env:TOY_KEY", "env:", "a reference to a secret"),
     ],
 )
-def test_a_kind_in_the_table_is_checked(toy, right, wrong, text):
+def test_invalid_settings_of_a_registered_provider_kind_are_reported(toy, right, wrong, text):
     [fault] = told(FILE.replace(right, wrong))
 
     assert text in fault
 
 
-def test_a_kind_in_the_table_is_made_with_its_settings_and_shows_no_secret(toy):
+def test_a_registered_provider_kind_receives_its_settings_and_masks_secrets_in_errors(toy):
     [provider] = read(FILE).loaded.make_providers()
 
     with pytest.raises(ProviderError, match=r"\*\*\* is refused"):
@@ -129,7 +129,7 @@ def test_when_a_provider_cannot_be_made_the_others_are_closed(toy):
     assert toy.cloud.is_closed
 
 
-def test_a_kind_in_the_table_is_planned_and_stored(toy):
+def test_settings_of_a_registered_provider_kind_appear_in_plans_and_survive_storage(toy):
     old, new = read(FILE), read(FILE.replace("north", "south").replace("= 2", "= 3"))
     entry = old.loaded.providers["toy"]
 
@@ -144,14 +144,14 @@ def test_a_kind_in_the_table_is_planned_and_stored(toy):
     assert Group("w", provider="toy", bid=2).shape == old.loaded.shape.groups[0].shape
 
 
-def test_a_provider_that_version_0_2_stored_equals_that_of_its_file():
+def test_provider_settings_stored_by_version_0_2_equal_those_parsed_from_the_same_file():
     stored = {"kind": "ssh", "hosts": ["a"], "lost_after": "PT9S", "python": "", "image": None}
     loaded = read('groups = []\n[providers.ssh]\nhosts = ["a"]\nlost_after = 9\npython = ""').loaded
 
     assert ProviderEntry.restored(ProviderEntry, stored) == loaded.providers["ssh"]
 
 
-def test_a_key_replaces_nodes_exactly_if_it_reaches_their_spec():
+def test_a_group_key_is_marked_as_replacing_nodes_only_if_part_of_the_node_spec():
     marked = Lifecycle(*Lifecycle.__struct_fields__).of_the_command()
     in_place = {name for name in Lifecycle.__struct_fields__ if getattr(marked, name) != name}
     of_next = {name.removeprefix("rent_") for name in OF_THE_NEXT_MACHINE}

@@ -67,7 +67,7 @@ def nodes(text):
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_a_released_file_keeps_its_digests_and_asks_for_nothing_new():
+def test_a_version_0_2_file_keeps_its_digests_and_its_ignored_options_stay_ignored():
     specs = nodes(RELEASED)
 
     assert {name: digest_of(spec) for name, spec in specs.items()} == DIGESTS
@@ -78,7 +78,7 @@ def test_a_released_file_keeps_its_digests_and_asks_for_nothing_new():
     assert containers.COPY_OF not in request["Labels"]
 
 
-def test_each_ignored_option_gets_a_warning_with_the_way_to_use_it(capsys):
+def test_validate_warns_of_each_ignored_shape_option_and_explains_how_to_opt_in(capsys):
     assert main(["validate", written(RELEASED)]) == 0
 
     told = capsys.readouterr().out
@@ -87,7 +87,7 @@ def test_each_ignored_option_gets_a_warning_with_the_way_to_use_it(capsys):
 
 
 @pytest.mark.process
-def test_a_released_program_runs_its_local_node():
+def test_a_version_0_2_python_program_with_ignored_options_still_runs_its_local_node():
     options = {"gpu": "all", "copy": "/absent", "workdir": "inside", "join_after": "0.05"}
     group = RunNodeGroupSpec(
         7, "w", "w", 1, "process", DesiredNodeShape(options=options),
@@ -101,7 +101,7 @@ def test_a_released_program_runs_its_local_node():
 
 
 @pytest.mark.parametrize("name", READ_BY_RELEASE)
-def test_every_newer_option_of_a_released_kind_is_opt_in(name):
+def test_every_shape_option_added_after_version_0_2_is_opt_in(name):
     kind = kinds.kind_of(name)
     options = {key.name for key in kind.group_keys.values() if key.to.startswith("shape.options.")}
 
@@ -117,7 +117,9 @@ def test_every_newer_option_of_a_released_kind_is_opt_in(name):
         ("", "shape.options = { gpu = '2', enable = 'gpu' }"),
     ],
 )
-def test_a_short_key_or_a_default_or_enable_makes_it_count(provider, group):
+def test_gpu_option_is_enabled_by_a_group_key_a_provider_default_or_the_enable_option(
+    provider, group
+):
     [spec] = nodes(f"[providers.process]\n{provider}\n[groups.w]\ncommand = 'a'\n{group}").values()
 
     assert spec.shape.options == {"gpu": "2", "enable": "gpu"}
@@ -125,7 +127,7 @@ def test_a_short_key_or_a_default_or_enable_makes_it_count(provider, group):
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_a_short_key_enables_only_itself():
+def test_the_workdir_group_key_does_not_enable_other_opt_in_options():
     [spec] = nodes("[groups.w]\ncommand = 'a'\nworkdir = '.'\nshape.options.gpu = 'all'").values()
 
     assert (ProcessOptions.of(spec.shape.options).workdir, requirement_of(spec)) == (
@@ -134,13 +136,13 @@ def test_a_short_key_enables_only_itself():
     )
 
 
-def test_python_enables_them_for_a_provider_of_any_kind():
+def test_python_group_arguments_enable_their_opt_in_options_for_any_provider():
     group = Group("w", provider="lab", command="a", gpu=2, copy=".", hosts="a100", ipc="host")
 
     assert group.shape.options["enable"] == "copy gpu hosts ipc"
 
 
-def test_a_plan_names_the_key_that_was_written(capsys):
+def test_plan_shows_the_changed_gpu_key_and_hides_the_internal_enable_option(capsys):
     text = "run_id = 7\n[groups.w]\ncommand = 'a'\n"
     old, new = written(text, "old.toml"), written(text + "gpu = 1", "new.toml")
 
@@ -161,7 +163,9 @@ def test_a_plan_names_the_key_that_was_written(capsys):
         ("workdir = '$HOME/a'", "~/a"),
     ],
 )
-def test_on_slurm_only_the_short_key_chooses_a_workdir(key, folder, capsys):
+def test_slurm_workdir_is_set_by_the_group_key_and_not_by_shape_options_or_chdir(
+    key, folder, capsys
+):
     [spec] = nodes(f"[groups.w]\ncommand = 'a'\nprovider = 'slurm'\n{key}").values()
 
     assert RemoteOptions.of(spec.shape.options).workdir == folder
@@ -184,7 +188,9 @@ def test_chdir_in_sbatch_gets_a_notice_and_passes_strict_validation(capsys):
     ("first", "second", "lacks"),
     [("", ".", False), ("", "~/a", True), ("workdir = '~/a'", "~/a", False)],
 )
-def test_a_step_is_told_if_its_workdir_will_lack_the_outputs(first, second, lacks, capsys):
+def test_validate_warns_if_a_dependent_jobs_workdir_lacks_the_earlier_jobs_outputs(
+    first, second, lacks, capsys
+):
     job = "command = 'a'\nprovider = 'slurm'\nrestart = 'never'"
     text = f"[groups.a]\n{job}\noutputs = ['a']\n{first}\n[groups.b]\n{job}\nafter = ['a']\n"
 
@@ -194,7 +200,7 @@ def test_a_step_is_told_if_its_workdir_will_lack_the_outputs(first, second, lack
 
 
 @pytest.mark.parametrize(("key", "limit"), [("shape.disk_gb = 10", None), ("disk = 10", "10Gi")])
-def test_only_the_short_key_limits_the_disk_of_a_pod(key, limit):
+def test_pod_storage_is_limited_by_the_disk_key_and_not_by_shape_disk_gb(key, limit):
     text = f'[groups.w]\nprovider = "kubernetes"\nimage = "a"\ncommand = "true"\n{key}'
     [group] = load_shape(written(text)).shape.groups
 
@@ -203,7 +209,7 @@ def test_only_the_short_key_limits_the_disk_of_a_pod(key, limit):
     assert container["resources"]["limits"].get("ephemeral-storage") == limit
 
 
-def test_the_disk_of_a_plug_in_is_in_its_shape():
+def test_the_disk_key_reaches_a_plug_in_as_shape_disk_gb():
     text = '[providers.shop]\nkind = "shop:Shop"\n[groups.w]\nprovider = "shop"\ncommand = "true"'
 
     [group] = load_shape(written(f"{text}\ndisk = 50")).shape.groups

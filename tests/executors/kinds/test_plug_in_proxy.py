@@ -9,7 +9,7 @@ from cluster_reconciler.executors.provider import MachineOff, ProviderError
 @pytest.mark.parametrize(
     "error", [MachineOff("it is stopped"), ProviderError("no answer", is_away=True)]
 )
-def test_an_error_keeps_what_it_says_about_the_machine(error):
+def test_plug_in_proxy_preserves_the_type_and_details_of_a_provider_error(error):
     class PlugIn:
         def stop_command(self):
             raise error

@@ -34,7 +34,7 @@ def give(snapshot, node):
     deliver(code.saved_tree(snapshot), str(node), str(node / "work"), os.path.basename(snapshot))
 
 
-def test_a_fingerprint_follows_the_content_and_names_the_snapshot(tmp_path):
+def test_code_fingerprint_depends_on_included_file_content_and_names_the_snapshot(tmp_path):
     app = write(tmp_path / "app", {"a.py": "1", "in": "->a.py", "out": "->../x"})
     left_out = ["**/*.pt", ".", str(app / "outputs")]
     first = code.fingerprint(app, left_out)
@@ -61,7 +61,7 @@ def test_a_fetch_fails_if_its_files_are_removed_meanwhile(tmp_path):
     assert not (tmp_path / "outputs/w-0").exists()
 
 
-def test_new_code_removes_only_what_old_code_has_brought(tmp_path):
+def test_delivering_new_code_removes_old_code_files_and_keeps_files_made_by_the_node(tmp_path):
     node, data = (
         write(tmp_path / "node", {"work/setup": ""}),
         write(tmp_path / "data", {"x": "mine"}),
@@ -85,7 +85,7 @@ def test_new_code_removes_only_what_old_code_has_brought(tmp_path):
     assert not files.has_unfetched(str(node), str(node / "work"))
 
 
-def test_outputs_arrive_with_what_their_links_point_to_and_overwrite_nothing(tmp_path):
+def test_fetch_resolves_outside_symlinks_and_moves_earlier_outputs_aside(tmp_path):
     plain = {"c/1": "one", "c/last": "->1", "d/e/" + "n" * 150 + ".log": "deep"}
     links = {"best": "->store/7", "store/7": "seven", "c/up": "->..", "c/dead": "->none"}
     work, folder = write(tmp_path / "work", plain | links | {".h.log": ""}), tmp_path / "out/n-0"
@@ -103,7 +103,7 @@ def test_outputs_arrive_with_what_their_links_point_to_and_overwrite_nothing(tmp
     assert (folder / "c/last").read_text() == "two"
 
 
-def test_a_stream_goes_on_at_any_byte_and_a_cut_one_leaves_nothing(tmp_path):
+def test_output_tar_stream_resumes_at_any_offset_and_a_truncated_fetch_leaves_no_files(tmp_path):
     found = files.match_outputs(str(write(tmp_path / "work", {"a": "x" * 700, "b/c": "y"})), ["."])
     whole = b"".join(files.tar_of(found))
 
@@ -114,7 +114,7 @@ def test_a_stream_goes_on_at_any_byte_and_a_cut_one_leaves_nothing(tmp_path):
     assert os.listdir(tmp_path / "out") == []
 
 
-def test_nothing_in_an_archive_leads_out_of_the_folder(tmp_path):
+def test_fetch_skips_tar_members_that_escape_the_output_folder(tmp_path):
     secret, link = write(tmp_path, {"secret": "s"}) / "secret", tarfile.SYMTYPE
     members = [
         ("../escaped", tarfile.REGTYPE, ""),
@@ -187,7 +187,7 @@ print(fetch().size)
 
 
 @pytest.mark.process
-def test_a_full_disk_is_named_and_the_fetch_succeeds_when_there_is_room(tmp_path):
+def test_fetch_reports_a_full_disk_and_succeeds_once_space_is_freed(tmp_path):
     write(tmp_path, {"work/a": "x" * 600_000, "disk/hidden": ""})
     if subprocess.run(["unshare", "-rm", "true"], check=False).returncode:
         pytest.skip("this user cannot have a mount namespace")
@@ -206,7 +206,7 @@ def test_a_full_disk_is_named_and_the_fetch_succeeds_when_there_is_room(tmp_path
     ]
 
 
-def test_a_checkpoint_that_was_only_brought_is_not_fetched(tmp_path):
+def test_a_restored_checkpoint_is_not_fetched_before_the_command_has_started(tmp_path):
     work = str(write(tmp_path / "work", {"state": "half of it"}))
 
     before = files.outputs_to_fetch(str(tmp_path), work, ["state"])

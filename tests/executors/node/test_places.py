@@ -69,7 +69,7 @@ def files_in(folder):
         "touch -d 2001-01-01 env/lock",
     ],
 )
-def test_the_next_task_finds_the_folder_as_the_setup_has_left_it(tmp_path, line):
+def test_work_folder_is_reset_to_its_state_after_setup_between_tasks(tmp_path, line):
     machine = Machine(tmp_path)
     machine.begin(1, line)
 
@@ -81,7 +81,7 @@ def test_the_next_task_finds_the_folder_as_the_setup_has_left_it(tmp_path, line)
     assert not (machine.work.parent / "task-1").exists()
 
 
-def test_a_link_that_the_task_has_made_is_not_followed(tmp_path):
+def test_task_cleanup_removes_a_symlink_without_deleting_its_target(tmp_path):
     machine = Machine(tmp_path)
     machine.begin(1, f"ln -s {machine.project} data")
 
@@ -91,7 +91,7 @@ def test_a_link_that_the_task_has_made_is_not_followed(tmp_path):
     assert not os.path.lexists(machine.work / "data")
 
 
-def test_a_folder_gets_its_mode_back(tmp_path):
+def test_task_cleanup_restores_folder_permissions(tmp_path):
     machine = Machine(tmp_path)
     before = (machine.work / "env/lib").stat().st_mode
     machine.begin(1, "touch env/lib/new; chmod 500 env/lib")
@@ -101,7 +101,7 @@ def test_a_folder_gets_its_mode_back(tmp_path):
     assert (machine.work / "env/lib").stat().st_mode == before
 
 
-def test_the_bytecode_of_libraries_stays(tmp_path):
+def test_task_cleanup_keeps_the_bytecode_caches_of_libraries(tmp_path):
     machine = Machine(tmp_path)
     machine.begin(1, "mkdir env/lib/__pycache__; echo compiled >env/lib/__pycache__/a.pyc")
 
@@ -110,7 +110,7 @@ def test_the_bytecode_of_libraries_stays(tmp_path):
     assert files_in(machine.work) == AFTER_SETUP | {"env/lib/__pycache__/a.pyc": "compiled\n"}
 
 
-def test_edited_code_serves_the_later_tasks_too(tmp_path):
+def test_code_edited_between_tasks_survives_later_task_cleanups(tmp_path):
     machine = Machine(tmp_path)
     machine.begin(1)
     machine.end(1)
@@ -133,7 +133,9 @@ def test_edited_code_serves_the_later_tasks_too(tmp_path):
         ("rm link", "echo more >>src/train.py", "and the setup other files of `copy`"),
     ],
 )
-def test_what_cannot_be_undone_bars_the_next_task(tmp_path, setup, line, cause):
+def test_task_cleanup_fails_and_blocks_reuse_if_setup_files_cannot_be_restored(
+    tmp_path, setup, line, cause
+):
     machine = Machine(tmp_path, setup)
     machine.begin(1, line)
 
@@ -144,7 +146,7 @@ def test_what_cannot_be_undone_bars_the_next_task(tmp_path, setup, line, cause):
         machine.begin(2)
 
 
-def test_the_late_removal_of_an_earlier_place_leaves_the_present_task_alone(tmp_path):
+def test_repeated_cleanup_of_an_earlier_task_keeps_the_current_tasks_files(tmp_path):
     machine = Machine(tmp_path)
     machine.begin(1)
     machine.end(1)
@@ -155,7 +157,7 @@ def test_the_late_removal_of_an_earlier_place_leaves_the_present_task_alone(tmp_
     assert (machine.work / "model").exists()
 
 
-def test_a_host_keeps_unfetched_outputs_without_the_setup(tmp_path):
+def test_task_cleanup_keeps_unfetched_outputs_separately_from_setup_files(tmp_path):
     machine = Machine(tmp_path)
     machine.begin(1, "echo weights >src/model", outputs=["src/model"])
 
@@ -164,7 +166,7 @@ def test_a_host_keeps_unfetched_outputs_without_the_setup(tmp_path):
     assert (files_in(kept), files_in(machine.work)) == ({"src/model": "weights\n"}, AFTER_SETUP)
 
 
-def test_a_host_keeps_them_also_if_the_whole_directory_is_removed(tmp_path):
+def test_removing_a_node_directory_keeps_the_unfetched_outputs_of_its_task(tmp_path):
     machine = Machine(tmp_path)
     machine.begin(1, "echo weights >model", outputs=["model"])
 
@@ -173,7 +175,7 @@ def test_a_host_keeps_them_also_if_the_whole_directory_is_removed(tmp_path):
     assert files_in(kept)["model"] == "weights\n"
 
 
-def test_the_outputs_of_a_task_that_spoils_its_machine_are_kept_in_one_folder(tmp_path):
+def test_outputs_are_kept_in_a_single_folder_after_task_cleanup_fails(tmp_path):
     machine = Machine(tmp_path)
     machine.begin(1, "echo weights >model; rm env/lib/a.py", outputs=["model"])
     with pytest.raises(OSError, match="has removed"):

@@ -20,14 +20,16 @@ def over_quota(tmp_path, monkeypatch):
     return tmp_path
 
 
-def test_a_start_is_withdrawn_from_a_disk_that_takes_no_fence(over_quota):
+def test_a_stored_start_request_can_be_withdrawn_when_the_disk_quota_is_exceeded(over_quota):
     found = stored_start.withdraw(str(over_quota), 1)
 
     assert (found["is_unused"], "quota" in found["fault"]) == (True, True)
     assert not (over_quota / stored_start.STORED).exists()
 
 
-def test_a_start_that_the_machine_has_taken_is_left_to_the_machine(over_quota):
+def test_withdrawing_a_start_request_already_taken_by_the_machine_reports_the_request_as_used(
+    over_quota,
+):
     (over_quota / stored_start.STORED).rename(over_quota / stored_start.TAKEN)
 
     assert not stored_start.withdraw(str(over_quota), 1)["is_unused"]

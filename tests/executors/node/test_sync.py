@@ -66,7 +66,7 @@ def folder(tmp_path):
 
 
 @pytest.mark.process
-def test_a_random_folder_is_copied_as_rsync_does_also_a_second_time(tmp_path):
+def test_cp_of_a_random_folder_matches_rsync_on_the_first_and_second_copy(tmp_path):
     folder = random_tree(tmp_path / "from/tree", random.Random(5), 30)
     expected = as_rsync_brings(folder, tmp_path / "rsync")
 
@@ -76,7 +76,7 @@ def test_a_random_folder_is_copied_as_rsync_does_also_a_second_time(tmp_path):
         assert described(tmp_path / "tree") == expected
 
 
-def test_only_what_differs_in_size_or_time_is_sent(folder, tmp_path):
+def test_cp_sends_only_files_whose_size_or_mtime_differs(folder, tmp_path):
     copy(folder, tmp_path / "new")
     (folder / "notes").write_text("two")
     os.utime(folder / "notes", (5, 5))
@@ -86,7 +86,7 @@ def test_only_what_differs_in_size_or_time_is_sent(folder, tmp_path):
     assert described(tmp_path / "new") == described(folder)
 
 
-def test_a_broken_copy_to_a_new_name_goes_on_within_its_file(folder, tmp_path):
+def test_an_interrupted_cp_to_a_new_folder_resumes_in_the_middle_of_a_file(folder, tmp_path):
     with pytest.raises(BadStream):
         copy(folder, tmp_path / "new", cut=1_500_000)
     assert not (tmp_path / "new/model").exists()
@@ -95,7 +95,9 @@ def test_a_broken_copy_to_a_new_name_goes_on_within_its_file(folder, tmp_path):
     assert described(tmp_path / "new") == described(folder)
 
 
-def test_a_part_neither_replaces_a_file_nor_begins_another_version(folder, tmp_path):
+def test_a_partial_cp_keeps_the_old_target_and_is_discarded_when_the_source_changes(
+    folder, tmp_path
+):
     (tmp_path / "model").write_text("old")
     with pytest.raises(BadStream):
         copy(folder / "model", tmp_path, cut=1_500_000)
@@ -109,7 +111,7 @@ def test_a_part_neither_replaces_a_file_nor_begins_another_version(folder, tmp_p
     assert sorted(os.listdir(tmp_path)) == ["d", "model"]
 
 
-def test_a_file_that_has_changed_fails_alone_and_a_lenient_copy_brings_it(folder, tmp_path):
+def test_a_file_modified_during_cp_fails_alone_unless_the_copy_is_lenient(folder, tmp_path):
     def sender_before_an_edit(*, is_lenient):
         sender = Sender(str(folder), is_lenient=is_lenient)
         with (folder / "model").open("ab") as log:
@@ -129,7 +131,9 @@ def test_a_file_that_has_changed_fails_alone_and_a_lenient_copy_brings_it(folder
 
 
 @pytest.mark.parametrize("client", ["sending", "receiving"])
-def test_the_try_for_a_changed_file_does_not_read_the_others(folder, tmp_path, monkeypatch, client):
+def test_cp_retry_for_a_modified_file_neither_hashes_nor_resends_other_files(
+    folder, tmp_path, monkeypatch, client
+):
     sender, lasting = Sender(str(folder), is_lenient=False), {client: Copy()}
     (folder / "notes").write_text("longer")
     assert copy(folder, tmp_path / "new", sender=sender, **lasting)[1]
@@ -141,7 +145,7 @@ def test_the_try_for_a_changed_file_does_not_read_the_others(folder, tmp_path, m
     assert described(tmp_path / "new") == described(folder)
 
 
-def test_a_file_of_the_kernel_never_counts_as_unchanged(tmp_path):
+def test_cp_always_copies_a_proc_file_again(tmp_path):
     copy("/proc/sys/kernel/random/uuid", tmp_path)
     first = (tmp_path / "uuid").read_text()
 
@@ -163,7 +167,7 @@ def test_a_file_of_the_kernel_never_counts_as_unchanged(tmp_path):
         [Entry("PATH", FOLDER), Entry("PATH/huge", FILE, 2**49, key="k")],
     ],
 )
-def test_a_list_that_leads_outside_or_cannot_fit_is_refused(tmp_path, entries):
+def test_cp_rejects_a_file_list_that_escapes_the_target_or_exceeds_the_disk(tmp_path, entries):
     (tmp_path / "own").write_text("mine")
     (tmp_path / "d").mkdir()
     (tmp_path / "d/up").symlink_to("..")
@@ -176,7 +180,7 @@ def test_a_list_that_leads_outside_or_cannot_fit_is_refused(tmp_path, entries):
 
 
 @pytest.mark.parametrize("later_ns", [0, 900_000_000], ids=["in one tick", "in one second"])
-def test_another_file_of_the_same_size_and_time_is_not_taken_for_unchanged(tmp_path, later_ns):
+def test_cp_detects_different_content_despite_equal_size_and_mtime(tmp_path, later_ns):
     for name, time_ns in ("0.1", 10**18), ("0.2", 10**18 + later_ns):
         (tmp_path / name).write_text(f"lr = {name}")
         os.utime(tmp_path / name, ns=(time_ns, time_ns))
@@ -186,7 +190,7 @@ def test_another_file_of_the_same_size_and_time_is_not_taken_for_unchanged(tmp_p
         assert (tmp_path / "config").read_text() == f"lr = {name}"
 
 
-def test_no_mode_is_set_through_a_hard_link_of_the_target(folder, tmp_path):
+def test_cp_does_not_change_permissions_of_a_file_hard_linked_to_the_target(folder, tmp_path):
     (folder / "notes").chmod(0o600)
     copy(folder, tmp_path / "new")
     os.link(tmp_path / "new/notes", tmp_path / "outside")
@@ -198,7 +202,7 @@ def test_no_mode_is_set_through_a_hard_link_of_the_target(folder, tmp_path):
     assert described(tmp_path / "new") == described(folder)
 
 
-def test_only_unfinished_copies_are_left_out(folder, tmp_path):
+def test_cp_skips_its_own_partial_files_but_copies_similarly_named_files(folder, tmp_path):
     for name in ".copying-instructions", ".copying-0123456789ab":
         (folder / name).write_text("text")
 
@@ -208,7 +212,7 @@ def test_only_unfinished_copies_are_left_out(folder, tmp_path):
 
 
 @pytest.mark.parametrize("is_lenient", [False, True])
-def test_a_file_that_cannot_be_read_fails_alone(folder, tmp_path, monkeypatch, is_lenient):
+def test_cp_reports_unreadable_files_and_copies_the_rest(folder, tmp_path, monkeypatch, is_lenient):
     def refusing(real):  # No mode keeps root out.
         def opened(path, *rest, **more):
             if str(path).startswith(f"{folder}/secret"):
@@ -228,7 +232,9 @@ def test_a_file_that_cannot_be_read_fails_alone(folder, tmp_path, monkeypatch, i
     assert sorted(os.listdir(tmp_path / "new")) == ["model", "notes"]
 
 
-def test_a_part_that_is_removed_under_a_copy_does_not_become_a_hole(folder, tmp_path, monkeypatch):
+def test_resumed_cp_fails_if_its_partial_file_is_deleted_during_the_copy(
+    folder, tmp_path, monkeypatch
+):
     with pytest.raises(BadStream):
         copy(folder / "model", tmp_path, cut=1_500_000)
     [part] = tmp_path.glob(".copying-*/*")
@@ -242,7 +248,7 @@ def test_a_part_that_is_removed_under_a_copy_does_not_become_a_hole(folder, tmp_
 
 
 @pytest.mark.parametrize("seeds", [range(20), pytest.param(range(3000), marks=pytest.mark.proof)])
-def test_no_random_stream_changes_what_lies_outside_the_target(tmp_path, seeds):
+def test_fuzzed_cp_streams_never_change_files_outside_the_target(tmp_path, seeds):
     def says(chance, entries, turns):
         yield from section(packed(entries))
         asked = wanted_in(Reader(turns[0]).section(), entries)

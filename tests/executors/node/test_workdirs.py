@@ -9,7 +9,7 @@ from cluster_reconciler.executors.node.trees.listing import ENTRIES_MAX
 from cluster_reconciler.executors.node.workdirs import mark_of, use_workdir
 
 
-def test_a_retry_takes_its_own_earlier_files_but_no_newer_ones_of_another_run(tmp_path):
+def test_a_retry_in_a_workdir_claims_its_earlier_outputs_but_not_those_of_another_run(tmp_path):
     # given
     folder, workdir = tmp_path / "node", tmp_path / "lab"
     for one in (folder, workdir):
@@ -29,7 +29,7 @@ def test_a_retry_takes_its_own_earlier_files_but_no_newer_ones_of_another_run(tm
     assert ([one.path for one in found.entries], found.missing) == (["checkpoint"], ["model"])
 
 
-def test_the_most_files_of_an_earlier_machine_leave_room_in_a_request():
+def test_ownership_marks_for_the_maximum_file_count_fit_in_an_agent_request():
     marks = mark_of("é\udcff/" * 500) * ENTRIES_MAX
 
     assert len(encoded({"own": marks})) < LINE_BYTES_MAX - 2 * 10**6

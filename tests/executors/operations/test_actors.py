@@ -36,7 +36,7 @@ def worker_of(heard, actor):
     return worker
 
 
-def test_a_worker_runs_effects_and_nothing_else():
+def test_executor_worker_runs_effects_and_ignores_other_messages():
     heard = Heard()
     worker = worker_of(heard, None)
     worker.handle("a word")
@@ -53,7 +53,7 @@ def test_a_worker_that_fails_reports_its_death_and_stops_its_actor(error):
     assert heard.asked == ["run op(1,1)", f"died: {type(error).__name__}: {error}", "stop"]
 
 
-def test_an_actor_that_is_killed_before_it_began_has_run_nothing():
+def test_an_operation_is_reported_as_not_run_if_its_actor_is_killed_before_starting():
     rig = Rig()
     rig.executors.submit(create(1))
     rig.spawner.kill(0)
@@ -102,7 +102,7 @@ def test_an_actor_is_stopped_if_its_work_was_withdrawn(by_hand):
     assert lines == []
 
 
-def test_the_message_of_a_withdrawn_operation_does_not_begin_the_next_one(by_hand):
+def test_a_stale_message_for_a_withdrawn_operation_does_not_start_the_next_operation(by_hand):
     by_hand.executors.submit(create(1))
     withdraw(by_hand)
     by_hand.executors.submit(create(2))
@@ -114,7 +114,7 @@ def test_the_message_of_a_withdrawn_operation_does_not_begin_the_next_one(by_han
     assert by_hand.actor.asked == ["told op(1,1)", "told op(1,2)", "stop"]
 
 
-def test_a_worker_that_has_died_takes_no_work_of_the_next_one(by_hand):
+def test_a_dead_executor_worker_cannot_run_the_operations_of_its_replacement(by_hand):
     by_hand.executors.submit(create(1))
     [first] = by_hand.workers
     with logged() as lines:
@@ -134,13 +134,13 @@ def test_an_operation_that_is_withdrawn_while_its_actor_starts_never_runs(by_han
     assert (by_hand.actor.asked, by_hand.sequences) == (["stop"], [])
 
 
-def test_an_actor_that_dies_while_it_starts_gets_no_work(by_hand):
+def test_an_executor_actor_that_dies_during_startup_receives_no_operation(by_hand):
     by_hand.while_spawning = lambda died: died("at once")
     by_hand.executors.submit(create(1))
     assert (by_hand.actor.asked, by_hand.sequences) == ([], [1])
 
 
-def test_an_operation_that_comes_while_the_actor_starts_is_given_to_it(by_hand):
+def test_an_operation_submitted_during_actor_startup_goes_to_that_actor(by_hand):
     def replace(_died):
         withdraw(by_hand)
         by_hand.executors.submit(create(2))
@@ -166,7 +166,7 @@ def inline_rig(**options):
     return rig
 
 
-def test_the_next_operation_may_be_submitted_inside_the_answer():
+def test_the_next_operation_can_be_submitted_from_the_result_callback():
     answers = []
 
     def hear(message):
@@ -181,7 +181,7 @@ def test_the_next_operation_may_be_submitted_inside_the_answer():
     assert (rig.stops, rig.executors.running) == (["executor-g-0-1"], ())
 
 
-def test_many_attempts_leave_nothing_behind():
+def test_executors_retain_no_records_after_500_retired_attempts():
     """100 000 attempts: `python -m tests.proofs.checks leaks`."""
     rig = inline_rig()
     most = 0

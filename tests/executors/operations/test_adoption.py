@@ -62,7 +62,7 @@ def slow():
 # -- a create without a certain answer ------------------------------------------------------------
 
 
-def test_a_machine_that_was_made_before_the_exception_is_adopted(attempt):
+def test_a_machine_created_before_create_raised_an_exception_is_adopted(attempt):
     attempt.script.create().fail_after_effect(RuntimeError("connection reset"))
     assert attempt.asks(CREATE, CREATE, CREATE, ADOPT_LEASE) == [AMBIGUOUS, FOUND, FOUND, FOUND]
     reason = "provider memory, create_lease: RuntimeError: connection reset"
@@ -70,13 +70,13 @@ def test_a_machine_that_was_made_before_the_exception_is_adopted(attempt):
     assert attempt.story == ["create_lease", "find_lease"]
 
 
-def test_a_create_that_made_nothing_is_looked_for_and_then_repeated(attempt):
+def test_an_ambiguous_create_is_repeated_after_a_lookup_finds_no_machine(attempt):
     attempt.script.create().fail(RuntimeError("no route"))
     assert attempt.asks(CREATE, CREATE, CREATE) == [AMBIGUOUS, ABSENT, FOUND]
     assert attempt.story == ["create_lease", "find_lease", "create_lease"]
 
 
-def test_a_machine_that_shows_late_is_not_made_twice():
+def test_a_machine_that_appears_late_in_listings_is_not_created_twice():
     attempt = Attempt(settle=3, read_lag=3)
     attempt.script.create().lose_reply()
     assert attempt.asks(CREATE, *(CREATE, 0.02) * 50) == [AMBIGUOUS, *[UNSEEN] * 50]
@@ -84,7 +84,7 @@ def test_a_machine_that_shows_late_is_not_made_twice():
     assert (attempt.world.creations(), attempt.world.doubles) == (1, frozenset())
 
 
-def test_the_settle_time_begins_at_the_end_of_the_create_and_no_look_renews_it(slow):
+def test_settle_time_starts_when_create_returns_and_lookups_do_not_extend_the_wait(slow):
     def late(_call, _effect):
         slow.wait(30)
         raise TimeoutError
@@ -94,13 +94,13 @@ def test_the_settle_time_begins_at_the_end_of_the_create_and_no_look_renews_it(s
     assert answers == [AMBIGUOUS, UNSEEN, UNSEEN, ABSENT]
 
 
-def test_a_slow_look_counts_from_the_time_when_it_was_sent(slow):
+def test_a_slow_lookup_sent_within_the_settle_time_is_inconclusive(slow):
     slow.script.create().fail(RuntimeError())
     slow.script.find().play(lambda _call, _effect: slow.wait(60))
     assert slow.asks(CREATE, CREATE) == [AMBIGUOUS, UNSEEN]
 
 
-def test_after_a_definite_refusal_there_is_no_look(attempt):
+def test_a_definitely_refused_create_is_retried_without_a_lookup(attempt):
     refused = ProviderError("quota", retry_after=timedelta(seconds=9))
     attempt.script.create().fail(refused)
     assert attempt.asks(CREATE, CREATE) == [DEFINITE, FOUND]
@@ -108,13 +108,13 @@ def test_after_a_definite_refusal_there_is_no_look(attempt):
     assert attempt.story == ["create_lease", "create_lease"]
 
 
-def test_when_the_attempts_name_is_refused_something_may_exist(slow):
+def test_after_an_attempt_ending_create_error_absence_is_uncertain_until_the_settle_time(slow):
     slow.script.create().end_attempt()
     assert slow.asks(CREATE, ADOPT_LEASE, 10, ADOPT_LEASE) == [ENDING, UNSEEN, ABSENT]
     assert slow.world.creations() == 0
 
 
-def test_an_adopt_only_command_makes_nothing_and_is_conclusive_if_no_create_began(slow):
+def test_adopt_without_an_earlier_create_reports_definite_absence_and_creates_nothing(slow):
     assert slow.asks(ADOPT_LEASE, ADOPT_SESSION) == [ABSENT, NO_SESSION]
     assert slow.story == ["find_lease", "find_bootstrap"]
 
@@ -122,7 +122,7 @@ def test_an_adopt_only_command_makes_nothing_and_is_conclusive_if_no_create_bega
 # -- a start without a certain answer -------------------------------------------------------------
 
 
-def test_a_session_that_was_started_before_the_exception_is_adopted(attempt):
+def test_a_session_whose_start_reply_was_lost_is_adopted(attempt):
     attempt.script.start().lose_reply()
     answers = attempt.asks(CREATE, START, START, START)
     assert answers == [FOUND, AMBIGUOUS, STARTED, STARTED]
@@ -164,7 +164,7 @@ def test_a_second_start_has_its_own_session_id(attempt):
     ids=["lease", "session"],
 )
 @pytest.mark.parametrize("error", [RuntimeError("reset"), SystemExit("killed")], ids=repr)
-def test_the_settle_time_begins_with_the_failure_or_the_end_of_the_thread(
+def test_settle_time_starts_when_a_create_or_start_fails_or_its_thread_dies(
     slow, make, fail, adopt, unseen, absent, error
 ):
     if make is START:
@@ -173,7 +173,7 @@ def test_the_settle_time_begins_with_the_failure_or_the_end_of_the_thread(
     assert slow.asks(make, 9.9, adopt, 0.1, adopt)[1:] == [unseen, absent]
 
 
-def test_a_failed_look_is_definite_only_for_an_adopt_only_command(attempt):
+def test_a_failed_lookup_is_a_definite_error_for_adopt_but_ambiguous_for_create_and_start(attempt):
     attempt.script.create().lose_reply()
     attempt.script.find().fail(RuntimeError("throttled"), times=2)
     assert attempt.asks(CREATE, CREATE, ADOPT_LEASE) == [AMBIGUOUS, AMBIGUOUS, DEFINITE]
@@ -183,13 +183,13 @@ def test_a_failed_look_is_definite_only_for_an_adopt_only_command(attempt):
     assert answers == [FOUND, AMBIGUOUS, AMBIGUOUS, DEFINITE, STARTED]
 
 
-def test_a_look_that_says_the_attempt_has_ended_is_a_definite_failure(attempt):
+def test_an_attempt_ending_error_from_find_lease_counts_as_a_definite_failure(attempt):
     attempt.script.create().fail(RuntimeError())
     attempt.script.find().end_attempt(times=2)
     assert attempt.asks(CREATE, CREATE, ADOPT_LEASE) == [AMBIGUOUS, DEFINITE, DEFINITE]
 
 
-def test_a_new_lease_that_does_not_show_yet_is_not_gone():
+def test_a_new_lease_missing_from_lookups_during_the_settle_time_is_not_considered_gone():
     attempt = Attempt(settle=3, read_lag=3)
     seen = EndpointLookup(FOUND.endpoint)
     assert attempt.asks(CREATE, LOOK_UP, 3, LOOK_UP, CREATE) == [FOUND, UNSEEN, seen, FOUND]
@@ -197,7 +197,7 @@ def test_a_new_lease_that_does_not_show_yet_is_not_gone():
     assert attempt.asks(LOOK_UP) == [ABSENT]
 
 
-def test_a_lease_of_an_earlier_process_is_known_from_its_look_up(slow):
+def test_endpoint_lookup_adopts_a_lease_from_an_earlier_reconciler_without_a_create(slow):
     assert slow.asks(LOOK_UP, 10, LOOK_UP) == [UNSEEN, ABSENT]
     attempt = Attempt()
     attempt.script.lookup().not_yet()
@@ -205,7 +205,7 @@ def test_a_lease_of_an_earlier_process_is_known_from_its_look_up(slow):
     assert attempt.story == ["lookup_endpoint"]
 
 
-def test_only_a_look_up_may_end_the_attempt(attempt):
+def test_an_attempt_ending_error_is_honored_from_endpoint_lookup_but_not_from_destroy(attempt):
     attempt.script.lookup().end_attempt()
     attempt.script.lookup().fail(ProviderError("throttled", AMBIGUOUS))
     attempt.script.lookup().answer(UNSEEN)
@@ -217,7 +217,7 @@ def test_only_a_look_up_may_end_the_attempt(attempt):
 # -- commands that succeed once -------------------------------------------------------------------
 
 
-def test_a_success_is_answered_again_without_a_call(attempt):
+def test_repeating_a_successful_command_does_not_call_the_provider_again(attempt):
     steps = CREATE, START, HAND_OVER, CANCEL, HAND_OVER, CANCEL, DESTROY, DESTROY
     done = BootstrapConvergenceAccepted(), CANCELLED
     assert attempt.asks(*steps) == [FOUND, STARTED, *done, *done, DESTROYED, DESTROYED]
@@ -225,7 +225,7 @@ def test_a_success_is_answered_again_without_a_call(attempt):
     assert attempt.story == ["create_lease", "start_bootstrap", *ends]
 
 
-def test_each_command_has_its_call_and_its_outcome(attempt):
+def test_each_executor_command_calls_the_matching_provider_method_and_returns_its_outcome(attempt):
     other = CancelBootstrap(SECOND)
     answers = attempt.asks(CREATE, LOOK_UP, START, HAND_OVER, CANCEL, other, DESTROY)
     handed_over, endpoint = BootstrapConvergenceAccepted(), EndpointLookup(FOUND.endpoint)
@@ -259,7 +259,7 @@ def test_an_unfinished_destroy_ends_neither_lease_nor_session(attempt):
     assert attempt.story[-3:] == ["destroy_lease", "cancel_bootstrap", "destroy_lease"]
 
 
-def test_an_unfinished_destroy_says_how_long_ago_it_was_requested_first(attempt):
+def test_an_unconfirmed_destroy_reports_the_time_since_the_first_request(attempt):
     attempt.script.destroy().unfinished(times=2)
     answers = attempt.asks(CREATE, DESTROY, 30, DESTROY, 30, DESTROY)
     assert answers[1:] == [
@@ -272,7 +272,7 @@ def test_an_unfinished_destroy_says_how_long_ago_it_was_requested_first(attempt)
 # -- a session ends with its lease ----------------------------------------------------------------
 
 
-def test_on_a_destroyed_lease_there_is_nothing_to_start_or_cancel(attempt):
+def test_session_commands_on_a_destroyed_lease_do_not_call_the_provider(attempt):
     answers = attempt.asks(CREATE, START, DESTROY, ADOPT_SESSION, CANCEL, START)
     assert answers[2:] == [DESTROYED, NO_SESSION, CANCELLED, DEFINITE]
     assert attempt.story == ["create_lease", "start_bootstrap", "destroy_lease"]
@@ -291,14 +291,14 @@ NO_HOST = RuntimeError("no such host")
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_without_a_lease_a_look_for_its_session_is_conclusive(deleted, fails):
+def test_adopting_a_session_on_a_deleted_machine_reports_definite_absence(deleted, fails):
     if fails:
         deleted.script.find_session().fail(NO_HOST)
     assert deleted.asks(ADOPT_SESSION) == [NO_SESSION]
     assert deleted.story[-2:] == ["find_bootstrap", "find_lease"]
 
 
-def test_a_start_does_not_look_whether_its_lease_is_gone(deleted):
+def test_retrying_a_session_start_does_not_call_find_lease(deleted):
     deleted.script.find_session(skip=1).fail(NO_HOST)
     assert deleted.asks(START, START) == [UNSEEN_SESSION, AMBIGUOUS]
     assert deleted.story[-2:] == ["find_bootstrap", "find_bootstrap"]
@@ -310,12 +310,12 @@ def test_a_failed_cancel_succeeds_if_the_lease_is_gone(deleted):
     assert deleted.story[-2:] == ["cancel_bootstrap", "find_lease"]
 
 
-def test_a_failed_cancel_on_a_living_machine_is_a_failure(attempt):
+def test_a_failed_cancel_is_an_error_while_the_machine_still_exists(attempt):
     attempt.script.cancel().fail(RuntimeError("busy"))
     assert attempt.asks(CREATE, START, CANCEL) == [FOUND, STARTED, DEFINITE]
 
 
-def test_a_failed_look_for_the_lease_does_not_mean_that_it_is_gone(slow):
+def test_a_failed_find_lease_does_not_count_as_a_deleted_machine(slow):
     slow.script.start().fail(RuntimeError("reset"))
     slow.script.find().fail(RuntimeError("throttled"), times=2)
     slow.script.find_session(skip=1).fail(NO_HOST)
@@ -323,7 +323,7 @@ def test_a_failed_look_for_the_lease_does_not_mean_that_it_is_gone(slow):
     assert answers == [FOUND, AMBIGUOUS, UNSEEN_SESSION, DEFINITE]
 
 
-def test_an_unknown_lease_is_not_looked_for_when_its_session_is_not_found(attempt, slow):
+def test_adopting_a_session_does_not_call_find_lease_when_no_lease_is_known(attempt, slow):
     attempt.script.find_session().fail(NO_HOST)
     assert attempt.asks(ADOPT_SESSION) == [DEFINITE]
     assert attempt.story == ["find_bootstrap"]
@@ -333,7 +333,7 @@ def test_an_unknown_lease_is_not_looked_for_when_its_session_is_not_found(attemp
 
 
 @pytest.mark.parametrize("answer", [LeaseCreated(FACTS, "10.0.0.1"), FACTS], ids=["part", "whole"])
-def test_a_wrong_answer_to_a_create_names_the_machine_that_it_may_have_made(attempt, answer):
+def test_the_error_for_a_malformed_create_result_includes_the_lease_id(attempt, answer):
     attempt.script.create().answer(answer)
     assert attempt.asks(CREATE) == [AMBIGUOUS]
     assert attempt.errors[0].reason.endswith(f"; it has lease_id {FACTS.lease_id}")
@@ -349,18 +349,18 @@ GARBAGE = (
 
 
 @pytest.mark.parametrize("garbage", GARBAGE, ids=str)
-def test_after_a_wrong_answer_to_a_create_the_machine_is_found(attempt, garbage):
+def test_the_machine_is_adopted_after_create_returns_a_malformed_result(attempt, garbage):
     attempt.script.create().answer(garbage, effect=True)
     assert attempt.asks(CREATE, CREATE) == [AMBIGUOUS, FOUND]
 
 
-def test_a_wrong_answer_to_a_call_that_makes_nothing_is_a_definite_failure(attempt):
+def test_a_malformed_lookup_cancel_or_destroy_result_is_a_definite_failure(attempt):
     for calls in (attempt.script.lookup, attempt.script.cancel, attempt.script.destroy):
         calls().answer("done")
     assert attempt.asks(CREATE, START, LOOK_UP, CANCEL, DESTROY)[2:] == [DEFINITE] * 3
 
 
-def test_a_provider_error_with_a_wrong_error_counts_as_any_exception(attempt):
+def test_a_malformed_provider_error_from_create_is_an_ambiguous_failure(attempt):
     hollow = ProviderError("x")
     hollow.error = "garbage"
     attempt.script.create().fail(hollow)
@@ -380,18 +380,18 @@ UNSURE = Holding().making()
         (UNSURE.interrupted(T0), Holding(unresolved=True, call_ended_at=T0)),
     ],
 )
-def test_only_a_call_that_may_make_the_thing_is_interrupted_and_only_once(before, after):
+def test_holding_records_only_the_first_interruption_time_of_an_unresolved_call(before, after):
     assert before.interrupted(LATER) == after
 
 
-def test_an_unknown_end_of_the_call_is_the_time_of_the_first_look():
+def test_settle_time_starts_at_the_first_lookup_if_the_calls_end_time_is_unknown():
     settle = timedelta(seconds=10)
     second, conclusive = UNSURE.not_seen(T0, settle)
     assert not conclusive
     assert second.not_seen(T0 + settle, settle) == (Holding(), True)
 
 
-def test_a_holding_keeps_the_end_of_the_call_and_is_immutable():
+def test_holding_keeps_the_call_end_time_after_a_lease_is_found_and_is_immutable():
     found = UNSURE.interrupted(T0).found("lease")
     assert found == Holding("lease", call_ended_at=T0)
     with pytest.raises(AttributeError, match="immutable"):

@@ -30,7 +30,7 @@ def after(ended):
     return rig
 
 
-def test_the_stop_needs_no_call_no_thread_and_no_wait_for_the_state_file():
+def test_stopping_an_ended_command_that_needs_no_stop_skips_the_provider_call():
     rig, waits = after(CommandEnded(FIRST, EXIT, needs_stop=False)), []
     rig.executors.before = waits.append
 
@@ -40,7 +40,7 @@ def test_the_stop_needs_no_call_no_thread_and_no_wait_for_the_state_file():
     assert not waits and not rig.spawner.queued and "stop_command" not in rig.world.story()
 
 
-def test_the_next_life_gets_its_own_session_and_its_own_stop():
+def test_a_command_restarted_after_a_skipped_stop_gets_a_new_session_and_a_real_stop():
     rig = after(CommandEnded(FIRST, EXIT, needs_stop=False))
     rig.submit(effect(3, StopCommand(FACTS, 1)))
 
@@ -49,7 +49,9 @@ def test_the_next_life_gets_its_own_session_and_its_own_stop():
 
 
 @pytest.mark.parametrize(("needs_stop", "life"), [(True, 1), (False, 2)])
-def test_another_end_or_a_later_life_reaches_the_provider(needs_stop, life):
+def test_stop_calls_the_provider_if_the_ended_command_needs_a_stop_or_was_restarted(
+    needs_stop, life
+):
     rig = after(CommandEnded(FIRST, EXIT, needs_stop))
 
     rig.submit(effect(3, StopCommand(FACTS, life)))

@@ -31,7 +31,7 @@ def ledger_with(*sequences, kept=32):
     return ledger
 
 
-def test_an_operation_is_recognised_by_id_and_input():
+def test_ledger_recognizes_a_repeated_operation_and_rejects_a_reused_id_with_other_input():
     ledger = OperationLedger()
     record = ledger.enter(ONE)
     assert ledger.repeated(ONE) is record
@@ -46,7 +46,9 @@ def test_an_operation_is_recognised_by_id_and_input():
 @pytest.mark.parametrize(
     ("kept", "sequences", "too_old"), [(3, range(1, 101), 97), (1, (1, 2), 1), (1, (2, 1, 3), 2)]
 )
-def test_only_the_latest_answers_are_kept_and_older_ids_are_refused(kept, sequences, too_old):
+def test_ledger_keeps_only_the_latest_results_and_rejects_older_operation_ids(
+    kept, sequences, too_old
+):
     ledger = ledger_with(*sequences, kept=kept)
     assert len(ledger) == kept
     with pytest.raises(SubmissionRefused, match=f"too old: outcomes up to sequence {too_old} are"):
@@ -55,7 +57,7 @@ def test_only_the_latest_answers_are_kept_and_older_ids_are_refused(kept, sequen
     assert ledger.repeated(latest) is ledger.get(latest.operation) is not None
 
 
-def test_an_operation_without_an_answer_is_never_forgotten():
+def test_ledger_never_evicts_an_operation_that_has_no_result_yet():
     ledger = OperationLedger(kept=2)
     ledger.enter(ONE)
     for sequence in range(2, 10):
@@ -64,12 +66,12 @@ def test_an_operation_without_an_answer_is_never_forgotten():
 
 
 @pytest.mark.parametrize("kept", [0, -1])
-def test_a_ledger_that_would_keep_nothing_is_refused(kept):
+def test_ledger_rejects_a_capacity_of_zero_or_less(kept):
     with pytest.raises(ValueError, match=f"at least 1 operation must be kept, found kept={kept}"):
         OperationLedger(kept)
 
 
-def test_an_operation_that_never_ran_has_that_as_its_result():
+def test_a_withdrawn_operation_is_recorded_with_a_not_run_error():
     record = OperationLedger().enter(ONE)
     result = record.never_ran("withdrawn before it began")
     error = EffectError("withdrawn before it began", Disposition.DEFINITE, not_run=True)
@@ -77,7 +79,7 @@ def test_an_operation_that_never_ran_has_that_as_its_result():
     assert (record.state, record.result) == (OperationState.WITHDRAWN, result)
 
 
-def test_the_words_of_states_and_refusals():
+def test_operation_states_and_submission_refusals_have_the_expected_text():
     words = ["waiting", "running", "answered", "withdrawn"]
     assert [state.value for state in OperationState] == words
     refused = SubmissionRefused("the executors are closed")
@@ -88,7 +90,7 @@ def test_the_words_of_states_and_refusals():
     ("since", "told"),
     [(None, ""), (T0.replace(microsecond=5), ", since 2026-01-01T00:00:00+00:00")],
 )
-def test_a_running_operation_is_shown_with_its_start(since, told):
+def test_a_running_operation_is_formatted_with_its_start_time(since, told):
     running = RunningOperation(IDENTITY, ONE.operation, OperationKind.CANCEL_BOOTSTRAP, since)
     assert str(running) == f"cancel_bootstrap op(1,1) (run 7, node g-0, attempt 1{told})"
     with pytest.raises(AttributeError, match="immutable"):

@@ -43,13 +43,13 @@ def refuses(rig, effect, why):
     return True
 
 
-def test_the_same_operation_twice_is_one_call_and_two_equal_results(rig):
+def test_submitting_an_operation_twice_calls_the_provider_once_and_repeats_the_result(rig):
     assert [rig.run(create(1)), rig.run(create(1))] == [FOUND, FOUND]
     assert refuses(rig, create(1, image="other"), r"op\(1,1\) of node g-0 .* with other input")
     assert rig.world.story() == ["create_lease"]
 
 
-def test_an_operation_that_is_repeated_before_its_result_has_one_result(rig):
+def test_resubmitting_a_pending_operation_yields_a_single_result(rig):
     rig.executors.submit(create(1))
     rig.executors.submit(create(1))
     assert (rig.answers, rig.observed) == ([], [])
@@ -66,7 +66,7 @@ def test_a_second_operation_is_refused_while_the_first_waits_or_runs(rig):
     assert rig.outcomes == [FOUND, FOUND]
 
 
-def test_one_operation_may_wait_behind_an_expired_one(rig):
+def test_only_a_single_operation_can_queue_behind_an_expired_operation(rig):
     def expire():
         assert not rig.executors.expire(ONE)
         rig.executors.submit(create(2))
@@ -77,7 +77,7 @@ def test_one_operation_may_wait_behind_an_expired_one(rig):
     assert rig.outcomes == [FOUND, FOUND]
 
 
-def test_what_runs_is_known_with_its_kind_and_time(rig):
+def test_executors_list_a_running_operation_with_its_kind_and_start_time(rig):
     seen = []
     rig.during(rig.script.create(), lambda: seen.extend(rig.executors.running))
     rig.submit(create(1))
@@ -86,7 +86,7 @@ def test_what_runs_is_known_with_its_kind_and_time(rig):
 
 
 @pytest.mark.parametrize("way", ["withdraw", "expire"])
-def test_an_operation_can_be_withdrawn_until_it_begins(rig, way):
+def test_an_operation_can_be_withdrawn_only_before_starting(rig, way):
     withdraw = getattr(rig.executors, way)
     rig.executors.submit(create(1))
     assert withdraw(ONE)
@@ -106,9 +106,7 @@ def test_effects_for_another_node_or_provider_are_refused(rig):
     assert refuses(rig, other_node, "its command is for node g-1 of run 7")
 
 
-def test_an_actor_that_cannot_be_started_is_a_refusal_and_the_effect_may_come_again(
-    rig, monkeypatch
-):
+def test_submit_is_refused_when_no_thread_can_start_and_succeeds_on_retry(rig, monkeypatch):
     def no_thread(*_arguments):
         raise RuntimeError("can't start new thread")
 
@@ -118,7 +116,7 @@ def test_an_actor_that_cannot_be_started_is_a_refusal_and_the_effect_may_come_ag
     assert rig.run(create(1)) == FOUND
 
 
-def test_nothing_is_kept_of_a_retired_attempt(rig):
+def test_executors_drop_a_retired_attempt_and_refuse_its_operations(rig):
     rig.run(create(1))
     for attempt in (1, 2):  # The second was never seen.
         rig.executors.retire(attempt)
@@ -126,7 +124,7 @@ def test_nothing_is_kept_of_a_retired_attempt(rig):
     assert (rig.executors.attempts, rig.executors.recorded) == (0, 0)
 
 
-def test_an_attempt_that_is_retired_while_it_works_is_kept_until_its_result(rig):
+def test_a_retired_attempt_is_kept_until_its_running_operation_finishes(rig):
     kept = []
 
     def retire():
@@ -139,7 +137,7 @@ def test_an_attempt_that_is_retired_while_it_works_is_kept_until_its_result(rig)
     assert (kept, rig.executors.attempts, rig.sequences, lines) == ([(1, 1)], 0, [1], [])
 
 
-def test_closing_waits_for_what_runs_until_its_timeout(rig):
+def test_closing_executors_waits_for_running_operations_until_the_timeout(rig):
     timeout, waited = timedelta(milliseconds=20), []
 
     def close():
@@ -152,7 +150,7 @@ def test_closing_waits_for_what_runs_until_its_timeout(rig):
     assert waited == [(1, True)]
 
 
-def test_closing_ends_with_the_last_operation(rig, monkeypatch):
+def test_closing_executors_returns_when_the_last_operation_finishes(rig, monkeypatch):
     changed, waits = rig.executors._changed, Event()
     wait = changed.wait
     closing = Thread(target=rig.executors.close, args=[timedelta(seconds=60)], daemon=True)
@@ -172,7 +170,7 @@ def test_closing_ends_with_the_last_operation(rig, monkeypatch):
     assert not closing.is_alive()
 
 
-def test_a_failed_call_is_answered_with_its_error(rig):
+def test_a_provider_exception_during_create_is_returned_as_an_ambiguous_error(rig):
     rig.script.create().fail(RuntimeError("no route"))
     reason = "provider memory, create_lease: RuntimeError: no route"
     assert rig.run(create(1)) == EffectError(reason, Disposition.AMBIGUOUS)
@@ -181,7 +179,7 @@ def test_a_failed_call_is_answered_with_its_error(rig):
 KILLED = EffectError("executor died: SystemExit: killed", Disposition.AMBIGUOUS)
 
 
-def test_after_a_call_that_kills_its_actor_the_next_finds_what_it_made(rig):
+def test_a_machine_is_adopted_after_its_create_call_kills_the_executor_actor(rig):
     rig.script.create().fail_after_effect(SystemExit("killed"))
     assert [rig.run(create(1)), rig.run(create(1)), rig.run(create(2))] == [KILLED, KILLED, FOUND]
     assert rig.world.story() == ["create_lease", "find_lease"]
@@ -205,7 +203,7 @@ def test_a_retired_attempt_whose_actor_dies_at_work_is_forgotten(rig):
     assert rig.executors.attempts == 0
 
 
-def test_a_result_that_the_driver_does_not_take_is_logged_and_the_work_goes_on():
+def test_executors_log_an_undeliverable_result_and_continue():
     def deaf(_message):
         raise RuntimeError("mailbox closed")
 
@@ -225,7 +223,7 @@ def context_of(rig):
     return rig.world.sessions[0].context
 
 
-def test_output_and_dropped_reports_are_passed_on_with_their_attempt():
+def test_output_and_dropped_report_callbacks_receive_the_attempt_identity():
     lines, dropped = [], []
     rig = Rig(output=lambda *line: lines.append(line), dropped=lambda *why: dropped.append(why))
     context = context_of(rig)
@@ -236,7 +234,7 @@ def test_output_and_dropped_reports_are_passed_on_with_their_attempt():
     assert (identity, why.partition("): ")[2]) == (IDENTITY, WRONG)
 
 
-def test_dropped_reports_are_logged_by_default(rig):
+def test_malformed_session_reports_are_logged_as_warnings_by_default(rig):
     context = context_of(rig)
     with logged() as lines:
         context.output(Stream.STDOUT, 1, "up")
@@ -253,7 +251,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("why", ENDS)
-def test_after_the_end_nothing_begins_and_no_report_is_heard(rig, why):
+def test_executors_ignore_queued_operations_and_reports_after_retire_or_close(rig, why):
     context = context_of(rig)
     heard = len(rig.observed)
     rig.executors.submit(create(3))
@@ -265,7 +263,7 @@ def test_after_the_end_nothing_begins_and_no_report_is_heard(rig, why):
     assert rig.executors.attempts == ("closed" in why)
 
 
-def test_text_of_a_node_is_masked_with_its_own_secrets(rig):
+def test_executors_mask_text_with_the_secrets_of_the_given_attempt_only(rig):
     context_of(rig)
     masked = [rig.executors.masked(attempt, "swarm-token of \ud800") for attempt in (1, 9)]
     assert masked == [MASK + " of \\ud800", "swarm-token of \\ud800"]

@@ -34,20 +34,20 @@ def refusal(command, *kinds):
 
 
 @pytest.mark.parametrize("command", [CANCEL, HAND_OVER, START])
-def test_a_command_without_a_provider_goes_to_the_only_one(command):
+def test_a_command_naming_no_provider_is_routed_to_the_only_provider(command):
     only = provider("only")
     assert Routes([only]).of(effect(1, command)).provider is only
 
 
 @pytest.mark.parametrize("command", [CREATE, LOOK_UP, DESTROY])
-def test_a_command_with_a_provider_goes_to_that_one(command):
+def test_a_command_is_routed_to_the_named_provider(command):
     named = provider("memory")
     route = Routes([provider("other"), named]).of(effect(1, command))
     assert (route.provider, route.kind, route.settle_time) == (named, "memory", timedelta(0))
 
 
 @pytest.mark.parametrize("kinds", [(), ("memory", "other"), ("a", "b", "c")])
-def test_a_command_without_a_provider_is_refused_if_there_is_none_or_a_choice(kinds):
+def test_a_command_naming_no_provider_is_refused_with_zero_or_several_providers(kinds):
     assert refusal(CANCEL, *kinds) == (
         "op(1,1) of g-0: cancel_bootstrap names no provider, and no operation of its attempt has "
         "come before"
@@ -57,13 +57,13 @@ def test_a_command_without_a_provider_is_refused_if_there_is_none_or_a_choice(ki
 @pytest.mark.parametrize(
     ("kinds", "known"), [((), "none"), (("zebra",), "'zebra'"), (("z", "a"), "'a', 'z'")]
 )
-def test_an_unknown_provider_is_refused_with_the_known_ones(kinds, known):
+def test_routing_to_an_unknown_provider_fails_and_lists_the_known_providers(kinds, known):
     told = "op(1,1) of g-0: provider 'memory' is not known here; known: "
     assert refusal(CREATE, *kinds) == told + known
 
 
 @pytest.mark.parametrize("made", [create(1), effect(1, START)])
-def test_a_command_for_another_run_is_refused_with_both(made):
+def test_a_command_for_another_run_is_refused_with_both_run_ids(made):
     check_effect(made, RUN)
     with pytest.raises(SubmissionRefused) as refused:
         check_effect(made, 8)
@@ -72,12 +72,12 @@ def test_a_command_for_another_run_is_refused_with_both(made):
     )
 
 
-def test_a_value_that_is_no_effect_is_refused_with_its_type():
+def test_submitting_a_value_other_than_a_planned_effect_fails_and_names_its_type():
     with pytest.raises(SubmissionRefused, match=r"^expected a PlannedEffect, found a str$"):
         check_effect("create", RUN)
 
 
-def test_two_providers_of_one_kind_are_refused():
+def test_routes_reject_two_providers_with_the_same_name():
     with pytest.raises(ValueError, match="two providers are called 'memory'"):
         Routes([provider(), provider()])
 

@@ -41,23 +41,23 @@ def refusal(node, join=None, **env):
     return node.errors[0].reason
 
 
-def test_references_are_resolved_and_not_shown(node, tmp_path):
+def test_session_context_resolves_secret_references_and_hides_secrets_from_repr(node, tmp_path):
     (tmp_path / "key").write_text("from the file\n")
     context = start(node, A="env:A_KEY", B=f"file:{tmp_path / 'key'}", C="literal")
     assert dict(context.env) == {"A": "the-secret", "B": "from the file", "C": "literal"}
     assert "the-secret" not in repr(context) and context.ticket.token not in repr(context)
 
 
-def test_without_a_secret_nothing_is_started(node):
+def test_a_session_does_not_start_if_a_referenced_secret_is_unset(node):
     assert "env A = env:SURELY_NOT_SET" in refusal(node, A="env:SURELY_NOT_SET")
 
 
-def test_the_shape_may_name_another_swarm_and_its_token(node):
+def test_session_ticket_uses_the_swarm_address_and_token_from_the_shape(node):
     ticket = start(node, SwarmJoinSpec("10.0.0.1:99", "env:A_KEY", NODE)).ticket
     assert (ticket.address, ticket.token) == ("10.0.0.1:99", "the-secret")
 
 
-def test_a_join_token_that_is_no_reference_is_refused_and_not_shown(node):
+def test_a_literal_join_token_is_refused_without_appearing_in_the_error(node):
     reason = refusal(node, SwarmJoinSpec("", "the-token-itself"))
     assert "must name a secret" in reason
     assert "the-token-itself" not in reason
@@ -85,14 +85,14 @@ def test_secrets_in_reports_are_masked(node):
     assert node.lines == [(Stream.STDERR, 1, "using ***")]
 
 
-def test_wrong_reports_are_dropped(node):
+def test_malformed_or_misaddressed_session_reports_are_dropped(node):
     context = start(node)
     for report in ("joined", BootstrapFailed(FIRST, None), BootstrapFailed(1, "of another")):
         context.report(report)
     assert (node.news, len(node.dropped)) == ([], 2)
 
 
-def test_a_dropped_line_names_what_was_wrong(node):
+def test_the_warning_for_a_malformed_output_line_names_the_invalid_argument(node):
     context = start(node)
     context.output("stdot", 1, "x")
     context.output(Stream.STDOUT, "1", "x")
@@ -108,7 +108,7 @@ def test_a_dropped_line_names_what_was_wrong(node):
     assert node.lines == [(Stream.STDOUT, 1, "x")]
 
 
-def test_a_loss_with_a_wrong_reason_is_still_a_loss(node):
+def test_a_node_loss_is_reported_even_if_its_reason_is_not_a_string(node):
     start(node).lost(None)
     assert [type(each) for each in node.news] == [NodeLost]
 

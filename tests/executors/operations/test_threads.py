@@ -45,7 +45,7 @@ def threads():
     until(lambda: threading.active_count() <= before, "the end of all threads")
 
 
-def test_operations_of_different_attempts_run_together(threads):
+def test_operations_of_different_attempts_run_concurrently(threads):
     together = threading.Barrier(8, timeout=DEADLINE_S)
 
     def meet(_call, effect):
@@ -59,7 +59,7 @@ def test_operations_of_different_attempts_run_together(threads):
     assert {type(threads.answer_to(effect)) for effect in effects} == {LeaseCreated}
 
 
-def test_the_late_machine_of_a_hanging_call_is_adopted(threads):
+def test_a_hanging_create_blocks_only_its_own_attempt_and_its_machine_is_adopted_later(threads):
     stuck, submit = threads.create().hang(), threads.executors.submit
     submit(create(1))
     assert stuck.wait_until_reached(DEADLINE)
@@ -83,7 +83,7 @@ def test_the_late_machine_of_a_hanging_call_is_adopted(threads):
     assert [each.operation.sequence for each in threads.answers if each.node == "g-1"] == [1, 3]
 
 
-def test_a_killed_thread_ends_one_operation_and_leaves_the_others_alone(threads):
+def test_a_killed_executor_thread_fails_only_its_own_operation(threads):
     threads.create("g-1").fail_after_effect(SystemExit("killed"))
     for attempt in (1, 2, 3):
         threads.executors.submit(create(1, attempt))
@@ -95,7 +95,7 @@ def test_a_killed_thread_ends_one_operation_and_leaves_the_others_alone(threads)
     assert threads.world.creations("g-1") == 1
 
 
-def test_threads_end_with_the_work_of_their_attempts(threads):
+def test_executor_threads_exit_when_their_attempts_finish(threads):
     before = threading.active_count()
     for attempt in range(1, 101):
         threads.executors.submit(create(1, attempt))
@@ -106,7 +106,7 @@ def test_threads_end_with_the_work_of_their_attempts(threads):
     until(lambda: threads.executors.attempts == 0, "no attempts")
 
 
-def test_closing_names_what_still_runs(threads):
+def test_closing_executors_returns_the_operations_that_are_still_running(threads):
     stuck = threads.create().hang()
     threads.executors.submit(create(1))
     assert stuck.wait_until_reached(DEADLINE)

@@ -20,7 +20,7 @@ def remove_all(world):
     world.cluster.update_desired(shape(group(count=0), generation=2))
 
 
-def test_a_killed_executor_ends_on_one_machine_and_the_other_nodes_are_ready_at_once():
+def test_a_killed_executor_neither_duplicates_its_machine_nor_delays_other_nodes():
     world = world_of(3)
     world.provider.script.create("g-1").fail_after_effect(SystemExit("killed"))
     world.settle()
@@ -35,7 +35,7 @@ def test_a_killed_executor_ends_on_one_machine_and_the_other_nodes_are_ready_at_
     assert (world.executors.attempts, world.executors.recorded) == (0, 0)
 
 
-def test_a_delete_during_an_unknown_create_looks_for_the_machine_and_makes_none():
+def test_scaling_to_zero_after_a_lost_create_reply_finds_and_destroys_the_machine():
     world = world_of(settle=5)
     world.provider.script.create().lose_reply()
     world.provider.read_lag = timedelta(seconds=4)
@@ -49,7 +49,7 @@ def test_a_delete_during_an_unknown_create_looks_for_the_machine_and_makes_none(
 
 
 @pytest.mark.parametrize("fault", ["lose_reply", "close_early", "fail_later", "answer"])
-def test_after_any_fault_of_a_start_the_node_comes_up(fault):
+def test_the_cluster_converges_after_each_kind_of_session_start_failure(fault):
     world = world_of(2)
     options = {"value": "started", "effect": True} if fault == "answer" else {}
     getattr(world.provider.script.start("g-0", 1), fault)(**options)
@@ -58,7 +58,7 @@ def test_after_any_fault_of_a_start_the_node_comes_up(fault):
     assert (len(world.provider.world.live), world.provider.world.sessions) == (2, ())
 
 
-def test_failed_attempts_leave_nothing_behind():
+def test_repeated_start_failures_leak_no_machines_or_executor_records():
     delay = timedelta(milliseconds=10)
     world = world_of(retry=RetryPolicy(jitter=0.0, initial_delay=delay, max_delay=delay))
     world.provider.script.start().fail_later(times=None)

@@ -41,7 +41,9 @@ def text_for(answer, expected):
         (1 << 70, int | None, "int or None: found an int that cannot be written"),
     ],
 )
-def test_the_text_names_the_expected_and_the_found_type(answer, expected, text):
+def test_the_error_for_a_wrong_provider_result_names_the_expected_and_actual_types(
+    answer, expected, text
+):
     assert text_for(answer, expected) == text
 
 
@@ -70,5 +72,5 @@ ATTEMPT = "identity.attempt must be int (NodeAttemptId), found str"
     ],
     ids=[*range(8)],
 )
-def test_the_text_names_the_wrong_field(answer, text):
+def test_the_error_for_a_malformed_provider_result_names_the_invalid_field(answer, text):
     assert text_for(answer, type(answer)) == f"{type(answer).__name__}: its {text}"

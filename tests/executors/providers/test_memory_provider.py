@@ -51,7 +51,7 @@ def machines():
     return Machines()
 
 
-def test_by_default_everything_succeeds_at_once(machines):
+def test_memory_provider_calls_succeed_immediately_by_default(machines):
     assert machines.create() == FOUND.endpoint
     machines.start()
     assert machines.reports == [BootstrapObserved(1, WAITING), SwactorJoined(1, "swactor-g-0-1")]
@@ -60,7 +60,7 @@ def test_by_default_everything_succeeds_at_once(machines):
     assert (machines.world.live, machines.world.sessions) == (frozenset(), ())
 
 
-def test_a_line_applies_to_its_node_attempt_and_count(machines):
+def test_a_scripted_fault_applies_only_to_the_matching_node_attempt_and_call_number(machines):
     create = machines.script.create
     create("g-0", 2).refuse("not attempt 2")
     create("g-1", skip=1).refuse("not the second of g-1")
@@ -80,14 +80,16 @@ def test_a_line_applies_to_its_node_attempt_and_count(machines):
 
 
 @pytest.mark.parametrize("idempotent", [False, True])
-def test_a_second_creation_makes_a_second_machine_unless_idempotent(machines, idempotent):
+def test_memory_provider_duplicates_a_machine_on_a_second_create_unless_idempotent(
+    machines, idempotent
+):
     machines.idempotent = idempotent
     assert (machines.create() == machines.create()) is idempotent
     assert machines.world.doubles == (frozenset() if idempotent else {IDENTITY})
     assert machines.world.creations("g-0") == (1 if idempotent else 2)
 
 
-def test_capacity_and_throttling_refuse_creations_for_a_while(machines):
+def test_memory_provider_refuses_creates_beyond_its_capacity_or_rate_limit(machines):
     machines.capacity = 1
     machines.create("g-0", 1)
     with pytest.raises(ProviderError, match="no capacity"):
@@ -102,7 +104,7 @@ def test_capacity_and_throttling_refuse_creations_for_a_while(machines):
     machines.create("g-2", 3)
 
 
-def test_reads_lag_and_destroys_do_not(machines):
+def test_memory_provider_read_lag_delays_lookups_but_not_destroys(machines):
     def reads():
         found = machines.find_lease(IDENTITY), machines.lookup_endpoint(IDENTITY, FACTS)
         return *found, len(machines.list_leases(RUN))
@@ -117,7 +119,7 @@ def test_reads_lag_and_destroys_do_not(machines):
     assert machines.world.live == frozenset()
 
 
-def test_an_endpoint_may_come_after_some_looks_or_some_time(machines):
+def test_memory_provider_can_delay_an_endpoint_by_lookup_count_or_time(machines):
     machines.script.lookup("g-0").not_yet(looks=2)
     assert machines.create() is None
     looks = [machines.lookup_endpoint(IDENTITY, FACTS) for _ in range(3)]
@@ -126,7 +128,7 @@ def test_an_endpoint_may_come_after_some_looks_or_some_time(machines):
     assert machines.create("g-1", 2) is None
 
 
-def test_sessions_never_join_close_or_fail_as_scripted(machines):
+def test_memory_provider_sessions_can_be_scripted_to_stall_close_or_fail(machines):
     machines.create()
     start = machines.script.start()
     start.never_join()
@@ -136,7 +138,7 @@ def test_sessions_never_join_close_or_fail_as_scripted(machines):
     assert [machines.start(n) for n in (1, 2, 3)] == [BootstrapObserved(1, WAITING), *ends]
 
 
-def test_an_ended_session_is_found_and_its_end_reported_again(machines):
+def test_memory_provider_reports_an_ended_session_again_on_find_bootstrap(machines):
     machines.create()
     machines.start()
     assert machines.end_session(IDENTITY, "out of memory")
@@ -146,7 +148,7 @@ def test_an_ended_session_is_found_and_its_end_reported_again(machines):
     assert not machines.join(IDENTITY)
 
 
-def test_answers_may_be_wrong(machines):
+def test_memory_provider_can_be_scripted_to_return_wrong_destroy_and_list_results(machines):
     machines.create()
     machines.script.destroy().unfinished()
     machines.script.destroy().lie()
@@ -160,7 +162,7 @@ def test_answers_may_be_wrong(machines):
     assert machines.destroy()
 
 
-def test_a_machine_may_be_lost_or_removed_by_somebody_else(machines):
+def test_memory_provider_simulates_machine_loss_and_outside_removal(machines):
     machines.create()
     machines.start()
     assert machines.lose(IDENTITY, "preempted")
@@ -169,7 +171,7 @@ def test_a_machine_may_be_lost_or_removed_by_somebody_else(machines):
     assert machines.list_leases(RUN) == ()
 
 
-def test_a_hang_ends_when_it_is_cleared_or_at_its_limit(machines):
+def test_a_scripted_hang_ends_when_the_script_is_cleared_or_its_limit_passes(machines):
     stuck = machines.script.create().hang_after_effect()
     caller = threading.Thread(target=machines.create)
     caller.start()
@@ -183,7 +185,7 @@ def test_a_hang_ends_when_it_is_cleared_or_at_its_limit(machines):
         machines.create("g-1", 2)
 
 
-def test_a_listener_may_be_told_of_joins_instead_of_the_session(machines):
+def test_memory_provider_sends_joins_to_the_joined_callback_instead_of_the_session(machines):
     joined = []
     machines.joined = lambda *join: joined.append(join)
     machines.create()
@@ -191,7 +193,7 @@ def test_a_listener_may_be_told_of_joins_instead_of_the_session(machines):
     assert joined == [(IDENTITY, 1, "swactor-g-0-1")]
 
 
-def test_the_world_keeps_calls_with_their_arguments_and_times(machines):
+def test_memory_provider_records_calls_with_their_arguments_and_times(machines):
     machines.create()
     machines.clock.advance(SECOND)
     machines.find_lease(IDENTITY)

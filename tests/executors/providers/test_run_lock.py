@@ -10,7 +10,9 @@ from cluster_reconciler.executors.providers.run_lock import RunHeld, lock_run
 pytestmark = pytest.mark.process
 
 
-def test_a_closed_lock_is_free_although_a_starting_child_has_its_descriptors(tmp_path, monkeypatch):
+def test_a_closed_run_lock_can_be_retaken_while_a_child_briefly_holds_its_descriptors(
+    tmp_path, monkeypatch
+):
     lock = lock_run(tmp_path, 7)
     held = lock._descriptor, lock._name.fileno()
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=held) as child:

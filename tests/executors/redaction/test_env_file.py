@@ -37,13 +37,13 @@ OUTER = {"OUTER": "o", "EMPTY": ""}
         ("export=1\nA=env:OUTER", "env:OUTER"),
     ],
 )
-def test_the_usual_forms(text, value):
+def test_env_file_parses_comments_quotes_escapes_and_variable_expansion(text, value):
     assert variables_in(text.encode(), OUTER)["A"] == value
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_a_file_means_the_same_however_it_was_saved(encoding, end):
+def test_env_file_parses_equally_in_each_encoding_and_line_ending(encoding, end):
     assert variables_in(f"A=ä{end}B='b'{end}".encode(encoding), {}) == {"A": "ä", "B": "b"}
 
 
@@ -63,19 +63,19 @@ def test_a_file_means_the_same_however_it_was_saved(encoding, end):
         (b"A=hunter2\0", "NUL"),
     ],
 )
-def test_an_error_names_the_line_and_no_part_of_it(line, cause):
+def test_env_file_errors_give_the_line_number_without_quoting_its_content(line, cause):
     with pytest.raises(BadLine, match=f"^line 3: .*{re.escape(cause)}") as raised:
         variables_in(b'FIRST="1\r\n2"\r\n' + line, OUTER)
 
     assert "hunter2" not in str(raised.value)
 
 
-def test_values_cannot_grow_without_a_bound():
+def test_env_file_variable_expansion_is_limited_in_size():
     with pytest.raises(BadLine, match="beyond 120 KiB"):
         variables_in(b"A=x\n" + b"A=${A}${A}${A}\n" * 100, {})
 
 
-def test_a_later_file_overrides_an_earlier_one_and_env_overrides_both(tmp_path):
+def test_a_later_env_file_overrides_an_earlier_file_and_env_overrides_both(tmp_path):
     (tmp_path / "a").write_text("A=a\nB=a\nC=a")
     (tmp_path / "b").write_text("B=${A}b\nC=b")
 
@@ -93,20 +93,20 @@ def test_a_later_file_overrides_an_earlier_one_and_env_overrides_both(tmp_path):
         (lambda path: path.write_text("#" * 70_000), "larger than 65536 bytes"),
     ],
 )
-def test_what_is_no_small_file_is_refused(tmp_path, make, cause):
+def test_a_missing_oversized_or_non_regular_env_file_is_rejected(tmp_path, make, cause):
     make(tmp_path / ".env")
 
     with pytest.raises(ReferenceUnresolved, match=cause):
         resolve_env({}, [f"{tmp_path}/.env"])
 
 
-def test_only_values_that_look_secret_are_masked():
+def test_only_env_file_values_that_look_secret_are_masked():
     env = {"HF_TOKEN": "abcdef", "DB": "pg://u:hunter2@h", "MAX_TOKENS": "2048", "MODE": "fast"}
 
     assert secrets_of(BootSpec(env_file=("/e",)), env) == ("abcdef", "hunter2", env["DB"])
 
 
-def test_a_secret_of_the_environment_is_masked_under_any_name(tmp_path, monkeypatch):
+def test_a_secret_expanded_into_another_env_file_variable_is_masked(tmp_path, monkeypatch):
     monkeypatch.setenv("HUB_TOKEN", "hunter2")
     monkeypatch.setenv("OTHER_TOKEN", "not passed on")
     monkeypatch.setenv("PLACE", "some/where")
@@ -121,7 +121,7 @@ PIECES = [*"A=\"'\\${}#: -\n\r\tä\0`(", "export ", "A=", "\nB=", "${A}", "${Z:-
 
 @settings(max_examples=150)
 @given(st.binary(max_size=20) | st.lists(st.sampled_from(PIECES)).map("".join).map(str.encode))
-def test_any_bytes_give_variables_that_a_program_can_have_or_an_error_with_a_line(content):
+def test_fuzzed_env_files_yield_valid_variables_or_an_error_with_a_line_number(content):
     try:
         found = variables_in(content, OUTER)
     except BadLine as bad:
@@ -132,7 +132,7 @@ def test_any_bytes_give_variables_that_a_program_can_have_or_an_error_with_a_lin
 
 @settings(max_examples=50)
 @given(st.lists(st.sampled_from(PIECES).filter(lambda piece: piece != "\0")).map("".join))
-def test_any_text_can_be_written_in_double_quotes(value):
+def test_any_text_round_trips_through_a_double_quoted_env_file_value(value):
     written = re.sub(r'[\\"$]', r"\\\g<0>", value).replace("\r", "\\r")
 
     assert variables_in(f'A="{written}" # note\nB=1'.encode(), {}) == {"A": value, "B": "1"}

@@ -21,14 +21,14 @@ from cluster_reconciler.executors.redaction.secret_words import (
 from cluster_reconciler.messages import BootSpec
 
 
-def test_references_are_read_and_other_values_returned(tmp_path, monkeypatch):
+def test_env_and_file_references_are_resolved_and_plain_values_are_unchanged(tmp_path, monkeypatch):
     monkeypatch.setenv("KEY", "x")
     (tmp_path / "key").write_bytes("gehe\u00efm \r\n".encode())
     values = ("hello", "", "env:KEY", f"file:{tmp_path / 'key'}")
     assert [resolve(value) for value in values] == ["hello", "", "x", "gehe\u00efm "]
 
 
-def test_every_reference_that_cannot_be_read_is_named_and_no_value_is_shown(monkeypatch):
+def test_unresolvable_references_are_all_listed_without_revealing_secret_values(monkeypatch):
     monkeypatch.setenv("THERE", "the-secret")
     monkeypatch.delenv("MISSING", raising=False)
     env = {"A": "env:MISSING", "B": "file:/nowhere/at/all", "C": "env:THERE"}
@@ -41,7 +41,7 @@ def test_every_reference_that_cannot_be_read_is_named_and_no_value_is_shown(monk
 
 
 @pytest.mark.parametrize("text", ["env:", "env:A=B", "env:prod,team:ml", "file:", "plain-env:"])
-def test_what_cannot_be_a_reference_is_text(text):
+def test_a_value_with_invalid_reference_syntax_is_treated_as_plain_text(text):
     assert resolve(text) == text
 
 
@@ -58,7 +58,7 @@ def test_literal_and_plain_values_are_not_masked_unless_they_look_like_secrets(m
 
 
 @pytest.mark.parametrize("name", ["", "pipe", "huge", "bytes", "nul"])
-def test_only_small_text_files_are_read(tmp_path, name):
+def test_file_references_reject_folders_pipes_and_large_or_binary_files(tmp_path, name):
     os.mkfifo(tmp_path / "pipe")
     for file, content in (("huge", b"x" * 70_000), ("bytes", b"\xff\xfe"), ("nul", b"a\0b")):
         (tmp_path / file).write_bytes(content)
@@ -112,7 +112,7 @@ def test_literals_that_look_like_secrets_are_recognised():
     ]
 
 
-def test_a_variables_name_reveals_a_password():
+def test_secret_detection_takes_the_variable_name_into_account():
     values = [("hunter2", "DB_PASSWORD"), ("hunter2", "GREETING"), ("4096", "MAX_TOKENS")]
     values += [("env:X", "DB_PASSWORD"), ("8839201775", "DB_PASSWORD"), ("4096", "PASSWORD_LENGTH")]
     assert [looks_like_secret(*value) for value in values] == [True, *[False] * 3, True, False]
@@ -174,7 +174,7 @@ def test_secrets_in_a_text_are_masked(text, shown):
     assert without_secrets(text) == shown
 
 
-def test_an_option_names_the_next_word_of_a_list():
+def test_the_argument_after_a_secret_option_is_masked():
     words = ["--token", "hunter2", "--verbose", "-u", "me:hunter2", "Bearer", "hunter2", "--port"]
     words += ["80", "--password", "--secret", "$S", "--token-file", "/x", "--secret=hunter2"]
     assert words_without_secrets(words) == (
@@ -196,7 +196,7 @@ def test_an_option_names_the_next_word_of_a_list():
     )
 
 
-def test_a_password_that_follows_p_of_a_database_client_is_masked():
+def test_the_dash_p_value_is_masked_for_mysql_but_not_for_other_programs():
     words = ("/bin/mysql", "-h", "x", "-phunter2", "-p")
     assert words_without_secrets(words) == ("/bin/mysql", "-h", "x", "-p***", "-p")
     assert words_without_secrets(("nc", "-p80")) == ("nc", "-p80")
@@ -212,10 +212,10 @@ def test_a_password_that_follows_p_of_a_database_client_is_masked():
         ("- --password", "- env:X", "- env:X"),
     ],
 )
-def test_an_option_on_the_line_before_names_the_value(before, line, shown):
+def test_a_value_is_masked_when_the_previous_line_ends_in_a_secret_option(before, line, shown):
     assert line_without_secrets(line, before) == shown
 
 
-def test_a_value_that_its_line_masks_is_masked_alone_too():
+def test_a_secret_masked_in_a_line_is_also_masked_when_quoted_separately():
     line = "curl 'https://s/x?sig=hunter2&a=b'"
     assert hidden_as_in("hunter2 at a", line, without_secrets(line)) == "*** at a"

@@ -17,15 +17,15 @@ def shown(*starts):
     return list(_output_lines(lines[-10:], 3))
 
 
-def test_starts_that_print_the_same_are_shown_once():
+def test_node_status_shows_identical_output_of_several_starts_once():
     assert shown("ab", "ab", "ab") == ["last output, the same in 2 starts before:", "  a", "  b"]
 
 
-def test_the_count_admits_that_only_the_last_lines_are_known():
+def test_node_status_says_at_least_when_the_count_of_identical_starts_is_incomplete():
     assert shown(*["abcd"] * 4)[0] == "last output, the same in at least 2 starts before:"
 
 
-def test_starts_that_differ_have_headings_that_differ():
+def test_node_status_shows_differing_output_under_a_heading_per_start():
     assert shown("b", "ab", "c") == [
         "output of an earlier start (attempt 3, start 1):", "  b",
         "output of an earlier start (attempt 3, start 2):", "  a", "  b",

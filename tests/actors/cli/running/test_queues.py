@@ -58,11 +58,13 @@ def seconds_waited(monkeypatch):
         ("starting", WaitKind.SCHEDULER, RUNS_AT),
     ],
 )
-def test_a_change_returns_when_only_a_queue_is_left(seconds_waited, state, kind, seconds):
+def test_a_change_stops_waiting_when_the_remaining_nodes_depend_on_a_scheduler_queue(
+    seconds_waited, state, kind, seconds
+):
     assert seconds_waited(IN_QUEUE, NodeView("b-0", "b", "lab", state, wait_kind=kind)) == seconds
 
 
-def test_one_task_that_has_begun_stands_for_its_sweep(seconds_waited):
+def test_startup_stops_waiting_for_a_groups_tasks_once_any_of_them_has_started(seconds_waited):
     begun = NodeView("b-0", "b", "lab", "succeeded", is_job=True, result="succeeded")
     coming = NodeView("b-1", "b", "lab", "starting", is_job=True)
 
@@ -71,7 +73,7 @@ def test_one_task_that_has_begun_stands_for_its_sweep(seconds_waited):
     assert seconds_waited(IN_QUEUE, begun, coming) == 10
 
 
-def test_a_queued_job_does_not_excuse_another_that_gets_no_machine():
+def test_startup_waits_for_a_job_without_a_machine_even_if_another_job_is_queued():
     queued = replace(IN_QUEUE, is_job=True, machine="7")
     refused = NodeView("b-0", "b", "lab", "starting", is_job=True, error="503")
 
@@ -85,23 +87,23 @@ def test_a_job_that_is_being_removed_is_awaited_until_it_is_gone():
     assert awaited_at_start([leaving], unwanted={"b-0"}) == [leaving]
 
 
-def test_a_rolling_update_behind_a_queue_is_left_to_it(seconds_waited):
+def test_a_change_stops_waiting_for_a_rolling_update_blocked_by_a_scheduler_queue(seconds_waited):
     old = NodeView("a-1", "a", "lab", "running", waits_for="its turn", wait_kind=WaitKind.TURN)
 
     assert awaited_at_start([old]) == [old]
     assert seconds_waited(IN_QUEUE, old) == 10
 
 
-def test_wait_stays(seconds_waited):
+def test_wait_keeps_waiting_for_nodes_in_a_scheduler_queue(seconds_waited):
     assert seconds_waited(IN_QUEUE, leaves_queues=False) == RUNS_AT
 
 
-def test_a_timeout_is_used_up(seconds_waited):
+def test_an_explicit_timeout_waits_for_queued_nodes_until_it_expires(seconds_waited):
     with pytest.raises(NotReady, match="the time is up"):
         seconds_waited(IN_QUEUE, timeout=timedelta(seconds=50))
 
 
-def test_the_queued_nodes_are_named_with_their_reasons(capsys):
+def test_the_summary_lists_queued_nodes_with_the_schedulers_reason(capsys):
     options = SimpleNamespace(json=False, quiet=False)
 
     code = print_summary(status_of(IN_QUEUE), options, Output(colour=False))

@@ -60,7 +60,7 @@ def refused(path, *, followed=False):
     ],
     ids=["empty", "a shape", "rotated"],
 )  # fmt: skip
-def test_a_file_that_is_no_trace(tmp_path, content, error):
+def test_trace_and_replay_refuse_a_file_that_is_not_a_trace(tmp_path, content, error):
     path = tmp_path / "run.jsonl"
     path.write_bytes(content)
     assert refused(path, followed=content.endswith(b"\n")) == error
@@ -80,31 +80,31 @@ def test_a_file_that_is_no_trace(tmp_path, content, error):
     ],
     ids=["version", "damaged", "joined"],
 )  # fmt: skip
-def test_a_damaged_trace(log, damage, error):
+def test_trace_and_replay_refuse_a_damaged_trace_with_the_reason(log, damage, error):
     lines = log.read_bytes().splitlines(keepends=True)
     log.write_bytes(b"".join(damage(lines)))
     assert refused(log, followed=True) == error.format(len(lines) + 1)
 
 
 @pytest.mark.parametrize("place", [0, 2, -1], ids=["header", "a line", "the last line"])
-def test_a_line_that_is_nested_too_deeply_cannot_be_read(log, place):
+def test_trace_and_replay_refuse_a_line_that_is_nested_too_deeply(log, place):
     lines = log.read_bytes().splitlines(keepends=True)
     lines[place] = lines[place].rstrip().removesuffix(b"}") + DEEP
     log.write_bytes(b"".join(lines))
     assert re.search("recursion|Stack overflow", refused(log))
 
 
-def test_a_header_whose_shape_is_refused(log):
+def test_trace_and_replay_refuse_a_header_with_an_invalid_shape(log):
     damage_header(log)
     assert refused(log) == (" cannot be read: group 'worker' belongs to run 7, its shape to run 9")
 
 
-def test_what_is_no_readable_file(log):
+def test_trace_and_replay_refuse_a_directory_or_a_missing_file(log):
     assert refused(log.parent, followed=True) == " cannot be read: Is a directory"
     assert refused(log.with_name("rum.jsonl")) == " cannot be read: No such file or directory"
 
 
-def test_a_torn_last_line_is_left_out(log):
+def test_trace_and_replay_skip_a_truncated_last_line_with_a_note(log):
     whole = {tuple(words): run_verb(words[0], log, *words[1:]) for words in READERS}
     lines = len(log.read_bytes().splitlines())
     with log.open("ab") as file:
@@ -117,14 +117,14 @@ def test_a_torn_last_line_is_left_out(log):
 
 
 @pytest.mark.parametrize("length", [1, 100, -1])
-def test_a_torn_header_leaves_nothing_to_read(log, length):
+def test_trace_and_replay_refuse_a_truncated_header(log, length):
     header = log.read_bytes().splitlines()[0]
     log.write_bytes(header[:length])
     assert refused(log) == " breaks off in its first line"
 
 
 @pytest.mark.parametrize("question", ["--node wroker-1", "--attempt 9", "--operation op(9,1)"])
-def test_a_question_without_an_answer(log, question):
+def test_a_trace_filter_without_matches_says_so_and_exits_0(log, question):
     for flags in ((), ("--json",), ("--summary",)):
         said = trace(log, *question.split(), *flags)
         assert (said.code, said.err) == (0, "nothing matches\n")
@@ -139,7 +139,7 @@ def test_a_trace_that_differs_from_its_replay_is_reported_once(log):
 
 
 @pytest.mark.parametrize("verb", ["trace", "replay"])
-def test_a_pipe_is_read(log, tmp_path, verb):
+def test_trace_and_replay_read_from_a_named_pipe(log, tmp_path, verb):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     writer = threading.Thread(target=pipe.write_bytes, args=(log.read_bytes(),))
@@ -150,7 +150,7 @@ def test_a_pipe_is_read(log, tmp_path, verb):
 
 
 @pytest.mark.process
-def test_a_reader_that_goes_away_ends_it(log):
+def test_trace_exits_141_when_its_stdout_pipe_is_closed(log):
     line = log.read_bytes().splitlines(keepends=True)[-1]
     with log.open("ab") as file:
         file.write(line * 20_000)

@@ -64,7 +64,7 @@ def run(tmp_path):
     return Recording(tmp_path / "run.jsonl", shape())
 
 
-def test_each_message_is_shown_as_it_comes(run):
+def test_trace_follow_prints_each_message_as_it_is_written(run):
     following = Following(run.path)
     following.wait_for("began 2026-01-02 03:04:05")
     [create] = run.begin()
@@ -76,7 +76,7 @@ def test_each_message_is_shown_as_it_comes(run):
 
 
 @pytest.mark.parametrize("torn", [b'"versions"', b"sold out"], ids=["header", "message"])
-def test_the_rest_of_a_torn_line_is_waited_for(run, torn):
+def test_trace_follow_waits_for_the_rest_of_a_partial_line(run, torn):
     [create] = run.begin()
     run.fail(create, "sold out")
     whole = run.close().read_bytes()
@@ -91,7 +91,7 @@ def test_the_rest_of_a_torn_line_is_waited_for(run, torn):
     assert following.end() == (0, "")
 
 
-def test_another_run_with_the_same_name(run):
+def test_trace_follow_continues_when_a_new_run_overwrites_the_file(run):
     run.settle(run.begin())
     following = Following(run.close())
     following.wait_for("running (generation 1)")
@@ -102,7 +102,7 @@ def test_another_run_with_the_same_name(run):
     assert following.end() == (0, "")
 
 
-def test_another_run_with_a_damaged_header_ends_it(run, tmp_path):
+def test_trace_follow_exits_2_when_the_replacement_file_has_a_damaged_header(run, tmp_path):
     run.begin()
     following = Following(run.close(), "--json")
     following.wait_for("create_lease")
@@ -115,7 +115,7 @@ def test_another_run_with_a_damaged_header_ends_it(run, tmp_path):
     assert (document.exit_code, document.error) == (2, following.errors.splitlines()[-1])
 
 
-def test_the_summary_comes_at_the_end(run):
+def test_trace_follow_prints_the_summary_when_it_ends(run):
     run.settle(run.begin())
     following = Following(run.close(), "--summary", "--json")
     opened = Path("/proc/self/fd")
@@ -127,7 +127,7 @@ def test_the_summary_comes_at_the_end(run):
 
 @pytest.mark.parametrize("has_header", [True, False])
 @pytest.mark.parametrize("flags", [(), ("--summary",), ("--node", "nobody")])
-def test_a_reader_that_goes_away_ends_it_though_the_file_does_not_grow(run, flags, has_header):
+def test_trace_follow_exits_141_on_a_closed_pipe_even_if_the_file_is_idle(run, flags, has_header):
     run.begin()
     whole = run.close().read_bytes()
     run.path.write_bytes(whole if has_header else whole[:50])

@@ -76,19 +76,19 @@ def log(tmp_path_factory):
         ("summary.txt", "--summary"),
     ],
 )
-def test_as_people_read_it(log, golden, words):
+def test_trace_text_output_matches_the_golden_file(log, golden, words):
     said = trace(log, *words.split())
     assert (said.code, said.err) == (0, "")
     compare(golden, said.out)
     assert "\x1b" not in said.out + trace(log, "--json", *words.split()).out
 
 
-def test_one_node_has_its_own_lines_alone(log):
+def test_the_trace_node_filter_prints_only_lines_of_that_node(log):
     lines = trace(log, "--node", "g-1").out.splitlines()
     assert lines[1:] == [line for line in trace(log).out.splitlines() if " g-1 " in line]
 
 
-def test_every_line_of_the_stream_has_the_documented_shape(log):
+def test_trace_json_lines_match_the_documented_schema(log):
     said = trace(log, "--json")
     header, *entries = said.out.splitlines()
     decoded = msgspec.json.decode(header, type=HeaderEntry)
@@ -105,7 +105,7 @@ def test_every_line_of_the_stream_has_the_documented_shape(log):
     )  # fmt: skip
 
 
-def test_the_summary_as_a_document(log):
+def test_trace_summary_json_lists_nodes_operations_and_the_slowest_call(log):
     said = trace(log, "--summary", "--json")
     summary = msgspec.json.decode(said.out, type=TraceSummary, strict=True)
     assert (said.code, said.err, said.out.count("\n")) == (0, "", 1)
@@ -122,7 +122,7 @@ def test_the_summary_as_a_document(log):
     assert (summary.slowest[0], summary.groups[0]["slowest"]) == (slowest, slowest)
 
 
-def test_a_terminal_gets_colours_unless_they_are_not_wanted(log, monkeypatch):
+def test_trace_uses_colours_on_a_terminal_unless_disabled(log, monkeypatch):
     plain = trace(log).out
     monkeypatch.setattr(Output, "stdout_is_terminal", True)
     monkeypatch.delenv("NO_COLOR", raising=False)

@@ -27,7 +27,7 @@ def summary_of(log):
     return msgspec.json.decode(trace(log, "--summary", "--json").out, type=TraceSummary)
 
 
-def test_a_node_that_stops_because_of_an_edit_says_so_and_tells_no_secret(record):
+def test_trace_explains_a_stop_caused_by_an_edit_without_showing_secrets(record):
     def wanted(password):
         return msgspec.structs.replace(group(count=1), boot=BootSpec(env={"PASSWORD": password}))
 
@@ -43,7 +43,7 @@ def test_a_node_that_stops_because_of_an_edit_says_so_and_tells_no_secret(record
     assert "tomato" not in said
 
 
-def test_reasons_that_begin_alike_but_for_numbers_are_counted_together(record):
+def test_trace_summary_groups_failure_reasons_that_differ_only_in_numbers(record):
     run = record(group(count=4))
     effects = run.begin()
     for number, effect in enumerate(effects[:3]):
@@ -55,7 +55,7 @@ def test_reasons_that_begin_alike_but_for_numbers_are_counted_together(record):
     ]
 
 
-def test_each_group_has_its_own_times(record):
+def test_trace_summary_reports_timings_per_group(record):
     run = record(group(count=2), group("h", count=1))
     quick, also_quick, slow = run.begin()
     run.answer(quick)
@@ -73,7 +73,7 @@ def test_each_group_has_its_own_times(record):
     assert stays[0] == stays[1]
 
 
-def test_an_operation_that_hangs_is_among_the_slowest(record):
+def test_trace_summary_counts_unfinished_operations_among_the_slowest(record):
     run = record(group(count=2))
     quick, _hangs = run.begin()
     run.clock.advance(timedelta(seconds=50))
@@ -86,7 +86,7 @@ def test_an_operation_that_hangs_is_among_the_slowest(record):
     ]  # fmt: skip
 
 
-def test_a_failure_that_is_reported_three_times_shows_its_details_once(record):
+def test_trace_shows_the_details_of_a_repeated_failure_report_once(record):
     run = record(group(count=1))
     [first] = run.begin()
     run.settle([first])

@@ -92,7 +92,7 @@ def test_the_first_ctrl_c_waits_for_the_creates_in_flight_and_leaves_nothing(com
     assert "machines: 5 made, 0 left" in up.errors
 
 
-def test_the_second_ctrl_c_ends_at_once_and_says_what_was_asked_for_each_lease(command, tmp_path):
+def test_the_second_ctrl_c_exits_at_once_and_lists_machines_that_may_be_left(command, tmp_path):
     up = interrupted(command, tmp_path, refused="w-1", hung="w-0")
     up.wait_for("the cloud says no")
     assert up.insist(signal.SIGINT) == 1

@@ -16,7 +16,7 @@ def count(rows, text):
     return sum(text in row for row in rows)
 
 
-def test_the_view_stands_below_the_events_and_is_gone_at_the_end(terminal, scene):
+def test_the_live_view_updates_below_the_events_and_is_cleared_on_exit(terminal, scene):
     scene.set(groups={"web": 2, "worker": 3}, events=[["ready", "web-0", "ready"]])
     shell = terminal(80, 24)
     shell.type(UP)
@@ -36,7 +36,7 @@ def test_the_view_stands_below_the_events_and_is_gone_at_the_end(terminal, scene
     assert shell.cursor_is_visible()
 
 
-def test_a_failure_is_broken_between_words(terminal, scene):
+def test_a_long_failure_line_wraps_between_words(terminal, scene):
     cause = "exited with code 1: ModuleNotFoundError: No module named 'torch' (restart 3 in 4 s)"
     scene.set(events=[["failed", "worker-1", cause]])
     shell = terminal(80, 24)
@@ -49,7 +49,7 @@ def test_a_failure_is_broken_between_words(terminal, scene):
     ]
 
 
-def test_once_leaves_its_table(terminal, scene):
+def test_up_once_leaves_the_node_table_on_the_screen(terminal, scene):
     scene.set(groups={"web": 2}, converged=False, nodes={"web-0": "starting"})
     shell = terminal(80, 24)
     shell.type(f"{UP} --once")
@@ -59,7 +59,7 @@ def test_once_leaves_its_table(terminal, scene):
     assert (count(ended, "  running  "), count(ended, "WAITS FOR")) == (2, 1)
 
 
-def test_a_terminal_of_another_size_shows_one_view(terminal, scene):
+def test_resizing_the_terminal_does_not_duplicate_the_live_view(terminal, scene):
     scene.set(groups={"web": 4}, nodes={"web-2": "it failed " * 30})
     shell = terminal(120, 30)
     shell.type(UP)
@@ -75,7 +75,7 @@ def test_a_terminal_of_another_size_shows_one_view(terminal, scene):
         assert count(rows, "NODE") == count(rows, "web-2") == 1, "\n".join(rows)
 
 
-def test_ctrl_z_gives_the_terminal_to_the_shell_and_fg_takes_it_back(terminal, scene):
+def test_ctrl_z_clears_the_live_view_and_fg_redraws_it(terminal, scene):
     scene.set(groups={"web": 3})
     shell = terminal(80, 24)
     shell.type(UP)
@@ -88,7 +88,7 @@ def test_ctrl_z_gives_the_terminal_to_the_shell_and_fg_takes_it_back(terminal, s
     assert count(again, "NODE") == count(again, "web-2") == 1
 
 
-def test_in_the_background_there_is_no_view(terminal, scene):
+def test_up_as_a_background_shell_job_shows_no_live_view(terminal, scene):
     shell = terminal(80, 24)
     shell.type(f"{UP} &")
     shell.wait_for("Ctrl-C stops them")
@@ -98,7 +98,9 @@ def test_in_the_background_there_is_no_view(terminal, scene):
     shell.wait_for("drained: nothing is left")
 
 
-def test_the_drain_shows_what_is_left_and_how_to_force(terminal, scene):
+def test_the_live_view_shows_stopping_nodes_until_a_second_ctrl_c_restores_the_terminal(
+    terminal, scene
+):
     scene.set(groups={"web": 3}, holds=True)
     shell = terminal(80, 24)
     shell.type(f"{UP}; echo code $?; stty -a | tr ' ' '\\n' | grep -cx -e icanon -e echo")
@@ -116,7 +118,9 @@ def test_the_drain_shows_what_is_left_and_how_to_force(terminal, scene):
 
 
 @pytest.mark.parametrize("stream", [1, 2])
-def test_a_stream_in_a_file(terminal, scene, tmp_path, stream):
+def test_redirecting_stdout_disables_the_live_view_but_redirecting_stderr_does_not(
+    terminal, scene, tmp_path, stream
+):
     scene.set(events=[["ready", "w-0", "ready"]])
     shell = terminal(80, 24)
     shell.type(f"{UP} {stream}> file")

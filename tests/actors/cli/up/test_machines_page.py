@@ -35,12 +35,12 @@ def up_once(up, tmp_path, repository):
     return run
 
 
-def test_the_page_shows_the_whole_example():
+def test_the_machines_doc_page_contains_the_complete_example_provider():
     assert blocks(PAGE, "python") == [read("examples/my_cloud.py")]
 
 
 @pytest.mark.process
-def test_each_node_gets_one_machine_and_none_is_left(up_once, tmp_path):
+def test_the_example_provider_creates_a_machine_per_node_and_destroys_them_all(up_once, tmp_path):
     done = up_once()
     assert done.wait() == 0, done.errors
     assert json.loads(done.out)["counts"]["ready"] == 2
@@ -50,7 +50,7 @@ def test_each_node_gets_one_machine_and_none_is_left(up_once, tmp_path):
 
 
 @pytest.mark.process
-def test_an_error_that_quotes_the_token_is_shown_without_it(up_once):
+def test_the_token_is_masked_in_an_error_from_the_example_provider(up_once):
     done = up_once(token="wrong-one")
     assert done.wait() == 2
     assert "*** is not valid" in done.errors
@@ -58,7 +58,7 @@ def test_an_error_that_quotes_the_token_is_shown_without_it(up_once):
 
 
 @pytest.mark.process
-def test_once_gives_up_when_no_machine_can_be_made(up_once):
+def test_up_once_exits_4_when_no_machine_can_be_created(up_once):
     done = up_once(region="full")
     assert done.wait() == 4
     assert "gets no machine: sold out\nit failed 5 times" in json.loads(done.out)["error"]

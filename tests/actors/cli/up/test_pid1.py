@@ -39,7 +39,7 @@ def children(pid):
     return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-def test_orphans_are_collected(contained):
+def test_up_as_pid_1_reaps_orphaned_processes(contained):
     running = contained(entry="(sleep 1000 & sleep 1000 & sleep 1000 &); exec")
     running.wait_for("converged")
     (one,) = children(running.process.pid)
@@ -53,7 +53,7 @@ def test_orphans_are_collected(contained):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_signal_drains_and_gives_its_exit_code(contained, number):
+def test_up_as_pid_1_drains_on_a_signal_and_exits_with_128_plus_its_number(contained, number):
     running = contained()
     running.wait_for("converged")
 
@@ -63,7 +63,7 @@ def test_a_signal_drains_and_gives_its_exit_code(contained, number):
     assert "drained: nothing is left" in running.errors
 
 
-def test_ctrl_c_on_its_terminal_counts_once(contained):
+def test_up_as_pid_1_receives_a_terminal_ctrl_c_only_once(contained):
     ours, theirs = pty.openpty()
     with open(ours, "wb", buffering=0) as keys, open(theirs):
         running = contained(entry="exec setsid --ctty", stdin=theirs)
@@ -75,10 +75,10 @@ def test_ctrl_c_on_its_terminal_counts_once(contained):
     assert "again" not in running.errors
 
 
-def test_a_nodes_exit_code_is_told(contained):
+def test_up_as_pid_1_reports_the_exit_code_of_a_node(contained):
     contained(node="exit 7").wait_for("exited with code 7")
 
 
 @pytest.mark.parametrize(("word", "code"), [("--once", 0), ("absent.toml", 2)])
-def test_its_own_exit_code_is_that_of_the_container(contained, word, code):
+def test_up_as_pid_1_passes_its_exit_code_to_the_container(contained, word, code):
     assert contained(word).wait() == code

@@ -57,7 +57,7 @@ def installed(given, tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["own_kind:Cloud", "offer"])
-def test_a_whole_provider_runs_under_the_name_of_its_table(given, installed, capsys, kind):
+def test_a_plug_in_provider_runs_under_its_configured_name(given, installed, capsys, kind):
     given(WHOLE, 'login.keys = ["env:WORD"]', kind)
     assert main(["up", "--once", "--json", "--drain-timeout", "20s"]) == 0
     report = json.loads(capsys.readouterr().out)
@@ -70,7 +70,7 @@ def test_a_whole_provider_runs_under_the_name_of_its_table(given, installed, cap
 
 
 @pytest.mark.parametrize("kind", ["own_kind:Cloud", "own_kind.part:Cloud", "offer"])
-def test_validate_and_plan_run_none_of_it_and_show_no_secret(
+def test_validate_and_plan_run_no_plug_in_code_and_mask_its_secrets(
     given, installed, capsys, tmp_path, kind
 ):
     given("", 'word = "a"\npassword = "written-out"', kind)
@@ -99,7 +99,9 @@ def test_validate_and_plan_run_none_of_it_and_show_no_secret(
         ("def Cloud(a): {}[a]", 'a = "env:WORD"', "could not be made: KeyError: '***' ("),
     ],
 )
-def test_what_cannot_be_made_is_one_line(given, capsys, code, keys, told):
+def test_a_plug_in_that_fails_to_load_exits_2_with_a_single_line_error(
+    given, capsys, code, keys, told
+):
     given(code, keys)
     assert main(["up", "--once", "--json"]) == 2
     out, errors = capsys.readouterr()
@@ -112,7 +114,9 @@ def test_what_cannot_be_made_is_one_line(given, capsys, code, keys, told):
     ("kind", "package", "keys"),
     [("ssh", "asyncssh", 'hosts = ["a.invalid"]'), ("docker", "docker", 'image = "a"')],
 )
-def test_a_missing_extra_is_named_with_its_command(given, capsys, monkeypatch, kind, package, keys):
+def test_a_missing_extra_is_reported_with_its_install_command(
+    given, capsys, monkeypatch, kind, package, keys
+):
     given("", keys, kind)
     monkeypatch.setitem(sys.modules, package, None)
     monkeypatch.setenv("PATH", "/nowhere")
@@ -125,7 +129,7 @@ def test_a_missing_extra_is_named_with_its_command(given, capsys, monkeypatch, k
     assert f"pip install {package}" in json.loads(capsys.readouterr().out)["error"]
 
 
-def test_a_masked_error_keeps_its_meaning_and_no_method_is_added():
+def test_the_plug_in_proxy_masks_secrets_in_errors_and_adds_no_optional_methods():
     class Locking:
         def lock_run(self, run_id):
             raise ProviderError("bad open-sesame", Disposition.AMBIGUOUS, 3)
@@ -140,7 +144,7 @@ def test_a_masked_error_keeps_its_meaning_and_no_method_is_added():
     )
 
 
-def test_an_exit_in_a_plug_in_is_a_masked_error_with_its_place():
+def test_sys_exit_in_a_plug_in_becomes_a_masked_error_with_file_and_line():
     class Exiting:
         def create(self):
             sys.exit("bad open-sesame")
@@ -167,5 +171,5 @@ def machine(node, attempt):
         ([replace(REFUSED, step=Step.TRANSIENT_FAILURE)] * 5, False),
     ],
 )
-def test_once_counts_refusals_only_while_no_further_node_gets_a_machine(events, gives_up):
+def test_up_once_gives_up_after_five_refusals_unless_another_node_gets_a_machine(events, gives_up):
     assert any(map(Failures().why_give_up, events)) == gives_up

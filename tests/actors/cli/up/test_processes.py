@@ -40,7 +40,7 @@ def assert_nothing_left(running):
     assert running.leases() == []
 
 
-def test_once_json_prints_one_document_with_every_node_ready(example, up):
+def test_up_once_json_prints_a_single_report_with_every_node_ready(example, up):
     running = up(example, "--once", "--json", "--timeout", "50s")
     assert running.wait() == 0, running.errors
     document = json.loads(running.out)
@@ -70,7 +70,7 @@ def test_a_second_signal_ends_nodes_that_ignore_term_and_the_next_run_cleans_up(
     assert_nothing_left(again)
 
 
-def test_a_stdout_that_takes_no_data_drains(example, up):
+def test_up_drains_and_exits_1_when_stdout_is_on_a_full_disk(example, up):
     with Path("/dev/full").open("wb") as full:
         running = up(example, out=full)
     assert running.wait() == 1
@@ -106,7 +106,7 @@ FAILING = STUBBORN.replace("trap '' TERM; while :; do sleep 1; done", "{}") + (
         ("exec sleep 99", "env = {K = 'env:NO_SUCH'}", "is not set where the reconciler runs"),
     ],
 )
-def test_once_gives_up_on_a_node_that_fails_the_same_way_each_time(
+def test_up_once_gives_up_on_a_node_that_keeps_failing_the_same_way(
     tmp_path, up, command, env, cause
 ):
     shape = tmp_path / "failing.toml"
@@ -121,7 +121,7 @@ def test_once_gives_up_on_a_node_that_fails_the_same_way_each_time(
     assert_nothing_left(running)
 
 
-def test_after_ctrl_c_it_ends_by_the_signal_so_that_a_loop_around_it_ends(example, up):
+def test_up_terminates_by_sigint_after_ctrl_c_so_that_shell_loops_stop(example, up):
     running = up(example)
     running.wait_for("converged: ")
     running.send(signal.SIGINT)

@@ -21,7 +21,9 @@ __all__ = ["run"]
     ],
     ids=["lines", "report"],
 )
-def test_a_reader_that_stalls_holds_up_neither_the_drain_nor_the_end(run, words, reader_s, told):
+def test_a_stalled_stdout_reader_blocks_neither_the_drain_nor_the_exit_of_up(
+    run, words, reader_s, told
+):
     # given a full pipe, in which the next write is stuck
     up = run(*words, floods=True, reader_s=reader_s)
     up.wait_for("converged")
@@ -33,7 +35,7 @@ def test_a_reader_that_stalls_holds_up_neither_the_drain_nor_the_end(run, words,
     assert "Fatal" not in errors
 
 
-def test_a_reader_that_is_slow_is_waited_for(run):
+def test_up_waits_for_a_slow_stdout_reader_to_take_the_report(run):
     up = run("--json", floods=True, reader_s=2)
     up.wait_for("converged")
     up.send(signal.SIGINT)
@@ -52,7 +54,9 @@ def test_a_reader_that_is_slow_is_waited_for(run):
     ],
     ids=["while_lines_come", "while_nothing_happens", "before_the_document"],
 )
-def test_a_reader_that_goes_away_ends_it(run, words, behaviour, printed, told):
+def test_up_drains_and_exits_141_when_its_stdout_pipe_is_closed(
+    run, words, behaviour, printed, told
+):
     up = run(*words, **behaviour)
     up.wait_for(printed)
     up.process.stdout.close()

@@ -28,7 +28,7 @@ ready.output = "/lab/h0/nodes/"
 """
 
 
-def test_nodes_run_in_a_copy_of_the_folder_below_the_home_of_the_host(up, tmp_path):
+def test_ssh_nodes_run_in_a_copy_of_the_project_folder(up, tmp_path):
     (tmp_path / "app").mkdir()
     (tmp_path / "app/word").write_text("copied\n")
     (tmp_path / "cluster.toml").write_text(FILE)
@@ -40,7 +40,7 @@ def test_nodes_run_in_a_copy_of_the_folder_below_the_home_of_the_host(up, tmp_pa
         assert host.processes("sleep") == []
 
 
-def test_the_example_runs(up, tmp_path, repository):
+def test_the_ssh_example_runs_on_two_hosts(up, tmp_path, repository):
     with Lab(tmp_path / ".ssh") as lab:
         for name in ("gpu1", "gpu2"):
             lab.configure(f"Host {name}\n HostName 127.0.0.1\n Port {lab.host().port}")

@@ -58,7 +58,7 @@ def run(tmp_path, capsys, monkeypatch):
     ],
     ids=["no timedelta", "it raises"],
 )  # fmt: skip
-def test_a_wrong_provider_is_reported_in_one_line(run, said, error):
+def test_up_reports_an_invalid_provider_in_a_single_line_and_exits_2(run, said, error):
     code, report, errors = run(WrongProvider(said))
     assert (code, report.exit_code, report.error, errors) == (2, 2, error, error + "\n")
 
@@ -71,7 +71,7 @@ def test_a_log_on_a_full_disk_is_reported_once_and_the_run_goes_on(run):
 
 
 @pytest.mark.parametrize("refused", ["ThreadPoolExecutor", ""], ids=["of up", "any"])
-def test_without_threads_after_the_start_the_report_still_comes(run, monkeypatch, refused):
+def test_up_still_prints_its_report_when_no_more_threads_can_be_started(run, monkeypatch, refused):
     # given a machine that has no more threads from the moment when the cluster runs
     start_cluster, start_thread = Cluster.start, threading.Thread.start
 
@@ -97,7 +97,7 @@ def test_without_threads_after_the_start_the_report_still_comes(run, monkeypatch
     assert report.drained or not refused
 
 
-def test_a_short_run_names_a_machine_that_no_node_has(run):
+def test_up_once_reports_a_machine_that_belongs_to_no_node(run):
     class Generous(MemoryProvider):
         def create_lease(self, identity, spec):
             if identity.attempt == 1:

@@ -28,7 +28,7 @@ def quiet():
 
 
 class TestOnce:
-    def test_it_prints_an_aligned_table_and_drains(self, up_here):
+    def test_up_once_prints_an_aligned_node_table_and_drains(self, up_here):
         code, out, errors = up_here("--once")
         header, row = out.splitlines()
         assert header.split() == ["NODE", "STATE", "RESTARTS", "AGE", "WAITS", "FOR"]
@@ -36,7 +36,7 @@ class TestOnce:
         assert header.index("RESTARTS") == row.index(" 0 ") + 1
         assert (code, "drained: nothing is left" in errors) == (0, True)
 
-    def test_json_is_one_document_and_prose_goes_to_stderr(self, up_here, monkeypatch):
+    def test_up_once_json_prints_only_the_report_on_stdout(self, up_here, monkeypatch):
         monkeypatch.setenv("FORCE_COLOR", "1")
         code, out, errors = up_here("--once", "--json", "-v")
         document = json.loads(out)
@@ -50,7 +50,7 @@ class TestOnce:
         assert document["counts"]["ready"] == 1
         assert [node["node"] for node in document["nodes"]] == ["w-0"]
 
-    def test_quiet_prints_only_nodes_that_are_not_ready(self, up_here):
+    def test_up_once_quiet_prints_only_nodes_that_are_not_ready(self, up_here):
         assert up_here("--once", "-q") == (0, "", "started\nclosed\n")
         code, out, _ = up_here("--once", "-q", "--timeout", "50ms", converges=False)
         assert (code, len(out.splitlines())) == (4, 2)
@@ -66,7 +66,7 @@ class TestOnce:
         ],
         ids=["late", "at once", "drain fails", "driver dies", "locked"],
     )
-    def test_the_exit_code_and_the_report_agree(
+    def test_a_failed_up_once_exits_with_the_code_in_its_report(
         self, up_here, flags, behaviour, code, drained, left, error
     ):
         ended, out, errors = up_here("--once", "--json", *flags, **behaviour)
@@ -76,7 +76,7 @@ class TestOnce:
         assert error in errors
         assert report.error is not None
 
-    def test_machines_that_end_during_the_close_are_not_left(self, up_here):
+    def test_machines_destroyed_during_close_are_not_reported_as_left(self, up_here):
         code, out, errors = up_here("--once", "--json", drain="fails", close="ends them")
         assert (code, report_of(out).drained, report_of(out).error) == (0, True, None)
         assert "drained: nothing is left" in errors
@@ -92,7 +92,9 @@ class TestSignals:
             (signal.SIGHUP, 129, True, "SIGHUP"),
         ],
     )
-    def test_the_first_one_drains_and_says_how_to_force(self, run, number, code, converges, name):
+    def test_the_first_signal_drains_and_says_how_to_force_an_exit(
+        self, run, number, code, converges, name
+    ):
         up = run(converges=converges)
         up.wait_for("converged: 1 of 1 nodes are running" if converges else "started")
         up.send(number)
@@ -105,7 +107,7 @@ class TestSignals:
             assert out.splitlines() == [EVENT]
 
     @pytest.mark.process
-    def test_with_json_each_event_is_a_line_and_the_report_is_the_last(self, run):
+    def test_up_json_prints_a_line_per_event_and_the_report_last(self, run):
         up = run("--json", "-v")
         up.wait_for("converged")
         up.send(signal.SIGINT)
@@ -116,7 +118,7 @@ class TestSignals:
         assert (code, report_of(out).exit_code, report_of(out).signal) == (130, 130, "SIGINT")
 
     @pytest.mark.process
-    def test_during_the_start_it_drains_as_soon_as_there_is_a_cluster(self, run, tmp_path):
+    def test_a_signal_during_startup_drains_as_soon_as_the_cluster_exists(self, run, tmp_path):
         up = run(start_waits=True)
         up.wait_for("started")
         up.send(signal.SIGINT)
@@ -126,7 +128,7 @@ class TestSignals:
         assert "drained: nothing is left" in errors
 
     @pytest.mark.process
-    def test_during_the_drain_of_once_it_changes_nothing(self, run):
+    def test_a_first_signal_does_not_interrupt_the_drain_of_up_once(self, run):
         up = run("--once", drain="hangs")
         up.wait_for("stopping all nodes")
         up.send(signal.SIGINT)
@@ -134,7 +136,7 @@ class TestSignals:
         assert up.process.poll() is None
 
     @pytest.mark.process
-    def test_the_second_ends_at_once_even_if_nobody_reads_stdout(self, run):
+    def test_the_second_signal_exits_at_once_even_if_nobody_reads_stdout(self, run):
         up = run(floods=True, drain="hangs")  # The next write to the full pipe blocks.
         up.wait_for("converged")
         up.send(signal.SIGINT)
@@ -142,7 +144,7 @@ class TestSignals:
         assert up.send_again(signal.SIGTERM) == 1
         assert LEFT in up.errors.read_text()
 
-    def test_a_driver_that_dies_ends_the_run(self, up_here):
+    def test_up_exits_1_with_an_internal_error_when_the_driver_dies(self, up_here):
         code, _, errors = up_here(dies_later=True)
         assert (code, "internal error" in errors) == (1, True)
 
@@ -156,7 +158,9 @@ class TestSignals:
         ("--log /proc/x", "--log: '/proc/x' cannot be written: No such file or directory"),
     ],
 )
-def test_a_file_that_cannot_be_written_exits_2_before_the_start(up_here, tmp_path, flags, error):
+def test_up_exits_2_before_starting_when_the_log_or_trace_path_is_unusable(
+    up_here, tmp_path, flags, error
+):
     code, out, errors = up_here(*flags.split(), "--once", "--json")
     assert (code, report_of(out).exit_code) == (2, 2)
     assert errors.splitlines()[-1] == error

@@ -36,9 +36,7 @@ def running(up, command):
     return sum(file.exists() and file.read_bytes() == words for file in files)
 
 
-def test_an_edited_command_comes_back_as_new_attempts_and_a_wrong_edit_changes_nothing(
-    tmp_path, up
-):
+def test_up_watch_replaces_nodes_after_a_command_edit_and_ignores_an_invalid_edit(tmp_path, up):
     # given three nodes
     file = tmp_path / "shape.toml"
     file.write_text(SHAPE)

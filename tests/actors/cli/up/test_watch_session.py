@@ -32,7 +32,7 @@ def shape_lines(heard):
 
 
 class TestAnEdit:
-    def test_that_is_valid_is_planned_run_and_converged_again(self, converged, heard):
+    def test_a_valid_edit_is_planned_applied_and_reported_as_converged(self, converged, heard):
         watched, cluster = converged()
         watched.save(with_count(3, RETRY + SWARM))
         heard.wait_for("converged: 3 of 3 nodes are running; Ctrl-C stops them")
@@ -49,7 +49,7 @@ class TestAnEdit:
             "converged: 3 of 3 nodes are running; Ctrl-C stops them",
         ]
 
-    def test_that_is_wrong_is_reported_once_and_changes_nothing(self, converged, heard):
+    def test_an_invalid_edit_is_reported_once_and_changes_nothing(self, converged, heard):
         watched, cluster = converged()
         # when a wrong edit, the file's absence and its repair follow each other
         watched.save(with_count("two"))
@@ -68,7 +68,9 @@ class TestAnEdit:
             " 1 kept",
         ]
 
-    def test_during_the_convergence_counts_and_the_convergence_is_told_once(self, watch, heard):
+    def test_edits_during_convergence_are_applied_and_convergence_is_reported_once(
+        self, watch, heard
+    ):
         watched, cluster = watch(converges=False)
         for count in (2, 3):
             watched.save(with_count(count))
@@ -78,7 +80,7 @@ class TestAnEdit:
         watched.end()
         assert heard.err.count("converged: ") == 1
 
-    def test_that_converges_before_its_own_wait_begins_is_told_once(
+    def test_an_edit_that_converges_immediately_is_reported_as_converged_once(
         self, watch, heard, monkeypatch
     ):
         # given an edit that returns only when the wait for the first shape has seen it converge
@@ -99,7 +101,7 @@ class TestAnEdit:
         watched.end()
         assert heard.err.count("converged: 2 of 2") == 1
 
-    def test_that_the_driver_refuses_changes_nothing_and_gives_its_reason(self, converged, heard):
+    def test_an_edit_that_the_driver_refuses_is_skipped_with_the_reason(self, converged, heard):
         watched, cluster = converged()
         cluster.refusals = [ShapeRefused("not on a Monday\x1b[31m")]
         # when a shape and a policy are edited, and then the shape once more
@@ -111,7 +113,7 @@ class TestAnEdit:
         watched.end()
         assert asked(cluster) == [(2, 3)]
 
-    def test_that_a_busy_driver_does_not_answer_ends_nothing(self, converged, heard):
+    def test_watch_continues_when_the_driver_does_not_answer_an_edit(self, converged, heard):
         watched, cluster = converged()
         cluster.refusals = [ClusterError("the driver has not answered")]
         watched.save(with_count(2))
@@ -152,7 +154,7 @@ def test_an_edit_before_the_first_convergence_starts_the_timeout_again(watch, he
     assert "not all nodes are running in time: 3 of 3" in heard.err
 
 
-def test_a_cluster_that_has_converged_is_not_drained_for_an_edit_that_does_not(converged, clock):
+def test_the_watch_timeout_no_longer_applies_after_the_first_convergence(converged, clock):
     watched, cluster = converged("--timeout", "100ms")
     cluster.may_converge.clear()
     waits = len(cluster.waits)
@@ -164,7 +166,7 @@ def test_a_cluster_that_has_converged_is_not_drained_for_an_edit_that_does_not(c
     assert watched.end() == 130
 
 
-def test_that_most_nodes_go_is_told_before_it_happens_and_another_edit_prevents_it(
+def test_watch_warns_before_removing_most_nodes_and_a_new_edit_cancels_the_removal(
     converged, heard, monkeypatch
 ):
     def edit_at_the_warning(screen, text, warn=UpScreen.warn):
@@ -193,7 +195,7 @@ def test_that_most_nodes_go_is_told_before_it_happens_and_another_edit_prevents_
 
 
 class TestASignal:
-    def test_in_the_middle_of_a_change_drains(self, converged, heard):
+    def test_ctrl_c_while_an_edit_is_being_applied_drains_the_cluster(self, converged, heard):
         watched, cluster = converged()
         cluster.may_update.clear()
         watched.save(with_count(2))
@@ -204,20 +206,20 @@ class TestASignal:
         assert "drained: nothing is left" in heard.err
 
 
-def test_an_edit_during_the_drain_is_not_looked_at(converged, monkeypatch):
+def test_watch_ignores_an_edit_during_the_drain(converged, monkeypatch):
     watched, cluster = converged()
     monkeypatch.setattr(cluster, "drain", lambda timeout: watched.save(with_count(5)))
     watched.end()
     assert asked(cluster) == []
 
 
-def test_without_watch_an_edit_is_not_looked_at(converged):
+def test_up_without_watch_ignores_edits(converged):
     watched, cluster = converged(watches=False)
     watched.save(with_count(3))
     assert (watched.end(), asked(cluster)) == (130, [])
 
 
-def test_in_json_each_change_is_a_line_and_the_report_has_the_generation(converged, heard):
+def test_watch_json_prints_a_line_per_edit_and_reports_the_final_generation(converged, heard):
     watched, cluster = converged("--json")
     for text, said in (
         (with_count("two"), "not used"),
@@ -256,7 +258,7 @@ def test_in_json_each_change_is_a_line_and_the_report_has_the_generation(converg
     assert report["counts"]["wanted"] == 2
 
 
-def test_a_report_of_a_change_that_has_not_converged_says_so(converged, heard):
+def test_the_watch_report_says_when_the_last_edit_has_not_converged(converged, heard):
     watched, cluster = converged("--json")
     cluster.may_converge.clear()
     watched.save(with_count(2))
@@ -267,7 +269,7 @@ def test_a_report_of_a_change_that_has_not_converged_says_so(converged, heard):
     assert told == (2, False, 2)
 
 
-def test_quiet_leaves_out_the_plan_and_nothing_that_is_wrong(watch, heard):
+def test_watch_quiet_hides_the_plan_but_shows_warnings_and_errors(watch, heard):
     watched, cluster = watch("-q")
     watched.save(with_count(2, SWARM))
     until(lambda: asked(cluster) == [(2, 2)])

@@ -75,7 +75,7 @@ def test_lines_that_nobody_reads_are_dropped_and_counted(stalled, monkeypatch, f
 
 
 @pytest.mark.parametrize(("flags", "last"), [(["--json"], [as_json(REPORT)]), ([], [])])
-def test_the_report_is_the_last_line_and_nothing_follows_it(stalled, flags, last):
+def test_up_prints_nothing_after_its_final_report(stalled, flags, last):
     screen, output = stalled(*flags)
     output.flows.set()
     assert screen.end(REPORT)
@@ -88,7 +88,7 @@ def test_the_report_is_the_last_line_and_nothing_follows_it(stalled, flags, last
 
 
 @pytest.mark.parametrize("flags", [["--logs"], ["--logs", "--json"], ["-v"]])
-def test_a_flood_of_output_leaves_room_for_a_failure(stalled, monkeypatch, flags):
+def test_a_flood_of_node_output_does_not_drop_a_failure_event(stalled, monkeypatch, flags):
     monkeypatch.setattr(writer, "LINES_MAX", 3)
     screen, output = stalled(*flags)
 

@@ -12,7 +12,7 @@ from cluster_reconciler.actors.web.runs import _folders
 pytestmark = pytest.mark.process
 
 
-def test_each_run_of_a_name_has_its_own_command_outputs_logs_and_results(user):
+def test_runs_with_the_same_name_keep_separate_commands_outputs_logs_and_results(user):
     for word, code in ("old", 5), ("new", 0):
         script = f"echo {word} && echo {word} >out && [ {code} = 0 ]"
         user(f"run --name a --outputs out -- sh -c '{script}'", code)
@@ -40,7 +40,7 @@ def test_each_run_of_a_name_has_its_own_command_outputs_logs_and_results(user):
     assert [str(one.path) for _, one in _folders(old["id"])[0].values()] == [old["folder"]]
 
 
-def test_an_ended_service_can_be_named_and_its_command_shows_no_secret(user, monkeypatch):
+def test_an_ended_service_is_found_by_id_and_its_command_has_secrets_masked(user, monkeypatch):
     monkeypatch.setenv("KEY", "plainword")
     command = "echo up; exec sleep 300 # plainword --password hunter2"
     user.write(count=1, command=command, more='env.KEY = "env:KEY"')

@@ -80,7 +80,7 @@ def logs(last, node="w-0", streams=("stdout",)):
 
 
 @pytest.mark.server
-def test_bursts_are_whole_on_both_streams_also_if_the_command_exits(user, place):
+def test_output_bursts_on_stdout_and_stderr_are_kept_in_full_even_if_the_command_exits(user, place):
     # given two nodes, of which one exits right after its burst
     wait = f"until [ -e {user.folder}/go ]; do sleep 0.05; done"
     choose = f"mkdir {user.folder}/first 2>/dev/null && next='sleep 99'"
@@ -94,7 +94,7 @@ def test_bursts_are_whole_on_both_streams_also_if_the_command_exits(user, place)
 
 
 @pytest.mark.server
-def test_too_much_output_keeps_its_end_and_is_counted_also_across_a_takeover(user, place):
+def test_oversized_output_keeps_its_tail_and_counts_dropped_lines_across_a_takeover(user, place):
     # given more than is kept
     lines = "for i in $(seq 6000); do printf '%999s\\n' $i; done"
     up(user, place, f"{lines}; while sleep 0.1; do echo $((i += 1)); done")
@@ -124,7 +124,7 @@ def job(user, place, command):
 
 @pytest.mark.server
 @pytest.mark.parametrize("place", ["ssh"], indirect=True)
-def test_the_log_of_a_job_is_whole_after_the_end_of_its_run(user, place):
+def test_a_job_log_is_complete_after_the_run_ends(user, place):
     job(user, place, BURST)
 
     user("up")
@@ -136,7 +136,7 @@ def test_the_log_of_a_job_is_whole_after_the_end_of_its_run(user, place):
 @pytest.mark.parametrize(
     ("place", "verb"), [("local", "down"), ("ssh", "up"), ("docker", "up")], indirect=["place"]
 )
-def test_the_log_of_a_job_that_ran_without_a_reconciler_is_whole(user, place, verb):
+def test_a_job_log_includes_output_printed_while_no_reconciler_ran(user, place, verb):
     go, done = user.folder / "go", user.folder / "done"
     job(user, place, f"echo 1; until [ -e {go} ]; do sleep 0.05; done; {BURST}; echo 2; >{done}")
     user("up -d")
@@ -152,7 +152,7 @@ def test_the_log_of_a_job_that_ran_without_a_reconciler_is_whole(user, place, ve
 
 
 @pytest.mark.process
-def test_a_progress_bar_keeps_one_line(user):
+def test_a_redrawn_progress_bar_is_stored_as_a_single_log_line(user):
     go = user.folder / "go"
     draw = "seq 30000 | tr '\\n' '\\r'"
     job(user, "", f"{draw}; until [ -e {go} ]; do sleep 0.05; done; echo ready; echo bye")
@@ -165,7 +165,7 @@ def test_a_progress_bar_keeps_one_line(user):
     user("wait")
 
 
-def test_beyond_its_limit_a_job_keeps_the_start_and_the_end(tmp_path, monkeypatch):
+def test_an_oversized_job_log_keeps_its_first_and_last_lines(tmp_path, monkeypatch):
     monkeypatch.setattr(journal, "PART_COST", 8500)  # 100 lines
     for first in range(1000, 3000, 50):  # Each time by a new reconciler.
         store(Journal(tmp_path, is_job=bool), seq(first + 49, first), first - 999)
@@ -188,7 +188,7 @@ def test_the_logs_of_jobs_do_not_fill_the_disk_that_the_run_is_stored_on(tmp_pat
 
 
 @pytest.mark.process
-def test_a_slow_follower_gets_the_last_lines_of_an_ended_run(user):
+def test_a_slow_log_follower_gets_the_last_lines_of_an_ended_run(user):
     up(user, "", "trap 'echo bye; exit' TERM; echo hello; sleep 99 & wait")
     lines = connect().logs(follow=True)
     assert next(lines).text == "hello"
@@ -215,7 +215,7 @@ def texts(reader):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["yes", "\x1b" * 99, "ü" * 50, "two\nlines"])
-def test_the_size_counts_the_bytes_that_were_printed(tmp_path, line):
+def test_the_log_size_limit_counts_printed_bytes(tmp_path, line):
     size = len(line.encode()) + 1
     store(Journal(tmp_path), [line] * (count := int(2.1 * DOCUMENTED / size)))
 
@@ -225,7 +225,7 @@ def test_the_size_counts_the_bytes_that_were_printed(tmp_path, line):
     assert note == f"[lines that were not kept: {count - len(kept)}]"
 
 
-def test_a_follower_that_rotation_overtakes_is_told(tmp_path, monkeypatch):
+def test_a_log_follower_gets_a_count_of_lines_lost_to_rotation(tmp_path, monkeypatch):
     monkeypatch.setattr(journal, "OUTPUT_PART", 5000)
     kept, reader = Journal(tmp_path), OutputReader(tmp_path)
     store(kept, seq(10))
@@ -253,7 +253,7 @@ def print_in(kept, node, attempt, lines, seconds=0):
 
 
 @pytest.mark.process
-def test_logs_streams_in_the_order_of_time_also_while_the_run_ends(user, stored):
+def test_logs_streams_in_time_order_with_bounded_memory_even_while_the_run_ends(user, stored):
     run, kept = stored
     for index in 0, 1:
         print_in(kept, f"w-{index}", 9, [f"{n:4000}" for n in range(index, 4000, 2)], index)
@@ -273,7 +273,7 @@ def test_logs_streams_in_the_order_of_time_also_while_the_run_ends(user, stored)
 
 
 @pytest.mark.process
-def test_logs_chooses_among_the_attempts_that_a_job_keeps(user, stored):
+def test_logs_selects_the_latest_the_previous_or_all_stored_attempts(user, stored):
     run, kept = stored
     for attempt in range(10, 35):
         print_in(kept, "w-0", attempt, [str(attempt)], attempt)
@@ -287,7 +287,7 @@ def test_logs_chooses_among_the_attempts_that_a_job_keeps(user, stored):
     user("down")
 
 
-def test_a_slow_reader_that_rotation_overtakes_is_told_and_comes_to_an_end(tmp_path, monkeypatch):
+def test_a_slow_log_reader_counts_lines_lost_to_rotation_and_terminates(tmp_path, monkeypatch):
     monkeypatch.setattr(journal, "OUTPUT_PART", 5000)
     store(kept := Journal(tmp_path), seq(2000))
     read = [next(lines := OutputReader(tmp_path).stream("w-0"))]
@@ -299,7 +299,7 @@ def test_a_slow_reader_that_rotation_overtakes_is_told_and_comes_to_an_end(tmp_p
     assert sum(line.missing or 1 for line in read) == int(read[-1].text)
 
 
-def test_the_note_of_a_provider_is_known_by_its_code_and_not_by_its_text(tmp_path):
+def test_a_gap_in_output_is_recognised_by_event_code_and_not_by_text(tmp_path):
     kept, note = Journal(tmp_path), "[3 lines are not shown; see its log]"
 
     kept.add_output(replace(event(0, note), step=Step.GAP))
@@ -311,14 +311,14 @@ def test_the_note_of_a_provider_is_known_by_its_code_and_not_by_its_text(tmp_pat
     ]
 
 
-def test_a_line_that_is_cut_says_so(tmp_path):
+def test_an_overlong_log_line_is_truncated_with_a_note(tmp_path):
     store(Journal(tmp_path), [(longest := "x" * 65536), longest + "abc"])
 
     cut = f"{longest} [characters that were not kept: 3]"
     assert texts(OutputReader(tmp_path)) == [longest, cut]
 
 
-def test_the_released_format_is_read_and_continued(tmp_path):
+def test_output_stored_in_the_released_format_can_be_read_and_appended_to(tmp_path):
     (folder := tmp_path / "output" / "w-0").mkdir(parents=True)
     old = {5: "5", 8: "[lines that were not kept: 3]", 9: "9"}
     rows = ([NOW.isoformat(), 1, False, [number, 0], text] for number, text in old.items())
@@ -329,7 +329,7 @@ def test_the_released_format_is_read_and_continued(tmp_path):
     assert texts(OutputReader(tmp_path)) == ["[lines that were not kept: 4]", *old.values(), "10"]
 
 
-def test_lines_that_are_numbered_anew_are_not_taken_for_repeats(tmp_path):
+def test_renumbered_output_lines_are_not_dropped_as_duplicates(tmp_path):
     store(Journal(tmp_path), seq(3))
 
     store(Journal(tmp_path), [RENUMBERED, "new"], 0)
@@ -338,7 +338,9 @@ def test_lines_that_are_numbered_anew_are_not_taken_for_repeats(tmp_path):
 
 
 @pytest.mark.parametrize("read_first", [0, 25])
-def test_rotated_events_are_noted(tmp_path, monkeypatch, read_first):
+def test_the_event_reader_estimates_how_many_events_were_lost_to_rotation(
+    tmp_path, monkeypatch, read_first
+):
     monkeypatch.setattr(journal, "EVENTS_PART", 10_000)
     kept, reader = Journal(tmp_path), EventReader(tmp_path)
     for number in range(500):
@@ -355,7 +357,7 @@ def test_rotated_events_are_noted(tmp_path, monkeypatch, read_first):
     assert {one.kind for one in rest} == {"progress"}
 
 
-def test_a_tap_gets_the_output_from_before_it_was_set():
+def test_an_output_tap_receives_lines_published_before_it_was_attached():
     subscriptions, tapped = Subscriptions(2, 2), []
     events = [event(number, "") for number in range(10)]
     for one in events[:-1]:
@@ -367,7 +369,7 @@ def test_a_tap_gets_the_output_from_before_it_was_set():
     assert tapped == events
 
 
-def test_a_flood_does_not_push_the_other_stream_out_of_a_keeper():
+def test_a_stdout_flood_does_not_evict_stderr_from_the_keepers_buffer():
     recent = RecentOutput()
     recent.add("stderr", "error")
     for _ in range(1000):
@@ -378,7 +380,7 @@ def test_a_flood_does_not_push_the_other_stream_out_of_a_keeper():
 
 
 @given(st.lists(st.sampled_from(["stdout", "stderr"])), st.integers(0, 9))
-def test_a_keeper_goes_on_from_any_position(streams, begin):
+def test_the_keepers_output_buffer_can_be_read_from_any_position(streams, begin):
     recent, position, found = RecentOutput(), begin, []
     lines = [
         (stream, streams[: at + 1].count(stream), str(at)) for at, stream in enumerate(streams)

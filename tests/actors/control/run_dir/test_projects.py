@@ -39,7 +39,7 @@ def hints(text):
     "names", [('name = "copy"',) * 2, ['name = "a"', 'name = "b"'], ["", ""]],
     ids=["a copied project", "own names", "no names"],
 )  # fmt: skip
-def test_no_verb_reaches_the_run_of_another_project(user, go, names):
+def test_no_subcommand_acts_on_the_run_of_another_project(user, go, names):
     # given that only b is up
     for project, top in zip("ab", names, strict=True):
         user.write(f"{project}/cluster.toml", top=top, count=1, word=project)
@@ -63,7 +63,7 @@ def test_no_verb_reaches_the_run_of_another_project(user, go, names):
     assert (user.commands(1), user("logs w-0")) == (before, "up b\n")
 
 
-def test_a_copy_takes_a_run_over_only_when_it_is_named(user, go):
+def test_a_copied_project_takes_over_a_run_only_when_the_run_is_named_explicitly(user, go):
     user.write("b/cluster.toml", count=1)
     user("up -d b/cluster.toml")
     before = user.commands(1)
@@ -80,7 +80,7 @@ def test_a_copy_takes_a_run_over_only_when_it_is_named(user, go):
     assert "1 of 1" in user("status") and user.commands(1) == before
 
 
-def test_each_project_gets_its_own_run_and_hints_can_be_pasted(user, go):
+def test_each_project_selects_its_own_run_and_suggested_commands_work_as_printed(user, go):
     user.write("a/cluster.toml", top='name = "a"', count=1)
     user.write("b b/cluster.toml", top='name = "b b"', count=1, command="exec sleep 300")
     go("a")
@@ -100,7 +100,7 @@ def test_each_project_gets_its_own_run_and_hints_can_be_pasted(user, go):
     assert [run.name for run in list_runs()] == ["a"]
 
 
-def test_a_run_is_found_where_it_was_started_although_that_project_is_not_up(user, go):
+def test_a_run_is_found_from_the_folder_where_it_was_started_with_another_projects_file(user, go):
     user.write("a/cluster.toml", top='name = "a"', count=1)
     user.write("b/cluster.toml", top='name = "b"')
     go("b")
@@ -112,7 +112,7 @@ def test_a_run_is_found_where_it_was_started_although_that_project_is_not_up(use
     assert not list_runs()
 
 
-def test_down_ends_the_projects_own_run_and_names_the_other_that_was_started_there(user, go):
+def test_down_ends_the_projects_run_and_mentions_another_run_started_in_its_folder(user, go):
     for name in "ab":
         user.write(f"{name}/cluster.toml", top=f'name = "{name}"', count=1)
     go("b")

@@ -15,7 +15,7 @@ LAST_WORDS = "trap 'echo saved; exit' TERM; echo up; sleep 300 & wait"
 
 
 @pytest.mark.process
-def test_logs_and_events_outlast_down(user):
+def test_logs_and_events_remain_readable_after_down(user):
     user.write(command=LAST_WORDS, word="spelt-out")
     user("up -d")
     run = connect()
@@ -48,7 +48,7 @@ def test_each_project_keeps_the_output_of_its_latest_run(user):
     ("limit", "value", "kept"),
     [("RUNS_MAX", 2, "32"), ("BYTES_MAX", 250, "32"), ("BYTES_MAX", 1, "3"), ("KEPT_FOR", timedelta(0), "")],
 )  # fmt: skip
-def test_ended_runs_are_kept_within_limits(user, monkeypatch, limit, value, kept):
+def test_ended_runs_are_pruned_by_count_size_and_age(user, monkeypatch, limit, value, kept):
     monkeypatch.setattr(archive, limit, value)
 
     for name in "123":
@@ -60,7 +60,7 @@ def test_ended_runs_are_kept_within_limits(user, monkeypatch, limit, value, kept
 
 
 @pytest.mark.process
-def test_a_run_of_a_newer_release_is_left_alone(user):
+def test_a_run_stored_by_a_newer_release_is_refused_and_left_unchanged(user):
     user("up -d")
     nodes, folder = user.commands(2), find_run(None).path
     user.kill()

@@ -23,7 +23,7 @@ def left_by(end):
 
 
 @pytest.mark.parametrize("lease_check", [30, 0.01])
-def test_a_drain_names_such_a_machine_until_somebody_has_ended_it(lease_check):
+def test_drain_reports_an_unowned_machine_until_it_is_removed(lease_check):
     provider = MemoryProvider(settle_time=60)
     with started(provider, lease_check=lease_check) as cluster:
         stray, lease_id = make(provider, 9, "stray-0")
@@ -38,7 +38,7 @@ def test_a_drain_names_such_a_machine_until_somebody_has_ended_it(lease_check):
     assert cluster.possibly_left() == ()
 
 
-def test_a_listing_that_lags_behind_confirmed_ends_is_only_a_warning():
+def test_destroyed_machines_still_in_the_final_listing_cause_only_a_warning():
     # given a reclaimed machine and that of a node, which both stay listed
     provider = MemoryProvider()
     make(provider, 1)
@@ -51,7 +51,7 @@ def test_a_listing_that_lags_behind_confirmed_ends_is_only_a_warning():
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-def test_a_listing_that_fails_or_hangs_is_only_a_warning(hangs, monkeypatch):
+def test_a_final_listing_that_fails_or_hangs_causes_only_a_warning(hangs, monkeypatch):
     monkeypatch.setattr(checks, "LAST_LISTING_MAX_S", 0 if hangs else NEVER_S)
     provider = MemoryProvider()
     with started(provider, count=0) as cluster:
@@ -65,7 +65,7 @@ def test_a_listing_that_fails_or_hangs_is_only_a_warning(hangs, monkeypatch):
     assert warning.startswith("provider memory could not list its machines at the end: ")
 
 
-def test_a_refused_listing_is_told_in_the_words_of_its_provider_alone(monkeypatch):
+def test_a_refused_final_listing_shows_the_providers_message_verbatim(monkeypatch):
     monkeypatch.setattr(checks, "LAST_LISTING_MIN_S", NEVER_S)
     provider = MemoryProvider()
     with started(provider, count=0) as cluster:
@@ -93,7 +93,9 @@ def test_a_close_without_a_drain_ends_the_wait_for_the_listing(monkeypatch):
 
 @pytest.mark.parametrize("made", [False, True])
 @pytest.mark.parametrize("finds_right", [False, True])
-def test_a_machine_behind_an_answer_with_a_neighbours_id_is_ended_or_named(made, finds_right):
+def test_a_machine_created_under_another_nodes_id_is_destroyed_or_reported_as_left(
+    made, finds_right
+):
     # given a create, and perhaps a look, that is answered with the machine of g-0
     provider = MemoryProvider()
     cluster = started(provider)
@@ -115,7 +117,7 @@ def test_a_machine_behind_an_answer_with_a_neighbours_id_is_ended_or_named(made,
 
 
 @pytest.mark.parametrize("settle_time", [0, 0.2, 60])
-def test_an_end_that_did_not_happen_counts_as_left_after_the_settle_time(settle_time):
+def test_a_destroyed_machine_still_listed_after_the_settle_time_is_reported_as_left(settle_time):
     provider = MemoryProvider(settle_time=settle_time)
     provider.destroy_lease = lambda *_: True
     cluster = started(provider)
@@ -143,7 +145,7 @@ def test_a_drain_whose_last_machine_ends_during_the_listing_is_complete(monkeypa
         cluster.drain(timeout=0)
 
 
-def test_a_late_answer_of_an_older_listing_erases_nothing():
+def test_a_late_reply_to_an_older_listing_does_not_clear_leftover_machines():
     provider, answer, asking = MemoryProvider(), threading.Event(), []
     cluster = started(provider, count=0)
 
@@ -163,7 +165,7 @@ def test_a_late_answer_of_an_older_listing_erases_nothing():
     assert [left.lease_id for left in cluster.possibly_left()] == [lease_id]
 
 
-def test_a_listing_that_hangs_gets_its_time_once(monkeypatch):
+def test_a_second_drain_waits_less_for_a_listing_that_still_hangs(monkeypatch):
     monkeypatch.setattr(checks, "LAST_LISTING_MAX_S", 0.5)
     provider, answer = MemoryProvider(), threading.Event()
     with started(provider, count=0) as cluster:
@@ -174,7 +176,7 @@ def test_a_listing_that_hangs_gets_its_time_once(monkeypatch):
         answer.set()
 
 
-def test_a_huge_error_is_cut():
+def test_a_huge_listing_error_is_truncated_and_escaped():
     provider = MemoryProvider()
     with started(provider, count=0) as cluster:
         provider.script.list().fail(OSError("\x1b[2J\n" + "x" * 100_000))
@@ -184,7 +186,7 @@ def test_a_huge_error_is_cut():
 
 
 @pytest.mark.parametrize("times", [1, 2])
-def test_machines_that_a_refused_create_has_made_are_all_left_and_none_is_called_ended(times):
+def test_machines_made_by_a_refused_create_are_all_reported_as_left(times):
     def make_and_refuse(_call, effect):
         effect()
         raise ProviderError("try later")

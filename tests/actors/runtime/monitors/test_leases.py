@@ -44,14 +44,14 @@ class Checking:
         return found
 
 
-def test_a_machine_that_stays_missing_is_told_of_at_each_fourth_listing():
+def test_a_machine_that_stays_missing_is_reported_again_at_every_fourth_listing():
     missing, one = MissingLeases(timedelta(0)), identity("g-0", 1)
     verdicts = [missing.judge(at(n), [one], [], lambda _identity: False) for n in range(1, 10)]
     assert [n for n, verdict in enumerate(verdicts, 1) if verdict.missing] == [2, 4, 8]
     assert [n for n, verdict in enumerate(verdicts, 1) if verdict.disputed] == [3, 4, 5, 6, 7, 8, 9]
 
 
-def test_a_machine_that_no_node_has_is_named_after_the_settle_time():
+def test_an_unowned_machine_is_reported_after_the_settle_time():
     checking = Checking()
     _, lease_id = make(checking.provider, 3)
     assert checking.list(5) == [[], [], [], [lease_id], [lease_id]]
@@ -66,7 +66,7 @@ def test_a_machine_that_no_node_has_is_named_after_the_settle_time():
     assert checking.warnings["unknown machines of memory"] is None
 
 
-def test_a_machine_that_is_being_made_or_was_just_destroyed_is_not_unknown():
+def test_a_machine_being_created_or_just_destroyed_is_not_reported_as_unknown():
     checking = Checking()
     known, lease_id = make(checking.provider, 1)
 
@@ -83,7 +83,7 @@ def test_a_machine_that_is_being_made_or_was_just_destroyed_is_not_unknown():
     assert checking.list(4) == [[]] * 4
 
 
-def test_a_machine_that_is_made_or_destroyed_during_the_listing_is_not_unknown():
+def test_a_machine_created_or_destroyed_during_a_listing_is_not_reported_as_unknown():
     checking = Checking()
     (one, first_id), (two, second_id) = make(checking.provider, 1), make(checking.provider, 2)
     states = [{one: first_id}, {two: second_id}] * 8
@@ -91,7 +91,7 @@ def test_a_machine_that_is_made_or_destroyed_during_the_listing_is_not_unknown()
     assert checking.list(8) == [[]] * 8
 
 
-def test_a_second_machine_of_one_attempt_is_unknown():
+def test_a_second_machine_for_the_same_attempt_is_reported_as_unknown():
     checking = Checking()
     known, lease_id = make(checking.provider, 1)
     _, second = make(checking.provider, 1)
@@ -99,13 +99,13 @@ def test_a_second_machine_of_one_attempt_is_unknown():
     assert checking.list(4)[-1] == [second]
 
 
-def test_a_machine_of_which_the_start_has_told_is_not_named_again():
+def test_a_leftover_machine_reported_at_startup_is_not_reported_again():
     checking = Checking(reported=[identity("g-0", 1)])
     make(checking.provider, 1)
     assert checking.list(4) == [[]] * 4
 
 
-def test_an_unknown_machine_is_in_the_status_in_one_event_and_left_at_the_end():
+def test_an_unknown_machine_causes_a_single_warning_and_an_incomplete_drain():
     provider = MemoryProvider()
     cluster = started(provider, lease_check=0.02)
     events = cluster.events()
@@ -125,7 +125,7 @@ def test_an_unknown_machine_is_in_the_status_in_one_event_and_left_at_the_end():
 
 
 @pytest.mark.parametrize("looks_fail", [False, True], ids=["listing alone", "every question"])
-def test_an_empty_listing_ends_no_node_however_often_it_comes(looks_fail):
+def test_repeated_empty_listings_destroy_no_node(looks_fail):
     provider = MemoryProvider()
     with started(provider, count=6, lease_check=0.02) as cluster:
         before = provider.world.live

@@ -30,7 +30,7 @@ def test_an_unreachable_node_is_not_shown_as_running_until_its_wait_ends():
         assert summary(cluster.status()) == "2 of 2 nodes are running"
 
 
-def test_a_topic_has_one_warning_until_it_is_withdrawn():
+def test_a_provider_warning_replaces_the_previous_warning_on_its_topic_until_cleared():
     with started(provider := Telling()) as cluster:
         provider.notices.warn("host", "it is slow")
         provider.notices.warn("host", "it is silent")
@@ -39,7 +39,7 @@ def test_a_topic_has_one_warning_until_it_is_withdrawn():
         assert cluster.status().warnings == ()
 
 
-def test_progress_is_an_event_of_the_cluster():
+def test_provider_progress_is_published_as_a_cluster_event():
     with started(provider := Telling()) as cluster:
         events = cluster.events()
         provider.notices.progress("pulling: 50 %")

@@ -68,7 +68,7 @@ class WrongReport(MemoryProvider):
         context.report(self.report)
 
 
-def test_a_node_that_is_given_the_machine_of_another_fails_and_leaves_it_alone():
+def test_a_node_given_another_nodes_machine_fails_without_destroying_the_machine():
     provider = OneHost()
     with started(provider) as cluster:
         cluster.update_desired(nodes(2, generation=2))
@@ -79,7 +79,7 @@ def test_a_node_that_is_given_the_machine_of_another_fails_and_leaves_it_alone()
         assert identity("g-0", 1) in provider.world.live
 
 
-def test_a_machine_can_be_given_again_when_its_node_is_gone():
+def test_a_machine_can_be_reused_after_its_previous_node_is_gone():
     provider = OneHost()
     hang = provider.script.destroy("g-0").hang()
     with started(provider) as cluster:
@@ -99,7 +99,7 @@ def test_a_wrong_provider_name_in_leases_is_reported(kind):
     assert log == [f"WARNING {MISNAMED}"]
 
 
-def test_a_provider_with_ever_new_names_is_reported_32_times():
+def test_warnings_about_wrong_provider_names_are_capped_at_32():
     events = []
     faults = ProviderFaults(ManualClock(at(0)), events.append)
     for number in range(100):
@@ -118,7 +118,7 @@ def test_a_provider_with_ever_new_names_is_reported_32_times():
     ],
     ids=["wrong session", "no report"],
 )
-def test_a_dropped_report_is_in_status_story_and_log(report, why):
+def test_an_invalid_session_report_shows_in_the_status_node_history_and_log(report, why):
     provider = WrongReport()
     provider.report = report
     text = f"session 1048577: a bad report was dropped (1 so far): {why}"

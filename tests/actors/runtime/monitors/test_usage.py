@@ -77,7 +77,7 @@ def meter(running, monkeypatch):
     return Meter(*running)
 
 
-def test_a_new_node_has_its_figures_after_two_readings(meter):
+def test_cpu_usage_of_a_new_node_appears_after_two_readings(meter):
     meter.cores, meter.gpus = 2.5, (IDLE_GPU, BUSY_GPU)
 
     assert meter.run(1).usage == NodeUsage(None, 10**9, 15.0, 3 * 10**9)
@@ -85,7 +85,7 @@ def test_a_new_node_has_its_figures_after_two_readings(meter):
 
 
 @pytest.mark.parametrize(("age", "cpu"), [(4.0, 0.5), (3600.0, None)])
-def test_one_reading_is_enough_if_the_command_is_young(meter, age, cpu):
+def test_cpu_usage_needs_only_one_reading_for_a_recently_started_command(meter, age, cpu):
     meter.fault = lambda identities: dict.fromkeys(identities, Reading(1.0, 2.0, age=age))
 
     assert meter.run(1).usage.cpu == cpu
@@ -142,7 +142,7 @@ def test_a_job_on_a_free_machine_is_idle_if_it_neither_prints_nor_computes(
     assert (_view(node).usage.silent_for, node.is_idle) == (silent_for, is_idle)
 
 
-def test_a_member_that_waits_for_one_at_work_does_not_hang(meter):
+def test_a_gang_member_is_not_idle_while_another_member_prints_output(meter):
     meter.price("free")
     meter.become(GANG)
     first = meter.nodes["g-0"]
@@ -177,7 +177,7 @@ def test_the_status_says_for_how_long_a_job_has_been_silent(meter):
     assert "idle" not in busy
 
 
-def test_work_ends_the_idleness_and_the_count_begins_again(meter):
+def test_cpu_activity_resets_the_idle_time(meter):
     assert meter.run(400).is_idle
 
     meter.cores = 1.0
@@ -188,13 +188,13 @@ def test_work_ends_the_idleness_and_the_count_begins_again(meter):
 
 
 @pytest.mark.parametrize("known", [{}, {"cpu_seconds": 1.0, "computes": True}])
-def test_work_that_the_counter_misses_is_not_idleness(meter, known):
+def test_a_node_is_not_idle_when_its_cpu_counter_is_missing_or_misses_work(meter, known):
     meter.fault = lambda identities: dict.fromkeys(identities, Reading(meter.now, **known))
 
     assert meter.run(400).usage.idle_for is None
 
 
-def test_the_time_of_a_setup_is_not_idleness(meter):
+def test_time_spent_in_setup_does_not_count_as_idle(meter):
     meter.gpus = (IDLE_GPU,)
     meter.begin_life(1, is_setup=True)
 
@@ -204,7 +204,7 @@ def test_the_time_of_a_setup_is_not_idleness(meter):
     assert not meter.run(290).is_idle
 
 
-def test_no_figure_outlasts_its_command_or_the_contact(meter):
+def test_usage_is_cleared_when_the_command_ends_or_the_node_is_unreachable(meter):
     meter.begin_life(1)
     attempt = meter.run(400).attempt
 
@@ -217,7 +217,7 @@ def test_no_figure_outlasts_its_command_or_the_contact(meter):
     assert meter.run(400).usage is None
 
 
-def test_a_counter_that_falls_is_neither_a_figure_nor_idleness(meter):
+def test_a_decreasing_cpu_counter_gives_no_cpu_usage_and_no_idle_time(meter):
     meter.cpu_seconds = 100.0
     meter.run(400)
 
@@ -236,7 +236,7 @@ def test_a_counter_that_falls_is_neither_a_figure_nor_idleness(meter):
         lambda identities: dict.fromkeys(identities, Reading(1.0, float("nan"))),
     ],
 )
-def test_a_provider_that_fails_only_loses_its_figures(meter, fault):
+def test_a_failed_usage_reading_clears_usage_until_the_provider_recovers(meter, fault):
     meter.run(400)
 
     meter.fault = fault
@@ -246,7 +246,7 @@ def test_a_provider_that_fails_only_loses_its_figures(meter, fault):
     assert meter.run(40).usage.cpu == 0.0
 
 
-def test_the_status_does_not_wait_for_a_provider_that_hangs_and_drops_old_figures(meter):
+def test_status_does_not_wait_for_a_hanging_usage_reading_and_drops_stale_usage(meter):
     asked, released = threading.Event(), threading.Event()
     meter.run(19)
     meter.fault = lambda _identities: (asked.set(), released.wait(), {})[-1]
@@ -267,9 +267,7 @@ def test_the_status_does_not_wait_for_a_provider_that_hangs_and_drops_old_figure
     ("prices", "is_watched", "calls"),
     [("free", False, 10), ("known", False, 30), ("free", True, 120)],
 )
-def test_nodes_are_measured_rarely_unless_they_cost_or_are_watched(
-    meter, prices, is_watched, calls
-):
+def test_usage_is_polled_more_often_for_paid_or_watched_nodes(meter, prices, is_watched, calls):
     meter.price(prices)
     meter.run(2)
 
@@ -278,7 +276,7 @@ def test_nodes_are_measured_rarely_unless_they_cost_or_are_watched(
     assert meter.calls - 2 == calls
 
 
-def test_a_costly_round_makes_the_pause_longer(meter, monkeypatch):
+def test_usage_polling_slows_down_to_stay_within_its_cpu_share(meter, monkeypatch):
     monkeypatch.setattr(usage.time, "thread_time", lambda: meter.calls * 0.25)
 
     meter.run(1000)

@@ -62,7 +62,7 @@ def running(command, name="g", count=1, env=None, **keys):
     return replace(group(name, count), boot=boot, **keys)
 
 
-def test_it_keeps_replaces_and_removes_and_its_trace_replays(run, tmp_path):
+def test_a_takeover_keeps_replaces_and_removes_nodes_and_its_trace_replays(run, tmp_path):
     run.left_with(shape(group("a", 2), group("b"), group("c")))
     run.provider.remove(identity("a-1", 2))
 
@@ -80,7 +80,7 @@ def test_it_keeps_replaces_and_removes_and_its_trace_replays(run, tmp_path):
     assert replay.status.converged
 
 
-def test_restart_counts_go_on_and_ids_do_not_repeat_after_a_drain(run):
+def test_restart_counts_survive_a_takeover_and_attempt_ids_are_not_reused_after_a_drain(run):
     run.provider.script.start("g-0").fail_later(times=2)
     run.left_with(nodes(1))
 
@@ -91,7 +91,7 @@ def test_restart_counts_go_on_and_ids_do_not_repeat_after_a_drain(run):
     assert (run.attempts(), run.node().restarts) == ([4], 0)
 
 
-def test_a_file_of_a_newer_release_stops_the_start_and_nothing_changes(run):
+def test_a_store_from_a_newer_release_fails_the_takeover_and_changes_nothing(run):
     run.left_with(shape(group("a"), group("b")))
     run.file.write_bytes(b'{"version": 99}')
 
@@ -103,7 +103,7 @@ def test_a_file_of_a_newer_release_stops_the_start_and_nothing_changes(run):
 
 
 @pytest.mark.parametrize("content", [b"", b'{"version": 1}'])
-def test_a_refused_file_is_kept_and_the_machines_are_found_by_their_digests(run, content):
+def test_a_damaged_store_is_set_aside_and_machines_are_matched_by_digest(run, content):
     run.left_with(shape(group("a"), group("b")))
     run.file.write_bytes(content)
 
@@ -120,7 +120,9 @@ def test_a_refused_file_is_kept_and_the_machines_are_found_by_their_digests(run,
     ("listed", "is_kept"),
     [({"digest": "3-abc"}, True), ({"digest": ""}, True), ({"state": LeaseState.DEAD}, False)],
 )
-def test_an_unknown_digest_is_no_change_and_a_dead_machine_is_replaced(run, listed, is_kept):
+def test_a_takeover_keeps_a_machine_with_an_unknown_digest_and_replaces_a_dead_machine(
+    run, listed, is_kept
+):
     run.left_with(nodes(1), store=None)
     run.provider.marked = lambda lease: replace(lease, **listed)
 
@@ -129,7 +131,7 @@ def test_an_unknown_digest_is_no_change_and_a_dead_machine_is_replaced(run, list
     assert (run.attempts() == [1], run.provider.world.size) == (is_kept, 1)
 
 
-def test_further_machines_of_a_node_are_removed_side_by_side_while_it_runs(run):
+def test_a_takeover_destroys_duplicate_machines_in_parallel_while_the_node_runs(run):
     for attempt in (1, 2, 3):
         run.provider.create_lease(identity("g-0", attempt), nodes(1).expand()["g-0"])
     hang = run.provider.script.destroy("g-0").hang(times=2)
@@ -144,7 +146,7 @@ def test_further_machines_of_a_node_are_removed_side_by_side_while_it_runs(run):
     assert run.provider.world.live == {identity("g-0", 3)}
 
 
-def test_a_drain_that_was_cut_short_is_completed(run):
+def test_a_takeover_completes_an_interrupted_drain(run):
     run.start(nodes(1)).wait_converged(DEADLINE_S)
     run.provider.script.destroy().unfinished(times=None)
     with pytest.raises(DrainIncomplete):
@@ -157,7 +159,7 @@ def test_a_drain_that_was_cut_short_is_completed(run):
     assert (run.attempts(), run.provider.world.size) == ([2], 1)
 
 
-def test_machines_of_a_provider_that_keeps_no_nodes_are_replaced(run):
+def test_a_takeover_replaces_machines_of_a_provider_that_cannot_keep_nodes_running(run):
     run.provider = MemoryProvider()
     run.left_with(nodes(1))
 
@@ -165,7 +167,7 @@ def test_machines_of_a_provider_that_keeps_no_nodes_are_replaced(run):
     assert (run.attempts(), run.provider.world.size) == ([2], 1)
 
 
-def test_machines_of_a_missing_provider_are_named_until_it_is_back(run):
+def test_machines_of_a_removed_provider_are_reported_until_it_is_configured_again(run):
     run.left_with(nodes(1))
     other, moved = Keeping("other"), shape(running("", provider="other"))
 
@@ -180,7 +182,9 @@ def test_machines_of_a_missing_provider_are_named_until_it_is_back(run):
 
 
 @pytest.mark.parametrize("fault", ["hang", "refuse", "empty"])
-def test_nodes_are_attached_without_a_listing(run, monkeypatch, fault):
+def test_a_takeover_reattaches_nodes_when_the_listing_hangs_fails_or_is_empty(
+    run, monkeypatch, fault
+):
     monkeypatch.setattr(resume, "SHORT_TIMEOUT", SHORT if fault == "hang" else NEVER)
     run.left_with(nodes(1))
     getattr(run.provider.script.list(), fault)()
@@ -191,7 +195,9 @@ def test_nodes_are_attached_without_a_listing(run, monkeypatch, fault):
     assert run.provider.expected[identity("g-0", 1)][1] == "memory-7-g-0-1"
 
 
-def test_neither_an_unreadable_secret_nor_a_timeout_ends_a_running_node(run, monkeypatch):
+def test_a_takeover_keeps_a_running_node_despite_an_unreadable_secret_and_timeouts(
+    run, monkeypatch
+):
     wanted = shape(running("serve", env={"TOKEN": "env:A_TOKEN"}))
     monkeypatch.setenv("A_TOKEN", "a secret value")
     run.left_with(wanted)
@@ -207,7 +213,7 @@ def test_neither_an_unreadable_secret_nor_a_timeout_ends_a_running_node(run, mon
     assert run.attempts() == [1]
 
 
-def test_a_node_that_cannot_be_attached_is_replaced_after_unattended(run):
+def test_a_node_that_cannot_be_reattached_is_replaced_after_the_unattended_time(run):
     run.left_with(nodes(1))
     run.provider.unattended = 5 * SHORT
     run.provider.script.start("g-0", attempt=1).refuse(times=None)
@@ -217,7 +223,7 @@ def test_a_node_that_cannot_be_attached_is_replaced_after_unattended(run):
     assert run.attempts() == [2]
 
 
-def test_a_node_is_attached_while_the_node_that_it_names_is_down(run):
+def test_a_takeover_reattaches_a_node_whose_address_dependency_is_down(run):
     wanted = shape(group("a"), running("work", "b", env={"A": "address:a-0"}))
     run.left_with(wanted)
     run.provider.remove(identity("a-0", 1))
@@ -230,7 +236,7 @@ def test_a_node_is_attached_while_the_node_that_it_names_is_down(run):
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
-def test_a_change_goes_on_a_few_at_a_time(run, has_begun):
+def test_a_rolling_update_respects_max_unavailable_across_a_takeover(run, has_begun):
     # given a change whose new nodes do not get ready
     old, new = (shape(running(command, count=4, max_unavailable=1)) for command in ("v1", "v2"))
     run.start(old).wait_converged(DEADLINE_S)
@@ -249,7 +255,7 @@ def test_a_change_goes_on_a_few_at_a_time(run, has_begun):
     assert run.attempts() == [5, 6, 7, 8]
 
 
-def test_a_stopped_node_stays_stopped(run):
+def test_a_stopped_node_stays_stopped_after_a_takeover(run):
     run.start(nodes(2)).stop_nodes(["g-1"])
     run.attempts()
     run.leave()

@@ -16,7 +16,7 @@ FIRST_ENDS = "test $CLUSTER_RECONCILER_INDEX = 0 || exec sleep 300"
 
 
 @pytest.mark.process
-def test_a_run_does_not_move_and_keeps_successes_through_new_resources(user):
+def test_apply_refuses_a_new_provider_kind_and_keeps_successes_when_resources_change(user):
     # given a sweep whose first task has succeeded
     write_jobs(user, FIRST_ENDS, JOB + LAB, count=2)
     user("up -d")
@@ -43,13 +43,13 @@ def test_a_run_does_not_move_and_keeps_successes_through_new_resources(user):
 
 
 @pytest.mark.parametrize(("kind", "refused"), [("slurm", "state_dir"), ("process", None)])
-def test_only_a_kind_that_was_never_released_refuses_another_place(kind, refused):
+def test_changing_state_dir_of_a_live_run_is_refused_for_slurm_but_not_for_process(kind, refused):
     old, new = (ProviderEntry(kind, {"state_dir": folder}) for folder in ("/a", "/b"))
 
     assert live_settings._moving_key(old, new) == refused
 
 
-def test_a_plan_has_the_short_keys_of_a_kind(user):
+def test_plan_shows_provider_options_by_their_short_keys(user):
     text = '[providers.lab]\nkind = "slurm"\ntime = "{}"\n[groups.t]\ncommand = "x"\n' + JOB
     Path("old.toml").write_text(text.format("1h"))
     Path("new.toml").write_text(text.format("2h"))

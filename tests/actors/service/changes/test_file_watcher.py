@@ -53,17 +53,17 @@ def looks(tmp_path):
     return Looks(tmp_path / "shape.yaml")
 
 
-def test_nothing_is_told_of_a_file_that_stays(looks):
+def test_the_watcher_reports_nothing_for_an_unchanged_file(looks):
     assert [looks.saw(), looks.saw(SHAPE), looks.saw()] == [[], [], []]
 
 
-def test_a_new_content_is_told_once_and_only_when_two_looks_agree(looks):
+def test_the_watcher_reports_new_content_once_after_two_equal_reads(looks):
     # given a file that is written in two halves
     assert looks.saw(with_count(3)[:20], with_count(3), rests=0) == []
     assert [looks.saw(with_count(4), None), looks.saw()] == [["count 4"], []]
 
 
-def test_a_file_that_is_written_while_it_is_read_waits(looks, monkeypatch):
+def test_the_watcher_defers_a_file_that_changes_while_being_read(looks, monkeypatch):
     with monkeypatch.context() as patched:
         seen = [with_count(3), with_count(3), "other"]
         patched.setattr(file_watcher, "content_of", lambda _: seen.pop(0))
@@ -71,7 +71,7 @@ def test_a_file_that_is_written_while_it_is_read_waits(looks, monkeypatch):
     assert looks.saw() == ["count 3"]
 
 
-def test_a_shorter_file_may_be_half_written_and_is_read_again_later(looks):
+def test_the_watcher_waits_longer_for_a_shortened_file_that_may_be_half_written(looks):
     # given an editor that cuts the file after a complete group, and then writes the rest
     whole = SHAPE + "- {group_id: x, role: r, count: 4, provider: process}\n"
     assert looks.saw(whole) == ["count 1, 4"]
@@ -79,7 +79,7 @@ def test_a_shorter_file_may_be_half_written_and_is_read_again_later(looks):
     assert looks.saw(SHAPE) == ["count 1"]
 
 
-def test_a_half_written_file_is_not_used_after_an_empty_one_either(looks):
+def test_the_watcher_ignores_a_half_written_file_that_follows_an_empty_file(looks):
     whole = SHAPE + "- {group_id: x, role: r, count: 4, provider: process}\n"
     assert looks.saw(whole) == ["count 1, 4"]
     # given an editor that empties the file for long
@@ -87,11 +87,11 @@ def test_a_half_written_file_is_not_used_after_an_empty_one_either(looks):
     assert looks.saw(SHAPE, *[None] * (SHORTER_RESTS - 1), whole) == ["count 1, 4"]
 
 
-def test_an_edit_that_is_taken_back_between_two_looks_is_none(looks):
+def test_the_watcher_ignores_an_edit_that_is_reverted_at_once(looks):
     assert looks.saw(with_count(3), SHAPE) == []
 
 
-def test_a_file_that_goes_and_comes_back_is_told_once_each(looks):
+def test_the_watcher_reports_each_deletion_and_recreation_once(looks):
     looks.file.unlink()
     gone = [looks.saw(), looks.saw()]
     back = looks.saw(SHAPE)
@@ -109,7 +109,7 @@ def test_a_file_that_goes_and_comes_back_is_told_once_each(looks):
     ],
     ids=["directory", "pipe", "link_to_itself"],
 )
-def test_what_is_no_file_any_more_is_told_once(looks, make, found):
+def test_the_watcher_reports_once_that_the_path_is_no_longer_a_regular_file(looks, make, found):
     looks.file.unlink()
     make(looks.file)
     assert [looks.saw(), looks.saw()] == [[found], []]
@@ -118,13 +118,13 @@ def test_what_is_no_file_any_more_is_told_once(looks, make, found):
 @pytest.mark.parametrize(
     "content", [b"", b"\xff\xfe", b"x" * 2_000_000, b"\0"], ids=["empty", "bytes", "huge", "nul"]
 )
-def test_whatever_the_file_holds_is_a_fault_and_no_crash(looks, content):
+def test_the_watcher_reports_empty_binary_or_huge_content_without_crashing(looks, content):
     looks.file.write_bytes(content)
     [told] = looks.saw()
     assert (told != "", looks.saw()) == (True, [])
 
 
-def test_a_replaced_file_and_a_link_to_another_file_are_edits(looks, tmp_path):
+def test_the_watcher_detects_a_replaced_file_and_a_retargeted_symlink(looks, tmp_path):
     # given a link to the file, as a mounted configuration has
     here, there, beside, older = (tmp_path / name for name in ("here", "there", "beside", "older"))
     for file, count in ((here, 1), (there, 2), (older, 5)):
@@ -143,7 +143,7 @@ def test_a_replaced_file_and_a_link_to_another_file_are_edits(looks, tmp_path):
 
 
 @pytest.mark.parametrize("table", ["providers.kubernetes", "groups.w"])
-def test_an_edit_of_only_a_pod_template_is_told_also_after_a_fault(tmp_path, table):
+def test_the_watcher_detects_pod_template_edits_even_after_an_error(tmp_path, table):
     looks, template = Looks(tmp_path / "shape.toml"), tmp_path / "pod.yaml"
     shape = "[providers.kubernetes]\nimage = 'python'\n"
     shape += "[groups.w]\nprovider = 'kubernetes'\ncommand = 'sleep 9'\n"

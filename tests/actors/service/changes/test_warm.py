@@ -55,7 +55,7 @@ def test_a_setup_is_repeated_unless_it_cannot_have_read_the_edited_files(
     assert bool(why_set_up(setup, str(tmp_path), edited.split())) == is_repeated
 
 
-def test_an_idle_machine_is_told_with_its_time_and_price():
+def test_an_idle_pool_machine_is_shown_with_its_remaining_time_and_price():
     assert warm_text(WARM, "`down`") == (
         "1 machine stays for 10m for the next `up`, at $0.60 per hour ($0.10 in all); "
         "`down` ends it"
@@ -63,11 +63,11 @@ def test_an_idle_machine_is_told_with_its_time_and_price():
     assert with_counts(RUN, WARM.nodes).spare == 1
 
 
-def test_the_end_of_the_jobs_is_notified_while_the_machine_waits():
+def test_success_is_notified_while_an_idle_pool_machine_is_still_kept():
     assert [alert.event for alert in Alerts().of_kept(WARM)] == ["succeeded"]
 
 
-def test_jobs_that_are_skipped_for_a_failed_setup_are_no_success():
+def test_jobs_skipped_after_a_failed_pool_setup_are_notified_as_a_failure():
     skipped = replace(DONE, state="skipped", result="skipped")
     status = RunStatus(RUN, NOW, nodes=(skipped,), finished=True, failure="w.pool-0: no pip")
 
@@ -79,7 +79,7 @@ KEPT = 'reuse = true\nidle_timeout = "10m"\nrestart = "never"\n'
 
 
 @pytest.mark.process
-def test_each_round_is_notified_however_soon_the_next_one_begins(user, shop):
+def test_back_to_back_up_commands_on_a_kept_machine_each_send_a_notification(user, shop):
     # given a reconciler that never looks for news by itself, as if the next `up` came before that
     with (user.folder / "shop_kind.py").open("a") as plug_in:
         plug_in.write(f"import {notifier.__name__} as notifier\nnotifier.LOOK_S = 3600\n")
@@ -119,7 +119,7 @@ def test_a_local_job_never_runs_with_the_variables_of_an_earlier_up(shop):
         ("provider = 'slurm'", "PATH", False),
     ],
 )
-def test_only_variables_that_reach_a_node_rule_the_kept_run_out(
+def test_only_variables_that_reach_a_node_prevent_reuse_of_a_kept_run(
     tmp_path, monkeypatch, keys, name, counts
 ):
     (file := tmp_path / "cluster.toml").write_text(f"[groups.t]\ncommand = 'true'\n{keys}")

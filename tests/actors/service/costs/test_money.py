@@ -34,7 +34,7 @@ DOLLAR_A_SECOND = 3600
 
 
 @pytest.mark.process
-def test_a_run_shows_its_price_and_its_spend_from_the_question_to_the_end(user, shop):
+def test_price_and_spend_are_shown_from_the_rent_prompt_through_to_down(user, shop):
     # given a budget, and machines that destroy themselves
     shop.write(budget="per_hour = 2, total = 25", timed=True)
 
@@ -83,7 +83,7 @@ def test_a_run_shows_its_price_and_its_spend_from_the_question_to_the_end(user, 
 @pytest.mark.parametrize(
     ("line", "answer", "expected"), [("up", "", 2), ("up -d", "no", 2), ("up", signal.SIGINT, 130)]
 )
-def test_without_a_yes_nothing_is_rented_or_stored(shop, line, answer, expected):
+def test_declining_the_rent_prompt_rents_and_stores_nothing(shop, line, answer, expected):
     code, shown = shop.asked(line, answer)
 
     assert (code, shop.orders, run_folders()) == (expected, 0, [])
@@ -101,7 +101,9 @@ def test_without_a_yes_nothing_is_rented_or_stored(shop, line, answer, expected)
     ],
     ids=["key", "machine", "gang", "no price"],
 )
-def test_what_cannot_start_is_refused_before_renting(user, shop, group, budget, knobs, cause):
+def test_up_exits_2_before_renting_when_there_is_no_offer_within_the_budget(
+    user, shop, group, budget, knobs, cause
+):
     shop.write(group, budget=budget)
     shop.knobs(**knobs)
 
@@ -110,7 +112,7 @@ def test_what_cannot_start_is_refused_before_renting(user, shop, group, budget, 
 
 
 @pytest.mark.process
-def test_the_question_names_what_is_uploaded(user, shop, monkeypatch):
+def test_the_rent_prompt_lists_uploaded_folders_and_env_files(user, shop, monkeypatch):
     monkeypatch.setattr(uploads, "COUNT_S", NEVER_S)
     for name, text in {"code/a.py": "12", "code/.env": "A=1", "set/x": "1" * 2000}.items():
         (user.folder / name).parent.mkdir(exist_ok=True)
@@ -127,7 +129,7 @@ def test_the_question_names_what_is_uploaded(user, shop, monkeypatch):
         assert line.replace(" ", "") in shown
 
 
-def test_the_question_does_not_wait_for_a_huge_folder(tmp_path, monkeypatch):
+def test_the_rent_prompt_does_not_wait_to_count_a_huge_upload(tmp_path, monkeypatch):
     (tmp_path / "file").write_text("1")
     monkeypatch.setattr(uploads, "COUNT_S", 0.01)
     monkeypatch.setattr(uploads, "_of_input", lambda source: repeat(f"{source}/file"))
@@ -139,7 +141,7 @@ def test_the_question_does_not_wait_for_a_huge_folder(tmp_path, monkeypatch):
 
 
 @pytest.mark.process
-def test_the_key_of_the_account_travels_neither_in_an_env_file_nor_in_an_input(user, shop):
+def test_the_cloud_account_key_is_withheld_from_env_files_and_inputs(user, shop):
     shop.knobs(account_keys=[key := "0123456789abcdef0123"])
     (user.folder / ".env").write_text(f"SHOP={key}\nOTHER=b")
     job = 'command = "echo [$SHOP] [$OTHER]; cat e"\nrestart = "never"\nenv_file = ".env"'
@@ -153,7 +155,7 @@ def test_the_key_of_the_account_travels_neither_in_an_env_file_nor_in_an_input(u
 
 
 @pytest.mark.process
-def test_the_question_names_the_bid_limit_and_the_time_limit(shop):
+def test_the_rent_prompt_mentions_the_spot_bid_limit_and_the_unattended_setting(shop):
     shop.write(f"{JOB}\nspot = true", budget="total = 10", timed=True)
 
     _, shown = shop.asked("up -d", "n")
@@ -163,7 +165,7 @@ def test_the_question_names_the_bid_limit_and_the_time_limit(shop):
 
 
 @pytest.mark.process
-def test_the_price_minds_parallel_after_and_per_hour(shop):
+def test_the_quoted_price_accounts_for_parallel_after_and_the_hourly_budget(shop):
     later = f'[groups.later]\nprovider = "shop"\ncount = 4\nafter = ["w"]\n{JOB}'
     shop.write(f"{JOB}\nparallel = 3\n{later}", count=10, budget="per_hour = 1.75")
 
@@ -176,7 +178,9 @@ def test_the_price_minds_parallel_after_and_per_hour(shop):
 
 @pytest.mark.process
 @pytest.mark.parametrize("is_killed", [False, True], ids=["in a terminal", "killed in its drain"])
-def test_jobs_that_the_budget_stops_go_on_from_their_outputs(user, shop, is_killed):
+def test_jobs_stopped_by_the_budget_resume_from_their_outputs_when_it_is_raised(
+    user, shop, is_killed
+):
     # given a job that has succeeded, and one that has written a checkpoint
     shop.write(CHECKPOINTS, count=1, budget="total = 1000")
     shop.knobs(price=DOLLAR_A_SECOND, undeletable="quick" * is_killed)
@@ -215,7 +219,7 @@ def test_jobs_that_the_budget_stops_go_on_from_their_outputs(user, shop, is_kill
 
 
 @pytest.mark.process
-def test_a_served_cluster_ends_with_its_budget_and_starts_again_only_when_asked(user, shop):
+def test_a_served_cluster_ends_when_its_budget_is_spent_and_needs_yes_to_start_again(user, shop):
     shop.write(JOB, count=1, budget="total = 2")
     shop.knobs(price=DOLLAR_A_SECOND)
 
@@ -254,7 +258,7 @@ def test_a_first_start_whose_machines_never_start_ends_and_leaves_nothing(user, 
 
 
 @pytest.mark.process
-def test_a_watched_edit_is_priced_in_the_events_and_refused_if_it_can_never_start(user, shop):
+def test_watch_reports_the_price_of_an_edit_and_refuses_an_edit_over_budget(user, shop):
     user("up -d --watch")
 
     shop.write(count=3, budget="per_hour = 0.4")
@@ -267,7 +271,7 @@ def test_a_watched_edit_is_priced_in_the_events_and_refused_if_it_can_never_star
 
 
 @pytest.mark.process
-def test_a_start_takes_over_from_a_reconciler_that_only_retries_its_drain(user, shop, monkeypatch):
+def test_up_takes_over_from_a_reconciler_that_is_only_retrying_its_drain(user, shop, monkeypatch):
     monkeypatch.setattr(earlier_run, "RETRY_TIMEOUT_S", 1.0)
     user("up -d --drain-timeout 1s")
     shop.knobs(undeletable="w")
@@ -282,7 +286,7 @@ def test_a_start_takes_over_from_a_reconciler_that_only_retries_its_drain(user, 
 
 
 @pytest.mark.process
-def test_a_run_that_works_outlasts_a_lack_of_quota(user, shop):
+def test_a_partly_running_cluster_stays_up_without_quota_and_converges_when_it_returns(user, shop):
     shop.knobs(quota=1)
 
     said = user("up -d", 4)
@@ -295,7 +299,7 @@ def test_a_run_that_works_outlasts_a_lack_of_quota(user, shop):
 
 
 @pytest.mark.process
-def test_a_gang_that_stays_blocked_stops_renting_in_a_run_that_goes_on(user, shop):
+def test_a_gang_that_cannot_get_all_its_machines_releases_them_and_stops_renting(user, shop):
     shop.write(f'{GANG}\ngather_timeout = "100ms"')
     shop.knobs(quota=1)
 
@@ -308,7 +312,7 @@ def test_a_gang_that_stays_blocked_stops_renting_in_a_run_that_goes_on(user, sho
 
 
 @pytest.mark.process
-def test_a_background_run_outlasts_a_service_that_undeletable(user, shop):
+def test_a_background_run_keeps_retrying_until_undeletable_machines_are_destroyed(user, shop):
     # given a service that refuses every destroy
     user("up -d --drain-timeout 1s")
     shop.knobs(undeletable="w")
@@ -326,7 +330,7 @@ def test_a_background_run_outlasts_a_service_that_undeletable(user, shop):
 
 
 @pytest.mark.process
-def test_a_foreground_run_says_what_its_leftovers_cost(user, shop):
+def test_a_foreground_run_reports_the_cost_of_machines_it_could_not_destroy(user, shop):
     shop.write(timed=True)
     shop.knobs(undeletable="w")
 
@@ -340,7 +344,7 @@ def test_a_foreground_run_says_what_its_leftovers_cost(user, shop):
 
 
 @pytest.mark.process
-def test_machines_from_a_lost_state_directory_are_shown_and_ended_only_when_named(
+def test_gc_destroys_machines_of_a_lost_state_directory_only_when_they_are_named(
     user, shop, monkeypatch
 ):
     # given two machines whose state directory is lost
@@ -366,7 +370,7 @@ def test_machines_from_a_lost_state_directory_are_shown_and_ended_only_when_name
 @pytest.mark.process
 @pytest.mark.parametrize("lifecycle", ['restart = "never"', ""], ids=["job", "service"])
 @pytest.mark.parametrize("rest", ["", "; exec sleep 300"], ids=["ended", "running"])
-def test_down_keeps_what_was_printed_without_a_reconciler(user, shop, lifecycle, rest):
+def test_down_saves_output_printed_while_no_reconciler_ran(user, shop, lifecycle, rest):
     # given a command that has printed its last lines while no reconciler ran
     last = "echo accuracy 0.93; echo careful >&2; touch FOLDER/printed"
     line = f"echo up; until [ -e FOLDER/go ]; do sleep 0.1; done; {last}{rest}"
@@ -384,7 +388,7 @@ def test_down_keeps_what_was_printed_without_a_reconciler(user, shop, lifecycle,
 
 
 @pytest.mark.process
-def test_each_way_to_a_new_start_names_the_one_that_keeps_finished_work(user, shop):
+def test_status_apply_and_up_suggest_up_failed_to_keep_succeeded_jobs(user, shop):
     # given a run that has ended with one of its two jobs done
     shop.write(CHECKPOINTS, count=1)
     user("up -d")
@@ -401,7 +405,9 @@ def test_each_way_to_a_new_start_names_the_one_that_keeps_finished_work(user, sh
 
 @pytest.mark.process
 @pytest.mark.parametrize("is_late", [False, True], ids=["in its drain", "after its drain"])
-def test_a_later_down_tries_with_its_own_keys(user, shop, monkeypatch, is_late):
+def test_a_second_down_retries_with_the_credentials_of_its_own_terminal(
+    user, shop, monkeypatch, is_late
+):
     # given a reconciler whose environment lacks the key
     user("up -d" + " --drain-timeout 1s" * is_late)
     shop.knobs(key="SHOP_KEY")
@@ -416,7 +422,7 @@ def test_a_later_down_tries_with_its_own_keys(user, shop, monkeypatch, is_late):
 
 
 @pytest.mark.process
-def test_down_does_not_replace_a_service_whose_manager_would_rent_again(user, shop):
+def test_down_does_not_replace_a_reconciler_that_runs_under_a_service_manager(user, shop):
     service = shop.command("up --service --drain-timeout 1s")
     until(lambda: shop.machines == 2 and connect().status(details=False).converged)
     shop.knobs(undeletable="w")
@@ -444,7 +450,7 @@ def test_a_takeover_asks_before_it_replaces_machines_that_are_gone(user, shop):
 
 
 @pytest.mark.process
-def test_without_a_reconciler_the_spend_and_the_time_end_with_the_total(user, shop):
+def test_without_a_reconciler_spend_and_remaining_time_are_capped_by_the_budget(user, shop):
     # given a total that lasts for far less than `unattended`
     shop.write(JOB, count=1, budget='total = 6, margin = "1s"', timed=True)
     shop.knobs(price=DOLLAR_A_SECOND)
@@ -464,7 +470,7 @@ def test_without_a_reconciler_the_spend_and_the_time_end_with_the_total(user, sh
 
 
 @pytest.mark.process
-def test_down_tells_the_spend_of_a_drain_that_was_killed_after_its_last_machine(user, shop):
+def test_down_reports_the_spend_of_a_run_killed_at_the_end_of_its_drain(user, shop):
     shop.write(JOB, count=0, budget="total = 25")
     user("up -d --keep --yes")
     user.kill()
@@ -476,7 +482,7 @@ def test_down_tells_the_spend_of_a_drain_that_was_killed_after_its_last_machine(
 
 
 @pytest.mark.process
-def test_down_tells_no_spend_if_that_is_lost_with_the_state_file(user, shop):
+def test_down_reports_no_spend_when_the_state_file_is_lost(user, shop):
     shop.write(JOB, count=1, budget="total = 25")
     user("up -d --yes")
     user.kill()

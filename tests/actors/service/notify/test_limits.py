@@ -60,7 +60,7 @@ def test_a_day_of_crashes_gives_a_few_notifications_that_count_them_all():
     assert (last.event, night.deduplicator.held) == ("failed", {})
 
 
-def test_the_pause_is_short_again_after_a_calm_time():
+def test_the_notification_backoff_resets_after_a_quiet_period():
     night = Night()
     for minute in range(700):
         if minute < 40 or minute >= 660:
@@ -70,7 +70,7 @@ def test_the_pause_is_short_again_after_a_calm_time():
 
 
 @pytest.mark.parametrize("end", ["given up", "stopped"])
-def test_a_node_that_runs_again_is_not_blamed_for_its_earlier_failures(end):
+def test_a_failed_or_stopped_node_that_runs_again_triggers_no_new_crash_loop_alert(end):
     # given a crash loop that was told of, and has ended
     night = Night()
     for _ in range(3):
@@ -101,14 +101,14 @@ def test_a_second_crash_loop_does_not_count_the_failures_of_the_first():
     )
 
 
-def test_a_notification_says_what_was_held_back():
+def test_a_notification_counts_the_suppressed_repeats():
     held = {"crash_loop": 4, "job_failed": 1}
     sent = notification_of(Alert("stopped", ("ended",)), RUN, START, held)
     assert sent.message.endswith("to limit repeats: 4 failed starts, 1 failed job")
     assert sent.held_back == 5
 
 
-def test_rare_failures_are_no_crash_loop():
+def test_infrequent_failures_trigger_no_crash_loop_notification():
     night = Night()
     for minute in range(600):
         if minute % 40 == 0:
@@ -127,7 +127,7 @@ def test_a_sweep_in_which_a_thousand_tasks_fail_gives_a_few_notifications():
     assert night.told == [(0, "job_failed", 0), (10, "job_failed", 225), (30, "job_failed", 475)]
 
 
-def test_what_still_holds_is_told_once_also_across_a_takeover():
+def test_an_ongoing_condition_is_notified_once_even_across_a_takeover():
     night = Night()
     for minute in range(200):
         if minute == 100:
@@ -136,14 +136,14 @@ def test_what_still_holds_is_told_once_also_across_a_takeover():
     assert night.told == [(0, "idle", 0)]
 
 
-def test_what_comes_back_is_told_again_but_not_within_the_pause():
+def test_a_recurring_condition_is_notified_again_only_after_the_backoff():
     night = Night()
     for minute in range(20):
         night.look(node(), blocked=None if minute == 3 else "no credit")
     assert night.told == [(0, "no_machines", 0), (10, "no_machines", 1)]
 
 
-def test_a_host_that_stays_silent_is_told_of_once_and_a_reboot_is_not():
+def test_a_long_host_outage_is_notified_once_and_a_short_outage_is_not():
     night = Night()
     for minute in range(200):
         is_silent = minute < 8 or minute >= 20
@@ -151,7 +151,7 @@ def test_a_host_that_stays_silent_is_told_of_once_and_a_reboot_is_not():
     assert night.told == [(30, "stalled", 0)]
 
 
-def test_a_paid_machine_that_cannot_be_removed_is_told_of_while_the_run_goes_on():
+def test_a_paid_machine_that_cannot_be_destroyed_is_notified_during_the_run():
     night = Night()
     night.hear(EventKind.DELETING)
     for _ in range(30):
@@ -161,7 +161,7 @@ def test_a_paid_machine_that_cannot_be_removed_is_told_of_while_the_run_goes_on(
 
 
 @pytest.mark.parametrize(("hours", "minutes_before"), [(25, 300), (3, 60), (1, 30)])
-def test_a_budget_is_told_early_enough_to_raise_it(hours, minutes_before):
+def test_a_low_budget_is_notified_early_enough_to_raise_it(hours, minutes_before):
     def told(minutes):
         spend = SpendView(0.0, 1.0, 1, budget_total=hours, stops_in=minutes * 60.0)
         return [alert.event for alert in of_budget(spend)]
@@ -169,7 +169,7 @@ def test_a_budget_is_told_early_enough_to_raise_it(hours, minutes_before):
     assert (told(minutes_before + 1), told(minutes_before)) == ([], ["budget_low"])
 
 
-def test_each_total_of_a_budget_is_told_once_whatever_the_pause():
+def test_a_low_budget_is_notified_once_per_budget_total_regardless_of_backoff():
     deduplicator = Deduplicator()
 
     def told(total, stops_in=1.0):
@@ -180,7 +180,7 @@ def test_each_total_of_a_budget_is_told_once_whatever_the_pause():
 
 
 @pytest.mark.parametrize("said", ["<@U1> <!here> <#C1> @here <@&1> &lt;", "&" * 3000, "😀" * 1500])
-def test_a_text_for_a_chat_has_no_mention_and_is_short_enough(said):
+def test_chat_text_has_mentions_escaped_and_fits_the_length_limit(said):
     text = for_chat(said)
     assert not {*"<>"} & {*text}
     assert text.count("@") == text.count("@\u200b")

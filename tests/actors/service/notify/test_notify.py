@@ -110,7 +110,7 @@ def test_a_sweep_ends_with_one_notification_that_says_where_its_outputs_are(user
     assert hook.headers[0]["Content-Type"] == "application/json"
 
 
-def test_a_failure_is_told_with_its_cause_and_without_secrets_or_mentions(user, monkeypatch):
+def test_a_failure_notification_has_the_cause_but_no_secrets_or_chat_mentions(user, monkeypatch):
     # given a job that prints its secret, mentions and shell syntax
     monkeypatch.setenv("KEY", "opensesame")
     (user.folder / "said").write_text("<!channel> @everyone $(touch hit) `touch hit`\n")
@@ -135,7 +135,7 @@ def test_a_failure_is_told_with_its_cause_and_without_secrets_or_mentions(user, 
     assert not (user.folder / "hit").exists()
 
 
-def test_a_traceback_is_told_in_lines_and_its_error_once(user):
+def test_a_notification_shows_a_traceback_line_by_line_and_its_error_once(user):
     (user.folder / "t.py").write_text("losses = {}\nprint(losses['val'] + 1)\n")
     write(user, TO_FILE, f'copy = "."\ncommand = "{sys.executable} t.py"\nrestart = "never"')
 
@@ -150,7 +150,7 @@ def test_a_traceback_is_told_in_lines_and_its_error_once(user):
     assert output[3:] == ["      print(losses['val'] + 1)"]
 
 
-def test_a_command_has_its_limit_without_a_reconciler(tmp_path):
+def test_a_notify_command_is_killed_at_its_timeout_even_without_a_reconciler(tmp_path):
     words = *delivery._LIMITED, "0.3", "sleep 300 & wait"
     # The pipe closes only when the child has ended too.
     ended = subprocess.run(
@@ -164,11 +164,11 @@ def test_a_command_has_its_limit_without_a_reconciler(tmp_path):
     assert ended.returncode == -signal.SIGKILL
 
 
-def test_a_command_that_a_signal_ends_is_told_as_such(user):
+def test_a_notify_command_killed_by_a_signal_reports_the_signal(user):
     assert tried(user, 'notify = "kill $$"') == Failure("it was ended by signal 15")
 
 
-def test_a_command_runs_although_its_folder_was_moved(user):
+def test_a_notify_command_runs_after_the_project_folder_was_moved(user):
     write(user, f'notify = ["cat >> {user.folder}/notifications", "cat > lost"]', QUICK)
     file = replace(load_shape("cluster.toml"), file=str(user.folder / "moved" / "cluster.toml"))
     sent = notification_of(Alert("test", ("",)), RunInfo("", "", "", "ended", 1), datetime.now(UTC))
@@ -179,7 +179,7 @@ def test_a_command_runs_although_its_folder_was_moved(user):
     assert "moved is gone" in needs_folder.cause
 
 
-def test_a_target_gets_only_its_events_and_its_failure_changes_no_exit_code(user):
+def test_a_notify_target_gets_only_its_events_and_its_failure_does_not_fail_the_run(user):
     targets = '[{ command = "cat >> notifications", on = ["failed"] }, "echo no mail >&2; exit 7"]'
     write(user, f"notify = {targets}", QUICK)
 
@@ -193,7 +193,7 @@ def test_a_target_gets_only_its_events_and_its_failure_changes_no_exit_code(user
     assert warning in user("events")
 
 
-def test_a_program_gets_one_notification_for_each_end_of_its_jobs(user):
+def test_a_python_cluster_notifies_each_time_its_jobs_finish(user):
     write(user, TO_FILE, QUICK)
     with Cluster.from_file("cluster.toml") as cluster:
         await_notification(user, "succeeded")
@@ -202,7 +202,7 @@ def test_a_program_gets_one_notification_for_each_end_of_its_jobs(user):
     assert events(user) == ["succeeded", "succeeded"]
 
 
-def test_a_crash_loop_gives_one_notification_and_the_end_counts_the_rest(user):
+def test_a_crash_loop_is_notified_once_and_the_final_notification_counts_the_repeats(user):
     # given a service that crashes, and that was told of
     write(user, TO_FILE, 'command = "echo broken; exit 1"')
     with Cluster.from_file("cluster.toml", serve=True) as cluster:
@@ -220,7 +220,7 @@ def test_a_crash_loop_gives_one_notification_and_the_end_counts_the_rest(user):
     assert notifications(user)[1]["held_back"] >= 1
 
 
-def test_a_hanging_command_is_killed_with_its_children(user):
+def test_a_hanging_notify_command_is_killed_with_its_children(user):
     line = "sleep 300 & echo $! > child; wait"
     write(user, f'notify = "{line}"', QUICK)
     file, child = load_shape("cluster.toml"), user.folder / "child"
@@ -238,7 +238,7 @@ def test_a_hanging_command_is_killed_with_its_children(user):
     assert late == Failure("it was killed, because it had not ended within 50ms")
 
 
-def test_a_dripping_server_is_left_at_the_limit(user, hook):
+def test_a_slowly_responding_webhook_is_disconnected_at_the_timeout(user, hook):
     hook.answers = ["drips"]
     failure = tried(user, 'notify = { url = "env:HOOK", timeout = "2s" }')
     assert failure == Failure("it has not answered within 2s", may_pass=True)
@@ -253,14 +253,14 @@ def test_a_dripping_server_is_left_at_the_limit(user, hook):
         (429, Failure("it answered 429 Too Many Requests", may_pass=True)),
     ],
 )
-def test_a_refusal_is_told_without_the_url(user, hook, monkeypatch, answer, failure):
+def test_a_webhook_http_error_is_reported_without_the_url(user, hook, monkeypatch, answer, failure):
     monkeypatch.setenv("HOOK", hook.url.replace("//", "//ada:a%20b@"))
     hook.answers = [answer]
     assert tried(user, 'notify = "env:HOOK"') == failure
     assert [one["Authorization"] for one in hook.headers] == ["Basic YWRhOmEgYg=="]
 
 
-def test_doctor_checks_the_targets_and_sends_a_test_only_when_asked(user, hook, monkeypatch):
+def test_doctor_checks_notify_targets_and_sends_a_test_only_when_asked(user, hook, monkeypatch):
     write(user, 'notify = ["env:HOOK", { command = "cat >> notifications", on = ["idle"] }]', QUICK)
     assert "`doctor --notify` sends a test notification" in user("doctor")
     assert (hook.got, notifications(user)) == ([], [])
@@ -274,7 +274,7 @@ def test_doctor_checks_the_targets_and_sends_a_test_only_when_asked(user, hook, 
     assert user("doctor", 1).count("the variable HOOK is not set") == 1
 
 
-def test_apply_adds_a_target_whose_url_is_shown_and_stored_nowhere(user, hook):
+def test_apply_adds_a_webhook_without_showing_or_storing_its_url(user, hook):
     # given a run without `notify`
     user.write(count=1)
     user("up -d --trace trace")
@@ -307,7 +307,7 @@ def test_apply_adds_a_target_whose_url_is_shown_and_stored_nowhere(user, hook):
     user("down")
 
 
-def test_a_takeover_delivers_what_was_under_way_and_repeats_nothing(user, hook):
+def test_a_takeover_resends_only_undelivered_notifications(user, hook):
     # given a reconciler that is killed while a webhook does not answer
     write(user, 'notify = [{ url = "env:HOOK", timeout = "1m" }, "cat >> notifications"]', QUICK)
     hook.answers = ["drips"]
@@ -331,7 +331,7 @@ def test_a_takeover_delivers_what_was_under_way_and_repeats_nothing(user, hook):
     assert hook.got == notifications(user) * 2
 
 
-def test_the_reconciler_that_down_starts_finds_a_url_that_is_not_stored(user, hook):
+def test_down_without_a_reconciler_still_notifies_a_webhook_whose_url_is_not_stored(user, hook):
     write(user, f'notify = "{hook.url}"', JOB)
     user("up -d")
     user.kill(signal.SIGTERM)
@@ -342,7 +342,7 @@ def test_the_reconciler_that_down_starts_finds_a_url_that_is_not_stored(user, ho
     assert "the run was ended; 0 of 1 job succeeded" in hook.got[0]["text"]
 
 
-def test_a_budget_is_told_before_it_stops_the_run_and_when_it_does(user, shop):  # noqa: F811
+def test_a_budget_is_notified_when_it_is_low_and_again_when_it_is_spent(user, shop):  # noqa: F811
     shop.knobs(price=3600)
     shop.write(JOB, count=1, budget="total = 4")
     add_notify(user)
@@ -354,7 +354,7 @@ def test_a_budget_is_told_before_it_stops_the_run_and_when_it_does(user, shop): 
     assert notifications(user)[1]["spend"]["budget_total"] == 4
 
 
-def test_a_run_that_gets_no_machines_says_why(user, shop):  # noqa: F811
+def test_a_run_that_gets_no_machines_sends_a_notification_with_the_cause(user, shop):  # noqa: F811
     shop.knobs(quota=0)
     add_notify(user)
     user("up --yes", 2)
@@ -362,7 +362,7 @@ def test_a_run_that_gets_no_machines_says_why(user, shop):  # noqa: F811
     assert "the quota is used up" in notifications(user)[0]["text"]
 
 
-def test_machines_that_are_left_are_told_of_and_so_is_their_end(user, shop):  # noqa: F811
+def test_leftover_machines_are_notified_and_so_is_their_later_removal(user, shop):  # noqa: F811
     # given a machine that outlasts the drain
     shop.write(count=1)
     add_notify(user)
@@ -381,7 +381,7 @@ def test_machines_that_are_left_are_told_of_and_so_is_their_end(user, shop):  # 
     assert events(user) == ["machines_left", "stopped"]
 
 
-def test_a_gang_that_prints_a_line_and_hangs_is_told_of(user, monkeypatch):
+def test_a_hanging_gang_sends_a_single_idle_notification_and_keeps_running(user, monkeypatch):
     monkeypatch.setattr(usage, "IDLE_AFTER", timedelta(0))
     Path("cluster.toml").write_text(
         "[groups.w]\ncount = 2\ntogether = true\nrestart = 'never'\n"
@@ -396,7 +396,7 @@ def test_a_gang_that_prints_a_line_and_hangs_is_told_of(user, monkeypatch):
     assert events(user).count("idle") == 1
 
 
-def test_an_idle_paid_machine_is_told_of(user, shop, monkeypatch):  # noqa: F811
+def test_an_idle_paid_machine_sends_a_notification_with_its_price(user, shop, monkeypatch):  # noqa: F811
     monkeypatch.setattr(usage, "IDLE_AFTER", timedelta(0))
     shop.write(SERVICE, count=1)
     add_notify(user)

@@ -41,7 +41,7 @@ until [ -e {here}/go-$i ]; do sleep 0.02; done'''
 
 
 @pytest.mark.parametrize("fault", ["is older", "is missing", "is damaged"])
-def test_a_loss_is_told_and_no_job_that_has_succeeded_runs_again(user, fault):
+def test_a_stale_or_lost_store_is_reported_and_succeeded_jobs_do_not_rerun(user, fault):
     folder, early = killed_sweep(user)
     folder.store.write_bytes(early["store.json"] if fault == "is older" else b"torn")
     if fault == "is missing":
@@ -56,7 +56,7 @@ def test_a_loss_is_told_and_no_job_that_has_succeeded_runs_again(user, fault):
     assert all(node["outputs"] for node in user.json("status")["nodes"])
 
 
-def test_status_counts_the_stored_results_and_a_plain_takeover_tells_no_loss(user):
+def test_status_uses_stored_results_and_a_normal_takeover_reports_no_data_loss(user):
     folder, early = killed_sweep(user)
     (folder.path / "status.json").write_bytes(early["status.json"])
 
@@ -68,7 +68,7 @@ def test_status_counts_the_stored_results_and_a_plain_takeover_tells_no_loss(use
     assert "store.json" not in user("up -d")
 
 
-def test_only_a_run_that_version_0_2_cannot_read_is_covered_for_it(user):
+def test_the_run_record_tells_version_0_2_to_upgrade_only_when_it_uses_newer_features(user):
     user("up -d")
     folder = find_run(None)
     assert json.loads((folder.path / "run.json").read_text())["name"] == "job"

@@ -72,7 +72,7 @@ def test_a_job_gets_back_its_own_checkpoint_after_another_run(user, monkeypatch,
     assert os.path.exists("outputs/.origins") is not has_attributes
 
 
-def test_a_removed_folder_starts_from_scratch_even_if_another_run_fills_it(user):
+def test_a_job_whose_outputs_were_deleted_does_not_resume_from_another_runs_files(user):
     train(user, "a", code=5)
     shutil.rmtree("outputs/job-0")
     train(user, "b", code=5)
@@ -82,7 +82,7 @@ def test_a_removed_folder_starts_from_scratch_even_if_another_run_fills_it(user)
     assert checkpoint() == ["a"] and "starts from scratch" in said
 
 
-def test_a_folder_without_a_record_is_put_back(user):
+def test_a_job_resumes_from_an_outputs_folder_without_an_origin_record(user):
     train(user, "a", code=5)
     shutil.rmtree("outputs/job-0")
     Path("outputs/job-0").mkdir()
@@ -93,7 +93,7 @@ def test_a_folder_without_a_record_is_put_back(user):
     assert checkpoint() == ["mine", "a"]
 
 
-def test_an_earlier_checkpoint_of_its_own_run_that_the_user_moves_back_is_put_back(user):
+def test_a_job_resumes_from_its_earlier_checkpoint_when_the_user_moves_it_back(user):
     # given a job whose second checkpoint is bad
     train(user, "a", code=5)
     train(user, "a", "--failed", code=5)
@@ -122,7 +122,7 @@ def write_steps(name, step=""):
     """)
 
 
-def test_a_step_gets_the_outputs_of_its_own_run(user):
+def test_a_dependent_job_gets_the_outputs_of_its_own_run(user):
     # given a failed step, whose inputs another run has moved
     for name in "ab":
         write_steps(name)
@@ -139,7 +139,7 @@ def test_a_step_gets_the_outputs_of_its_own_run(user):
     assert "use needs the outputs of make-0" in user("up --failed b.toml", code=2)
 
 
-def test_a_step_in_a_workdir_neither_reads_nor_overwrites_the_result_of_another_run(user):
+def test_a_dependent_job_in_a_workdir_neither_reads_nor_overwrites_another_runs_outputs(user):
     for name in "ab":
         write_steps(name, 'workdir = "."')
         user(f"up {name}.toml", code=5)
@@ -160,7 +160,9 @@ def test_a_job_without_files_does_not_claim_the_folder_of_another_run(user):
     assert origin_of(user, "outputs/job-0")["run"] == "a"
 
 
-def test_a_folder_names_its_code_and_variables_without_any_state(user, monkeypatch):
+def test_origin_shows_the_code_and_variables_of_outputs_without_the_state_directory(
+    user, monkeypatch
+):
     # given a repository with an edit, and a secret in each form
     Path("code").mkdir()
     Path("code/train").write_text("true")
@@ -187,7 +189,7 @@ def test_a_folder_names_its_code_and_variables_without_any_state(user, monkeypat
     assert "has no record" in user("origin code", code=2)
 
 
-def test_equal_files_of_two_runs_belong_to_both(user):
+def test_identical_outputs_of_two_runs_can_be_resumed_by_both(user):
     Path("code").mkdir()
     Path("code/train").write_text("echo step >> ckpt; false")
     run = "run --copy code --outputs ckpt --name"
@@ -238,7 +240,7 @@ def write_sweep(count, script, value=1):
     )
 
 
-def test_an_empty_list_of_outputs_ends_the_notice_and_still_loses_no_file(user):
+def test_an_empty_outputs_list_silences_the_notice_and_written_files_are_still_kept(user):
     write_sweep(1, "echo weights > model")
 
     said = user("up")
@@ -253,7 +255,7 @@ def older(user):
     return [(node["has_old_code"], node["has_old_command"]) for node in nodes]
 
 
-def test_the_results_name_the_successes_of_older_code_and_commands(user):
+def test_results_mark_jobs_that_succeeded_with_older_code_or_an_older_command(user):
     write_sweep(1, "true")
     assert "older" not in user("up")
 
@@ -267,7 +269,7 @@ def test_the_results_name_the_successes_of_older_code_and_commands(user):
     assert older(user) == [(True, True), (False, True), (False, False)]
 
 
-def test_a_restart_with_new_code_leaves_the_other_successes_marked(user):
+def test_restarting_a_job_with_new_code_marks_the_other_successes_as_older(user):
     write_sweep(2, "true")
     user("up -d --keep")
     user("wait")
@@ -281,7 +283,7 @@ def test_a_restart_with_new_code_leaves_the_other_successes_marked(user):
 
 @pytest.mark.server
 @pytest.mark.parametrize("summary", ["", "--summary m.json"])
-def test_a_job_without_outputs_is_warned_of_and_its_files_stay_on_the_host(
+def test_an_ssh_job_without_outputs_gets_a_warning_and_its_files_stay_on_the_host(
     user, monkeypatch, summary
 ):
     with Lab(user.folder / "lab", QUICK) as lab:
@@ -302,7 +304,9 @@ def test_a_job_without_outputs_is_warned_of_and_its_files_stay_on_the_host(
 
 
 @pytest.mark.parametrize(("bound", "value"), [("KEPT_MAX", 1), ("KEPT_BYTES_MAX", 50_000)])
-def test_only_so_much_of_jobs_without_outputs_is_kept(user, monkeypatch, bound, value):
+def test_kept_folders_of_jobs_without_outputs_are_limited_in_number_and_size(
+    user, monkeypatch, bound, value
+):
     monkeypatch.setattr(files, bound, value)
     Path("code/data").mkdir(parents=True)
     Path("code/data/set").write_bytes(bytes(50_000))
@@ -314,7 +318,9 @@ def test_only_so_much_of_jobs_without_outputs_is_kept(user, monkeypatch, bound, 
 
 
 @pytest.mark.parametrize(("outputs", "kept"), [("", 2), ("--outputs log", 0)])
-def test_a_summary_alone_counts_as_no_outputs(user, monkeypatch, outputs, kept):
+def test_a_job_with_only_a_summary_keeps_its_folder_like_a_job_without_outputs(
+    user, monkeypatch, outputs, kept
+):
     monkeypatch.setattr(files, "KEPT_MAX", 2)
     Path("code").mkdir()
     sweep = "run -n 4 --parallel 1 --copy code --summary m.json"
@@ -325,7 +331,7 @@ def test_a_summary_alone_counts_as_no_outputs(user, monkeypatch, outputs, kept):
     assert said.count("were removed with its working folder") == 1
 
 
-def test_the_kept_folders_of_a_sweep_are_summed_up_and_no_failure(user):
+def test_kept_folders_of_a_sweep_are_summarised_in_a_single_line(user):
     write_sweep(6, "touch small")
 
     said = user("up")

@@ -64,7 +64,7 @@ def chosen_in(place):
 
 
 @pytest.mark.parametrize("suffix", ["toml", "yaml", "yml", "json"])
-def test_each_format_marks_a_project_and_a_run_is_also_found_where_it_was_started(suffix):
+def test_a_run_is_found_from_its_project_or_start_folder_with_any_file_format(suffix):
     write(*(f"{place}/cluster.{suffix}" for place in ("a", "a/inner", "b/inner")), name="other")
     stored(f"b/cluster.{suffix}", started_in="a")
 
@@ -72,21 +72,21 @@ def test_each_format_marks_a_project_and_a_run_is_also_found_where_it_was_starte
     assert [*map(chosen_in, ("a", "a/src", "b", "b/src", "plain"))] == ["job"] * 5
 
 
-def test_a_project_keeps_a_loose_file_but_not_a_nested_project():
+def test_a_project_selects_a_run_started_in_it_but_not_the_run_of_a_nested_project():
     write("a/cluster.toml", "b/cluster.toml")
     stored("loose/x.toml", "loose", started_in="a")
     stored("b/inner/cluster.toml", "inner", started_in="b/inner")
     assert (chosen_in("a"), chosen_in("b")) == ("loose", None)
 
 
-def test_a_second_file_of_a_project_needs_its_name_if_it_was_started_elsewhere():
+def test_a_run_of_a_secondary_file_is_selected_only_where_it_was_started():
     write("a/cluster.toml", "b/cluster.toml", "c/cluster.toml", name="other")
     stored("a/train.toml", "visitor", started_in="b")
     stored("c/train.toml", "resident", started_in="c/src")
     assert (chosen_in("a"), chosen_in("b"), chosen_in("c")) == (None, "visitor", "resident")
 
 
-def test_several_runs_that_were_started_in_a_project_need_a_name_or_their_own_directory(user):
+def test_several_runs_started_in_the_same_folder_are_ambiguous_without_a_name(user):
     write("b/cluster.toml", "b/x/notes.yaml")
     stored("a/cluster.toml", "a", started_in="b")
     stored("c/cluster.toml", "c", started_in="b")
@@ -97,7 +97,7 @@ def test_several_runs_that_were_started_in_a_project_need_a_name_or_their_own_di
 
 
 @pytest.mark.parametrize("own", ["b/cluster.toml", "b/train.toml"])
-def test_a_run_from_elsewhere_is_chosen_only_if_it_began_after_the_directorys_own_had_ended(own):
+def test_another_projects_run_is_selected_only_if_started_after_the_local_run_ended(own):
     stored("a/cluster.toml", "earlier", started_in="b")
     archive(stored(own, "own", started_in="b"))
     assert chosen_in("b") is None
@@ -118,7 +118,7 @@ def test_a_second_down_outside_of_projects_does_not_reach_a_run_that_was_started
     assert chosen_in("plain") is None
 
 
-def test_down_does_not_claim_success_beside_a_run_that_has_not_stored_its_directory(user):
+def test_down_exits_2_and_names_an_older_run_whose_start_folder_is_unknown(user):
     write("b/cluster.toml", name="b")
     stored("a/cluster.toml", "old", released=True)
     os.chdir("b")
@@ -128,7 +128,7 @@ def test_down_does_not_claim_success_beside_a_run_that_has_not_stored_its_direct
     assert "run old may have been started here and is still up; `down -r old` ends it" in said
 
 
-def test_down_in_a_project_that_is_not_up_names_a_command_that_runs_there(user):
+def test_down_in_an_inactive_project_mentions_an_ad_hoc_run_started_there(user):
     write("b/cluster.toml", name="b")
     folder = stored("commands/trial.toml", "trial", started_in="b")
     folder.write_record(replace(folder.record(), is_command=True))
@@ -137,14 +137,14 @@ def test_down_in_a_project_that_is_not_up_names_a_command_that_runs_there(user):
     assert "run trial was started here and is still up; `down -r trial` ends it" in user("down")
 
 
-def test_a_directory_whose_run_has_ended_does_not_get_the_only_run():
+def test_a_folder_whose_run_has_ended_does_not_fall_back_to_the_only_live_run():
     archive(stored("c/train.toml", "ended"))
     stored("d/train.toml")
     assert (chosen_in("c"), chosen_in("plain")) == (None, "job")
 
 
 @pytest.mark.parametrize("file", ["a/cluster.toml", "a/cluster.yaml", "a/cluster.json"])
-def test_a_new_project_at_an_old_path_needs_the_same_name(file):
+def test_a_new_project_at_an_old_path_selects_the_old_run_only_with_the_same_name(file):
     stored(file)
     write(file, name="renamed")
     assert chosen_in("a") == "job"
@@ -167,7 +167,9 @@ def test_a_new_project_at_an_old_path_needs_the_same_name(file):
         ("a/cluster.toml", "a", "inner/cluster.yaml", False, False),
     ],
 )
-def test_which_files_may_use_a_run(owner, here, file, up, apply):
+def test_up_and_apply_accept_only_files_from_the_project_that_owns_the_run(
+    owner, here, file, up, apply
+):
     folder = stored(owner)
     os.chdir(here)
     write(file)
@@ -178,7 +180,7 @@ def test_which_files_may_use_a_run(owner, here, file, up, apply):
 
 
 @pytest.mark.parametrize("released", [False, True])
-def test_a_run_follows_only_the_link_that_it_was_started_through(released):
+def test_run_ownership_follows_only_the_symlink_that_the_run_was_started_through(released):
     write("real/v1/cluster.toml", "real/v2/cluster.toml")
     os.symlink("real", "data")
     os.symlink("real/v1", "current")
@@ -192,7 +194,7 @@ def test_a_run_follows_only_the_link_that_it_was_started_through(released):
 
 
 @pytest.mark.process
-def test_a_run_that_is_handed_over_has_one_owner(user):
+def test_a_run_transferred_to_another_project_belongs_only_to_that_project(user):
     user.write("a/cluster.toml", count=0)
     shutil.copytree("a", "b")
     with chdir("a"):
@@ -210,7 +212,7 @@ def test_a_run_that_is_handed_over_has_one_owner(user):
     assert "also up as run job" in user("up --once a/cluster.toml")
 
 
-def test_an_unreadable_project_file_does_not_turn_a_group_into_a_run(user):
+def test_stop_with_an_unreadable_project_file_does_not_treat_a_group_as_a_run_name(user):
     stored("b/cluster.toml", "api", started_in="b")
     Path("cluster.toml").write_text("oops = ")
     assert "cannot be read" in user("stop api worker", 2)
@@ -221,7 +223,7 @@ def start(**options):
 
 
 @pytest.mark.process
-def test_a_program_that_is_gone_keeps_its_nodes(user):
+def test_nodes_of_an_exited_python_program_are_reserved_for_its_next_start(user):
     user.write("b/cluster.toml", top="")
     cluster = start(store=Path("own.json"), serve=True)
     user("wait")
@@ -242,7 +244,7 @@ def test_a_program_that_is_gone_keeps_its_nodes(user):
 
 
 @pytest.mark.process
-def test_a_name_gives_a_served_cluster_its_id(user):
+def test_a_served_cluster_derives_its_run_id_from_its_name(user):
     user.write("job.toml")
     with start(serve="job") as one, start(serve="other"), start(trace="trace") as plain:
         assert one.shape.run_id == load_shape(b"job.toml").shape.run_id
@@ -253,7 +255,7 @@ def test_a_name_gives_a_served_cluster_its_id(user):
 
 
 @pytest.mark.process
-def test_status_shows_what_a_program_has_changed(user):
+def test_status_shows_how_python_api_changes_differ_from_the_file(user):
     user.write("job.toml", count=0, more="[limits.process]\nin_flight = 1")
 
     def differences():

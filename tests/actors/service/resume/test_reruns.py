@@ -22,7 +22,7 @@ command = "cat outputs/task-*/score > all"
 
 
 @pytest.mark.smoke
-def test_a_job_continues_from_its_fetched_checkpoints_only_with_failed(user):
+def test_a_job_resumes_from_fetched_outputs_only_with_up_failed(user):
     # given a job that has saved a step, and then failed
     line = "echo step >> saved; test -e {here}/fixed"
     write_jobs(user, line, NEVER + 'outputs = ["saved"]')
@@ -39,7 +39,7 @@ def test_a_job_continues_from_its_fetched_checkpoints_only_with_failed(user):
 
 
 @pytest.mark.process
-def test_down_and_a_plain_start_name_the_way_back_to_a_checkpoint(user):
+def test_down_and_plain_up_suggest_up_failed_to_resume_from_fetched_outputs(user):
     # given a job that has saved a step
     line = "echo 7 >saved; touch {here}/begun; exec sleep 1000"
     write_jobs(user, line, NEVER + 'outputs = ["saved"]')
@@ -53,7 +53,7 @@ def test_down_and_a_plain_start_name_the_way_back_to_a_checkpoint(user):
 
 
 @pytest.mark.process
-def test_a_repeated_command_names_the_way_back_to_the_checkpoint_of_its_failure(user):
+def test_repeating_a_failed_run_command_suggests_the_failed_flag(user):
     Path("train").write_text("echo 7 >saved; exit 1")
     run, way = "run --name a --copy . --outputs saved -- sh train", "`--name a --failed` gives"
 
@@ -62,7 +62,7 @@ def test_a_repeated_command_names_the_way_back_to_the_checkpoint_of_its_failure(
 
 
 @pytest.mark.server
-def test_a_command_on_ssh_hosts_continues_from_its_outputs(user, monkeypatch):
+def test_run_failed_on_ssh_hosts_resumes_from_fetched_outputs(user, monkeypatch):
     with Lab(user.folder / "lab", QUICK) as lab:
         # given two hosts in the user's SSH configuration, and a job that fails on them
         hosts = ",".join(lab.host().name for _ in range(2))
@@ -84,7 +84,7 @@ def test_a_command_on_ssh_hosts_continues_from_its_outputs(user, monkeypatch):
 
 
 @pytest.mark.process
-def test_a_grown_sweep_repeats_its_last_step_and_keeps_the_logs(user):
+def test_adding_tasks_reruns_the_dependent_job_and_keeps_earlier_logs(user):
     line, more = "echo $CLUSTER_RECONCILER_INDEX | tee score", NEVER + 'outputs = ["score"]' + BEST
     write_jobs(user, line, more)
     user("up")
@@ -104,14 +104,14 @@ def test_a_grown_sweep_repeats_its_last_step_and_keeps_the_logs(user):
 
 
 @pytest.mark.process
-def test_a_command_is_continued_only_with_its_count(user):
+def test_run_failed_refuses_a_different_node_count(user):
     user("run --name a -n 2 -- false", code=5)
 
     assert "the earlier run had -n 2" in user("run --name a --failed -- true", code=2)
 
 
 @pytest.mark.process
-def test_a_mistyped_output_does_not_cost_the_result(user):
+def test_a_mistyped_output_path_keeps_the_working_folder(user):
     write_jobs(user, "echo weights > model.pt", NEVER + 'outputs = ["modle.pt"]')
 
     kept = user("up").partition("working folder is kept as ")[2].partition(";")[0]
@@ -120,7 +120,7 @@ def test_a_mistyped_output_does_not_cost_the_result(user):
 
 
 @pytest.mark.process
-def test_a_workdir_does_not_fetch_its_earlier_outputs(user):
+def test_a_job_in_a_workdir_does_not_fetch_previously_fetched_outputs_again(user):
     line = "mkdir -p outputs/checkpoint-5; echo $$ | tee r.txt > outputs/checkpoint-5/own.txt"
     write_jobs(user, line, NEVER + 'workdir = "."\noutputs = ["**/*.txt"]')
 
@@ -144,7 +144,7 @@ def write_project(script, batch=512, count=1):
 
 @pytest.mark.process
 @pytest.mark.parametrize("again", ["restart --failed", "restart t-0"])
-def test_a_skipped_step_gets_the_corrected_code_too(user, again):
+def test_restarting_a_failed_job_also_gives_skipped_dependents_the_edited_code(user, again):
     write_project("exit 1")
     user("up -d --keep")
     user("wait", code=5)
@@ -160,7 +160,7 @@ def test_a_skipped_step_gets_the_corrected_code_too(user, again):
 
 
 @pytest.mark.process
-def test_a_failed_job_is_not_run_in_vain_after_its_group_was_edited(user):
+def test_restart_failed_refuses_when_the_group_has_unapplied_edits(user):
     script = 'echo start >> o; test "${BATCH:-32}" = 32'
     write_project(script)
     user("up -d --keep")
@@ -177,7 +177,7 @@ def test_a_failed_job_is_not_run_in_vain_after_its_group_was_edited(user):
 
 
 @pytest.mark.process
-def test_a_sweep_goes_on_without_its_failed_trial_also_under_a_new_reconciler(user):
+def test_stopping_a_failed_task_lets_dependents_run_even_across_a_takeover(user):
     # given a sweep whose last step is skipped, and which would wait for a file
     trial = 'touch o; test "$CLUSTER_RECONCILER_NODE" != t-1; exit'
     step = f"until [ -e {user.folder}/go ]; do sleep 0.05; done; ls outputs > o"
@@ -199,7 +199,7 @@ def test_a_sweep_goes_on_without_its_failed_trial_also_under_a_new_reconciler(us
 
 
 @pytest.mark.process
-def test_the_job_of_init_runs_once_and_keeps_its_results_without_an_edit(user):
+def test_the_file_from_init_job_runs_once_and_keeps_its_results(user):
     Path("project").mkdir()
     os.chdir("project")
     user("init --job 'echo $CLUSTER_RECONCILER_NODE >> model.pt'")
@@ -211,7 +211,7 @@ def test_the_job_of_init_runs_once_and_keeps_its_results_without_an_edit(user):
 
 
 @pytest.mark.process
-def test_the_job_of_init_delivers_from_a_copy_as_its_comments_say(user):
+def test_the_file_from_init_job_fetches_outputs_once_copy_and_outputs_are_uncommented(user):
     Path("project").mkdir()
     os.chdir("project")
     user("init --job 'echo $CLUSTER_RECONCILER_NODE >> model.pt'")
@@ -233,7 +233,7 @@ def test_the_job_of_init_delivers_from_a_copy_as_its_comments_say(user):
         ('copy = "."\noutputs = ["model.pt"]', False),
     ],
 )
-def test_groups_that_write_one_file_at_the_same_time_are_pointed_out(user, second, is_told):
+def test_validate_notes_groups_that_write_the_same_output_file_concurrently(user, second, is_told):
     first = NEVER + 'workdir = "."\noutputs = ["model.pt"]\n'
     write_jobs(user, "true", f'{first}[groups.other]\ncommand = "true"\n{NEVER}{second}')
 
@@ -241,7 +241,7 @@ def test_groups_that_write_one_file_at_the_same_time_are_pointed_out(user, secon
 
 
 @pytest.mark.process
-def test_the_logs_have_every_run_of_a_job_that_was_continued(user):
+def test_logs_all_includes_every_run_of_a_resumed_job(user):
     write_jobs(user, "echo step >> saved; wc -l < saved; false", NEVER + 'outputs = ["saved"]')
     user("up", code=5)
 

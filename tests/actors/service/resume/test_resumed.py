@@ -13,7 +13,7 @@ from tests.kits.waiting import until
 
 
 @pytest.mark.process
-def test_scale_and_stop_outlast_the_loss_of_either_file(user):
+def test_scale_and_stop_survive_damage_to_the_store_or_the_run_record(user):
     for line in ("up -d", "scale w=3", "stop w-1"):
         user(line)
     before, folder = user.commands(2), find_run(None)
@@ -28,7 +28,7 @@ def test_scale_and_stop_outlast_the_loss_of_either_file(user):
 
 
 @pytest.mark.process
-def test_harmful_starts_are_refused_and_an_old_provider_is_never_forgotten(user, monkeypatch):
+def test_up_refuses_takeovers_that_harm_nodes_and_cleans_up_a_replaced_provider(user, monkeypatch):
     def write(name, folder):
         table = f'[providers.{name}]\nkind = "process"\nstate_dir = "{folder}"'
         user.write(word="env:KEY", more=f'provider = "{name}"\n{table}')
@@ -53,7 +53,7 @@ def test_harmful_starts_are_refused_and_an_old_provider_is_never_forgotten(user,
     assert not user.commands(2) & before
 
 
-def test_a_plug_in_may_get_a_new_token_but_no_other_region(user):
+def test_a_takeover_accepts_a_new_plug_in_token_but_refuses_a_new_region(user):
     def start(token, region):
         table = f'[providers.c]\nkind = "a:B"\ntoken = "{token}"\nregion = "{region}"'
         user.write(more=f'provider = "c"\n{table}')
@@ -85,7 +85,7 @@ def test_a_corrected_command_does_not_wait_for_the_old_backoff(user):
 
 
 @pytest.mark.process
-def test_the_node_of_another_machine_with_this_home_is_named_and_holds_nothing_up(user):
+def test_a_node_of_another_host_sharing_the_home_folder_is_reported_and_left_alone(user):
     user.write(count=1)
     user("up -d --unattended 0")
     user.kill()

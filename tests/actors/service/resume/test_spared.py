@@ -55,7 +55,7 @@ def spared(shape, *runs, continues=False):
     return sorted(with_spared(folders, status, shape)[1])
 
 
-def test_tasks_stay_through_two_mistakes_but_the_step_after_them_does_not(shape):
+def test_successes_survive_two_aborted_runs_but_the_dependent_job_reruns(shape):
     first = [success(shape, "t-0", "a"), success(shape, "t-1", "b"), success(shape, "best-0")]
 
     assert spared(shape, first, begun(), begun()) == ["t-0", "t-1"]
@@ -64,26 +64,26 @@ def test_tasks_stay_through_two_mistakes_but_the_step_after_them_does_not(shape)
 @pytest.mark.parametrize(
     "other", [{"code": "old"}, {"command_digest": "old"}, {"outputs": "/gone/t-0"}]
 )
-def test_other_work_and_lost_outputs_do_not_count(shape, other):
+def test_an_earlier_success_is_not_reused_with_other_code_or_missing_outputs(shape, other):
     first = [success(shape, "t-0", "a", **other), success(shape, "t-1", "b")]
 
     assert spared(shape, first, begun()) == ["t-1"]
 
 
 @pytest.mark.parametrize("left", [{"result": "failed"}, {"outputs": "o"}, {"checkpoint": "c"}])
-def test_what_a_later_start_has_left_replaces_a_success(shape, left):
+def test_an_earlier_success_is_not_reused_if_a_later_run_failed_or_left_files(shape, left):
     first = [success(shape, "t-0", "a"), success(shape, "t-1", "b")]
 
     assert spared(shape, first, begun(**left), begun()) == ["t-1"]
 
 
-def test_the_repeat_of_a_complete_run_is_meant(shape):
+def test_successes_are_not_reused_when_a_fully_successful_run_is_repeated(shape):
     first = [success(shape, one.node, one.values.get("x")) for one in begun()]
 
     assert spared(shape, first, begun()) == []
 
 
-def test_a_run_that_has_continued_another_has_the_last_word(shape):
+def test_older_successes_are_ignored_when_the_last_run_was_itself_a_continuation(shape):
     assert spared(shape, [success(shape, "t-0", "a")], begun(), continues=True) == []
 
 
@@ -92,7 +92,7 @@ def shape_with(text):
     return load("c.toml").loaded.shape
 
 
-def test_a_step_is_not_kept_if_the_job_before_it_has_a_new_result(shape):
+def test_a_dependent_jobs_success_is_not_reused_when_its_dependency_has_a_new_result(shape):
     groups = "[groups.t]\nJOB\ncopy = 'code'\n[groups.u]\nJOB\ncopy = 'code'\n"
     shape = shape_with(f"{groups}[groups.best]\nJOB\ncopy = 'code'\nafter = ['t']")
     first = [success(shape, "t-0"), job("u-0", result="failed"), success(shape, "best-0")]
@@ -100,7 +100,7 @@ def test_a_step_is_not_kept_if_the_job_before_it_has_a_new_result(shape):
     assert spared(shape, first, [success(shape, "t-0"), job("u-0"), job("best-0")]) == []
 
 
-def test_a_gang_is_not_put_together_from_two_runs(shape):
+def test_gang_successes_are_not_combined_from_two_runs(shape):
     gang = "[groups.t]\nJOB\ncopy = 'code'\ncount = 2\ntogether = true\n"
     shape = shape_with(f"{gang}[groups.u]\nJOB\ncopy = 'code'")
     first = [success(shape, "t-0"), success(shape, "t-1"), job("u-0", result="failed")]

@@ -24,24 +24,24 @@ def warned(text):
     return [caution.text for caution in read(text).cautions]
 
 
-def test_a_named_node_is_no_secret():
+def test_an_address_reference_causes_no_secret_warning():
     assert warned(FILE) == []
 
 
 @pytest.mark.parametrize(
     ("node", "why"), [("sheduler-0", "no group sheduler"), ("scheduler-1", "only scheduler-0")]
 )
-def test_an_unknown_node_has_its_line_and_the_nearest_name(node, why):
+def test_an_address_of_an_unknown_node_is_reported_with_its_line_and_a_suggestion(node, why):
     [fault] = read(FILE.replace("scheduler-0", node)).faults
     assert (fault.line, fault.nearest) == (7, "address:scheduler-0")
     assert why in str(fault)
 
 
-def test_a_wrong_count_is_the_only_fault():
+def test_an_invalid_count_causes_no_follow_up_address_error():
     assert len(told(FILE.replace("count = 1", 'count = "one"'))) == 1
 
 
-def test_a_circle_is_told_with_the_way_round():
+def test_an_address_cycle_is_reported_with_its_path():
     [fault] = read(FILE.replace('"serve"', '"serve"\nenv.W = "address:worker-1"')).faults
     assert (fault.line, fault.found) == (8, "the circle worker-1 -> scheduler-0 -> worker-1")
 
@@ -49,23 +49,23 @@ def test_a_circle_is_told_with_the_way_round():
 @pytest.mark.parametrize(
     "value", ["address:scheduler", "address: scheduler-0", "tcp://address:scheduler-0:8786"]
 )
-def test_what_nearly_names_a_node_gets_a_warning(value):
+def test_a_malformed_address_reference_gets_a_warning(value):
     [text] = warned(FILE.replace('TOKEN_SERVER = "address:scheduler-0', f'S = "{value}'))
     assert text.endswith('the whole value must be "address:scheduler-0"')
 
 
-def test_a_street_gets_none():
+def test_a_street_address_in_env_gets_no_warning():
     assert warned(FILE.replace(" }", ', TO = "address: 1 Main St" }')) == []
 
 
-def test_a_plan_has_the_order_of_the_start():
+def test_plan_starts_a_node_after_the_node_whose_address_it_uses():
     report = plan_report(None, read(FILE))
     assert [*node_lines(report)][-1] == "    started after scheduler-0"
     made = [wave["steps"][-1]["nodes"] for wave in report.waves]
     assert made == [["scheduler-0"], ["worker-0", "worker-1"]]
 
 
-def test_a_plan_says_which_kept_nodes_may_be_restarted():
+def test_plan_lists_kept_nodes_that_restart_if_an_address_changes():
     old = FILE + '[groups.c]\ncount = 1\ncommand = "ask"\nenv.W = "address:worker-1"\n'
     assert "restarts" not in str([*node_lines(plan_report(read(old), read(old)))])
     assert [*node_lines(plan_report(read(old), read(old.replace("serve", "serve 2"))))][2:] == [
@@ -76,7 +76,7 @@ def test_a_plan_says_which_kept_nodes_may_be_restarted():
     ]
 
 
-def test_nodes_elsewhere_need_the_address_of_this_machine():
+def test_remote_nodes_that_use_a_local_nodes_address_get_a_warning_until_it_is_set():
     text = FILE + 'provider = "lab"\n[providers.lab]\nkind = "ssh"\nhosts = ["a", "b"]\n'
     [warning] = warned(text)
     assert 'set address = "HOST" in [providers.process]' in warning
@@ -84,7 +84,7 @@ def test_nodes_elsewhere_need_the_address_of_this_machine():
 
 
 @pytest.mark.process
-def test_real_nodes_get_the_address_of_their_provider(tmp_path, up):
+def test_local_nodes_receive_the_address_configured_for_their_provider(tmp_path, up):
     command = '"echo $TOKEN_SERVER and $CLUSTER_RECONCILER_ADDRESS.; exec sleep 600"'
     text = FILE.replace('"serve"', command).replace('"work"', command)
     (tmp_path / "f.toml").write_text(text + '[providers.process]\naddress = "here.test"\n')
@@ -99,7 +99,7 @@ def test_real_nodes_get_the_address_of_their_provider(tmp_path, up):
         ("address:db:80", 'the whole value must be "address:db-0:80"'),
     ],
 )
-def test_an_address_with_a_port_is_checked_and_keeps_it_in_advice(value, text):
+def test_an_address_port_is_validated_and_preserved_in_suggestions(value, text):
     loading = read(f'[groups.db]\n[groups.w]\nenv.DB = "{value}"')
 
     [found] = loading.faults + loading.cautions
@@ -107,7 +107,7 @@ def test_an_address_with_a_port_is_checked_and_keeps_it_in_advice(value, text):
 
 
 @pytest.mark.parametrize("value", ["address:db-0:5432", "address:eu-west-1:99999"])
-def test_an_address_with_a_port_that_names_no_group_is_text(value):
+def test_an_address_with_a_port_and_an_unknown_group_stays_literal_text(value):
     loading = read(f'[groups.w]\nenv.V = "{value}"')
 
     [notice] = loading.cautions
@@ -116,14 +116,14 @@ def test_an_address_with_a_port_that_names_no_group_is_text(value):
     assert loading.loaded.shape.references() == {}
 
 
-def test_the_notice_about_such_a_text_has_the_nearest_node():
+def test_the_notice_about_a_literal_address_suggests_the_closest_node():
     [notice] = read('[groups.server]\n[groups.w]\nenv.V = "address:sever-0:80"').cautions
 
     assert 'did you mean "address:server-0:80"?' in notice.text
 
 
 @pytest.mark.process
-def test_a_real_node_gets_such_a_text_beside_an_address(tmp_path, up):
+def test_a_node_receives_a_literal_address_unchanged_beside_a_resolved_address(tmp_path, up):
     text = FILE.replace('"serve"', '"exec sleep 600"').replace(" }", ', A = "address:db-0:1" }')
     command = '"echo $A and $TOKEN_SERVER.; exec sleep 600"'
     (tmp_path / "f.toml").write_text(text.replace('"work"', command))

@@ -19,7 +19,7 @@ def project(tmp_path, monkeypatch):
     monkeypatch.setenv("VAST_API_KEY", "not-a-real-key")
 
 
-def test_they_are_outputs_and_need_the_latest_store(tmp_path):
+def test_checkpoints_are_added_to_outputs_and_need_store_version_5(tmp_path):
     group = Group("w", command="go", outputs="model", checkpoints="ckpt", checkpoint_every=90)
 
     lifecycle = group.boot.lifecycle
@@ -33,7 +33,7 @@ def test_they_are_outputs_and_need_the_latest_store(tmp_path):
     ("keys", "shares"),
     [({}, True), ({"restart_on": "same-machine"}, False), ({"workdir": "."}, False)],
 )
-def test_a_gang_shares_them_unless_its_files_stay(keys, shares):
+def test_a_gang_shares_checkpoints_unless_it_has_same_machine_restarts_or_a_workdir(keys, shares):
     group = Group("w", command="go", count=2, together=True, checkpoints="ckpt", **keys)
 
     assert group.boot.lifecycle.shares_checkpoints == shares
@@ -49,7 +49,7 @@ def test_a_gang_shares_them_unless_its_files_stay(keys, shares):
         ('checkpoints = "ckpt"\ncheckpoint_every = 0', "above 0"),
     ],
 )
-def test_a_mistake_is_named(keys, cause):
+def test_invalid_checkpoint_keys_are_reported_with_the_cause(keys, cause):
     Path("shape.toml").write_text(f'[groups.w]\ncommand = "go"\n{keys}\n')
 
     [fault] = load("shape.toml").faults
@@ -58,7 +58,7 @@ def test_a_mistake_is_named(keys, cause):
 
 
 @pytest.mark.parametrize("outputs_to", ["outputs", "."])
-def test_their_copies_are_no_code(outputs_to):
+def test_checkpoint_copies_are_excluded_from_the_copied_code(outputs_to):
     group = Group("w", command="go", copy=".", checkpoints="ckpt", outputs_to=outputs_to)
     for name in f"{outputs_to}/checkpoints/w-0/1/ckpt/step", "checkpoints/base.pt":
         Path(name).parent.mkdir(parents=True, exist_ok=True)
@@ -70,7 +70,7 @@ def test_their_copies_are_no_code(outputs_to):
 
 
 @pytest.mark.parametrize(("keys", "is_told"), [("", True), ("checkpoints = []", False)])
-def test_a_spot_job_without_them_gets_a_notice(keys, is_told):
+def test_a_spot_job_without_checkpoints_gets_a_notice(keys, is_told):
     job = 'provider = "vast"\nimage = "a"\ngpu = "RTX 4090:1"\nspot = true\nrestart = "never"'
     Path("shape.toml").write_text(f'[groups.w]\ncommand = "go"\n{job}\n{keys}\n')
 

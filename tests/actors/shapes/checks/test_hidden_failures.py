@@ -37,7 +37,7 @@ def notices(**keys):
         "if true; then false; fi; echo done",
     ],
 )
-def test_the_remedy_of_the_notice_makes_the_failure_count(command, shell):
+def test_the_suggested_fix_makes_a_hidden_shell_failure_fail_the_command(command, shell):
     def succeeds():
         words = [*shlex.split(shell), "-c", command]
         return subprocess.run(words, capture_output=True, check=False).returncode == 0
@@ -80,7 +80,7 @@ def test_the_remedy_of_the_notice_makes_the_failure_count(command, shell):
         "python -c 'a = 1 | 2; b()'",
     ],
 )
-def test_a_harmless_command_gets_no_notice(command):
+def test_a_command_that_hides_no_failure_gets_no_notice(command):
     assert notices(command=command) == []
 
 
@@ -92,14 +92,14 @@ def test_a_harmless_command_gets_no_notice(command):
         ({"command": "sh -c 'train; report'", "shell": "bash -e"}, "`set -e;`"),
     ],
 )
-def test_the_script_of_a_shell_that_the_command_calls_is_judged(keys, remedy):
+def test_a_nested_shell_script_is_checked_for_hidden_failures(keys, remedy):
     [notice] = notices(**keys)
 
     assert remedy in notice
 
 
 @pytest.mark.parametrize("command", ["[[" * 20_000, "cat <<a " * 1200], ids=["long", "deep"])
-def test_a_huge_command_neither_takes_long_nor_overflows_the_stack(command):
+def test_the_hidden_failure_check_handles_huge_commands_quickly(command):
     began = time.process_time()
 
     assert notices(command=f"echo; {command}") == []
@@ -107,19 +107,19 @@ def test_a_huge_command_neither_takes_long_nor_overflows_the_stack(command):
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_group_in_python_logs_it_and_gives_no_warning():
+def test_a_python_group_logs_the_hidden_failure_notice():
     with logged("WARNING") as lines:
         Group("w", command="train | tee log", restart="never")
 
     assert ["bash -o pipefail" in line for line in lines] == [True]
 
 
-def test_of_a_service_only_the_setup_is_judged():
+def test_only_the_setup_of_a_service_is_checked_for_hidden_failures():
     [notice] = notices(restart="always", setup="fetch; build", command="serve | tee log")
 
     assert "`set -e;`" in notice
 
 
 @pytest.mark.parametrize("shell", ["bash -leo pipefail", "fish", "python3"])
-def test_a_shell_that_stops_by_itself_or_is_unknown_gets_no_notice(shell):
+def test_a_strict_or_unknown_shell_gets_no_hidden_failure_notice(shell):
     assert notices(command="a | b; c", shell=shell) == []

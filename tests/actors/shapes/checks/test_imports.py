@@ -30,7 +30,7 @@ def notices(project, providers=(), **keys):
 
 
 @pytest.mark.parametrize("line", ["{}/src", "import finder; finder.install()"])
-def test_an_editable_install_is_named_until_the_copy_comes_first(project, line):
+def test_an_editable_install_gets_a_notice_unless_pythonpath_prefers_the_copy(project, line):
     (project / SITE / "__editable__.mine-1.pth").write_text(line.format(project))
     record = {"url": project.as_uri(), "dir_info": {"editable": True}}
     (project / SITE / "mine-1.dist-info/direct_url.json").write_text(json.dumps(record))
@@ -42,7 +42,7 @@ def test_an_editable_install_is_named_until_the_copy_comes_first(project, line):
     assert notices(project, env={"PYTHONPATH": "src"}) == []
 
 
-def test_only_the_environment_that_the_nodes_use_counts(project, monkeypatch):
+def test_the_editable_install_check_uses_only_the_nodes_python_environment(project, monkeypatch):
     (project / SITE / "mine.pth").write_text(f"{project}/src\n")
 
     assert notices(project, command="uv run train.py") == []
@@ -52,13 +52,13 @@ def test_only_the_environment_that_the_nodes_use_counts(project, monkeypatch):
     assert len(notices(project, command=f"{project}/venv/bin/python train.py")) == 1
 
 
-def test_other_projects_and_the_environment_itself_do_not_count(project):
+def test_the_editable_install_check_ignores_other_projects_and_site_packages(project):
     (project / SITE / "other.pth").write_text(f"{project}-other\n{project}/{SITE}/inner\n")
 
     assert notices(project) == []
 
 
-def test_a_python_path_counts_only_if_the_nodes_get_it(project, monkeypatch):
+def test_pythonpath_into_the_project_gets_a_notice_only_if_nodes_inherit_it(project, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", f"/lib:{project}")
     assert notices(project) == []
 
@@ -68,7 +68,7 @@ def test_a_python_path_counts_only_if_the_nodes_get_it(project, monkeypatch):
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_group_in_python_logs_it_and_gives_no_warning(project):
+def test_a_python_group_logs_the_editable_install_notice(project):
     (project / SITE / "mine.pth").write_text(f"{project}/src\n")
 
     with logged("WARNING") as lines:

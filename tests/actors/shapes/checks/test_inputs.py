@@ -35,7 +35,7 @@ def loading(keys):
     return load("shape.toml")
 
 
-def test_names_are_tidied_and_paths_become_absolute(tmp_path):
+def test_input_names_are_normalised_and_source_paths_made_absolute(tmp_path):
     found = loading('inputs = { "./a/b/" = "~/set", base.pt = "base.pt" }\nenv_file = "~/.env"')
 
     boot = found.loaded.shape.groups[0].boot
@@ -71,7 +71,7 @@ def test_names_are_tidied_and_paths_become_absolute(tmp_path):
         ('setup = "go"\nsetup_time = 0', "above 0"),
     ],
 )
-def test_what_cannot_work_is_refused(keys, cause):
+def test_invalid_input_keys_are_refused_with_the_cause(keys, cause):
     [fault] = loading(keys).faults
 
     assert cause in str(fault)
@@ -87,11 +87,11 @@ def test_what_cannot_work_is_refused(keys, cause):
         'inputs."base.pt" = "base.pt"\noutputs = "**/*.json"',
     ],
 )
-def test_what_does_not_collide_is_accepted(keys):
+def test_inputs_that_overlap_neither_the_copy_nor_outputs_are_accepted(keys):
     assert loading(keys).faults == ()
 
 
-def test_a_collision_is_refused_even_if_there_is_no_time_to_search(monkeypatch):
+def test_an_input_that_collides_with_the_copy_is_refused_even_if_the_search_times_out(monkeypatch):
     monkeypatch.setattr(inputs, "SEARCH_S", 0)
 
     [fault] = loading('inputs.data = "set"\ncopy = "code"').faults
@@ -99,14 +99,14 @@ def test_a_collision_is_refused_even_if_there_is_no_time_to_search(monkeypatch):
     assert "in the folder of copy" in str(fault)
 
 
-def test_a_source_may_still_be_missing_if_an_earlier_job_can_make_it():
+def test_an_input_source_may_be_missing_if_an_earlier_job_can_create_it():
     found = loading('inputs.d = "made"\nafter = "p"\n[groups.p]\ncommand = "go"\nrestart = "never"')
 
     assert found.faults == ()
     assert "when the jobs of after are done" in found.cautions[0].text
 
 
-def test_links_that_will_break_on_a_host_are_named():
+def test_symlinks_that_point_outside_an_input_get_a_notice_for_remote_hosts():
     Path("set/weights").symlink_to("../base.pt")
 
     [notice] = loading(
@@ -116,7 +116,7 @@ def test_links_that_will_break_on_a_host_are_named():
     assert 'without their targets: "weights"' in notice.text
 
 
-def test_groups_share_one_search_of_a_huge_input_which_then_ends(monkeypatch):
+def test_groups_share_a_single_time_limited_symlink_search_of_an_input(monkeypatch):
     searches = []
 
     def endless(source, stop):
@@ -141,7 +141,7 @@ def test_groups_share_one_search_of_a_huge_input_which_then_ends(monkeypatch):
         ("", 'setup_time = "3h"', "kept, changed in place", 'setup_time: nothing -> "3h"'),
     ],
 )
-def test_the_plan_says_what_a_change_does(old, new, effect, reason):
+def test_plan_shows_the_effect_of_changing_inputs_env_file_or_setup_time(old, new, effect, reason):
     report = plan_report(*(loading(f'setup = "go"\n{keys}') for keys in (old, new)))
 
     first, second = node_lines(report)
@@ -153,7 +153,7 @@ def test_the_plan_says_what_a_change_does(old, new, effect, reason):
     ("keys", "version"),
     [({}, 2), ({"inputs": {"d": "set"}}, 5), ({"env_file": ".env"}, 5), ({"setup_time": 9}, 5)],
 )
-def test_only_a_run_that_uses_them_is_stored_in_a_newer_format(keys, version):
+def test_only_runs_with_inputs_env_file_or_setup_time_need_store_version_5(keys, version):
     shape = ClusterShape(groups=[Group("w", command="go", setup="go", **keys)])
 
     assert version_of(Stored(shape)) == version
@@ -177,6 +177,6 @@ def test_a_provider_that_would_ignore_inputs_is_refused():
         BootSpec(env_file=(".env",)),
     ],
 )
-def test_a_spec_from_a_program_is_checked_too(boot):
+def test_inputs_env_file_and_setup_time_are_validated_in_python_specs(boot):
     with pytest.raises(ShapeError, match=r"input|setup_time|env_file"):
         ClusterShape(groups=[replace(Group("w", command="go"), boot=boot)]).expand()

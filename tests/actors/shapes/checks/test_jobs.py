@@ -28,7 +28,7 @@ outputs = ["model.pt"]
 """
 
 
-def test_a_training_becomes_a_lifecycle_with_paths_beside_its_file():
+def test_job_keys_become_a_lifecycle_with_paths_relative_to_the_file():
     loading = read(TRAINING)
 
     [group], folder = loading.loaded.shape.groups, Path(loading.file).parent
@@ -40,7 +40,7 @@ def test_a_training_becomes_a_lifecycle_with_paths_beside_its_file():
     )  # fmt: skip
 
 
-def test_defaults_that_are_written_out_give_no_lifecycle():
+def test_job_keys_set_to_their_defaults_create_no_lifecycle():
     written = Group(
         "w", command="go", restart="always", restart_on="new-machine", together=False, setup="",
         time_limit=None, outputs=[], after=[], parallel=None, shell="",
@@ -50,7 +50,7 @@ def test_defaults_that_are_written_out_give_no_lifecycle():
     assert written.boot.lifecycle is None
 
 
-def test_each_key_that_needs_lives_restarts_on_the_same_machine_unless_told_otherwise():
+def test_any_job_key_makes_restart_on_default_to_same_machine():
     each = dict(restart="never", setup="a", time_limit=9, together=True, outputs="a", after="b")  # noqa: C408
 
     for key, value in each.items():
@@ -60,14 +60,14 @@ def test_each_key_that_needs_lives_restarts_on_the_same_machine_unless_told_othe
     assert Group("w", restart_on="same-machine").boot.lifecycle == Lifecycle()
 
 
-def test_single_texts_and_long_forms_mean_the_same(tmp_path):
+def test_short_and_long_forms_of_job_keys_give_the_same_group(tmp_path):
     short = Group("w", outputs=Path("a"), outputs_to=tmp_path, time_limit="1m", after="b")
     long = Lifecycle(outputs=("a",), outputs_to=str(tmp_path), time_limit=timedelta(minutes=1))
 
     assert short == Group("w", boot=BootSpec(lifecycle=long), after=["b", "b"])
 
 
-def test_an_option_called_workdir_stays_as_it_is_for_other_kinds():
+def test_the_workdir_option_of_a_plug_in_is_not_made_absolute():
     options = {"workdir": "inside"}
 
     assert Group("w", provider="a:B", shape={"options": options}).shape.options == options
@@ -105,14 +105,14 @@ def test_an_option_called_workdir_stays_as_it_is_for_other_kinds():
             "lower parallel"),
     ],
 )  # fmt: skip
-def test_what_cannot_work_is_one_fault_with_its_line_and_remedy(text, place, words):
+def test_an_invalid_job_key_gives_a_single_error_with_its_line_and_a_fix(text, place, words):
     [fault] = told(text)
 
     assert fault.startswith(f"{place}: ") and words in fault
     assert read(text).cautions == ()
 
 
-def test_a_group_in_python_is_refused_alike_but_may_wait_for_a_group_that_it_cannot_see():
+def test_a_python_group_validates_job_keys_but_allows_after_to_name_another_group():
     with pytest.raises(ShapeFileError, match=r'Group\("w"\): parallel: .*never make room'):
         Group("w", command="go", parallel=2)
     assert Group("w", command="go", after="other").after == ("other",)
@@ -162,14 +162,16 @@ def test_slots_are_needed_only_by_nodes_that_run_at_the_same_time(keys, warning)
              "+ w-2: added"]),
     ],
 )  # fmt: skip
-def test_a_plan_names_the_smallest_change_that_is_enough(old, new, summary, lines):
+def test_plan_restarts_nodes_in_place_unless_the_change_needs_a_new_machine(
+    old, new, summary, lines
+):
     report = plan_report(read(old), read(new))
 
     assert (report.summary, [line.strip() for line in node_lines(report)]) == (summary, lines)
     assert sum(node.restarted for node in report.nodes) == report.restarted
 
 
-def test_a_step_comes_in_the_wave_after_its_jobs():
+def test_plan_puts_a_dependent_job_in_the_wave_after_its_dependencies():
     new = f'{JOB}count = 3\nparallel = 2\nafter = "prepare"\n{PREPARE.replace("go", "again")}'
 
     report = plan_report(read(PREPARE), read(new))

@@ -39,7 +39,7 @@ def test_a_group_overrides_the_defaults_of_its_provider():
     ] == [*kinds.kind_of("docker").group_keys]
 
 
-def test_a_container_takes_what_docker_run_takes():
+def test_docker_groups_accept_ulimits_ipc_mount_options_and_unusual_env_names():
     keys = 'ulimits = ["memlock=-1", "stack=8"]\nmounts = ["/a:/b:z,ro"]\n'
     loading = docker('image = "a"\nipc = "host"', keys + 'env = { a.b = "x", c-d = 1 }')
     [group] = loading.loaded.shape.groups
@@ -55,23 +55,23 @@ def test_a_container_takes_what_docker_run_takes():
 @pytest.mark.parametrize(
     ("own", "ports"), [("", "80"), ('ports = ["1:2", "3"]', "1:2 3"), ("ports = []", None)]
 )
-def test_a_group_may_have_its_own_ports(own, ports):
+def test_a_docker_group_overrides_the_ports_of_its_provider(own, ports):
     [group] = docker('image = "a"\nports = ["80"]', own).loaded.shape.groups
     assert group.shape.options.get("ports") == ports
 
 
-def test_a_changed_default_replaces_nodes_and_needs_no_new_start():
+def test_a_changed_provider_default_replaces_nodes_without_a_reconciler_restart():
     plan = plan_report(docker('image = "a"\ncpus = 1'), docker('image = "b"'))
     assert (plan.counts.replaced, plan.settings) == (1, ())
 
 
-def test_a_default_that_moves_to_the_group_changes_nothing():
+def test_moving_a_provider_default_into_the_group_is_not_a_change():
     without_table = read('[groups.w]\nprovider = "docker"\nimage = "a"\ngpus = "1"')
     plan = plan_report(docker('image = "a"\ngpus = 1.0'), without_table)
     assert plan.valid and not plan.changed
 
 
-def test_only_paths_of_this_machine_are_made_absolute():
+def test_local_paths_are_made_absolute_and_remote_paths_are_unchanged():
     table = '{ kind = "ssh", hosts = ["a"], state_dir = "~/nodes", copy = "." }'
     loading = read(f'providers.a = {table}\nproviders.b = {table}\ngroups.w.provider = "a"')
     assert loading.loaded.providers["a"].settings == {"hosts": ("a",), "state_dir": "~/nodes"}
@@ -84,7 +84,7 @@ def test_a_process_provider_may_have_the_name_of_another_kind():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [*kinds.BUILT_IN, "a:B"])
-def test_no_value_of_any_key_raises(kind):
+def test_invalid_values_for_any_provider_key_give_errors_and_never_crash(kind):
     of_providers = {key for each in kinds.built_in().values() for key in each.provider_keys()}
     for value in '""', '"\\u0000"', '"~no/:"', "-1", "nan", "true", '[1, ""]', '["a"]', "{}":
         table, group = (

@@ -37,14 +37,14 @@ def notices(command, **keys):
         ("bash -lc 'torchrun --nnodes 2 --node_rank 0 x.py'", "remove --node-rank,"),
     ],
 )
-def test_the_notice_names_what_to_change(command, remedy):
+def test_a_launcher_that_would_not_join_the_gang_gets_a_notice_with_a_fix(command, remedy):
     [notice] = notices(command)
 
     assert remedy in notice
     assert notices(command, count=1) == notices(command, together=False) == []
 
 
-def test_its_remedy_is_the_recipe_and_ends_the_notice():
+def test_the_suggested_accelerate_flags_match_the_recipe_and_remove_the_notice():
     recipe = tomllib.loads((HERE / "examples/recipes/accelerate/cluster.toml").read_text())
 
     [notice] = notices("accelerate", args=["launch", "x.py"])
@@ -73,5 +73,5 @@ def test_its_remedy_is_the_recipe_and_ends_the_notice():
         "python x.py --note 'accelerate launch'",
     ],
 )
-def test_a_command_that_may_be_right_gets_no_notice(command):
+def test_a_possibly_correct_launcher_command_gets_no_notice(command):
     assert notices(command) == []

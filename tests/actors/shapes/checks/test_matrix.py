@@ -32,7 +32,7 @@ def rows(file):
         ("[{ a = 1.50, b = 'env:X' }, { a = 2_000 }]", ["1.50 env:X", "2000"]),
     ],
 )  # fmt: skip
-def test_values_stay_as_they_are_written(tmp_path, matrix, expected):
+def test_toml_matrix_values_keep_their_written_form(tmp_path, matrix, expected):
     assert rows(write(tmp_path, f"{JOB}\nmatrix = {matrix}")) == expected
 
 
@@ -43,7 +43,7 @@ def test_values_stay_as_they_are_written(tmp_path, matrix, expected):
         ("a.json", '{"groups": {"t": {"command": "x", "restart": "never", "matrix": {"a": [3.10, -2], "b": 1e-3}}}}'),
     ],
 )  # fmt: skip
-def test_so_they_do_in_the_other_formats(tmp_path, name, text):
+def test_yaml_and_json_matrix_values_keep_their_written_form(tmp_path, name, text):
     (tmp_path / name).write_text(text)
 
     assert rows(tmp_path / name) == ["3.10 1e-3", "-2 1e-3"]
@@ -51,7 +51,7 @@ def test_so_they_do_in_the_other_formats(tmp_path, name, text):
         jsonschema.validate(json.loads(text), json_schema())
 
 
-def test_python_takes_numbers_and_ranges():
+def test_a_python_matrix_accepts_numbers_and_ranges():
     group = Group("t", command="x", restart="never", matrix={"lr": [1e-3], "seed": range(2)})
 
     assert group.matrix == ({"lr": "0.001", "seed": "0"}, {"lr": "0.001", "seed": "1"})
@@ -79,14 +79,14 @@ def test_python_takes_numbers_and_ranges():
     ],
     ids=lambda text: text[-30:],
 )
-def test_a_mistake_has_one_fault(tmp_path, keys, told):
+def test_an_invalid_matrix_gives_exactly_one_error(tmp_path, keys, told):
     with pytest.raises(ShapeFileError, match=told) as refused:
         load_shape(write(tmp_path, keys))
 
     assert len(refused.value.faults) == 1
 
 
-def test_a_variable_in_args_gets_a_warning(tmp_path):
+def test_a_matrix_variable_in_args_gets_a_warning_that_it_is_not_expanded(tmp_path):
     keys = f"{JOB}\nmatrix = {{ lr = [1] }}\nargs = ['--lr=$lr', '-c', 'echo $lr']"
 
     [caution] = load(write(tmp_path, keys)).cautions

@@ -25,7 +25,7 @@ URL = "https://hooks.invalid/T0-letmein"
         ),
     ],
 )
-def test_each_form_gives_its_targets_and_changes_no_node(written, targets):
+def test_each_notify_form_parses_to_its_targets_and_changes_no_node(written, targets):
     old, new = read(GROUP), read(written + GROUP)
     plan = plan_report(old, new)
     assert [*new.loaded.notify] == targets
@@ -60,7 +60,7 @@ def test_each_form_gives_its_targets_and_changes_no_node(written, targets):
         (f'"{URL}', "expected"),
     ],
 )
-def test_a_fault_is_told_once_and_without_the_url(written, fault):
+def test_an_invalid_notify_value_is_reported_once_without_the_url(written, fault):
     text = f"notify = {written}{GROUP}"
     [found] = told(text)
     assert fault in found
@@ -71,17 +71,17 @@ def test_a_fault_is_told_once_and_without_the_url(written, fault):
     "line",
     ["tell.sh", "bin/tell.sh", "../a.b/tell", "$HOME/tell", "$MAIL ada", "http :80/a", "A_B=1 x"],
 )
-def test_a_command_is_not_taken_for_a_webhook(line):
+def test_a_notify_command_is_not_mistaken_for_a_webhook(line):
     assert read(f'notify = "{line}"{GROUP}').loaded.notify == (NotifyTarget(command=line),)
 
 
-def test_a_reference_that_holds_no_url_is_a_warning(monkeypatch):
+def test_a_notify_reference_whose_value_is_not_a_url_gets_a_warning(monkeypatch):
     monkeypatch.setenv("HOOK", "letmein")
     [warning] = read(f'notify = "env:HOOK"{GROUP}').cautions
     assert "env:HOOK holds no URL" in warning.text
     assert "letmein" not in warning.text
 
 
-def test_below_a_group_it_is_told_where_to_go():
+def test_notify_inside_a_group_is_refused_with_advice_to_move_it_to_the_top():
     [found] = told(f'{GROUP}notify = "x"')
     assert "move it to the top of the file" in found

@@ -56,7 +56,7 @@ def shape_of(**boot):
         ('[providers.process]\ncontainment = ""', "4:1", '"namespace" or "subreaper"'),
     ],
 )
-def test_one_mistake_is_one_fault_at_its_place(text, place, words):
+def test_an_invalid_ready_setting_gives_a_single_error_at_its_position(text, place, words):
     [fault] = told(HEAD + text)
 
     assert fault.startswith(f"{place}:")
@@ -77,7 +77,7 @@ def test_one_mistake_is_one_fault_at_its_place(text, place, words):
         ('ready.output = "is\xa0up"', "no-break space"),
     ],
 )
-def test_a_probable_mistake_is_a_warning(text, words):
+def test_a_suspicious_ready_setting_gets_a_warning(text, words):
     loading = read(HEAD + text)
 
     assert loading.loaded
@@ -100,7 +100,7 @@ def test_a_probable_mistake_is_a_warning(text, words):
         ("", "repair_share = 0.5", ["repair_share: 0.333 -> 0.5"]),
     ],
 )
-def test_a_plan_shows_only_what_changes(old, new, changes):
+def test_plan_ignores_ready_and_stop_settings_that_equal_their_defaults(old, new, changes):
     report = plan_report(read(HEAD + old), read(HEAD + new))
 
     assert [line.strip() for line in node_lines(report)][1:] == changes
@@ -110,11 +110,11 @@ def test_a_plan_shows_only_what_changes(old, new, changes):
 @pytest.mark.parametrize(
     ("text", "minutes"), [("", 10), ('verify = ["a", "b"]', 70), ("ready.port = 80", 15)]
 )
-def test_once_allows_for_the_checks(text, minutes):
+def test_the_up_once_timeout_grows_with_verify_and_ready_checks(text, minutes):
     assert once_timeout(read(HEAD + text).loaded.shape) == timedelta(minutes=minutes)
 
 
-def test_the_schema_describes_the_keys(capsys):
+def test_the_schema_describes_ready_stop_time_and_verify_time(capsys):
     main(["schema"])
 
     tables = json.loads(capsys.readouterr().out)["$defs"]
@@ -140,12 +140,12 @@ def test_the_schema_describes_the_keys(capsys):
         *(({"stop_time": odd}, "number of seconds") for odd in ("10s", True, float("nan"), 1e30)),
     ],
 )
-def test_python_refuses_the_same(boot, words):
+def test_invalid_ready_settings_are_refused_in_python_specs(boot, words):
     with pytest.raises(ShapeError, match=words):
         shape_of(**boot)
 
 
-def test_python_takes_seconds():
+def test_stop_time_in_python_accepts_plain_seconds():
     assert shape_of(stop_time=0.5) == shape_of(stop_time=timedelta(milliseconds=500))
 
 
@@ -157,7 +157,7 @@ def test_only_settings_that_are_not_defaults_change_a_checksum():
     assert [each == plain for each in sums] == [True, False, False, False]
 
 
-def test_a_secret_in_the_ready_command_is_known():
+def test_a_literal_secret_in_the_ready_command_is_detected():
     boot = BootSpec(ready=ReadyCheck(command="ask --password tomato-3-and-more"))
 
     assert literal_secrets(boot) == ("tomato-3-and-more",)

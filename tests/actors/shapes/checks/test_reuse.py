@@ -26,14 +26,14 @@ def write(tmp_path, keys):
         (f"{REUSED}\nsetup = 'get ${{b}}'\nmatrix = [{{ a = 1 }}, {{ b = 3 }}]", "gets no $b from"),
     ],
 )
-def test_a_group_that_cannot_share_machines_is_refused(tmp_path, keys, cause):
+def test_reuse_and_idle_timeout_are_refused_where_machines_cannot_be_shared(tmp_path, keys, cause):
     with pytest.raises(ShapeFileError) as refusal:
         load_shape(write(tmp_path, keys))
 
     assert cause in str(refusal.value)
 
 
-def test_a_setup_may_have_a_variable_that_only_begins_like_one_of_the_matrix(tmp_path):
+def test_a_reused_setup_may_use_a_variable_that_only_shares_a_prefix_with_a_matrix_key(tmp_path):
     keys = f"{REUSED}\nsetup = 'get $all'\nmatrix = {{ a = [1, 2] }}"
 
     [group] = load_shape(write(tmp_path, keys)).shape.groups

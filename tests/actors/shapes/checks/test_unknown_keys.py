@@ -34,20 +34,20 @@ from tests.kits.cli.shape_file_kit import read, told
         ('provider = "a"\n[provders.a]\nkind = "ssh"\nhosts = ["a"]', 'did you mean "providers"?'),
     ],
 )
-def test_nothing_else_follows_from_an_unknown_key(lines, text):
+def test_an_unknown_key_gives_a_single_error_with_a_hint(lines, text):
     loading = read(f"[groups.w]\n{lines}")
 
     [fault] = loading.faults + loading.cautions
     assert text in str(fault)
 
 
-def test_a_key_of_a_task_at_the_top_gets_our_name_and_its_place():
+def test_another_tools_key_at_the_top_level_gets_our_key_name_and_where_it_belongs():
     [fault] = told("num_nodes = 2\n[groups.w]")
 
     assert fault.endswith("here it is called count; move it to [groups.NAME]")
 
 
-def test_every_suggested_name_is_a_key_and_no_hint_denies_one():
+def test_key_suggestions_name_real_keys_and_no_hint_rejects_a_real_key():
     tables = json_schema()["$defs"]
     ours = {key for table in tables.values() for key in table["properties"]}
 

@@ -18,7 +18,7 @@ from tests.kits.cli.shape_file_kit import read
         ("x-a = 2026-01-01T07:30+01:00", 18, "without seconds"),
     ],
 )
-def test_what_only_newer_toml_allows_is_named(text, column, words):
+def test_toml_1_1_syntax_is_reported_with_its_column(text, column, words):
     [(at, warning)] = newer_forms(text)
     loading = read(f"{text}\n[groups.w]")
 
@@ -38,13 +38,13 @@ def test_what_only_newer_toml_allows_is_named(text, column, words):
         "a = 2026-01-01T07:30:00+01:00",
     ],
 )
-def test_older_toml_gets_no_warning(text):
+def test_toml_1_0_syntax_gets_no_warning(text):
     assert list(newer_forms(text)) == []
 
 
 @pytest.mark.parametrize("odd", ["\u2028", "\u2029", "\x85"])
 @pytest.mark.parametrize("line", ["    # für a{}b c", "    command: echo a{}b", "    role:{}r"])
-def test_an_odd_line_break_in_yaml_is_named_and_moves_no_other_fault(line, odd):
+def test_a_unicode_line_break_in_yaml_is_reported_without_shifting_line_numbers(line, odd):
     text = f"groups:\n  w:\n{line.format(odd)}\n    cont: 1\n"
 
     named, other = read(text, "yaml").faults

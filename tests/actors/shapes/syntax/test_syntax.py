@@ -77,7 +77,7 @@ def changed(suffix, *changes):
         "{{ command }}",
     ],
 )
-def test_all_faults_are_told_at_once(suffix, broken):
+def test_several_syntax_and_value_errors_are_reported_together(suffix, broken):
     text = changed(suffix, (COMMAND, broken), (PORT, '"8\\d"'), (JITTER, "2"))
     command, port, jitter = {"toml": (4, 8, 11), "yaml": (5, 9, 11), "json": (6, 10, 15)}[suffix]
     assert places(text, suffix) == sorted(
@@ -110,7 +110,7 @@ def test_all_faults_are_told_at_once(suffix, broken):
         ("yaml", "name: training", "name: 'training", "1: name"),
     ],
 )
-def test_the_rest_of_the_file_is_read(suffix, old, new, place):
+def test_validation_continues_after_a_recoverable_syntax_error(suffix, old, new, place):
     text = changed(suffix, (old, new), (JITTER, "2"))
     [first, jitter] = sorted(places(text, suffix), key=lambda each: "jitter" in each)
     assert first == place
@@ -132,18 +132,18 @@ def test_the_rest_of_the_file_is_read(suffix, old, new, place):
         ("json", "3,", "3,}", 5),
     ],
 )
-def test_where_it_is_not_clear_what_was_meant_nothing_more_is_told(suffix, old, new, line):
+def test_validation_stops_at_an_ambiguous_syntax_error(suffix, old, new, line):
     [place] = places(changed(suffix, (old, new), (JITTER, "2")), suffix)
     assert place.startswith(f"{line}: ")
 
 
 @pytest.mark.parametrize("suffix", FILES)
-def test_a_file_of_another_kind_ends_after_some_faults(suffix):
+def test_a_garbage_file_gives_at_most_twenty_errors(suffix):
     assert 1 <= len(places("x: [}: =\n" * 5000, suffix)) <= 20
 
 
 @pytest.mark.parametrize("end", ["", "\n", "  \n\n"])
-def test_a_list_that_the_file_ends_in_is_one_fault(end):
+def test_an_unclosed_list_at_the_end_of_the_file_gives_a_single_error(end):
     assert places(f'[groups.worker]\nargs = [\n  "a"{end}', "toml") == ["2: groups.worker.args"]
     assert places(f"groups:\n  worker:\n    args: [a{end}", "yaml") == ["3: groups.worker.args"]
 
@@ -164,12 +164,12 @@ def test_a_list_that_the_file_ends_in_is_one_fault(end):
         ("toml", TOML, JSON, "1:1: expected TOML, found .*; if this is JSON"),
     ],
 )
-def test_the_cause_is_told_at_its_column(suffix, old, new, fault):
+def test_a_syntax_error_is_reported_with_its_cause_and_column(suffix, old, new, fault):
     [line] = told(changed(suffix, (old, new)), suffix)
     assert re.match(fault, line)
 
 
-def test_a_comma_too_many_is_told_after_a_broken_value():
+def test_a_trailing_json_comma_is_reported_after_an_invalid_value():
     text = changed("json", (PORT, "'80',"))
     assert [each.split(":")[:2] for each in told(text, "json")] == [["10", "9"], ["10", "13"]]
 
@@ -183,6 +183,6 @@ def test_a_comma_too_many_is_told_after_a_broken_value():
         ("yaml", "env: {GREETING: 'hello'}", "env:\n      TOKEN:\n        @hunter2"),
     ],
 )
-def test_a_fault_beside_a_secret_does_not_show_it(suffix, old, new):
+def test_a_syntax_error_near_a_secret_does_not_show_the_secret(suffix, old, new):
     [fault] = read(changed(suffix, (old, new)), suffix).faults
     assert "hunter2" not in f"{fault} {fault.source}"

@@ -60,7 +60,7 @@ def as_nobody():
 
 
 @pytest.mark.process
-def test_a_command_runs_below_it_with_its_environment_and_the_steps_streams(stack, name):
+def test_first_process_runs_a_command_with_its_own_environment_and_the_callers_streams(stack, name):
     first = first_process(stack, name)
     script = 'cat; echo "$PPID $HELD $0" >&2; exit 7'
 
@@ -71,7 +71,7 @@ def test_a_command_runs_below_it_with_its_environment_and_the_steps_streams(stac
 
 
 @pytest.mark.process
-def test_a_signal_and_a_missing_program_give_the_exit_codes_of_a_shell(stack, name):
+def test_first_process_returns_shell_exit_codes_for_a_signal_and_a_missing_program(stack, name):
     first_process(stack, name)
 
     killed, missing = hand_over(name, "sh", "-c", "kill -PIPE $$"), hand_over(name, "nothing")
@@ -81,7 +81,7 @@ def test_a_signal_and_a_missing_program_give_the_exit_codes_of_a_shell(stack, na
 
 
 @pytest.mark.process
-def test_a_step_that_is_killed_takes_its_command_along(stack, name):
+def test_first_process_ends_a_command_when_the_calling_step_is_killed(stack, name):
     command = [*words.handover_words(PYTHON, name), "sh", "-c", "echo; exec sleep 1000"]
     step = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
     stack.callback(step.kill)
@@ -94,7 +94,7 @@ def test_a_step_that_is_killed_takes_its_command_along(stack, name):
 
 
 @pytest.mark.process
-def test_it_ends_if_no_reconciler_ever_comes(stack, name):
+def test_first_process_exits_if_no_reconciler_connects_before_the_timeout(stack, name):
     first = first_process(stack, name, timeout=0.1)
 
     assert first.wait(DEADLINE_S) == program.UNATTENDED
@@ -103,7 +103,7 @@ def test_it_ends_if_no_reconciler_ever_comes(stack, name):
 
 
 @pytest.mark.process
-def test_the_patience_of_the_latest_reconciler_counts_once_nobody_is_left(stack, name):
+def test_first_process_uses_the_latest_reconcilers_timeout_after_all_peers_disconnect(stack, name):
     first, address = first_process(stack, name), address_of(name)
     earlier, latest = connected(stack, address, b"r600"), connected(stack, address, b"r0")
     keeper = connected(stack, address, b"k")
@@ -118,7 +118,7 @@ def test_the_patience_of_the_latest_reconciler_counts_once_nobody_is_left(stack,
 
 
 @pytest.mark.process
-def test_it_ends_soon_after_a_keeper_has_given_it_back(stack, name):
+def test_first_process_exits_soon_after_a_keeper_releases_the_machine(stack, name):
     first, address = first_process(stack, name), address_of(name)
     keeper, agent = connected(stack, address, b"k"), connected(stack, address, b"r600")
     for packet in (b"wdone\n", b"i0.01"):
@@ -142,7 +142,9 @@ def test_it_ends_soon_after_a_keeper_has_given_it_back(stack, name):
         ([b"r259200", b"k", b"i60", b"k"], 72 * 60),
     ],
 )
-def test_its_wait_depends_on_what_has_run_and_on_what_it_holds(stack, packets, minutes):
+def test_first_process_timeout_follows_the_messages_from_reconciler_and_keeper(
+    stack, packets, minutes
+):
     first = program.FirstProcess("waits", 900)
     stack.callback(first.listener.close)
 
@@ -158,7 +160,7 @@ def test_its_wait_depends_on_what_has_run_and_on_what_it_holds(stack, packets, m
 
 
 @pytest.mark.process
-def test_its_successor_after_a_kill_waits_as_long_as_it_would_have(stack, name, tmp_path):
+def test_first_process_restarted_after_a_kill_keeps_the_stored_timeout(stack, name, tmp_path):
     command = [*words.first_command(PYTHON, name, 900), str(tmp_path / "wait")]
     first = stack.enter_context(subprocess.Popen(command))
     stack.callback(first.kill)
@@ -172,7 +174,7 @@ def test_its_successor_after_a_kill_waits_as_long_as_it_would_have(stack, name, 
 
 
 @pytest.mark.process
-def test_after_term_it_tells_keepers_and_agents_and_serves_until_they_have_ended(stack, name):
+def test_first_process_notifies_peers_of_sigterm_and_serves_until_they_disconnect(stack, name):
     first, address = first_process(stack, name), address_of(name)
     peers = connected(stack, address, b"k"), connected(stack, address, b"r600")
 
@@ -186,7 +188,7 @@ def test_after_term_it_tells_keepers_and_agents_and_serves_until_they_have_ended
 
 
 @needs_root
-def test_another_user_cannot_have_a_command_run(stack, name):
+def test_first_process_closes_a_connection_from_another_user(stack, name):
     first_process(stack, name)
     address, peer = address_of(name), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     stack.enter_context(peer).settimeout(DEADLINE_S)
@@ -198,7 +200,7 @@ def test_another_user_cannot_have_a_command_run(stack, name):
 
 
 @needs_root
-def test_a_step_passes_over_the_socket_of_another_user_and_waits_for_its_own(stack, name):
+def test_command_handover_ignores_another_users_socket_and_waits_for_its_own(stack, name):
     other = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
     step = [*words.handover_words(PYTHON, name), "true"]
     with as_nobody():
@@ -215,7 +217,7 @@ def test_a_step_passes_over_the_socket_of_another_user_and_waits_for_its_own(sta
     assert running.wait(DEADLINE_S) == 0
 
 
-def test_what_running_machines_rely_on_stays():
+def test_first_process_socket_name_and_command_stay_compatible_with_running_machines():
     """Kubernetes would also replace `$(NAME)` and `$$`."""
     command = words.first_command("python3", "web-0", 5)
 

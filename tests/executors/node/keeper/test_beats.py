@@ -22,7 +22,7 @@ def beating(loop):
     connection.close()
 
 
-def test_beats_go_on_and_never_land_inside_a_report(beating):
+def test_keeper_heartbeats_never_interrupt_a_partly_sent_report(beating):
     loop, connection, theirs = beating
     report, heard = b"x" * 2_000_000, bytearray()
     connection.send(report)
@@ -34,7 +34,7 @@ def test_beats_go_on_and_never_land_inside_a_report(beating):
     assert heard.rstrip(b"\n") == report
 
 
-def test_keepers_that_have_begun_at_different_times_beat_together_and_in_time(loop, monkeypatch):
+def test_keepers_started_at_different_times_align_their_heartbeats(loop, monkeypatch):
     ours, theirs = socket.socketpair()
     beats = {now: loops.Beat(ours.fileno(), b"\n", 2.0, Mock()) for now in (100.0, 100.1, 100.4)}
     loop.watch(theirs.fileno(), lambda: theirs.recv(1))
@@ -48,7 +48,7 @@ def test_keepers_that_have_begun_at_different_times_beat_together_and_in_time(lo
     assert {beat.at for beat in beats.values()} == {102.0}
 
 
-def test_a_beat_that_cannot_be_written_closes_the_connection(beating):
+def test_keeper_closes_the_connection_when_a_heartbeat_cannot_be_written(beating):
     loop, connection, theirs = beating
 
     theirs.shutdown(socket.SHUT_RD)

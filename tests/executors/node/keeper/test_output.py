@@ -28,7 +28,7 @@ def a_second_passes(lines):
 @pytest.mark.parametrize(
     ("then", "more"), [(b"\n", []), (b"\nnext\n", ["next"]), (b"no\n", ["Password: no"])]
 )
-def test_an_unfinished_line_shows_after_a_second_and_again_if_it_changes(then, more):
+def test_an_unfinished_output_line_is_shown_after_a_second_and_again_when_extended(then, more):
     lines, shown = lines_of()
     begun = time.monotonic()
     lines.feed(b"Password: ")
@@ -44,7 +44,7 @@ def test_an_unfinished_line_shows_after_a_second_and_again_if_it_changes(then, m
     assert shown == ["Password: ", *more]
 
 
-def test_an_unfinished_line_shows_no_beginning_of_a_secret():
+def test_an_unfinished_output_line_withholds_the_prefix_of_a_secret():
     lines, shown = lines_of("s3cr3t")
     lines.feed(b"key: s3cr")
     a_second_passes(lines)
@@ -57,7 +57,9 @@ def test_an_unfinished_line_shows_no_beginning_of_a_secret():
     [(b"10%\r99%", "99%"), (b"10\b\b99", "99"), (b"s3\x1b[31mcr\x1b[m3t", "***")],
     ids=["carriage return", "backspace", "secret"],
 )
-def test_a_line_keeps_its_colours_whatever_is_read_with_it(other, as_shown):
+def test_output_lines_keep_their_colors_when_a_neighboring_line_is_rewritten_or_masked(
+    other, as_shown
+):
     lines, shown = lines_of("s3cr3t")
 
     lines.feed(b"\x1b[32mok\x1b[m\n" + other + b"\n\x1b[31mfailed\x1b[m\r\n")
@@ -65,7 +67,7 @@ def test_a_line_keeps_its_colours_whatever_is_read_with_it(other, as_shown):
     assert shown == ["\x1b[32mok\x1b[m", as_shown, "\x1b[31mfailed\x1b[m"]
 
 
-def test_a_colour_inside_a_secret_does_not_show_it():
+def test_a_secret_interrupted_by_color_codes_is_still_masked():
     lines, shown = lines_of("s3cr3t")
     lines.feed(b"s3\x1b[31m\x1b[Kcr\x1b[m3t\n")
     lines.feed(b"\x1b[1mbold\n")
@@ -73,7 +75,7 @@ def test_a_colour_inside_a_secret_does_not_show_it():
 
 
 @pytest.mark.parametrize("again", ["up 1\n", "up\n", "up 2\nand more\n"])
-def test_a_source_that_is_written_anew_is_read_from_its_beginning(tmp_path, again):
+def test_tail_reads_a_rewritten_log_file_from_the_beginning(tmp_path, again):
     file, (lines, shown) = tmp_path / "app.log", lines_of()
     file.write_text("up 1\n")
     os.utime(file, (0, 0))
@@ -86,7 +88,7 @@ def test_a_source_that_is_written_anew_is_read_from_its_beginning(tmp_path, agai
     assert shown == ["up 1", *again.splitlines()]
 
 
-def test_a_look_in_the_middle_of_an_append_repeats_no_line(tmp_path, monkeypatch):
+def test_tail_repeats_no_line_when_reading_during_an_append(tmp_path, monkeypatch):
     # given an append that has set the time of the file, and not yet its size
     file, (lines, shown), seek = tmp_path / "app.log", lines_of(), os.lseek
     file.write_text("old\n")
@@ -109,7 +111,7 @@ def test_a_look_in_the_middle_of_an_append_repeats_no_line(tmp_path, monkeypatch
 
 
 @given(st.lists(st.sampled_from([*SECRETS, "ab", "ü", "\n"])), st.sets(st.integers(0, 60)))
-def test_where_the_reads_end_changes_nothing(words, cuts):
+def test_masked_output_is_the_same_however_the_input_is_split_into_chunks(words, cuts):
     data = " ".join([*words, "end"]).encode()
     lines, shown = lines_of(*SECRETS)
 
@@ -130,7 +132,7 @@ def test_where_the_reads_end_changes_nothing(words, cuts):
         ("long\r\x1b[2Kno", "no"),
     ],
 )
-def test_a_line_as_a_terminal_shows_it(line, shown):
+def test_backspace_carriage_return_and_erase_codes_are_applied_as_in_a_terminal(line, shown):
     assert as_terminal_shows(line) == shown
 
 
@@ -139,7 +141,7 @@ def test_a_line_as_a_terminal_shows_it(line, shown):
     [lambda p: p.rename(f"{p}.old"), lambda p: p.unlink(), lambda p: p.write_text("")],
     ids=["renamed", "removed", "cut"],
 )
-def test_a_log_that_somebody_rotates_goes_on_under_its_name(tmp_path, rotate):
+def test_log_file_continues_under_its_original_name_after_external_rotation(tmp_path, rotate):
     path = tmp_path / "stdout.log"
     log = LogFile(str(path), pytest.fail)
     log.write(b"before\n")
@@ -148,7 +150,7 @@ def test_a_log_that_somebody_rotates_goes_on_under_its_name(tmp_path, rotate):
     assert path.read_text() == "after\n"
 
 
-def test_a_full_disk_is_told_once_and_leaves_a_mark_in_the_log(tmp_path):
+def test_log_file_on_a_full_disk_warns_once_and_records_the_missing_byte_count(tmp_path):
     path, warnings = tmp_path / "stdout.log", []
     path.symlink_to("/dev/full")
     log = LogFile(str(path), warnings.append)

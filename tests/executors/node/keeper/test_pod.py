@@ -6,7 +6,9 @@ from types import SimpleNamespace
 from cluster_reconciler.executors.node.keeper import pod
 
 
-def test_a_new_home_keeps_what_the_old_one_has_and_takes_new_caches(tmp_path, monkeypatch):
+def test_replacement_home_of_a_pod_exposes_the_old_files_and_accepts_new_caches(
+    tmp_path, monkeypatch
+):
     old, new = tmp_path / "old", tmp_path / "new"
     for name in (".local/package", ".cache/hub/model"):
         (old / name).mkdir(parents=True)
@@ -22,7 +24,7 @@ def test_a_new_home_keeps_what_the_old_one_has_and_takes_new_caches(tmp_path, mo
     assert os.listdir(old / ".cache") == ["hub"]
 
 
-def test_a_log_that_is_not_read_counts_the_lines_that_it_leaves_out(tmp_path, monkeypatch):
+def test_pod_log_with_a_stalled_reader_reports_the_number_of_dropped_lines(tmp_path, monkeypatch):
     os.mkfifo(path := tmp_path / "log")
     reader, due, data = os.open(path, os.O_RDONLY | os.O_NONBLOCK), {}, b""
     loop = SimpleNamespace(

@@ -110,7 +110,7 @@ def host(request, tmp_path):
     kill_lease(str(folder), 1)
 
 
-def test_a_whole_life(host):
+def test_keeper_reports_each_stage_from_verify_to_stop_and_masks_secrets(host):
     command, ready = f"echo ü $KEY; {SLEEP}", READY | {"command": f"test -e '{host.folder}/up'"}
     node = host.start(command, verify=["true"], ready=ready, env={"KEY": "k3y!"}, secrets=["k3y!"])
     node.until(text="ü ***")
@@ -126,7 +126,7 @@ def test_a_whole_life(host):
     assert not [file for file in host.folder.glob("*.*") if "k3y!" in file.read_text()]
 
 
-def test_an_agent_starts_without_typing(host):
+def test_agent_starts_without_importing_the_typing_module(host):
     agent = host.run(before="import sys; sys.modules['typing'] = None;")
 
     agent.send(agent_program() + encoded({"t": "ping", "id": 1}))
@@ -134,13 +134,13 @@ def test_an_agent_starts_without_typing(host):
     assert agent.until(id=1) == {"id": 1}
 
 
-def test_a_stop_that_comes_with_the_spec_starts_nothing(host):
+def test_keeper_runs_no_command_if_a_stop_arrives_together_with_the_spec(host):
     host.start("touch started", then=STOP).until(stage="ended")
     assert not (host.folder / "work" / "started").exists()
 
 
 @pytest.mark.parametrize("length", [0, 2000, None])
-def test_input_that_breaks_off_starts_nothing(host, length):
+def test_keeper_starts_nothing_if_its_input_is_truncated(host, length):
     node = host.run()
     node.send(keeper_program(compiled=False)[:length])
     node.writes.close()
@@ -148,19 +148,19 @@ def test_input_that_breaks_off_starts_nothing(host, length):
 
 
 @pytest.mark.parametrize("before", ["", "import sys; sys.modules['_ctypes'] = None;"])
-def test_nothing_outlives_the_connection_with_or_without_ctypes(host, before):
+def test_keeper_ends_all_processes_on_disconnect_with_or_without_ctypes(host, before):
     node = host.start(STUBBORN + SLEEP, before, stop_time=1000)
     node.until(text="stubborn")
     node.writes.close()
     assert host.last_state()["clean"]
 
 
-def test_of_two_starts_of_one_node_the_second_is_refused(host):
+def test_a_second_keeper_for_a_running_node_is_refused(host):
     host.start().until(stage="ready")
     assert host.start().until(t="refused")["reason"].endswith("runs already")
 
 
-def test_a_node_outlives_its_connection_and_is_read_on_from_a_position(host):
+def test_keeper_survives_a_disconnect_and_resumes_output_from_the_requested_position(host):
     command = f"echo one; until [ -e go ]; do sleep 0.01; done; echo two; {SLEEP}"
     first = host.start(command, orphan_after=1000)
     first.until(text="one")
@@ -175,7 +175,7 @@ def test_a_node_outlives_its_connection_and_is_read_on_from_a_position(host):
     assert host.last_state()["reason"] is None
 
 
-def test_only_a_later_start_of_its_owner_takes_an_attached_node_over(host):
+def test_an_attached_keeper_allows_takeover_only_by_the_same_owner_with_a_later_epoch(host):
     first = host.start(orphan_after=1000)
     first.until(stage="ready")
 
@@ -191,7 +191,7 @@ def test_a_node_whose_reconciler_falls_silent_is_stopped(host):
     assert host.last_state()["reason"] == "no reconciler was attached for 0.1 s"
 
 
-def test_a_reader_that_stops_holds_nothing_up_and_is_told_what_it_missed(host):
+def test_keeper_does_not_block_on_a_stalled_reader_and_reports_the_dropped_line_count(host):
     node = host.start(f"seq 3000000; touch printed; {SLEEP}")  # 23 MB
     keeper = node.until(stage="running")["pids"]["keeper"]
 
@@ -210,7 +210,7 @@ def printed(reports):
     return [line for r in reports if r["t"] == "output" for line in r["text"].split("\n")]
 
 
-def test_a_job_does_not_wait_for_its_reader_who_gets_all_output_before_the_end(host):
+def test_keeper_buffers_all_job_output_for_a_slow_reader_without_blocking_the_job(host):
     node = host.start("seq -f %099g 20000; touch printed", life=JOB)
 
     until((host.folder / "work" / "printed").exists, "the end of the output")
@@ -220,7 +220,7 @@ def test_a_job_does_not_wait_for_its_reader_who_gets_all_output_before_the_end(h
     assert [*map(int, printed(node.reports))] == [*range(1, 20001)]
 
 
-def test_of_a_flood_a_job_leaves_the_start_and_the_end_in_bounded_memory_and_disk(host):
+def test_keeper_keeps_the_start_and_end_of_huge_job_output_in_bounded_memory_and_disk(host):
     command = f"echo error >&2; seq -f %0999g 60000; touch printed; {SLEEP}"
     node = host.start(command, life=JOB)
     keeper = node.until(stage="running")["pids"]["keeper"]
@@ -238,7 +238,7 @@ def test_of_a_flood_a_job_leaves_the_start_and_the_end_in_bounded_memory_and_dis
     assert sum(part.stat().st_size for part in host.folder.glob("spool.*")) < 40 * 2**20
 
 
-def test_a_job_ends_only_when_its_writer_in_the_background_has(host):
+def test_keeper_waits_for_a_jobs_background_process_before_reporting_the_end(host):
     node = host.start("(while [ -e /proc/$$ ]; do sleep 0.01; done; echo whole >file) &", life=JOB)
 
     end = node.until(stage="ended")["end"]
@@ -247,7 +247,7 @@ def test_a_job_ends_only_when_its_writer_in_the_background_has(host):
     assert "warning" not in {report["t"] for report in node.reports}
 
 
-def test_what_outlasts_the_grace_of_a_job_is_killed_and_named(host):
+def test_keeper_kills_and_names_background_processes_that_outlast_a_jobs_grace_period(host):
     node = host.start("sleep 98765 & echo", life=JOB, verify=["sleep 99 &"], secrets=["8765"])
 
     warning, end = node.until(t="warning")["text"], node.until(stage="ended")["end"]
@@ -258,7 +258,7 @@ def test_what_outlasts_the_grace_of_a_job_is_killed_and_named(host):
 
 
 @pytest.mark.parametrize("by", ["a stop", "the wall time"])
-def test_a_job_whose_grace_is_cut_short_keeps_its_success(host, by):
+def test_a_job_still_succeeds_if_a_stop_interrupts_the_wait_for_its_background_processes(host, by):
     linger = f"while [ -e /proc/$$ ]; do sleep 0.01; done; echo alone; {SLEEP}"
     node = host.start(f"({linger}) &", life=JOB, may_expire=True)
     node.until(text="alone")
@@ -269,7 +269,7 @@ def test_a_job_whose_grace_is_cut_short_keeps_its_success(host, by):
     assert node.until(stage="ended")["end"].items() >= {"cause": "exit", "code": 0}.items()
 
 
-def test_a_notice_before_the_command_only_stops_the_life(host, tmp_path):
+def test_keeper_does_not_start_the_command_after_a_preemption_notice(host, tmp_path):
     before = (
         "import os; exists = os.path.exists;"
         f"os.path.exists = lambda path: path == {NOTICE!r} or exists(path);"
@@ -282,7 +282,7 @@ def test_a_notice_before_the_command_only_stops_the_life(host, tmp_path):
     assert not (tmp_path / "ran").exists()
 
 
-def test_after_a_notice_a_stop_takes_a_minute_at_most(host, tmp_path):
+def test_keeper_kills_the_command_60_seconds_after_a_preemption_notice(host, tmp_path):
     # given a keeper whose clock is ahead by the size of a file, and a command that ignores TERM
     notice, ahead = tmp_path / "notice", tmp_path / "ahead"
     ahead.touch()
@@ -306,7 +306,7 @@ def test_after_a_notice_a_stop_takes_a_minute_at_most(host, tmp_path):
     assert node.until(stage="ended")["end"].items() >= {"cause": "lost", "is_last": True}.items()
 
 
-def test_a_failure_has_the_time_and_the_last_words_of_the_exit_and_not_of_the_grace(host):
+def test_job_failure_time_and_reason_come_from_the_exit_not_from_later_background_output(host):
     # given a helper that goes on printing after the crash
     linger = "while [ -e /proc/$$ ]; do sleep 0.01; done; sleep 1; echo tick >&2"
     node = host.start(f"({linger}) & echo crash >&2; exit 3", life=JOB)
@@ -329,14 +329,14 @@ def test_a_failure_has_the_time_and_the_last_words_of_the_exit_and_not_of_the_gr
         ("echo '0/50 [00:00<?, ?it/s]crash in [1, 2]' >&2", "crash in [1, 2]"),
     ],
 )
-def test_a_rule_or_a_progress_bar_is_no_cause(host, script, cause):
+def test_job_failure_reason_skips_separator_lines_and_progress_bars(host, script, cause):
     node = host.start(f"{script}; exit 1", life=JOB)
 
     assert node.until(stage="ended")["end"]["reason"].partition(DETAILS)[0].endswith(cause)
 
 
 @pytest.mark.parametrize("spec", [{}, {"life": JOB, "is_setup": True}])
-def test_a_service_or_setup_that_leaves_a_daemon_gets_neither_grace_nor_warning(host, spec):
+def test_keeper_does_not_warn_of_a_daemon_left_by_a_service_or_setup(host, spec):
     node = host.start("sleep 99 &", **spec)
 
     node.until(stage="ended")
@@ -344,7 +344,7 @@ def test_a_service_or_setup_that_leaves_a_daemon_gets_neither_grace_nor_warning(
     assert "warning" not in {report["t"] for report in node.reports}
 
 
-def test_a_paused_keeper_still_ends_its_node_with_the_connection(host):
+def test_a_paused_keeper_still_stops_its_node_when_the_connection_closes(host):
     node = host.start()
     for pid in (node.until(stage="ready")["pids"]["keeper"], host.process.pid):
         os.kill(pid, signal.SIGSTOP)
@@ -352,7 +352,7 @@ def test_a_paused_keeper_still_ends_its_node_with_the_connection(host):
     assert host.last_state()["clean"]
 
 
-def test_a_mistyped_check_is_told_at_once(host):
+def test_keeper_warns_immediately_if_the_ready_command_is_not_found(host):
     warning = host.start(ready=READY | {"command": "crul x"}).until(t="warning")["text"]
     assert warning.startswith("not ready yet: `ready.command` exited with code 127: ")
 

@@ -22,7 +22,7 @@ def lines(reports):
     ]
 
 
-def test_a_login_host_reads_it_in_several_answers_from_any_position(tmp_path, monkeypatch):
+def test_spooled_job_output_is_read_in_pages_from_a_given_position(tmp_path, monkeypatch):
     monkeypatch.setattr(shared_directories, "ANSWER_SIZE", 200)
     directories = SharedDirectories(str(tmp_path))
     os.makedirs(directories.folder("cr-w"))
@@ -39,7 +39,9 @@ def test_a_login_host_reads_it_in_several_answers_from_any_position(tmp_path, mo
     assert [line for one in answers for line in lines(one["reports"])] == printed[3:]
 
 
-def test_a_full_disk_leaves_a_gap_and_spoils_no_later_line(tmp_path, monkeypatch):
+def test_output_spool_on_a_full_disk_drops_a_line_without_corrupting_later_lines(
+    tmp_path, monkeypatch
+):
     write, pwrite = printer(tmp_path), os.pwrite
     write("stdout", "a")
     with monkeypatch.context() as full:
@@ -50,14 +52,14 @@ def test_a_full_disk_leaves_a_gap_and_spoils_no_later_line(tmp_path, monkeypatch
     assert lines(unread_output(str(tmp_path))) == [("stdout", 1, "a"), ("stdout", 3, "c")]
 
 
-def test_the_keeper_of_an_earlier_release_has_left_only_its_last_lines(tmp_path):
+def test_unread_output_stored_by_an_older_keeper_release_is_still_readable(tmp_path):
     report = {"t": "output", "position": 7, "stream": "stdout", "number": 8, "text": "a\nb"}
     (tmp_path / UNREAD_FILE).write_bytes(encoded(report))
 
     assert lines(unread_output(str(tmp_path), 8)) == [("stdout", 9, "b")]
 
 
-def test_the_next_life_begins_without_the_lines_of_the_last(tmp_path):
+def test_output_spool_is_cleared_when_the_command_starts_again(tmp_path):
     printer(tmp_path)("stdout", "old")
 
     begin(

@@ -101,7 +101,7 @@ def wire(loop):
     wire.close()
 
 
-def test_hello_welcome_heartbeats_and_leave(wire):
+def test_swarm_client_sends_hello_then_heartbeats_after_welcome_then_leave(wire):
     wire.accept()
     assert wire.silent_for(5 * SHORT_S)  # No heartbeat before the welcome.
 
@@ -119,7 +119,7 @@ def test_hello_welcome_heartbeats_and_leave(wire):
     assert wire.notes == []
 
 
-def test_the_swarm_sets_the_heartbeat_and_a_long_farewell_is_cut_to_fit_a_frame(wire):
+def test_swarm_client_uses_the_servers_heartbeat_interval_and_truncates_a_long_leave_reason(wire):
     wire.join(heartbeat_s=1000.0)
     assert wire.silent_for(5 * SHORT_S)
     assert wire.client._beat.at - time.monotonic() > 900
@@ -128,7 +128,7 @@ def test_the_swarm_sets_the_heartbeat_and_a_long_farewell_is_cut_to_fit_a_frame(
     assert (left["type"], set(left["reason"])) == ("leave", {"\U0001f40d"})
 
 
-def test_the_pauses_between_connections_grow_to_a_bound(wire, monkeypatch):
+def test_swarm_client_reconnect_backoff_grows_up_to_two_seconds(wire, monkeypatch):
     clock = SteppedClock()
     clock.pause()
     clock.advance(NEVER_S)  # The loop reads the real time, and must find nothing due.
@@ -159,7 +159,9 @@ def test_the_pauses_between_connections_grow_to_a_bound(wire, monkeypatch):
     ],
     ids=lambda value: repr(value[:60]),
 )
-def test_after_any_answer_but_a_welcome_the_client_connects_again(wire, sent, note):
+def test_swarm_client_reconnects_after_a_refusal_a_malformed_frame_or_a_disconnect(
+    wire, sent, note
+):
     wire.join()
     wire.peers[-1].sendall(sent)
     if not sent:

@@ -36,7 +36,7 @@ def held(tmp_path):
     return sorted(path.stat().st_size for path in tmp_path.glob("cache/*/*"))
 
 
-def test_other_trees_make_room_when_the_bound_is_reached(tmp_path, monkeypatch):
+def test_upload_cache_evicts_other_trees_at_its_size_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(cache, "BYTES_MAX", 300_000)
     make(tmp_path, a=100_000, b=110_000, c=250_000)
     assert [bring(tmp_path, name, f"n{n}") for n, name in enumerate("abab")] == [1, 1, 0, 0]
@@ -46,7 +46,9 @@ def test_other_trees_make_room_when_the_bound_is_reached(tmp_path, monkeypatch):
     assert held(tmp_path) == [250_000]
 
 
-def test_a_tree_beyond_the_bound_passes_through(tmp_path, monkeypatch):
+def test_a_tree_larger_than_the_upload_cache_is_delivered_without_being_cached(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(cache, "BYTES_MAX", 300_000)
     make(tmp_path, a=100_000, b=400_000)
     bring(tmp_path, "a", "first")
@@ -56,7 +58,7 @@ def test_a_tree_beyond_the_bound_passes_through(tmp_path, monkeypatch):
     assert held(tmp_path) == [100_000]
 
 
-def test_a_machine_of_one_node_has_each_file_once(tmp_path):
+def test_upload_cache_keeps_no_second_copy_on_an_unshared_machine(tmp_path):
     make(tmp_path, a=1000)
 
     bring(tmp_path, "a", "node", is_shared=False)
@@ -64,7 +66,7 @@ def test_a_machine_of_one_node_has_each_file_once(tmp_path):
     assert held(tmp_path) == []
 
 
-def test_files_of_an_earlier_boot_are_not_trusted(tmp_path, monkeypatch):
+def test_upload_cache_discards_files_from_before_a_reboot(tmp_path, monkeypatch):
     make(tmp_path, a=1000)
     bring(tmp_path, "a", "first")
     monkeypatch.setattr(cache, "boot_id", lambda: "later")
@@ -78,7 +80,7 @@ def test_files_of_an_earlier_boot_are_not_trusted(tmp_path, monkeypatch):
     ("first", "second", "sent"),
     [("echo A", "echo A", 0), ("echo A", "echo B", 1), ("false", "false", 1), ("true", "true", 1)],
 )
-def test_a_host_without_proc_trusts_only_a_boot_that_sysctl_names(
+def test_upload_cache_without_proc_is_reused_only_if_sysctl_reports_the_same_boot(
     tmp_path, monkeypatch, first, second, sent
 ):
     def bring_in_a_new_process(node, sysctl):
@@ -94,9 +96,7 @@ def test_a_host_without_proc_trusts_only_a_boot_that_sysctl_names(
     assert bring_in_a_new_process("second", second) == sent
 
 
-def test_a_cache_is_removed_from_a_disk_that_keeps_open_files_under_another_name(
-    tmp_path, monkeypatch
-):
+def test_upload_cache_can_be_removed_on_nfs_because_its_lock_is_closed_first(tmp_path, monkeypatch):
     def rmdir_as_nfs(path):
         if not all(lock.closed for lock in locks):
             raise OSError(errno.ENOTEMPTY, "it has a .nfs file")

@@ -16,7 +16,7 @@ def bring(tmp_path, name):
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_each_tree_takes_the_place_of_the_one_before(tmp_path, seed):
+def test_delivering_a_file_tree_replaces_the_previous_tree(tmp_path, seed):
     chance = random.Random(seed)
     for name in "first", "second":
         shutil.rmtree(tmp_path / "from", ignore_errors=True)
@@ -28,7 +28,7 @@ def test_each_tree_takes_the_place_of_the_one_before(tmp_path, seed):
         assert delivered(str(tmp_path)) == name
 
 
-def test_equal_files_are_left_alone_and_those_that_the_node_has_changed_are_not(tmp_path):
+def test_delivery_skips_unchanged_files_and_restores_files_modified_by_the_node(tmp_path):
     (tmp_path / "from").mkdir()
     for name in "ab":
         (tmp_path / "from" / name).write_text("code")
@@ -43,7 +43,7 @@ def test_equal_files_are_left_alone_and_those_that_the_node_has_changed_are_not(
     assert [(tmp_path / "work" / name).read_text() for name in ("b", "own")] == ["code", "result"]
 
 
-def test_a_part_has_no_name(tmp_path):
+def test_a_failed_delivery_records_no_delivered_version(tmp_path):
     (tmp_path / "from").mkdir()
     (tmp_path / "from/a").write_text("code")
     bring(tmp_path, "first")
@@ -57,7 +57,7 @@ def test_a_part_has_no_name(tmp_path):
     assert delivered(str(tmp_path)) == ""
 
 
-def test_the_files_of_a_folder_that_the_node_has_moved_and_linked_come_again(tmp_path):
+def test_delivery_provides_the_files_of_a_folder_that_the_node_replaced_with_a_symlink(tmp_path):
     write(tmp_path / "from", {"lib/deep/a": "code"})
     bring(tmp_path, "first")
     (tmp_path / "work/lib").rename(tmp_path / "scratch")
@@ -69,7 +69,7 @@ def test_the_files_of_a_folder_that_the_node_has_moved_and_linked_come_again(tmp
 
 
 @pytest.mark.parametrize("is_cut", [False, True])
-def test_folders_and_links_that_were_there_before_stay_the_users(tmp_path, is_cut):
+def test_delivery_preserves_existing_symlinks_and_folder_permissions(tmp_path, is_cut):
     write(tmp_path / "from", {"linked/a": "1", "own/b": "2"})
     write(tmp_path / "disk", {"result": "3"})
     (tmp_path / "work/own").mkdir(0o750, parents=True)

@@ -37,7 +37,7 @@ def send(tree, to, cut=None):
     return receiver, len(sent)
 
 
-def test_a_long_run_of_zeros_is_no_silence(tmp_path, monkeypatch):
+def test_tree_stream_keeps_sending_blocks_during_a_long_run_of_zeros(tmp_path, monkeypatch):
     monkeypatch.setattr(listing, "ZEROS_IN_A_ROW_MAX", 4)
     tree = source(tmp_path, zeros=listing.ZEROS * 12)
 
@@ -48,7 +48,7 @@ def test_a_long_run_of_zeros_is_no_silence(tmp_path, monkeypatch):
     assert (tmp_path / "to/zeros").read_bytes() == listing.ZEROS * 12
 
 
-def test_after_a_break_only_the_rest_is_sent(tmp_path):
+def test_an_interrupted_tree_transfer_resends_only_the_missing_bytes(tmp_path):
     tree = source(tmp_path, a=NOISE[:100_000], b=NOISE)
     with pytest.raises(BadStream, match="ended early"):
         send(tree, tmp_path / "to", cut=1_200_000)
@@ -72,7 +72,7 @@ def test_a_file_that_was_written_to_after_its_arrival_is_sent_again(tmp_path):
     assert (tmp_path / "to/a").read_bytes() == b"right"
 
 
-def test_zeros_are_not_sent_and_text_is_compressed(tmp_path):
+def test_tree_stream_omits_zeros_and_compresses_text(tmp_path):
     tree = source(tmp_path, zeros=bytes(4 * listing.PIECE_BYTES), text=b"loss 0.25\n" * 20_000)
 
     _, size = send(tree, tmp_path / "to")
@@ -81,7 +81,7 @@ def test_zeros_are_not_sent_and_text_is_compressed(tmp_path):
     assert (tmp_path / "to/zeros").read_bytes() == bytes(4 * listing.PIECE_BYTES)
 
 
-def test_a_file_that_has_changed_is_named_and_the_others_arrive(tmp_path):
+def test_tree_transfer_reports_a_modified_file_and_delivers_the_other_files(tmp_path):
     tree = source(tmp_path, a=b"old", b=b"other")
     (tmp_path / "from/a").write_bytes(b"newer")
 
@@ -91,7 +91,7 @@ def test_a_file_that_has_changed_is_named_and_the_others_arrive(tmp_path):
     assert [(tmp_path / "to" / name).read_bytes() for name in "ab"] == [b"", b"other"]
 
 
-def test_what_cannot_fit_is_refused_before_it_is_sent(tmp_path):
+def test_tree_receiver_rejects_files_too_large_for_the_disk_before_the_transfer(tmp_path):
     receiver = Receiver(str(tmp_path), [Entry("a", FILE, 2**50, key="k")], Progress())
 
     with pytest.raises(OSError, match="MB are needed") as raised:
@@ -116,12 +116,14 @@ def test_what_cannot_fit_is_refused_before_it_is_sent(tmp_path):
         [Entry("a", FILE, 1, key="../k")],
     ],
 )
-def test_a_list_that_could_lead_outside_is_refused(entries):
+def test_a_tree_listing_with_unsafe_paths_links_or_modes_is_rejected(entries):
     with pytest.raises(BadStream):
         over_the_wire(entries)
 
 
-def test_a_disk_that_does_not_count_its_free_inodes_has_room(tmp_path, monkeypatch):
+def test_tree_receiver_accepts_a_file_system_that_reports_no_free_inode_count(
+    tmp_path, monkeypatch
+):
     cephfs = os.statvfs_result((4096, 4096, 10**9, 10**9, 10**9, 5000, -1, -1, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda _: cephfs)
 

@@ -49,7 +49,7 @@ def fetch(lease, *paths):
 
 @pytest.mark.process
 @pytest.mark.parametrize("seed", range(2))
-def test_random_outputs_of_a_local_node_arrive_as_rsync_brings_them(tmp_path, seed):
+def test_fetching_a_random_output_tree_from_a_local_node_matches_rsync(tmp_path, seed):
     random_tree(tmp_path / "work/deep/tree", random.Random(seed))
     for folder in "deep", "deep/tree":  # rsync leaves a time of the present second as it is.
         os.utime(tmp_path / "work" / folder, (1, 1))
@@ -59,7 +59,7 @@ def test_random_outputs_of_a_local_node_arrive_as_rsync_brings_them(tmp_path, se
     assert described(tmp_path / "out/n-0") == as_rsync_brings(tmp_path / "work", tmp_path / "rsync")
 
 
-def test_links_into_the_outputs_become_relative_and_a_large_target_outside_is_named(
+def test_fetch_makes_internal_symlinks_relative_and_warns_of_large_external_targets(
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(files, "LARGE_BYTES", 5)
@@ -79,7 +79,7 @@ def test_links_into_the_outputs_become_relative_and_a_large_target_outside_is_na
     assert ["leads out of the outputs" in line for line in lines] == [True, True]
 
 
-def test_a_path_beyond_the_limits_is_named_and_the_rest_replaces_no_result(tmp_path):
+def test_fetch_with_a_too_deep_path_saves_the_rest_as_incomplete_and_keeps_the_old_result(tmp_path):
     write(tmp_path, {"work/good": "1", "work/" + "d/" * 128 + "x": "", "out/n-0/good": "whole"})
 
     answer = fetch(tmp_path, ".")
@@ -88,7 +88,7 @@ def test_a_path_beyond_the_limits_is_named_and_the_rest_replaces_no_result(tmp_p
     assert read(tmp_path / "out") == {"n-0/good": "whole", "incomplete/n-0/good": "1"}
 
 
-def test_a_wildcard_passes_over_a_closed_folder_of_another_user(tmp_path, monkeypatch):
+def test_an_output_glob_skips_an_unreadable_folder_owned_by_another_user(tmp_path, monkeypatch):
     work, look = write(tmp_path, {"run/model": "1", "lost+found/x": ""}), os.stat
 
     def refusing(path, **options):
@@ -105,7 +105,7 @@ def test_a_wildcard_passes_over_a_closed_folder_of_another_user(tmp_path, monkey
     assert files.list_outputs(str(work), ["*/model"]).unreadable == {}
 
 
-def test_a_log_that_never_stands_still_is_fetched_with_a_warning(tmp_path, monkeypatch):
+def test_a_constantly_growing_output_file_is_fetched_with_a_warning(tmp_path, monkeypatch):
     work, match = write(tmp_path / "work", {"log": "1", "model": "2"}), files.list_outputs
 
     def match_and_write(*given):
@@ -120,7 +120,7 @@ def test_a_log_that_never_stands_still_is_fetched_with_a_warning(tmp_path, monke
     assert ["'log'" in line for line in lines] == [True]
 
 
-def test_many_files_cost_few_syncs_and_are_counted(tmp_path, monkeypatch):
+def test_fetching_many_files_needs_few_fsync_calls_and_reports_file_progress(tmp_path, monkeypatch):
     write(tmp_path / "work", {str(number): "x" for number in range(100)})
     synced, transfer = [], Transfer(str(tmp_path / "out/n-0"))
     bring = bringing(tmp_path, ".")
@@ -135,7 +135,7 @@ def test_many_files_cost_few_syncs_and_are_counted(tmp_path, monkeypatch):
     assert said == "100 bytes of 100 bytes, 100 of 100 files"
 
 
-def test_what_is_staged_stays_for_its_own_node_until_a_cancel_or_a_new_boot(tmp_path, monkeypatch):
+def test_partly_fetched_files_are_kept_per_node_until_a_cancel_or_reboot(tmp_path, monkeypatch):
     bring, fetches = bringing(write(tmp_path, {"work/a": "1"}), "a"), Fetches()
 
     def cut(transfer):
@@ -154,7 +154,7 @@ def test_what_is_staged_stays_for_its_own_node_until_a_cancel_or_a_new_boot(tmp_
     assert staged_after_a_cut("d") == ["d"]
 
 
-def test_a_fetch_that_is_cancelled_while_it_lists_leaves_nothing_staged(tmp_path):
+def test_a_fetch_cancelled_before_the_transfer_leaves_no_staged_files(tmp_path):
     bring = bringing(write(tmp_path, {"work/a": "1"}), "a")
     (transfer := Transfer(str(tmp_path / "out/n-0"))).discard()
 
@@ -164,7 +164,7 @@ def test_a_fetch_that_is_cancelled_while_it_lists_leaves_nothing_staged(tmp_path
     assert os.listdir(tmp_path / "out") == []
 
 
-def test_a_disk_without_links_or_modes_gets_all_files_and_the_links_are_named(
+def test_fetch_to_a_disk_without_link_support_copies_files_and_warns_of_skipped_symlinks(
     tmp_path, monkeypatch
 ):
     work = write(tmp_path / "work", {"c/1": "one", "c/last": "->1"})
@@ -185,7 +185,7 @@ def test_a_disk_without_links_or_modes_gets_all_files_and_the_links_are_named(
 # -- what plug-ins rely on ------------------------------------------------------------------------
 
 
-def test_a_plug_in_may_leave_out_any_entry_and_each_has_its_size_and_time(tmp_path):
+def test_match_outputs_gives_plug_ins_independent_entries_with_size_and_mtime(tmp_path):
     work = write(tmp_path / "work", {"a": "123"})
     os.link(work / "a", work / "b")
     os.utime(work / "a", (0, 1.5))
@@ -198,14 +198,14 @@ def test_a_plug_in_may_leave_out_any_entry_and_each_has_its_size_and_time(tmp_pa
     assert found.size == 6 and read(tmp_path / "n-0") == {"b": "123"}
 
 
-def test_a_plug_in_gets_an_error_and_not_a_part_of_the_entries(tmp_path):
+def test_match_outputs_raises_on_a_too_deep_path_instead_of_returning_partial_entries(tmp_path):
     write(tmp_path, {"good": "1", "d/" * 128 + "x": ""})
 
     with pytest.raises(OSError, match="folders deep"):
         files.match_outputs(str(tmp_path), ["."])
 
 
-def test_a_plug_in_finds_the_staged_files_and_what_it_puts_there_counts(tmp_path):
+def test_files_written_to_the_staging_folder_by_a_plug_in_are_included_in_the_fetch(tmp_path):
     work = write(tmp_path / "work", {"d/a": "1"})
 
     def bring(transfer):
@@ -219,7 +219,7 @@ def test_a_plug_in_finds_the_staged_files_and_what_it_puts_there_counts(tmp_path
     assert outputs.FLUSH_BYTES == 16 * 1024 * 1024
 
 
-def test_a_tar_stream_whose_staged_files_are_removed_is_no_success(tmp_path):
+def test_a_tar_fetch_fails_if_its_staged_files_are_removed(tmp_path):
     def bring(transfer):
         transfer.receive([archive([("d/a", stat.S_IFREG, ""), ("b", stat.S_IFREG, "")])])
         shutil.rmtree(f"{transfer.staged}/d")
@@ -242,7 +242,7 @@ def fetch_as(run, lease, unreadable=()):
 
 @pytest.mark.parametrize("has_attributes", [True, False])
 @pytest.mark.parametrize("log", ["first", "second try"])
-def test_a_whole_fetch_clears_its_own_incomplete_folder_and_loses_nothing(
+def test_a_complete_fetch_removes_its_incomplete_folder_and_archives_differing_files(
     tmp_path, monkeypatch, log, has_attributes
 ):
     if not has_attributes:
@@ -259,7 +259,7 @@ def test_a_whole_fetch_clears_its_own_incomplete_folder_and_loses_nothing(
     assert read(out / "n-0") == read(work) and not (out / "incomplete").exists()
 
 
-def test_the_incomplete_folder_of_another_run_stays(tmp_path):
+def test_fetch_keeps_the_incomplete_folder_of_another_run(tmp_path):
     write(tmp_path / "work", {"model": "1"})
     fetch_as("a", tmp_path, unreadable=["closed"])
 
@@ -294,7 +294,7 @@ print(os.listdir("disk"), open("disk/n-0/b").read() == open("work/b").read())
 
 
 @pytest.mark.process
-def test_a_fetch_that_has_filled_the_disk_goes_on_when_there_is_room(tmp_path):
+def test_a_fetch_interrupted_by_a_full_disk_resumes_once_space_is_freed(tmp_path):
     write(tmp_path, {"work/a": "a" * 300_000, "work/b": "bc" * 150_000, "disk/hidden": ""})
     if subprocess.run(["unshare", "-rm", "true"], check=False).returncode:
         pytest.skip("this user cannot have a mount namespace")
@@ -331,7 +331,9 @@ def test_a_tar_stream_beyond_a_limit_is_refused_at_its_header(tmp_path, first, w
     assert os.listdir(tmp_path) == []
 
 
-def test_the_names_of_a_tar_stream_have_a_limit_in_total(tmp_path, monkeypatch):
+def test_fetch_rejects_a_tar_stream_whose_file_names_exceed_the_total_size_limit(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr("cluster_reconciler.executors.node.trees.listing.NAMES_BYTES_MAX", 250)
     headers = [header(letter * 90) for letter in "abc"]
 
@@ -339,7 +341,7 @@ def test_the_names_of_a_tar_stream_have_a_limit_in_total(tmp_path, monkeypatch):
         Transfer(str(tmp_path / "n-0")).run(lambda one: one.receive(headers))
 
 
-def test_a_list_that_cannot_fit_is_refused_before_its_content(tmp_path):
+def test_fetch_rejects_a_file_list_too_large_for_the_disk_before_receiving_content(tmp_path):
     huge = [Entry("huge", stat.S_IFREG | 0o644, 2**49, key="k")]
 
     with pytest.raises(ProviderError, match="make room"):
@@ -388,7 +390,9 @@ def assert_stays_inside(bring):
 @pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(MEMBERS, DAMAGE, st.booleans())
-def test_no_tree_stream_leads_outside_or_crashes_its_reader(members, damage, is_list_damaged):
+def test_fuzzed_tree_streams_never_escape_the_output_folder_or_crash_the_receiver(
+    members, damage, is_list_damaged
+):
     entries = [
         Entry(path, kind | 0o755, 3, key=f"k{number}")
         if kind == stat.S_IFREG
@@ -425,7 +429,9 @@ EXTENDED = st.dictionaries(
 @pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(MEMBERS, EXTENDED, DAMAGE)
-def test_no_tar_stream_leads_outside_or_crashes_its_readers(members, extended, damage):
+def test_fuzzed_tar_streams_never_escape_the_target_folder_or_crash_the_receiver(
+    members, extended, damage
+):
     data = damaged(archive(members, extended), damage)
 
     assert_stays_inside(lambda one: one.receive([data]) or ())
@@ -452,7 +458,7 @@ def own_folder():
         staging.remove(str(folder))
 
 
-def test_a_result_that_was_made_read_only_moves_aside_and_stays_so(own_folder):
+def test_fetch_moves_a_read_only_earlier_result_aside_and_keeps_its_permissions(own_folder):
     write(own_folder / "out/n-0", {"model": "old"}).chmod(0o555)
     write(own_folder / "work", {"model": "new"})
 
@@ -462,7 +468,9 @@ def test_a_result_that_was_made_read_only_moves_aside_and_stays_so(own_folder):
     assert (read(earlier), stat.S_IMODE(earlier.stat().st_mode)) == ({"model": "old"}, 0o555)
 
 
-def test_a_folder_that_cannot_be_read_leaves_no_closed_folder_here(own_folder):
+def test_an_unreadable_output_folder_arrives_empty_and_readable_in_the_incomplete_folder(
+    own_folder,
+):
     write(own_folder / "work", {"o/log": "1", "o/closed/model": "2"})
     (own_folder / "work/o/closed").chmod(0)
 

@@ -22,7 +22,9 @@ SERVER = "trap 'echo TERM; exit' TERM; echo on; sleep 1000 & wait"
         pytest.param("bash", marks=pytest.mark.proof),
     ],
 )
-def test_it_runs_first_with_the_environment_and_its_failure_is_reported(make, engine, shell):
+def test_docker_before_stop_runs_before_sigterm_with_the_node_env_and_its_failure_is_logged(
+    make, engine, shell
+):
     provider = make(image=engine.add_image(f"localhost/with:{shell}", root_files(shell)))
     line = "sleep 1000 & echo \"$CLUSTER_RECONCILER_NODE $A\" '$A'; exit 3"
     node = Node(provider, SERVER, before_stop=line, env={"A": "it's"}, stop_time=LONG)
@@ -39,7 +41,7 @@ def test_it_runs_first_with_the_environment_and_its_failure_is_reported(make, en
 
 @pytest.mark.proof
 @pytest.mark.parametrize("has_lives", [False, True])
-def test_one_that_hangs_is_killed_in_time_for_the_signal(make, has_lives):
+def test_a_hanging_docker_before_stop_is_killed_in_time_to_send_sigterm(make, has_lives):
     boot = {"before_stop": "trap '' TERM; sleep 1000; :", "stop_time": seconds(3)}
     node = (
         Lives(make()).live(1, SERVER, **boot) if has_lives else Node(make(), SERVER, **boot).start()
@@ -55,7 +57,9 @@ def test_one_that_hangs_is_killed_in_time_for_the_signal(make, has_lives):
 
 
 @pytest.mark.proof
-def test_a_container_of_an_earlier_release_says_that_it_cannot(make, monkeypatch):
+def test_before_stop_in_a_container_from_an_older_release_warns_of_being_unsupported(
+    make, monkeypatch
+):
     earlier = lives.FIRST_PROCESS.replace("cr_start_before_stop", "cr_other_name")
     monkeypatch.setattr(lives, "FIRST_PROCESS", earlier)
 

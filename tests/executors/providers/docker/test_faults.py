@@ -40,7 +40,7 @@ def relay(engine):
 
 
 @pytest.mark.server
-def test_nodes_share_one_pull_that_no_call_waits_for(make, registry, told, monkeypatch):
+def test_docker_nodes_share_a_single_background_image_pull(make, registry, told, monkeypatch):
     monkeypatch.setattr(pull, "REPORT_EVERY_S", 0)
     provider = make(image=registry.image)
     one, other = Node(provider), Node(provider, attempt=2)
@@ -56,7 +56,7 @@ def test_nodes_share_one_pull_that_no_call_waits_for(make, registry, told, monke
 
 
 @pytest.mark.server
-def test_a_drain_does_not_wait_for_a_pull(make, registry):
+def test_drain_does_not_wait_for_a_docker_image_pull(make, registry):
     provider = make(image=registry.image)
     with Cluster.start(shape(), providers=[provider]) as cluster:
         until(lambda: provider.list_leases(1))
@@ -67,7 +67,9 @@ def test_a_drain_does_not_wait_for_a_pull(make, registry):
 
 
 @pytest.mark.proof
-def test_a_pull_may_take_longer_than_every_timeout(monkeypatch, make, registry):
+def test_a_docker_image_pull_survives_the_operation_and_endpoint_timeouts(
+    monkeypatch, make, registry
+):
     provider = make(image=registry.image)
     retry, clock = RetryPolicy(operation_timeout=NEVER, endpoint_timeout=2 * NEVER), SteppedClock()
     clock.drive_clusters(monkeypatch)
@@ -83,7 +85,7 @@ def test_a_pull_may_take_longer_than_every_timeout(monkeypatch, make, registry):
 
 
 @pytest.mark.server
-def test_a_pull_without_a_login_says_what_to_do(make, registry, tmp_path):
+def test_an_unauthorized_image_pull_suggests_docker_login(make, registry, tmp_path):
     (tmp_path / "config.json").write_text("{}")
 
     with pytest.raises(ProviderError, match=r"/app cannot be pulled: .*`docker login`"):
@@ -92,7 +94,9 @@ def test_a_pull_without_a_login_says_what_to_do(make, registry, tmp_path):
 
 @pytest.mark.server
 @pytest.mark.parametrize("state", ["cut", pytest.param("silent", marks=pytest.mark.proof)])
-def test_a_node_outlasts_a_break_and_no_line_is_lost(relay, make, told, state):
+def test_a_docker_node_survives_an_engine_disconnect_without_losing_output(
+    relay, make, told, state
+):
     ready = ReadyCheck(command="true", every=seconds(0.1), failures=1)
     node = Node(make(host=relay.host), COUNT, ready=ready).start().ready().prints("2")
 
@@ -108,7 +112,9 @@ def test_a_node_outlasts_a_break_and_no_line_is_lost(relay, make, told, state):
 
 
 @pytest.mark.server
-def test_a_container_that_hears_nobody_stops_and_says_so_later(relay, make, engine):
+def test_a_disconnected_container_stops_after_lost_after_and_reports_why_on_reconnect(
+    relay, make, engine
+):
     Node(make(unattended=600)).start().ready().provider.close()
     node = Node(make(host=relay.host, lost_after=1)).start().ready()
 
@@ -133,7 +139,9 @@ def test_a_paused_container_is_lost_and_its_neighbour_stays(make, engine):
 
 
 @pytest.mark.server
-def test_a_new_provider_attaches_and_its_close_ends_the_node(make, engine, tmp_path):
+def test_a_new_docker_provider_takes_over_a_running_node_and_stops_the_node_on_close(
+    make, engine, tmp_path
+):
     command, ready = f"echo >>/t/starts; echo up; seq 200; {IDLE}", ReadyCheck(output="up")
     first = make(unattended=600, mounts=[f"{tmp_path}:/t"])
     Node(first, command, ready=ready).start().ready()
@@ -146,7 +154,7 @@ def test_a_new_provider_attaches_and_its_close_ends_the_node(make, engine, tmp_p
 
 
 @pytest.mark.server
-def test_a_node_that_is_found_and_not_wanted_keeps_its_stop_time(make, tmp_path):
+def test_destroying_a_container_from_an_earlier_reconciler_honors_its_stop_time(make, tmp_path):
     command = "trap 'sleep 0.3; echo >/t/saved; exit' TERM; echo on; sleep 1000 & wait"
     first = make(unattended=600, mounts=[f"{tmp_path}:/t"])
     Node(first, command).start().prints("on").provider.close()
@@ -162,7 +170,9 @@ def test_a_node_that_is_found_and_not_wanted_keeps_its_stop_time(make, tmp_path)
 
 @pytest.mark.server
 @pytest.mark.parametrize("last", ["made", "started", "verifying"])
-def test_a_start_that_was_cut_off_is_finished_once(make, tmp_path, monkeypatch, last):
+def test_docker_takeover_finishes_an_interrupted_startup_and_runs_verify_once(
+    make, tmp_path, monkeypatch, last
+):
     first, command = make(unattended=600, mounts=[f"{tmp_path}:/t"]), f"echo on; {IDLE}"
     checks = ("echo >>/t/starts; echo checks; until [ -e /t/go ]; do sleep 0.05; done",)
     if last == "made":
@@ -198,7 +208,7 @@ def test_containers_end_with_a_killed_reconciler(engine, repository):
 
 
 @pytest.mark.server
-def test_an_engine_is_reached_by_ssh_if_its_key_is_known(make, engine, tmp_path, monkeypatch):
+def test_a_docker_engine_over_ssh_requires_a_known_host_key(make, engine, tmp_path, monkeypatch):
     with own_sshd(tmp_path):
         monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
         host = f"ssh://box{engine.socket}"
@@ -213,7 +223,7 @@ def test_an_engine_is_reached_by_ssh_if_its_key_is_known(make, engine, tmp_path,
 
 
 @pytest.mark.server
-def test_a_node_reaches_another_at_its_endpoint():
+def test_containers_reach_each_other_at_their_endpoints_and_publish_their_ports():
     with own_engine(own_network=True) as engine:
         engine.api.create_network("ours")
         with closing(
@@ -242,7 +252,9 @@ def test_a_node_reaches_another_at_its_endpoint():
 
 
 @pytest.mark.server
-def test_the_example_runs_and_ctrl_c_leaves_nothing(repository, tmp_path, monkeypatch):
+def test_the_docker_example_runs_and_ctrl_c_removes_its_containers(
+    repository, tmp_path, monkeypatch
+):
     log, command = tmp_path / "log", ["up", "examples/docker.toml", "--logs"]
     with own_engine(own_network=True) as engine, log.open("w") as out:
         engine.add_image("busybox:1.37", root_files())
@@ -259,7 +271,7 @@ def test_the_example_runs_and_ctrl_c_leaves_nothing(repository, tmp_path, monkey
 
 
 @pytest.mark.server
-def test_an_engine_that_shuts_down_gives_one_warning(relay):
+def test_a_docker_engine_shutting_down_is_reported_with_a_consistent_warning(relay):
     heard = []
     with closing(Engine(Location(relay.host), heard.append)) as engine:
         with engine.connection(reuse=True):
@@ -299,7 +311,9 @@ def test_the_advice_for_a_failed_pull_follows_its_cause(make, registry, status, 
         ("sleep 1000", "docker-credential-test did not answer within 0.1 s; unlock"),
     ],
 )
-def test_a_credential_helper_has_a_limit(tmp_path, monkeypatch, helper, fault):
+def test_docker_login_uses_the_credential_helper_and_reports_its_failure_or_timeout(
+    tmp_path, monkeypatch, helper, fault
+):
     config = {"credsStore": "test", "auths": {"box:5000": {"auth": "bWU6d29yZA=="}}}
     (tmp_path / "config.json").write_text(json.dumps(config))
     (tmp_path / "docker-credential-test").write_text(f"#!/bin/sh\n{helper}\n")
@@ -317,7 +331,7 @@ def test_a_credential_helper_has_a_limit(tmp_path, monkeypatch, helper, fault):
 
 
 @pytest.mark.server
-def test_nodes_that_fail_for_a_silent_engine_do_not_repeat_its_warning(relay, make):
+def test_an_unreachable_docker_engine_is_logged_once_despite_many_node_retries(relay, make):
     logged, retry = [], RetryPolicy(initial_delay=seconds(0.02), max_delay=seconds(0.05))
     with Cluster.start(shape(count=2), providers=[make(host=relay.host)], retry=retry) as cluster:
         cluster.wait_converged(DEADLINE_S)

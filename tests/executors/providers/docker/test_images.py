@@ -47,7 +47,11 @@ def pids(engine):
     return sorted(pid for top in tops for pid, words in top if words == "sleep 1000")
 
 
-def test_containers_of_b118468_are_taken_over_and_get_a_new_image(user, engine, tmp_path):  # noqa: F811
+def test_containers_of_an_older_release_are_taken_over_and_apply_rolls_out_a_rebuilt_image(
+    user,  # noqa: F811
+    engine,
+    tmp_path,
+):
     if (old := released_build("b118468", tmp_path / "old")) is None:
         pytest.skip("needs the repository's history")
     build(engine, 1)
@@ -74,7 +78,7 @@ def test_containers_of_b118468_are_taken_over_and_get_a_new_image(user, engine, 
     assert "nothing is left" in user("down") and engine.containers() == []
 
 
-def test_a_gang_is_retried_with_the_image_that_it_began_with(user, engine):  # noqa: F811
+def test_a_gang_retry_uses_the_original_image_even_after_the_tag_is_rebuilt(user, engine):  # noqa: F811
     build(engine, 1)
     fails = "until [ -e /t/$CLUSTER_RECONCILER_TRY ]; do sleep 0.05; done; exit 1"
     write(
@@ -100,7 +104,9 @@ def test_a_gang_is_retried_with_the_image_that_it_began_with(user, engine):  # n
     user("down")
 
 
-def test_nodes_that_would_keep_their_container_get_a_new_one(make, engine, tmp_path, monkeypatch):
+def test_update_code_moves_services_and_unsuccessful_tasks_to_the_rebuilt_image(
+    make, engine, tmp_path, monkeypatch
+):
     # given a service, and a job that has succeeded, one that has failed and one that runs
     build(engine, 1)
     monkeypatch.chdir(tmp_path)

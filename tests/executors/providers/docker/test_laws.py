@@ -23,11 +23,11 @@ def podman():
 
 
 @pytest.mark.parametrize("law", LAWS)
-def test_docker(engine, law):
+def test_docker_provider_passes_the_conformance_law(engine, law):
     check(law, subject(engine))
 
 
 @pytest.mark.proof
 @pytest.mark.parametrize("law", LAWS)
-def test_podman(podman, law):
+def test_docker_provider_on_podman_passes_the_conformance_law(podman, law):
     check(law, subject(podman))

@@ -19,7 +19,7 @@ GREEDY = "dd if=/dev/zero of=/dev/null bs=200M"
 LIMIT = "ran out of memory (the limit is 32 MiB); raise memory"
 
 
-def test_devices_limits_and_rights_are_passed_on(make, engine, tmp_path):
+def test_device_ulimit_capability_and_mount_settings_reach_the_container(make, engine, tmp_path):
     provider = make(
         devices=["/dev/zero:/dev/other"],
         ulimits=["nofile=99:100", "nproc=999"],
@@ -48,14 +48,14 @@ def test_devices_limits_and_rights_are_passed_on(make, engine, tmp_path):
 
 
 @pytest.mark.parametrize("options", ["", ":z"])
-def test_a_missing_source_of_a_mount_is_refused_and_not_made(make, engine, tmp_path, options):
+def test_a_missing_docker_mount_source_is_refused_and_not_created(make, engine, tmp_path, options):
     with pytest.raises(ProviderError, match=f"does not exist: {tmp_path}/a b; make it on the"):
         Node(make(mounts=[f"{tmp_path}/a b:/a{options}", f"{tmp_path}:/b"]))
 
     assert not (tmp_path / "a b").exists() and engine.containers() == []
 
 
-def test_ports_that_the_engine_discards_give_one_warning(make, told):
+def test_published_ports_on_the_docker_host_network_give_a_single_warning(make, told):
     provider = make(ports=["8080:80"])
 
     Node(provider), Node(provider, attempt=2)
@@ -65,7 +65,9 @@ def test_ports_that_the_engine_discards_give_one_warning(make, told):
 
 
 @pytest.mark.parametrize("shell", ["sh", *proofs("busybox", "bash")])
-def test_variables_that_a_shell_would_drop_arrive(make, engine, tmp_path, shell):
+def test_unusual_variable_names_and_proxy_settings_reach_the_container_command(
+    make, engine, tmp_path, shell
+):
     changes = ["ENV of.image=1", "ENV both.set=image", 'CMD ["env"]']
     image = engine.add_image(f"localhost/odd:{shell}", root_files(shell), changes)
     env = {"a.b": "it's $x", "both.set": "group", "1-st": "", "no_proxy": "own"}
@@ -89,7 +91,9 @@ def test_variables_that_a_shell_would_drop_arrive(make, engine, tmp_path, shell)
 
 
 @pytest.mark.parametrize("shell", ["busybox", *proofs("sh", "bash")])
-def test_the_streams_of_process_1_are_shown_and_it_adds_nothing(make, engine, shell):
+def test_container_log_has_the_writes_to_pid_1_streams_and_no_stray_shell_messages(
+    make, engine, shell
+):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
     command = "echo a >/proc/1/fd/2; echo b >/proc/1/fd/1; sleep 1000 & exit 3"
     node = Lives(make(image=image))
@@ -114,7 +118,7 @@ def test_the_health_check_of_an_image_does_not_run(make, engine):
     assert not engine.api.inspect_container(node.name)["State"].get("Health", {}).get("Status")
 
 
-def test_requests_name_the_version_of_the_api(make, engine, monkeypatch):
+def test_docker_requests_include_the_api_version_in_their_path(make, engine, monkeypatch):
     paths, original = [], HTTPConnection.putrequest
 
     def noted(self, method, path, **more):
@@ -128,13 +132,13 @@ def test_requests_name_the_version_of_the_api(make, engine, monkeypatch):
     assert {path.split("/")[1] for path in paths} == {"_ping", f"v{engine.api.api_version}"}
 
 
-def test_a_child_that_was_killed_for_memory_is_named(make):
+def test_failure_reason_names_the_memory_limit_when_a_container_child_is_oom_killed(make):
     node = Node(make(memory="32m"), f"{GREEDY} || exit 1").start()
 
     assert "exited with code 1" in node.reason() and LIMIT in node.reason()
 
 
-def test_memory_is_named_for_the_life_that_lacked_it(make):
+def test_out_of_memory_is_reported_only_for_the_container_command_that_hit_the_limit(make):
     node, ready = Lives(make(memory="32m")), ReadyCheck(command="false", timeout=seconds(0.1))
 
     assert LIMIT in node.live(1, f"{GREEDY} || exit 1").end().reason
@@ -142,7 +146,9 @@ def test_memory_is_named_for_the_life_that_lacked_it(make):
     assert LIMIT in node.live(3, verify_commands=(f"{GREEDY}; true",), ready=ready).end().reason
 
 
-def test_the_advice_for_an_entrypoint_that_sets_the_path_works(make, engine, tmp_path):
+def test_the_suggested_command_prefix_works_for_an_image_whose_entrypoint_sets_path(
+    make, engine, tmp_path
+):
     (tmp_path / "train").write_text(f"#!/bin/sh\necho trains; {IDLE}")
     (tmp_path / "train").chmod(0o755)
     entrypoint = json.dumps(["sh", "-c", 'PATH=/t:$PATH exec "$@"', "entry"])
@@ -155,5 +161,7 @@ def test_the_advice_for_an_entrypoint_that_sets_the_path_works(make, engine, tmp
 
 
 @pytest.mark.parametrize("command", ["init", f"echo {quote('can only run as pid 1')}; exit 100"])
-def test_a_program_that_must_be_process_1_is_told_so(make, command):
+def test_a_container_program_that_requires_pid_1_fails_with_advice_to_change_the_command(
+    make, command
+):
     assert "set command to the program that" in Node(make(), command).start().reason()

@@ -30,12 +30,14 @@ def test_a_cluster_replaces_a_removed_container_and_leaves_nothing(make, engine)
 
 
 @each_end
-def test_an_end_has_its_code_and_host(make, command, boot, code, words):
+def test_an_ended_docker_node_reports_its_exit_code_and_host(make, command, boot, code, words):
     with Cluster.start(shape(command, **boot), providers=[make()]) as cluster:
         assert_end(cluster, code, words, "localhost")
 
 
-def test_a_secret_reaches_the_command_and_nothing_else(make, engine, tmp_path):
+def test_a_secret_reaches_the_container_command_but_not_docker_inspect_or_the_logs(
+    make, engine, tmp_path
+):
     secret = "it's $(very) \\ sécret\nsecond-line"
     command = f'printf %s "$KEY" >/out/key; echo "$KEY"; echo $CLUSTER_RECONCILER_NODE; {IDLE}'
     node = Node(make(mounts=[f"{tmp_path}:/out"]), command, env={"KEY": "env:KEY"})
@@ -60,7 +62,7 @@ def test_a_group_overrides_the_settings_of_the_provider(make, engine, tmp_path):
     assert mounts == {("/a", "volume", True), ("/b", "bind", False)}
 
 
-def test_without_a_command_that_of_the_image_runs(make, engine):
+def test_a_docker_node_without_a_command_runs_the_images_default_command(make, engine):
     changes = [
         'ENTRYPOINT ["sh", "-c"]',
         f'CMD ["echo $A $PWD; {IDLE}"]',
@@ -100,7 +102,9 @@ def test_without_a_command_that_of_the_image_runs(make, engine):
         ),
     ],
 )
-def test_a_failure_says_why_and_the_container_is_listed_as_dead(make, command, more, reason):
+def test_a_failed_docker_node_reports_the_reason_and_its_container_is_listed_as_dead(
+    make, command, more, reason
+):
     node = Node(make(), command, **more).start()
 
     assert reason in node.reason()
@@ -116,7 +120,9 @@ def test_a_failure_says_why_and_the_container_is_listed_as_dead(make, command, m
         ({"image": ""}, "set image"),
     ],
 )
-def test_a_container_that_cannot_start_is_not_left(make, engine, settings, advice):
+def test_a_container_that_cannot_start_is_removed_and_the_error_gives_advice(
+    make, engine, settings, advice
+):
     with pytest.raises(ProviderError, match=advice) as raised:
         Node(make(**settings))
 
@@ -125,7 +131,7 @@ def test_a_container_that_cannot_start_is_not_left(make, engine, settings, advic
 
 
 @pytest.mark.parametrize("sign", ["port", "command", "output"])
-def test_a_node_joins_only_when_it_is_ready(make, tmp_path, sign):
+def test_a_docker_node_joins_only_after_its_ready_check_passes(make, tmp_path, sign):
     port = free_port()
     ready = ReadyCheck(**{sign: {"port": port, "command": "test -e $GO", "output": "is up"}[sign]})
     command = (
@@ -140,14 +146,14 @@ def test_a_node_joins_only_when_it_is_ready(make, tmp_path, sign):
     node.ready()
 
 
-def test_a_port_that_is_taken_fails_the_node(make):
+def test_a_docker_node_fails_if_another_program_holds_its_ready_port(make):
     with socket.create_server(("127.0.0.1", 0)) as other:
         node = Node(make(), ready=ReadyCheck(port=other.getsockname()[1])).start()
 
         assert "is taken by another program" in node.reason()
 
 
-def test_a_check_that_hangs_is_killed_and_failures_in_a_row_end_the_node(make):
+def test_a_hanging_docker_ready_check_is_killed_and_consecutive_failures_end_the_node(make):
     check = (
         "echo >>/n; case $(wc -l </n) in 1) ;; 2) sleep 77; true;; "
         "*) echo left: $(ps | grep -c 'sleep 77$'); exit 4;; esac"
@@ -160,7 +166,9 @@ def test_a_check_that_hangs_is_killed_and_failures_in_a_row_end_the_node(make):
 
 
 @pytest.mark.parametrize("shell", ["busybox", *proofs("sh", "bash")])
-def test_a_daemon_gets_term_and_the_time_to_finish(make, engine, shell):
+def test_stopping_a_container_gives_a_detached_daemon_sigterm_and_time_to_finish(
+    make, engine, shell
+):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
     daemon = "trap 'sleep 0.2; echo saved; exit' TERM; echo on; sleep 1000 & wait"
     ready, long = ReadyCheck(command="true"), seconds(600)
@@ -173,7 +181,7 @@ def test_a_daemon_gets_term_and_the_time_to_finish(make, engine, shell):
     assert (node.lines, node.reasons) == (["on", "saved"], [])
 
 
-def test_what_ignores_term_is_killed_with_a_warning(make, monkeypatch):
+def test_a_container_command_that_ignores_sigterm_is_killed_with_a_warning(make, monkeypatch):
     warned = []
     monkeypatch.setattr(watches, "warn_killed", lambda *said: warned.append(said))
     node = Node(make(), f"trap '' TERM; echo on; {IDLE}", stop_time=seconds(0.2))
@@ -183,7 +191,7 @@ def test_what_ignores_term_is_killed_with_a_warning(make, monkeypatch):
     assert warned == [("web-0", 0.2, "stop_time")]
 
 
-def test_a_failure_is_told_before_its_other_processes_have_ended(make):
+def test_a_container_command_failure_is_reported_before_its_background_processes_exit(make):
     node = Node(make(), "trap '' TERM; sleep 1000 & exit 5", stop_time=seconds(600)).start()
 
     assert node.reason().startswith("exited with code 5")
@@ -192,7 +200,7 @@ def test_a_failure_is_told_before_its_other_processes_have_ended(make):
     )
 
 
-def test_lines_of_a_file_are_shown(make):
+def test_lines_of_a_stderr_sources_file_appear_in_the_container_nodes_output(make):
     Node(make(), verify_commands=("echo a >log",), stderr_sources=("log",)).start().prints("a")
 
 

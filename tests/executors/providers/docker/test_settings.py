@@ -29,7 +29,7 @@ from tests.kits.docker.docker_kit import shape
         ("host", "ssh://me@box:22", "box"),
     ],
 )
-def test_a_wrong_value_is_refused_with_its_key(key, good, bad):
+def test_docker_provider_rejects_an_invalid_setting_and_names_the_key(key, good, bad):
     DockerProvider(**{key: good}).close()
 
     with pytest.raises(ValueError, match=f"^{key}: expected "):
@@ -40,7 +40,7 @@ def test_a_wrong_value_is_refused_with_its_key(key, good, bad):
     ("gpus", "asked"),
     [("all", {"Count": -1}), ("2", {"Count": 2}), ("device=0,1", {"DeviceIDs": ["0", "1"]})],
 )
-def test_gpus_are_requested(gpus, asked):
+def test_the_gpus_setting_becomes_a_docker_device_request(gpus, asked):
     spec = shape(image="a", options={"gpus": gpus}).expand()["web-0"]
 
     request = containers.describe(spec, {}, (), {}, {}, 1)
@@ -48,7 +48,9 @@ def test_gpus_are_requested(gpus, asked):
     assert request["HostConfig"]["DeviceRequests"] == [{**asked, "Capabilities": [["gpu"]]}]
 
 
-def test_the_order_in_which_an_engine_is_chosen(tmp_path, monkeypatch):
+def test_docker_engine_is_chosen_by_host_key_then_docker_host_then_context_then_socket(
+    tmp_path, monkeypatch
+):
     def chosen(host=""):
         return configuration.locate(host).url.removeprefix(f"unix://{tmp_path}/")
 
@@ -69,7 +71,7 @@ def test_the_order_in_which_an_engine_is_chosen(tmp_path, monkeypatch):
     assert (chosen(), chosen(f"unix://{tmp_path}/key")) == ("variable", "key")
 
 
-def test_a_missing_engine_is_named():
+def test_the_error_for_a_missing_docker_engine_names_the_socket():
     with pytest.raises(
         ProviderError, match="/none does not answer: No such file or directory; start it"
     ):

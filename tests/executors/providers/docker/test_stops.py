@@ -31,7 +31,7 @@ http {{ access_log off; limit_rate 64k; server {{ listen 127.0.0.1:{port}; root 
     ("text", "found"),
     [("PWR", (30, "PWR")), ("3", (3, "QUIT")), ("RTMIN+3", (37, "RTMIN+3"))],
 )
-def test_a_signal_has_its_number_on_linux(text, found):
+def test_stop_signal_names_and_numbers_resolve_to_linux_signals(text, found):
     assert linux_signal(text) == found
 
 
@@ -44,7 +44,9 @@ def test_a_signal_has_its_number_on_linux(text, found):
         *proofs(("bash", "usr1", "USR1", "/t/server | cat")),
     ],
 )
-def test_the_main_process_ends_first(make, engine, tmp_path, shell, own, name, command):
+def test_a_containers_main_process_handles_its_stop_signal_before_others_get_sigterm(
+    make, engine, tmp_path, shell, own, name, command
+):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
     image = engine.derive_image(f"localhost/quit:{shell}", image, StopSignal="SIGQUIT")
     (tmp_path / "server").write_text(f"#!/bin/sh\nexec >/proc/1/fd/2{SERVER.format(name=name)}")
@@ -59,7 +61,7 @@ def test_the_main_process_ends_first(make, engine, tmp_path, shell, own, name, c
 
 @pytest.mark.server
 @pytest.mark.skipif(not shutil.which("nginx"), reason="nginx is not installed")
-def test_nginx_finishes_a_download(make, engine, tmp_path):
+def test_nginx_finishes_a_download_while_its_container_is_stopped(make, engine, tmp_path):
     files = root_files(programs=("nginx",))
     image = engine.add_image("localhost/nginx:0", files)
     image = engine.derive_image("localhost/nginx:1", image, StopSignal="SIGQUIT")

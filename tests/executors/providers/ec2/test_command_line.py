@@ -39,7 +39,7 @@ def project(tmp_path):
         yield made
 
 
-def test_a_gang_meets_at_private_addresses_in_a_zone_with_room_and_leaves_its_outputs(project):
+def test_an_ec2_gang_starts_in_a_zone_with_capacity_and_connects_over_private_addresses(project):
     cloud = project.cloud
     cloud.lag, cloud.no_capacity = 0.5, {"us-east-1a"}
     (project.folder / "meet.py").write_text(MEET)
@@ -58,7 +58,7 @@ def test_a_gang_meets_at_private_addresses_in_a_zone_with_room_and_leaves_its_ou
     assert not cloud.billing()
 
 
-def test_a_stopped_instance_is_started_for_its_checkpoint(project):
+def test_a_stopped_ec2_instance_is_restarted_to_recover_the_jobs_checkpoint(project):
     project.write(
         "[groups.w]\nrestart = 'on-failure'\noutputs = ['step']\ncommand = "
         "'test -e step && echo second >>step && exit; echo first >step; echo saved; sleep 1000'"
@@ -74,7 +74,9 @@ def test_a_stopped_instance_is_started_for_its_checkpoint(project):
 
 
 @pytest.mark.parametrize(("key", "tries"), [("outputs", 1), ("checkpoints", 0)])
-def test_at_the_notice_a_spot_job_saves_and_goes_on_elsewhere(project, key, tries):
+def test_a_spot_job_saves_on_the_preemption_notice_and_resumes_on_a_new_instance(
+    project, key, tries
+):
     cloud = project.cloud
     cloud.on_boot = cloud.serve_metadata
     project.write(
@@ -98,7 +100,7 @@ def test_at_the_notice_a_spot_job_saves_and_goes_on_elsewhere(project, key, trie
     assert len(cloud.instances) == 2 and not cloud.billing()
 
 
-def test_a_notice_during_the_setup_uses_up_no_try(project):
+def test_a_preemption_notice_during_setup_does_not_count_as_a_try(project):
     cloud = project.cloud
     cloud.on_boot = cloud.serve_metadata
     project.write(
@@ -116,7 +118,7 @@ def test_a_notice_during_the_setup_uses_up_no_try(project):
     assert project.said().count("| ran") == 1 and not cloud.billing()
 
 
-def test_spot_machines_outlast_a_drift_within_their_share_of_the_budget(project):
+def test_spot_instances_survive_a_price_rise_within_their_share_of_the_budget(project):
     cloud = project.cloud
     project.write(f"budget.per_hour = 0.16\n{SERVICE}\ncount = 2\nspot = true")
     project.up()
@@ -132,7 +134,7 @@ def test_spot_machines_outlast_a_drift_within_their_share_of_the_budget(project)
     assert project.run("down")[0] == 0
 
 
-def test_without_a_budget_a_spot_machine_is_offered_at_the_price_on_demand(project):
+def test_offers_without_a_budget_shows_the_on_demand_price_for_a_spot_instance(project):
     def per_hour(spot):
         project.write(f"{SERVICE}\nspot = {spot}")
         said = project.run("offers", "--json")[1]  # A slow answer is announced on stderr.
@@ -141,7 +143,7 @@ def test_without_a_budget_a_spot_machine_is_offered_at_the_price_on_demand(proje
     assert per_hour("true") == per_hour("false") > 0
 
 
-def test_a_machine_with_a_notice_takes_no_further_task(project):
+def test_an_instance_with_a_preemption_notice_gets_no_further_task(project):
     cloud = project.cloud
     cloud.on_boot = cloud.serve_metadata
     project.write(
@@ -160,7 +162,7 @@ def test_a_machine_with_a_notice_takes_no_further_task(project):
 
 
 @pytest.mark.skipif(not shutil.which("apt-get"), reason="a box has this machine's programs")
-def test_apt_in_setup_meets_no_automatic_upgrade_and_waits_for_a_lock(project):
+def test_ec2_setup_has_automatic_apt_upgrades_disabled_and_apt_waits_for_its_lock(project):
     project.cloud.on_boot = lambda one: one.box.run(
         "mkdir -p /var/lib/dpkg /var/lib/apt/lists; touch /var/lib/dpkg/status; "
         "echo 'APT::Periodic::Enable \"1\";' >/etc/apt/apt.conf.d/20auto-upgrades; "
@@ -178,7 +180,7 @@ def test_apt_in_setup_meets_no_automatic_upgrade_and_waits_for_a_lock(project):
     assert 'APT::Periodic::Enable "0"' in project.said()
 
 
-def test_a_spot_service_outlasts_a_preemption_and_down_finds_it_from_any_terminal(project):
+def test_a_spot_service_survives_preemption_and_down_ignores_changed_aws_variables(project):
     cloud = project.cloud
     project.write(f"unattended = '5m'\n{SERVICE}\nspot = true")
     project.up()
@@ -202,7 +204,7 @@ def test_a_spot_service_outlasts_a_preemption_and_down_finds_it_from_any_termina
     assert len(cloud.instances) == 2 and not cloud.billing()
 
 
-def test_no_machine_is_left_when_the_reconciler_never_returns_even_after_a_reboot(project):
+def test_abandoned_ec2_instances_terminate_themselves_even_after_a_reboot(project):
     project.settings += "\nlost_after = '3s'"
     project.write(f"unattended = '3s'\n{SERVICE}\ncount = 2")
     project.up()
@@ -216,7 +218,7 @@ def test_no_machine_is_left_when_the_reconciler_never_returns_even_after_a_reboo
     assert reasons == ["Client.InstanceInitiatedShutdown"] * 2
 
 
-def test_the_example_passes_doctor_and_without_credentials_up_says_what_to_do(project):
+def test_the_ec2_example_passes_doctor_and_up_reports_missing_credentials(project):
     example = Path(__file__).resolve().parents[4] / "examples" / "ec2.toml"
     shutil.copy(example, project.folder / "cluster.toml")
 

@@ -30,7 +30,7 @@ def hasty_provider():
     return MachinesProvider(hasty_machines(), unattended=60)
 
 
-def test_the_law_for_the_four_methods_holds(tmp_path):
+def test_ec2_list_passes_the_conformance_law_for_tag_filtering(tmp_path):
     with cloud_in(tmp_path):
         check("list_compares_every_tag", Subject(hasty_machines, shape_of()))
 
@@ -47,5 +47,5 @@ def subject(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("law", [*OF_A_KIND, *proofs(*others(OF_A_KIND))])
-def test_the_law_holds(subject, law):
+def test_ec2_provider_passes_the_conformance_law(subject, law):
     check(law, subject)

@@ -19,7 +19,7 @@ public_ip = true
 KEY = f"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI{'b' * 43}"
 
 
-def test_the_keys_reach_the_shape():
+def test_ec2_keys_in_a_shape_file_become_shape_options_and_disk_size():
     [group] = read(FILE).loaded.shape.groups
 
     assert group.shape.options == {"instance_type": "g6.xlarge g5.xlarge", "subnet": "subnet-0a"}
@@ -37,13 +37,13 @@ def test_the_keys_reach_the_shape():
         ("subnet-0a", "vpc-0a", "the id of a subnet"),
     ],
 )
-def test_a_mistake_is_found_without_asking_aws(right, wrong, text):
+def test_invalid_ec2_settings_are_reported_without_calling_aws(right, wrong, text):
     [fault] = told(FILE.replace(right, wrong))
 
     assert text in fault
 
 
-def test_only_a_whole_key_in_the_block_of_cloud_init_is_a_host_key():
+def test_ec2_host_key_is_read_only_from_a_complete_line_in_the_cloud_init_block():
     def block(lines):
         return f"-----BEGIN SSH HOST KEY KEYS-----\r\n{lines}\r\n-----END SSH HOST KEY KEYS-----"
 

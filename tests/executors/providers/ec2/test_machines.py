@@ -91,7 +91,9 @@ def findings(ec2, shape=None, count=2):
 # -- the request ----------------------------------------------------------------------------------
 
 
-def test_a_fresh_account_gets_a_machine_that_leaves_nothing_behind(cloud, ec2):
+def test_ec2_rent_defaults_to_a_self_terminating_instance_with_a_restricted_security_group(
+    cloud, ec2
+):
     name = running(cloud, ec2)
 
     one, address = cloud.instances[name], ec2.address(name)
@@ -112,7 +114,7 @@ def test_a_fresh_account_gets_a_machine_that_leaves_nothing_behind(cloud, ec2):
     assert ec2.list(TAGS)[0].price == pytest.approx(one.price, abs=1e-6)
 
 
-def test_the_default_image_fits_the_processor_and_the_gpu(cloud, ec2):
+def test_the_default_ec2_image_matches_the_architecture_and_gpu(cloud, ec2):
     for kind, parameter, disk in (
         ("m6g.large", fake_ec2.UBUNTU.format("arm64"), "30"),
         ("g5.xlarge", fake_ec2.DRIVERS.format("x86_64"), "95"),
@@ -124,7 +126,7 @@ def test_the_default_image_fits_the_processor_and_the_gpu(cloud, ec2):
         assert request["BlockDeviceMapping.1.Ebs.VolumeSize"] == disk
 
 
-def test_own_subnet_groups_image_and_profile_are_used(cloud, ec2):
+def test_ec2_rent_uses_the_configured_subnet_security_groups_image_and_profile(cloud, ec2):
     vpc = cloud.backend.create_vpc("10.0.0.0/16").id
     subnet = cloud.backend.create_subnet(vpc, "10.0.1.0/24", availability_zone="us-east-1c").id
     group = cloud.backend.create_security_group("own", "own", vpc).id
@@ -158,7 +160,7 @@ def test_a_half_made_security_group_is_completed_and_a_narrowed_rule_stays(cloud
     assert rules_of(our_group(cloud)) == {("tcp", 22, "203.0.113.0/24"), ("-1", None, "itself")}
 
 
-def test_a_security_group_that_another_process_makes_is_no_failure(cloud, ec2):
+def test_ec2_rent_can_be_retried_when_another_process_is_creating_the_security_group(cloud, ec2):
     cloud.faults["CreateSecurityGroup"].append(Refusal("InvalidGroup.Duplicate"))
     cloud.faults["AuthorizeSecurityGroupIngress"].append(Refusal("InvalidPermission.Duplicate"))
     cloud.faults["RunInstances"].append(Refusal("InvalidGroup.NotFound"))
@@ -170,7 +172,7 @@ def test_a_security_group_that_another_process_makes_is_no_failure(cloud, ec2):
 # -- lost replies and errors ----------------------------------------------------------------------
 
 
-def test_a_lost_reply_makes_no_second_machine_even_for_another_zone_and_script(cloud, ec2):
+def test_retrying_ec2_rent_after_a_lost_reply_creates_no_second_instance(cloud, ec2):
     cloud.lag = 600
     cloud.faults["RunInstances"] += "lost", Refusal("RequestLimitExceeded", status=503)
 
@@ -181,14 +183,14 @@ def test_a_lost_reply_makes_no_second_machine_even_for_another_zone_and_script(c
     assert [rent(ec2, offer=1, script="later")] == [*cloud.instances]
 
 
-def test_a_new_start_meets_no_burnt_token(cloud, new):
+def test_a_new_reconciler_can_rent_under_the_name_of_a_terminated_ec2_instance(cloud, new):
     first = new()
     assert first.destroy(rent(first))
 
     assert rent(new()) == cloud.billing()[0].id
 
 
-def test_each_refusal_has_its_meaning(cloud, ec2):
+def test_each_ec2_launch_error_code_maps_to_the_right_error_type_and_disposition(cloud, ec2):
     for refusal, kind, disposition, needs_user in (
         (Refusal("InsufficientInstanceCapacity", status=500), OfferGone, "definite", False),
         (Refusal("Unsupported"), OfferGone, "definite", False),
@@ -208,7 +210,7 @@ def test_each_refusal_has_its_meaning(cloud, ec2):
         assert cloud.calls["RunInstances"] == 1
 
 
-def test_without_quota_the_next_type_is_tried_and_then_the_user_is_told(cloud, ec2):
+def test_ec2_without_quota_tries_the_next_type_then_names_the_quota_to_raise(cloud, ec2):
     cloud.quotas["g"] = 0
     shape = shape_of("g5.xlarge g4dn.xlarge")
 
@@ -219,7 +221,7 @@ def test_without_quota_the_next_type_is_tried_and_then_the_user_is_told(cloud, e
     assert cloud.calls["RunInstances"] == 2
 
 
-def test_on_the_free_plan_the_next_type_is_tried_and_then_the_user_is_told(cloud, ec2):
+def test_ec2_on_the_free_plan_tries_the_next_type_then_suggests_the_paid_plan(cloud, ec2):
     said = "The specified instance type is not eligible for Free Tier"
     cloud.faults["RunInstances"] += [Refusal("InvalidParameterCombination", said)] * 2
     shape = shape_of("m5.large g5.xlarge")
@@ -228,21 +230,21 @@ def test_on_the_free_plan_the_next_type_is_tried_and_then_the_user_is_told(cloud
     assert "upgrade to the paid plan" in need(rent, ec2, shape, offer=-1)
 
 
-def test_a_lost_login_key_is_named_and_the_secret_key_is_known(cloud, ec2):
+def test_ec2_reports_a_lost_login_key_and_lists_the_aws_secret_among_its_account_keys(cloud, ec2):
     os.unlink(ec2.address(running(cloud, ec2)).key_file)
 
     assert "login-key is lost; put it back" in ec2.list(TAGS)[0].waiting
     assert ec2.account_keys() == [fake_ec2.SECRET]
 
 
-def test_a_quota_that_an_ending_machine_holds_needs_no_user(cloud, ec2):
+def test_an_ec2_quota_held_by_a_terminating_instance_needs_no_user_action(cloud, ec2):
     cloud.quotas["g"], cloud.shutdown_time = 4, 600
     assert ec2.destroy(rent(ec2, shape_of("g5.xlarge")))
 
     assert not failure(rent, ec2, shape_of("g5.xlarge"), name="b").error.needs_user
 
 
-def test_missing_and_wrong_credentials_say_what_to_do(cloud, new, monkeypatch):
+def test_missing_or_invalid_aws_credentials_give_an_actionable_error(cloud, new, monkeypatch):
     assert "could not be found" in need(new(profile="nobody").list, TAGS)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "WRONG")
     assert "AWS refuses the credentials (AuthFailure" in need(new().list, TAGS)
@@ -255,7 +257,9 @@ def test_missing_and_wrong_credentials_say_what_to_do(cloud, new, monkeypatch):
     assert ec2.list(TAGS) == []
 
 
-def test_a_profile_chooses_the_credentials(cloud, new, tmp_path, monkeypatch):
+def test_the_aws_profile_setting_overrides_credentials_in_the_environment(
+    cloud, new, tmp_path, monkeypatch
+):
     keys = f"[lab]\naws_access_key_id={fake_ec2.KEY_ID}\naws_secret_access_key={fake_ec2.SECRET}"
     (tmp_path / "credentials").write_text(keys)
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "credentials"))
@@ -267,7 +271,7 @@ def test_a_profile_chooses_the_credentials(cloud, new, tmp_path, monkeypatch):
 # -- offers ---------------------------------------------------------------------------------------
 
 
-def test_offers_follow_the_list_and_prefer_the_zone_of_the_others(cloud, ec2):
+def test_ec2_offers_follow_the_instance_type_order_and_prefer_the_zone_in_use(cloud, ec2):
     shape = shape_of("m5.large t3.micro")
     zone = cloud.instances[rent(ec2, shape, offer=2)].zone
 
@@ -278,7 +282,7 @@ def test_offers_follow_the_list_and_prefer_the_zone_of_the_others(cloud, ec2):
     assert offers[0].price == pytest.approx(0.096 + EXTRAS, abs=1e-6)
 
 
-def test_wishes_filter_the_types_and_the_one_that_excludes_is_named(cloud, ec2):
+def test_gpu_and_max_price_filter_ec2_types_and_the_error_names_the_excluding_key(cloud, ec2):
     def types(**requirements):
         offers = ec2.offers(
             shape_of("m5.large g5.xlarge g4dn.xlarge g4dn.12xlarge", **requirements)
@@ -292,7 +296,7 @@ def test_wishes_filter_the_types_and_the_one_that_excludes_is_named(cloud, ec2):
     assert "the cheapest, m5.large@us-east-1a, costs $0.104" in need(types, max_price=0.1)
 
 
-def test_needs_alone_choose_the_cheapest_types_that_fit(cloud, ec2):
+def test_ec2_without_instance_type_offers_the_cheapest_types_meeting_the_requirements(cloud, ec2):
     def types(**needs):
         offers = ec2.offers(shape_of("", **needs))
         return [*dict.fromkeys(offer.id.partition("@")[0] for offer in offers)]
@@ -309,7 +313,7 @@ def test_needs_alone_choose_the_cheapest_types_that_fit(cloud, ec2):
     assert cloud.instances[rent(ec2, shape_of("", gpu="L4"))].type == "g6.xlarge"
 
 
-def test_a_released_spec_gets_the_type_that_it_got_before(ec2):
+def test_a_spec_from_an_older_release_selects_the_same_ec2_type_as_before(ec2):
     def first(types, **options):
         return ec2.offers(shape_of(types, **options))[0].id.partition("@")[0]
 
@@ -319,7 +323,7 @@ def test_a_released_spec_gets_the_type_that_it_got_before(ec2):
     assert first("c5.large m5.large", memory="8g", enable="memory") == "m5.large"
 
 
-def test_nothing_is_offered_outside_of_the_location(cloud, ec2):
+def test_ec2_offers_are_refused_if_the_region_or_zone_is_outside_the_location(cloud, ec2):
     from cluster_reconciler.executors.providers.ec2.regions import outside
 
     assert ec2.offers(shape_of(rent_location="DE north-america"))
@@ -331,7 +335,7 @@ def test_nothing_is_offered_outside_of_the_location(cloud, ec2):
     assert "us-east-1-bue-1a may lie in another country" in need(ec2.offers, far)
 
 
-def test_what_cannot_be_rented_says_why(cloud, ec2):
+def test_ec2_offers_explains_an_unusable_instance_type_image_or_subnet(cloud, ec2):
     for shape, text in (
         (shape_of("m5.lrage"), "EC2 has no instance_type m5.lrage in us-east-1a"),
         (shape_of("p3dn.24xlarge"), "the default has no driver"),
@@ -342,13 +346,13 @@ def test_what_cannot_be_rented_says_why(cloud, ec2):
         assert text in need(ec2.offers, shape)
 
 
-def test_a_region_without_a_default_vpc_says_how_to_get_one(cloud, ec2):
+def test_a_region_without_a_default_vpc_suggests_create_default_vpc(cloud, ec2):
     cloud.backend.subnets.clear()
 
     assert "aws ec2 create-default-vpc --region us-east-1" in need(ec2.offers, shape_of())
 
 
-def test_a_price_that_aws_does_not_tell_is_unknown(cloud, ec2):
+def test_ec2_price_is_unknown_for_a_licensed_image_or_without_pricing_permission(cloud, ec2):
     licensed = cloud.add_image("RHEL-9", more="<platformDetails>Red Hat</platformDetails>")
     assert ec2.offers(shape_of(image=licensed))[0].price is None
     cloud.allowed.remove("pricing:GetProducts")
@@ -357,7 +361,7 @@ def test_a_price_that_aws_does_not_tell_is_unknown(cloud, ec2):
     assert "pricing:GetProducts is not allowed" in need(ec2.offers, shape_of(max_price=1))
 
 
-def test_a_price_list_that_stays_out_of_reach_does_not_hold_up_the_offers(cloud, ec2):
+def test_ec2_offers_come_without_prices_after_three_pricing_api_failures(cloud, ec2):
     cloud.faults["GetProducts"] += ["lost"] * 3
 
     assert not any(failure(ec2.offers, shape_of()).error.needs_user for _ in range(2))
@@ -367,7 +371,7 @@ def test_a_price_list_that_stays_out_of_reach_does_not_hold_up_the_offers(cloud,
 # -- spot, listings and the end -------------------------------------------------------------------
 
 
-def test_a_spot_machine_has_a_limit_and_its_preemption_is_named_until_it_is_destroyed(cloud, new):
+def test_a_spot_instance_has_a_max_price_and_is_listed_as_preempted_until_destroyed(cloud, new):
     cloud.spot_prices["m5.large", "us-east-1d"] = 0.03
     one = cloud.instances[running(cloud, new(), shape_of(spot=True))]
     ec2 = new()
@@ -385,7 +389,7 @@ def test_a_spot_machine_has_a_limit_and_its_preemption_is_named_until_it_is_dest
     assert ec2.destroy(one.id) and ec2.list(TAGS) == new().list(TAGS) == []
 
 
-def test_a_spot_limit_may_rise_to_the_list_price_and_the_listing_follows_the_market(cloud, new):
+def test_spot_price_limit_is_capped_at_on_demand_and_the_listing_shows_the_market_price(cloud, new):
     shape = shape_of(spot=True)
     [offer, *_], [capped, *_] = map(new().offers, (shape, shape_of(spot=True, max_price=0.07)))
     name = new().rent(Order("a", TAGS, shape, replace(offer, price=offer.price_limit)))
@@ -401,7 +405,7 @@ def test_a_spot_limit_may_rise_to_the_list_price_and_the_listing_follows_the_mar
 
 
 @pytest.mark.parametrize(("kind", "is_queued"), [("t3.micro", False), ("t2.micro", True)])
-def test_no_login_goes_out_before_the_console_has_the_host_key(cloud, new, kind, is_queued):
+def test_ec2_address_is_withheld_until_the_console_shows_the_host_key(cloud, new, kind, is_queued):
     cloud.console_delay, ec2 = 600, new()
     name = running(cloud, ec2, shape_of(kind))
 
@@ -417,7 +421,7 @@ def test_no_login_goes_out_before_the_console_has_the_host_key(cloud, new, kind,
     assert new().address(name) == address
 
 
-def test_not_found_does_not_prove_that_a_new_machine_is_gone(cloud, ec2):
+def test_ec2_destroy_stays_unconfirmed_while_a_new_instance_is_not_yet_visible(cloud, ec2):
     cloud.lag = 600
     name = rent(ec2)
 
@@ -453,7 +457,7 @@ UNCLEAR = (
 )
 
 
-def test_no_answer_that_is_not_understood_counts_as_gone_or_done(cloud, ec2):
+def test_an_unexpected_aws_response_raises_an_error_for_every_api_operation(cloud, ec2):
     from cluster_reconciler.executors.providers.ec2 import api, catalog, security_group
 
     name, vpc = running(cloud, ec2), cloud.backend.default_vpc.id
@@ -506,7 +510,7 @@ def test_no_answer_that_is_not_understood_counts_as_gone_or_done(cloud, ec2):
     assert [(one.id, one.alive) for one in ec2.list(TAGS)] == [(name, True)]
 
 
-def test_a_machine_that_the_search_by_tags_misses_is_not_gone(cloud, ec2, monkeypatch):
+def test_an_ec2_instance_missed_by_the_tag_search_stays_in_the_listing(cloud, ec2, monkeypatch):
     name = running(cloud, ec2)
     [before] = ec2.list(TAGS)
 
@@ -521,7 +525,7 @@ def test_a_machine_that_the_search_by_tags_misses_is_not_gone(cloud, ec2, monkey
     assert f"belongs to the AWS account {cloud.account}" in need(ec2.list, TAGS)
 
 
-def test_only_a_known_state_stops_a_machine_or_its_bill(cloud, ec2):
+def test_an_ec2_instance_counts_as_stopped_or_unbilled_only_in_known_states(cloud, ec2):
     states = ec2._api._client("ec2").meta.service_model.shape_for("InstanceStateName").enum
     assert {*states} == {"pending", "running", *KEPT, *ENDED}
     one = cloud.instances[running(cloud, ec2)]
@@ -542,7 +546,7 @@ def test_only_a_known_state_stops_a_machine_or_its_bill(cloud, ec2):
     assert ec2.address(one.id).host == one.private
 
 
-def test_a_listing_needs_neither_the_type_nor_the_spot_price(cloud, new):
+def test_ec2_listing_works_without_instance_type_or_spot_price_data(cloud, new):
     cloud.console_delay = 600
     name = running(cloud, new(), shape_of(spot=True))
     cloud.faults["DescribeInstanceTypes"].append((200, "<R><instanceTypeSet/></R>"))
@@ -557,7 +561,7 @@ def test_a_listing_needs_neither_the_type_nor_the_spot_price(cloud, new):
 # -- doctor and the policy ------------------------------------------------------------------------
 
 
-def test_a_diagnosis_changes_nothing_and_finds_nothing_in_a_good_account(cloud, ec2, tmp_path):
+def test_ec2_doctor_passes_a_healthy_account_and_creates_nothing(cloud, ec2, tmp_path):
     groups = len(cloud.backend.describe_security_groups())
 
     found = findings(ec2)
@@ -570,7 +574,7 @@ def test_a_diagnosis_changes_nothing_and_finds_nothing_in_a_good_account(cloud, 
     assert not (tmp_path / "state" / "cluster-reconciler" / "ec2").exists()
 
 
-def test_a_diagnosis_advises_the_policy_only_for_a_price_that_is_denied(cloud, ec2):
+def test_ec2_doctor_suggests_the_iam_policy_only_if_the_price_lookup_is_denied(cloud, ec2):
     licensed = cloud.add_image("RHEL-9", more="<platformDetails>Red Hat</platformDetails>")
     cloud.allowed.remove("pricing:GetProducts")
 
@@ -582,7 +586,7 @@ def test_a_diagnosis_advises_the_policy_only_for_a_price_that_is_denied(cloud, e
     assert "IAM policy" in denied.advice and "choose another" in other.advice
 
 
-def test_a_diagnosis_names_a_low_quota(cloud, ec2):
+def test_ec2_doctor_reports_an_insufficient_quota(cloud, ec2):
     cloud.quotas["g"] = 4
 
     [fault] = [one for one in findings(ec2, shape_of("g5.xlarge")) if one.level != "ok"]
@@ -591,7 +595,7 @@ def test_a_diagnosis_names_a_low_quota(cloud, ec2):
     assert "L-DB2E81BA" in fault.advice
 
 
-def test_the_policy_of_the_page_is_exactly_what_is_needed(cloud, new):
+def test_the_documented_iam_policy_lists_exactly_the_required_actions(cloud, new):
     from cluster_reconciler.executors.providers.ec2.catalog import Catalog
 
     shape, ec2 = shape_of(spot=True), new()

@@ -57,7 +57,9 @@ def does_all(node, folder):
 
 @pytest.mark.server
 @pytest.mark.parametrize("shell", ["dash", "bash"])
-def test_any_shell_of_an_image_serves_any_user(container, engine, shell, tmp_path):
+def test_container_exec_and_cp_work_with_dash_or_bash_as_a_non_root_user(
+    container, engine, shell, tmp_path
+):
     image = engine.add_image(f"localhost/{shell}:test", root_files(shell))
     with container({"a.b": "odd"}, image=image, user="1234:1234") as node:
         assert b"a.b=odd\n" in node.run("env")[0]
@@ -67,7 +69,9 @@ def test_any_shell_of_an_image_serves_any_user(container, engine, shell, tmp_pat
 
 
 @pytest.mark.server
-def test_gnu_tar_copies_odd_names_and_tells_what_it_cannot_read(container, engine, tmp_path):
+def test_container_cp_with_gnu_tar_handles_odd_names_and_reports_unreadable_files(
+    container, engine, tmp_path
+):
     files = io.BytesIO()
     with tarfile.open(fileobj=files, mode="w") as image:
         for shell in ("tar", "dash"):  # The first brings tar's libraries, and tar as /bin/sh.
@@ -96,14 +100,14 @@ def test_gnu_tar_copies_odd_names_and_tells_what_it_cannot_read(container, engin
 
 
 @pytest.mark.server
-def test_an_engine_behind_ssh_does_all(container, engine, tmp_path, monkeypatch):
+def test_exec_and_cp_work_with_a_docker_engine_over_ssh(container, engine, tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     with own_sshd(tmp_path), container(host=f"ssh://box{engine.socket}") as node:
         does_all(node, tmp_path)
 
 
 @pytest.mark.server
-def test_an_engine_with_tls_does_all(container, tmp_path, monkeypatch):
+def test_exec_and_cp_work_with_a_docker_engine_over_tls(container, tmp_path, monkeypatch):
     key, certificate, port = tmp_path / "key.pem", tmp_path / "cert.pem", free_port()
     new = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=x -addext subjectAltName=IP:127.0.0.1"
     subprocess.run([*new.split(), "-keyout", key, "-out", certificate], check=True)
@@ -124,7 +128,7 @@ def test_an_engine_with_tls_does_all(container, tmp_path, monkeypatch):
 
 
 @pytest.mark.process
-def test_python_reaches_a_port_and_passes_on_the_end_of_input():
+def test_the_container_port_relay_script_forwards_data_and_end_of_input():
     with socket.create_server(("127.0.0.1", 0)) as server:
         job = ["/bin/sh", "-c", exec_scripts.connect(server.getsockname()[1])]
         with subprocess.Popen(job, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as relay:
@@ -137,7 +141,7 @@ def test_python_reaches_a_port_and_passes_on_the_end_of_input():
 
 
 @pytest.mark.server
-def test_a_port_on_the_containers_own_loopback_is_reached_by_what_the_image_has(container, engine):
+def test_container_port_forwarding_uses_nc_or_bash_and_fails_if_neither_exists(container, engine):
     image = engine.add_image("localhost/bash:test", root_files("bash"))
     serve = "echo page >index.html; exec httpd -f -p 127.0.0.1:8000"
 
@@ -157,7 +161,7 @@ def test_a_port_on_the_containers_own_loopback_is_reached_by_what_the_image_has(
 
 
 @pytest.mark.server
-def test_files_come_out_of_a_container_that_has_stopped(container, engine, tmp_path):
+def test_cp_works_on_a_stopped_container_but_exec_fails(container, engine, tmp_path):
     with container() as node:
         node.sh("echo result >model")
         engine.api.kill(node.lease.facts.lease_id)

@@ -39,7 +39,7 @@ def stream(*members):
         [],
     ],
 )
-def test_a_stream_that_leads_outside_is_refused(tmp_path, members):
+def test_cp_rejects_a_tar_stream_that_escapes_the_target(tmp_path, members):
     (tmp_path / "own").write_text("mine")
 
     with pytest.raises(OSError, match=r"the archive|in the way"):
@@ -49,7 +49,7 @@ def test_a_stream_that_leads_outside_is_refused(tmp_path, members):
     assert {*os.listdir(tmp_path)} <= {"own", "d"} and not (tmp_path / "d/b").exists()
 
 
-def test_the_sender_chooses_neither_the_name_nor_a_setuid_bit(tmp_path):
+def test_cp_ignores_the_file_name_and_setuid_bit_chosen_by_the_sender(tmp_path):
     unpack(stream((".profile", FILE)), str(tmp_path), "asked")
 
     assert os.listdir(tmp_path) == ["asked"]
@@ -57,7 +57,7 @@ def test_the_sender_chooses_neither_the_name_nor_a_setuid_bit(tmp_path):
 
 
 @pytest.mark.process
-def test_a_random_folder_is_copied_as_rsync_does(tmp_path):
+def test_tar_based_cp_of_a_random_folder_matches_rsync(tmp_path):
     folder = random_tree(tmp_path / "tree", random.Random(5), 30)
 
     unpack(iter(Packed(str(folder))), str(tmp_path / "copy"), "tree")
@@ -66,7 +66,7 @@ def test_a_random_folder_is_copied_as_rsync_does(tmp_path):
 
 
 @pytest.mark.process
-def test_other_programs_read_the_same_from_the_stream(tmp_path):
+def test_the_tar_program_extracts_the_cp_stream_to_the_same_tree(tmp_path):
     folder = random_tree(tmp_path / "from/tree", random.Random(6), 15)
 
     subprocess.run(
@@ -77,7 +77,7 @@ def test_other_programs_read_the_same_from_the_stream(tmp_path):
     assert {name: one[:3] for name, one in theirs.items()} == {n: o[:3] for n, o in ours.items()}
 
 
-def test_a_pipe_is_never_replaced_or_read(tmp_path):
+def test_cp_refuses_a_named_pipe_as_source_or_target(tmp_path):
     os.mkfifo(pipe := str(tmp_path / "pipe"))
 
     with pytest.raises(OSError, match="in the way of a file"):
@@ -96,7 +96,7 @@ def test_a_folder_can_be_copied_into_itself_while_a_file_vanishes(tmp_path):
     assert os.listdir(tmp_path / "copy") == ["stays"]
 
 
-def test_a_file_that_is_replaced_after_its_header_arrives_as_one_version(tmp_path, monkeypatch):
+def test_cp_sends_the_old_version_of_a_file_replaced_during_packing(tmp_path, monkeypatch):
     (model := tmp_path / "model").write_text("old")
     (tmp_path / "next").write_text("a newer one")
     member_of = copies.member_of

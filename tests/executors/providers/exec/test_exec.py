@@ -32,13 +32,13 @@ NAMES = [
 # -- commands -------------------------------------------------------------------------------------
 
 
-def test_words_stay_text(node):
+def test_exec_passes_arguments_with_special_characters_unchanged(node):
     printed, _ = node.run("printf", "%s\\0", *NAMES, "")
 
     assert os.fsdecode(printed).split("\0") == [*NAMES, "", ""]
 
 
-def test_a_command_has_the_variables_of_the_nodes_own(start):
+def test_exec_runs_with_the_same_environment_as_the_nodes_commands(start):
     with start(verify_commands=("env >own",)) as node:
         own, ours = (set(node.sh(line).splitlines()) for line in ("cat own", "env"))
 
@@ -47,14 +47,14 @@ def test_a_command_has_the_variables_of_the_nodes_own(start):
     assert f"TOKEN={SECRET}".splitlines()[0] in ours
 
 
-def test_exit_codes_are_those_of_a_shell(node):
+def test_exec_returns_shell_exit_codes_for_signals_and_unrunnable_programs(node):
     node.sh(": >plain")
 
     runs = [("./plain",), ("absent",), ("sh", "-c", "exit 255"), ("sh", "-c", "kill -TERM $$")]
     assert [node.run(*words)[1] for words in runs] == [126, 127, 255, 143]
 
 
-def test_megabytes_pass_both_ways_at_once(node):
+def test_exec_streams_megabytes_of_input_and_output_simultaneously(node):
     data = os.urandom(6_000_000)
 
     with node.start("cat") as visit:
@@ -63,7 +63,7 @@ def test_megabytes_pass_both_ways_at_once(node):
         sender.join()
 
 
-def test_a_terminal_has_its_size_and_name_and_takes_ctrl_c(node):
+def test_exec_with_a_terminal_passes_size_term_resize_and_ctrl_c(node):
     with node.start(
         'stty size; echo "$TERM"; read x; stty size; exec sleep 900', Terminal(30, 100, "vt100")
     ) as visit:
@@ -77,7 +77,7 @@ def test_a_terminal_has_its_size_and_name_and_takes_ctrl_c(node):
     assert visit.code == 130
 
 
-def test_without_words_a_shell_reads_the_input(node):
+def test_exec_without_a_command_starts_an_interactive_shell(node):
     with node.open(Run(terminal=Terminal())) as visit:
         visit.send(b"exit $((3 + 4))\n")
         all_of(visit)
@@ -85,7 +85,7 @@ def test_without_words_a_shell_reads_the_input(node):
     assert visit.code == 7
 
 
-def test_a_signal_reaches_a_command_that_is_just_starting(node):
+def test_exec_delivers_a_signal_to_a_command_that_is_still_starting(node):
     with node.open(Run((b"sleep", b"900"))) as visit:
         visit.signal("TERM")
         all_of(visit)
@@ -93,7 +93,7 @@ def test_a_signal_reaches_a_command_that_is_just_starting(node):
     assert visit.code == 143
 
 
-def test_what_is_detached_outlasts_its_command_and_a_hang_up_and_may_still_print(node):
+def test_background_processes_started_by_exec_survive_its_end_and_can_still_print(node):
     chatty = "while echo out && echo err >&2; do echo >>beats; sleep 0.02; done"
     apart = node.sh("setsid sleep 900 >/dev/null 2>&1 & echo $!")
     with node.start(f"{STUBBORN}; sleep 900 & trap - HUP; echo $$ $!; exec sleep 900") as visit:
@@ -108,7 +108,7 @@ def test_what_is_detached_outlasts_its_command_and_a_hang_up_and_may_still_print
         node.sh("kill $(cat pid)")
 
 
-def test_a_command_ends_although_what_it_leaves_never_falls_silent(start):
+def test_exec_returns_even_if_a_background_process_keeps_printing(start):
     with start() as node, node.start("yes & exit 3") as visit:
         for _ in visit.output():
             pass
@@ -117,7 +117,7 @@ def test_a_command_ends_although_what_it_leaves_never_falls_silent(start):
 
 
 @pytest.mark.parametrize("terminal", [None, Terminal()], ids=["pipes", "terminal"])
-def test_a_client_that_leaves_unread_input_hangs_up(node, terminal):
+def test_exec_sends_sighup_when_the_client_disconnects_with_unread_input(node, terminal):
     script = "stty raw -echo 2>/dev/null; trap 'echo >hung; exit' HUP; echo on; sleep 900 & wait"
     with node.start(script, terminal) as visit:
         read_until(visit, b"on")
@@ -130,7 +130,7 @@ def test_a_client_that_leaves_unread_input_hangs_up(node, terminal):
 
 
 @pytest.mark.parametrize("end", ["stop", "destroy"])
-def test_what_is_detached_outlasts_the_reconciler_and_ends_with_the_node(start, end):
+def test_a_process_detached_from_exec_survives_a_takeover_and_ends_with_the_node(start, end):
     with start({"unattended": 60}) as node:
         pid = node.sh(f"{STUBBORN}; setsid {SLEEP} >/dev/null 2>&1 & echo $!")
         node.take_over()
@@ -142,7 +142,7 @@ def test_what_is_detached_outlasts_the_reconciler_and_ends_with_the_node(start, 
         assert not sleepers()
 
 
-def test_a_client_that_reads_nothing_holds_up_neither_others_nor_a_stop(start):
+def test_a_stalled_exec_client_blocks_neither_other_clients_nor_a_node_stop(start):
     with start() as node, node.start(f"{STUBBORN}; echo on; exec yes") as visit:
         read_until(visit, b"on\n")
 
@@ -152,7 +152,7 @@ def test_a_client_that_reads_nothing_holds_up_neither_others_nor_a_stop(start):
             assert len(all_of(visit)) < 20_000_000
 
 
-def test_a_slow_client_gets_all_that_an_ended_command_has_printed(node):
+def test_a_slow_exec_client_receives_all_output_after_the_command_ends(node):
     with node.start("head -c 1000000 /dev/zero") as visit:
         received = 0
         for _, data in visit.output():
@@ -162,7 +162,7 @@ def test_a_slow_client_gets_all_that_an_ended_command_has_printed(node):
     assert (received, visit.code) == (1_000_000, 0)
 
 
-def test_a_command_runs_between_two_lives_and_ends_with_the_machine(start):
+def test_exec_works_on_a_stopped_node_until_its_machine_is_destroyed(start):
     with start() as node:
         node.trial.stop(node.lease, 1)
         with node.start(f'{STUBBORN}; echo "$TOKEN"; exec sleep 900') as visit:
@@ -176,7 +176,7 @@ def test_a_command_runs_between_two_lives_and_ends_with_the_machine(start):
             node.sh("true")
 
 
-def test_a_command_has_the_nodes_shell_and_secrets_after_a_takeover(start):
+def test_exec_uses_the_nodes_shell_and_secrets_after_a_takeover(start):
     with start({"unattended": 60}, shell="env FROM_SHELL=1 sh") as node:
         node.take_over()
 
@@ -186,7 +186,9 @@ def test_a_command_has_the_nodes_shell_and_secrets_after_a_takeover(start):
 @pytest.mark.parametrize(
     "request_", [Run((b"a\0",)), Run((bytes(range(1, 128)) * 1000,)), Connect(65536), Read(b"\0")]
 )
-def test_an_impossible_request_is_refused_at_once(node, request_):
+def test_node_requests_with_nul_bytes_oversized_arguments_or_invalid_ports_are_refused(
+    node, request_
+):
     with pytest.raises(ProviderError, match=r"NUL|longer than|1 to 65535"):
         node.open(request_)
 
@@ -195,7 +197,7 @@ def test_an_impossible_request_is_refused_at_once(node, request_):
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-def test_a_port_on_loopback_is_reached(node, host):
+def test_port_forwarding_reaches_ipv4_and_ipv6_loopback_and_reports_a_closed_port(node, host):
     data = os.urandom(1_000_000)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.create_server((host, 0), family=family) as server:
@@ -226,7 +228,7 @@ def either(request, node, monkeypatch):
 
 
 @pytest.mark.usefixtures("either")
-def test_files_with_odd_names_go_there_and_back(node, tmp_path):
+def test_cp_round_trips_files_with_unusual_names(node, tmp_path):
     for name in NAMES[2:]:
         (tmp_path / "sent").write_text(repr(name))
 
@@ -241,7 +243,7 @@ def test_files_with_odd_names_go_there_and_back(node, tmp_path):
 
 
 @pytest.mark.usefixtures("either")
-def test_a_copy_goes_into_a_folder_and_otherwise_gets_the_name(node, tmp_path):
+def test_cp_copies_into_an_existing_folder_or_creates_the_target_name(node, tmp_path):
     (tmp_path / "d/inner").mkdir(parents=True)
     (tmp_path / "d/inner/.f").write_text("12345")
 
@@ -260,7 +262,7 @@ def test_a_copy_goes_into_a_folder_and_otherwise_gets_the_name(node, tmp_path):
 
 @pytest.mark.parametrize("path", ["/proc/version", "/sys/devices/system/cpu/possible"])
 @pytest.mark.usefixtures("either")
-def test_a_file_of_the_kernel_arrives_with_its_contents(node, tmp_path, path):
+def test_cp_copies_the_content_of_proc_and_sys_files(node, tmp_path, path):
     if not node.has_tar:  # The engine sees only the container's disk.
         with pytest.raises(VisitFailed, match="read it with `exec`"):
             node.get(path, tmp_path / "copy")
@@ -272,7 +274,9 @@ def test_a_file_of_the_kernel_arrives_with_its_contents(node, tmp_path, path):
 
 
 @pytest.mark.usefixtures("either")
-def test_a_copy_that_cannot_be_made_says_why_and_changes_nothing(node, tmp_path):
+def test_cp_with_a_missing_or_conflicting_path_explains_the_error_and_changes_nothing(
+    node, tmp_path
+):
     (tmp_path / "folder").write_text("a file")
     (tmp_path / "file").mkdir()
     node.sh("mkdir folder; echo kept >file")
@@ -291,7 +295,7 @@ def test_a_copy_that_cannot_be_made_says_why_and_changes_nothing(node, tmp_path)
     until(lambda: node.sh("ls -A; cat file") == "file\nfolder\nkept\n")
 
 
-def test_a_cut_copy_leaves_the_old_file_and_nothing_else(node, tmp_path):
+def test_an_interrupted_cp_keeps_the_old_file_and_leaves_no_partial_file(node, tmp_path):
     node.sh("echo old >model")
     (tmp_path / "model").write_bytes(bytes(2_000_000))
 

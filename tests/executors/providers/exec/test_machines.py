@@ -40,7 +40,7 @@ def lab(tmp_path, monkeypatch):
 
 
 @pytest.mark.server
-def test_a_visit_needs_no_login_and_ends_with_the_link_but_the_node_does_not(lab):
+def test_exec_reuses_the_ssh_connection_and_a_disconnect_ends_exec_but_not_the_node(lab):
     host = lab.host()
     with trial_of(partial(SshProvider, [host.name], ssh_config=lab.config)) as trial:
         node, logins = Node(trial), host.logins()
@@ -58,7 +58,7 @@ def test_a_visit_needs_no_login_and_ends_with_the_link_but_the_node_does_not(lab
 
 
 @pytest.mark.server
-def test_a_large_copy_has_its_own_connection_and_goes_on_after_a_break(lab, tmp_path):
+def test_a_large_cp_opens_its_own_ssh_connection_and_resumes_after_a_disconnect(lab, tmp_path):
     host, data = lab.host(), os.urandom(40_000_000)
     (tmp_path / "d").mkdir()
     (tmp_path / "d/model").write_bytes(data)
@@ -87,7 +87,7 @@ def test_a_large_copy_has_its_own_connection_and_goes_on_after_a_break(lab, tmp_
 
 
 @pytest.mark.server
-def test_a_large_copy_tells_its_fault_and_takes_the_link_if_no_login_works(
+def test_a_large_cp_reports_a_full_disk_and_uses_the_shared_connection_if_login_fails(
     lab, tmp_path, monkeypatch
 ):
     def refuse(_link):
@@ -125,7 +125,7 @@ def without_namespace(request, lab):
 
 
 @pytest.mark.server
-def test_a_session_outlasts_a_crash_but_not_the_stop_of_the_next_life(without_namespace):
+def test_an_exec_session_survives_a_node_crash_and_restart_but_ends_on_a_stop(without_namespace):
     with trial_of(without_namespace) as trial:
         node = Node(
             trial, f"[ -e crash ] && {STAY}; until [ -e crash ]; do sleep 0.02; done; false"
@@ -145,7 +145,7 @@ def test_a_session_outlasts_a_crash_but_not_the_stop_of_the_next_life(without_na
 
 
 @pytest.mark.server
-def test_what_is_detached_ends_with_a_node_that_nobody_takes_over(without_namespace):
+def test_a_process_detached_from_exec_ends_when_the_unattended_time_expires(without_namespace):
     with trial_of(partial(without_namespace, unattended=1)) as trial:
         Node(trial).sh(DETACH)
         until(sleepers)
@@ -156,7 +156,7 @@ def test_what_is_detached_ends_with_a_node_that_nobody_takes_over(without_namesp
 
 
 @pytest.mark.server
-def test_a_stop_finds_what_a_killed_warden_has_left(lab):
+def test_node_stop_kills_detached_exec_processes_after_their_supervisor_was_killed(lab):
     with trial_of(partial(ProcessProvider, containment="subreaper")) as trial:
         node = Node(trial)
         os.kill(int(node.sh(DETACH)), signal.SIGKILL)
@@ -167,7 +167,7 @@ def test_a_stop_finds_what_a_killed_warden_has_left(lab):
         assert not sleepers()
 
 
-def test_term_just_after_a_frame_is_out_still_lets_the_visitor_say_why(monkeypatch):
+def test_exec_helper_can_still_send_its_error_after_sigterm_follows_a_complete_frame(monkeypatch):
     class Interrupted(socket.socket):
         def sendall(self, *given):
             super().sendall(*given)
@@ -192,7 +192,7 @@ def test_term_just_after_a_frame_is_out_still_lets_the_visitor_say_why(monkeypat
 
 @pytest.mark.server
 @pytest.mark.parametrize("way", ["tar", *proofs("tree")])
-def test_copies_that_fill_a_slow_link_for_longer_than_its_patience_do_not_break_it(
+def test_cp_saturating_a_slow_connection_does_not_trigger_the_ping_timeout(
     lab, tmp_path, monkeypatch, way
 ):
     monkeypatch.setattr(link, "PING_S", 0.6)
@@ -214,9 +214,7 @@ def test_copies_that_fill_a_slow_link_for_longer_than_its_patience_do_not_break_
 
 
 @pytest.mark.server
-def test_a_client_that_reads_for_longer_than_the_nodes_patience_is_no_break(
-    lab, tmp_path, monkeypatch
-):
+def test_cp_survives_a_local_read_slower_than_the_ping_timeout(lab, tmp_path, monkeypatch):
     def read_slowly(*given):
         time.sleep(1.5 * link.PING_S * link.PINGS_MAX + 1)
         return read(*given)
@@ -233,7 +231,7 @@ def test_a_client_that_reads_for_longer_than_the_nodes_patience_is_no_break(
 
 @pytest.mark.process
 @pytest.mark.parametrize("user", [(), spawning._USER], ids=["as root", "as any user"])
-def test_a_command_is_in_the_namespaces_of_its_node(user, tmp_path, monkeypatch):
+def test_exec_runs_in_the_namespaces_of_its_node(user, tmp_path, monkeypatch):
     prefix = (*spawning.unshare_command()[:-1], *user, "--")
     monkeypatch.setattr(spawning, "_prefix_for", lambda _containment: prefix)
     show = "readlink /proc/self/ns/pid /proc/self/ns/mnt /proc/self/ns/user"
@@ -256,7 +254,7 @@ trial.provider.close()
 
 @pytest.mark.server
 @pytest.mark.parametrize("name", ["ProcessProvider", "SshProvider", "DockerProvider"])
-def test_a_node_of_the_last_release_can_be_visited(name, lab, engine, tmp_path):
+def test_exec_and_cp_work_on_a_node_started_by_the_previous_release(name, lab, engine, tmp_path):
     settings = {"unattended": 60} | {
         "SshProvider": {"hosts": [lab.host().name], "ssh_config": str(lab.config)},
         "DockerProvider": {"host": engine.host, "image": IMAGE, "network": "host"},

@@ -39,13 +39,13 @@ def loaded(tmp_path):
         ("NVIDIA H100 80GB HBM3", "H100,H100-80GB", "H10,H200,H100 PCIe"),
     ],
 )
-def test_a_model_consists_of_whole_words_of_the_name(name, fit, others):
+def test_a_gpu_model_matches_only_whole_words_of_the_device_name(name, fit, others):
     wanted = [*fit.split(","), *others.split(",")]
 
     assert [one for one in wanted if is_model(one, name)] == fit.split(",")
 
 
-def test_a_model_means_the_same_in_the_names_of_nvidia_smi_and_of_the_clouds():
+def test_a_gpu_model_matches_the_same_cards_in_nvidia_smi_vast_and_ec2_names():
     cards = [  # nvidia-smi, Vast.ai, EC2, MiB
         ("NVIDIA A100-SXM4-80GB", "A100 SXM4", "A100", 81920),
         ("NVIDIA A100-PCIE-40GB", "A100 PCIE", None, 40960),
@@ -81,7 +81,7 @@ def test_a_model_means_the_same_in_the_names_of_nvidia_smi_and_of_the_clouds():
         ("'A100 x2'", 'found "A100 x2"'), ("'0,1'", 'CUDA_VISIBLE_DEVICES in env), found "0,1"'),
     ],
 )  # fmt: skip
-def test_what_is_no_model_is_refused_without_advice_that_misleads(loaded, value, end):
+def test_invalid_gpu_values_are_rejected_without_misleading_hints(loaded, value, end):
     with pytest.raises(ShapeFileError) as refused:
         loaded(f"gpu = {value}")
 
@@ -89,7 +89,7 @@ def test_what_is_no_model_is_refused_without_advice_that_misleads(loaded, value,
 
 
 @pytest.mark.parametrize("kind", TABLES)
-def test_every_kind_takes_it_in_a_group_and_as_a_default(loaded, kind):
+def test_the_gpu_key_works_in_a_group_and_as_a_provider_default_on_each_kind(loaded, kind):
     assert loaded("gpu = 'A100:2'", kind) == "A100:2"
     assert loaded("", kind, "gpu = 1") == "1"
     assert loaded("gpu = ''", kind, "gpu = 1") is None
@@ -97,7 +97,7 @@ def test_every_kind_takes_it_in_a_group_and_as_a_default(loaded, kind):
         loaded("gpu = 'A100:'", kind)
 
 
-def test_python_takes_it_without_a_provider():
+def test_python_group_accepts_gpu_without_naming_a_provider():
     assert Group("w", command="true", gpu=2).shape.options == {"gpu": "2", "enable": "gpu"}
 
 
@@ -105,13 +105,13 @@ def test_python_takes_it_without_a_provider():
     ("group", "provider", "hint"),
     [("gpu = 1\ngpus = 'all'", "", "remove one"), ("gpu = 1", "gpus = 2", 'with gpus = ""')],
 )
-def test_docker_refuses_it_beside_gpus(loaded, group, provider, hint):
+def test_docker_rejects_the_gpu_key_combined_with_gpus(loaded, group, provider, hint):
     with pytest.raises(ShapeFileError, match=hint):
         loaded(group, "docker", provider)
     assert loaded("gpu = 1\ngpus = ''", "docker", provider) == "1"
 
 
 @pytest.mark.parametrize("line", ["gpus = 1", "num_gpus = 1", "accelerators = 'A100'", "gres = 1"])
-def test_the_keys_of_other_tools_point_to_it(loaded, line):
+def test_gpu_keys_from_other_tools_get_a_hint_to_use_the_gpu_key(loaded, line):
     with pytest.raises(ShapeFileError, match=r'mean "gpu"|such as gpu = '):
         loaded(line)

@@ -26,7 +26,7 @@ def holders():
 
 
 @pytest.mark.process
-def test_the_use_of_a_device_shows_in_its_processes_or_its_memory(machine):
+def test_gpu_survey_detects_outside_use_from_processes_or_used_memory(machine):
     machine.set(0, processes=[{"pid": 7, "process_name": "/opt/a, b/python"}])
     machine.set(1, **{"memory.used": 3000})
     machine.set(2, **{"memory.used": 3000, "display_active": "Enabled"})
@@ -49,7 +49,7 @@ def test_the_use_of_a_device_shows_in_its_processes_or_its_memory(machine):
         ({"has_fallen_off": True}, ["", "", ""]),
     ],
 )
-def test_beside_an_unusable_device_the_others_are_named_by_uuid(machine, change, faults):
+def test_cuda_visible_devices_uses_uuids_when_another_gpu_is_unusable(machine, change, faults):
     machine.set(0, **change)
 
     survey = Ledger().survey()
@@ -59,14 +59,14 @@ def test_beside_an_unusable_device_the_others_are_named_by_uuid(machine, change,
 
 
 @pytest.mark.process
-def test_a_driver_from_before_mig_is_read(machine):
+def test_gpu_survey_works_with_a_driver_that_predates_mig(machine):
     machine.set(unknown_fields=["mig.mode.current"])
 
     assert [one["uuid"] for one in Ledger().survey()["devices"]] == machine.uuids
 
 
 @pytest.mark.process
-def test_a_hang_is_a_fault_that_may_pass(machine, monkeypatch):
+def test_a_hanging_nvidia_smi_is_reported_as_a_temporary_fault(machine, monkeypatch):
     monkeypatch.setattr(nvidia_smi, "ANSWER_S", 0.05)
     machine.set(fault="hang")
 
@@ -76,7 +76,7 @@ def test_a_hang_is_a_fault_that_may_pass(machine, monkeypatch):
 
 
 @pytest.mark.process
-def test_of_many_who_ask_at_once_one_gets_the_devices(machine, tmp_path):
+def test_concurrent_claims_on_the_same_gpus_have_a_single_winner(machine, tmp_path):
     def take(number):
         return ledgers[number].take(claim(tmp_path / f"n{number}"), machine.uuids[number % 2 : 3])
 
@@ -90,7 +90,7 @@ def test_of_many_who_ask_at_once_one_gets_the_devices(machine, tmp_path):
 
 
 @pytest.mark.process
-def test_a_claim_counts_exactly_while_its_node_is_there(machine, tmp_path):
+def test_a_gpu_claim_is_valid_only_while_its_node_exists(machine, tmp_path):
     ledger, folders = Ledger(), [tmp_path / name for name in ("keeper", "life", "stray", "none")]
     for folder, uuid in zip(folders, machine.uuids, strict=True):
         assert ledger.take(claim(folder), [uuid])
@@ -130,13 +130,15 @@ def holder_of_one():
         ("Disabled", "90, train", True),
     ],
 )
-def test_a_desktop_and_an_idle_mps_server_are_no_users(display, process, is_used):
+def test_desktop_processes_and_an_idle_mps_server_do_not_mark_a_gpu_as_used(
+    display, process, is_used
+):
     (device,) = nvidia_smi.read(answers(display, process=process))["devices"]
 
     assert bool(device["user"]) == is_used
 
 
-def test_whatever_goes_wrong_in_a_survey_is_its_fault_and_may_pass_once_devices_were_seen():
+def test_a_gpu_survey_error_is_temporary_only_if_devices_were_listed_before():
     site, surveys = mock.Mock(), Surveys()
     nonsense = nvidia_smi.read(answers(index="9" * 5000))
     site.survey.side_effect = [ValueError("odd"), nvidia_smi.read(answers()), nonsense]
@@ -154,7 +156,7 @@ def test_whatever_goes_wrong_in_a_survey_is_its_fault_and_may_pass_once_devices_
 
 @pytest.mark.usefixtures("bench")
 @pytest.mark.parametrize(("failing", "is_there"), [("write_file", False), ("lock_within", True)])
-def test_a_node_takes_its_own_devices_again_on_a_disk_that_takes_nothing(
+def test_a_node_reclaims_its_own_gpus_even_when_the_ledger_disk_is_full(
     tmp_path, monkeypatch, failing, is_there
 ):
     ledger, own = Ledger(), claim(tmp_path / "node")
@@ -172,7 +174,7 @@ def test_a_node_takes_its_own_devices_again_on_a_disk_that_takes_nothing(
 
 
 @pytest.mark.usefixtures("bench")
-def test_a_container_holds_its_device_while_its_engine_is_away_until_it_is_removed(tmp_path):
+def test_a_containers_gpu_claim_stays_while_its_engine_is_unreachable(tmp_path):
     ledger, made = Ledger(), {**claim(tmp_path / "node"), "engine": str(tmp_path / "away")}
 
     def leave(**more):
@@ -195,7 +197,7 @@ def test_a_container_holds_its_device_while_its_engine_is_away_until_it_is_remov
         ("success", "exit", 0, False), ("success", "exit", 1, True), (None, "exit", 0, True),
     ],
 )  # fmt: skip
-def test_without_a_reconciler_only_a_node_that_may_run_again_holds(
+def test_without_a_reconciler_a_node_keeps_its_gpus_only_if_a_restart_is_possible(
     tmp_path, last, cause, code, holds
 ):
     ledger, own = Ledger(), {**claim(tmp_path / "node"), "run": "a b"}
@@ -210,7 +212,7 @@ def test_without_a_reconciler_only_a_node_that_may_run_again_holds(
 
 
 @pytest.mark.process
-def test_a_damaged_claim_holds_nothing(bench, machine):
+def test_a_corrupt_gpu_claim_file_leaves_the_gpu_free(bench, machine):
     (ledger := bench.home / ".local/state/cluster-reconciler/gpus").mkdir(parents=True)
     for uuid, text in zip(machine.uuids, ("", "[1]", '{"key": 1}', "\0"), strict=True):
         (ledger / uuid).write_text(text)

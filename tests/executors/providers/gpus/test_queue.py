@@ -28,7 +28,7 @@ def run(bench, monkeypatch):
 
 
 @pytest.mark.process
-def test_a_node_waits_for_what_other_runs_and_programs_use_and_names_them(machine, run):
+def test_a_node_waits_for_busy_gpus_and_names_the_runs_and_processes_using_them(machine, run):
     machine.set(1, processes=[{"pid": 7, "process_name": "python"}])
     first, second = run("first", gpu="A100:2"), run("second", gpu=2)
 
@@ -43,7 +43,7 @@ def test_a_node_waits_for_what_other_runs_and_programs_use_and_names_them(machin
 
 
 @pytest.mark.process
-def test_a_service_keeps_its_devices_between_attempts_until_it_leaves_the_shape(run):
+def test_a_service_keeps_its_gpus_between_attempts_until_scaled_away(run):
     first, second = run("first", gpu=2), run("second", gpu=2)
     assert [first.ask(0), first.ask(1)] == ["0,1", "2,3"]
 
@@ -57,7 +57,7 @@ def test_a_service_keeps_its_devices_between_attempts_until_it_leaves_the_shape(
 
 
 @pytest.mark.process
-def test_two_gangs_that_ask_in_turns_never_hold_half_each(run):
+def test_two_competing_gangs_never_each_hold_a_part_of_the_gpus(run):
     one, two = (run(name, gpu=1, count=3, together=True, restart="never") for name in "ab")
 
     early = [gang.ask(index) for index in (0, 1) for gang in (one, two)]
@@ -70,7 +70,7 @@ def test_two_gangs_that_ask_in_turns_never_hold_half_each(run):
 
 
 @pytest.mark.process
-def test_a_gang_that_lacks_devices_lends_its_own_once_its_members_have_stopped(run, monkeypatch):
+def test_a_stopped_gang_waiting_for_more_gpus_lends_its_gpus_to_other_runs(run, monkeypatch):
     monkeypatch.setattr(waiting_line, "LEND_S", 0)
     gang = run("gang", gpu=2, count=1, together=True)
     other = run("other", gpu=1, count=2)
@@ -91,7 +91,9 @@ def test_a_gang_that_lacks_devices_lends_its_own_once_its_members_have_stopped(r
 
 
 @pytest.mark.process
-def test_both_limits_count_and_one_model_is_preferred(machine, run, monkeypatch):
+def test_gpu_assignment_obeys_both_cuda_visible_devices_settings_and_prefers_equal_models(
+    machine, run, monkeypatch
+):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", f"0,2,{machine.uuids[3][:12]},-1,1")
     machine.set(0, name="NVIDIA L4")
 
@@ -112,7 +114,7 @@ def test_both_limits_count_and_one_model_is_preferred(machine, run, monkeypatch)
         ({"gpu": 1}, "absent", "nvidia-smi is not on the PATH"),
     ],
 )
-def test_what_can_never_be_met_is_said_at_once_and_by_doctor(
+def test_an_impossible_gpu_request_fails_immediately_and_is_reported_by_doctor(
     machine, run, monkeypatch, keys, fault, said
 ):
     made = run("run", **keys)
@@ -130,7 +132,9 @@ def test_what_can_never_be_met_is_said_at_once_and_by_doctor(
 
 
 @pytest.mark.process
-def test_a_slow_nvidia_smi_holds_up_no_call_and_is_not_asked_twice(machine, run, monkeypatch):
+def test_a_hanging_nvidia_smi_blocks_no_provider_call_and_is_started_only_once(
+    machine, run, monkeypatch
+):
     monkeypatch.setattr(gpu_queue, "SURVEY_S", 0)
     monkeypatch.setattr(sites, "USABLE_S", NEVER_S)
     machine.set(fault="hang")
@@ -143,6 +147,6 @@ def test_a_slow_nvidia_smi_holds_up_no_call_and_is_not_asked_twice(machine, run,
     until(lambda: made.ask() == "0", "it answers")
 
 
-def test_a_group_without_gpu_asks_nothing_and_writes_nothing(bench, machine, run):
+def test_a_group_without_gpu_neither_runs_nvidia_smi_nor_writes_the_ledger(bench, machine, run):
     assert run("run").ask() == ""
     assert (machine.calls(), [*bench.home.iterdir()]) == ([], [])

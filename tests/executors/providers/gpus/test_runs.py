@@ -54,11 +54,11 @@ def waits(cluster):
     [("process", "ssh"), pytest.param(("ssh", "docker"), marks=pytest.mark.proof)],
     ids="+".join,
 )
-def test_two_runs_with_kills_never_get_the_same_device(bench, kinds):
+def test_two_runs_never_share_a_gpu_despite_killed_commands_and_reconcilers(bench, kinds):
     compete(bench, kinds, ["command", "reconciler"], random.Random(1))
 
 
-def test_a_remote_engine_tells_its_devices_through_a_container(bench, machine):
+def test_gpus_of_a_remote_docker_engine_are_listed_and_assigned(bench, machine):
     machine.set(0, **{"memory.used": 9000})
     run = bench.run("a", "remote", "count = 2\ngpu = 'A100:2'").up()
 
@@ -72,7 +72,7 @@ def test_a_remote_engine_tells_its_devices_through_a_container(bench, machine):
 
 
 @pytest.mark.server
-def test_a_container_in_which_nvidia_smi_hangs_ends_with_its_provider(bench, monkeypatch):
+def test_closing_the_docker_provider_removes_a_hanging_gpu_probe_container(bench, monkeypatch):
     def with_program(request, _gpus):
         return request | {"Entrypoint": ["sh", "-c", "sleep 1000"]}
 
@@ -89,7 +89,7 @@ def test_a_container_in_which_nvidia_smi_hangs_ends_with_its_provider(bench, mon
 
 
 @pytest.mark.server
-def test_a_container_yields_to_one_that_another_machine_starts_at_the_same_time(bench, monkeypatch):
+def test_docker_picks_another_gpu_if_a_competing_container_claims_the_same_gpu(bench, monkeypatch):
     engine, make = bench.engine, Leases._make
 
     def make_beside_a_rival(*arguments):
@@ -114,7 +114,7 @@ def test_a_container_yields_to_one_that_another_machine_starts_at_the_same_time(
     )
 
 
-def test_a_restart_keeps_the_devices_unless_one_is_gone(bench, machine):
+def test_a_restarted_node_keeps_its_gpu_unless_that_gpu_has_disappeared(bench, machine):
     machine.set(0, **{"memory.used": 9000})
     with started(bench, ProcessProvider(), gpu=1, restart_on="same-machine") as cluster:
         cluster.wait_converged(DEADLINE_S)
@@ -136,7 +136,7 @@ def test_a_restart_keeps_the_devices_unless_one_is_gone(bench, machine):
 
 
 @pytest.mark.server
-def test_gangs_of_two_runs_take_turns_on_two_hosts_with_one_home(bench):
+def test_two_gangs_take_turns_on_the_gpus_of_hosts_that_share_a_home_folder(bench):
     second = Machine(bench.folder / "second", ["NVIDIA L4"] * 2)
     bench.add_host(bench.lab, second)
     gang = {"count": 2, "gpu": 2, "together": True, "restart": "never"}
@@ -156,7 +156,7 @@ def test_gangs_of_two_runs_take_turns_on_two_hosts_with_one_home(bench):
 
 
 @pytest.mark.server
-def test_two_gangs_that_have_both_grown_take_turns_and_keep_their_devices(bench, monkeypatch):
+def test_two_scaled_up_gangs_take_turns_and_keep_their_original_gpus(bench, monkeypatch):
     monkeypatch.setattr(waiting_line, "LEND_S", 0)
     gang = {"count": 2, "gpu": 1, "together": True, "restart": "never"}
     with (
@@ -179,7 +179,9 @@ def test_two_gangs_that_have_both_grown_take_turns_and_keep_their_devices(bench,
 
 
 @pytest.mark.proof
-def test_two_docker_gangs_that_block_each_other_say_so_and_stop_ends_it(bench, monkeypatch):
+def test_status_reports_a_gpu_deadlock_of_two_docker_gangs_and_stop_resolves_the_deadlock(
+    bench, monkeypatch
+):
     hook = bench.folder / "hook"
     hook.mkdir()
     (hook / "sitecustomize.py").write_text(f"import {waiting_line.__name__} as m\nm.LEND_S = 0\n")
@@ -199,7 +201,7 @@ def test_two_docker_gangs_that_block_each_other_say_so_and_stop_ends_it(bench, m
 
 
 @pytest.mark.server
-def test_a_job_that_has_ended_unattended_frees_its_devices_and_keeps_its_result(bench):
+def test_a_job_that_ends_unattended_frees_its_gpus_and_keeps_its_result(bench):
     job = "gpu = 4\nrestart = 'on-failure'"
     runs = [bench.run(kind, kind, job) for kind in ("process", "ssh")]
     for run, other in (runs, runs[::-1]):
@@ -218,7 +220,7 @@ def test_a_job_that_has_ended_unattended_frees_its_devices_and_keeps_its_result(
 
 
 @pytest.mark.proof
-def test_a_stream_of_jobs_on_a_host_lets_a_large_node_of_its_run_through(bench, monkeypatch):
+def test_many_small_gpu_jobs_do_not_starve_a_large_node_of_the_same_run(bench, monkeypatch):
     monkeypatch.setattr(waiting_line, "RESERVE_AFTER_S", 0)
     provider, done = on_hosts(bench), bench.shared / "done"
     job = {"provider": provider.kind, "restart": "never"}

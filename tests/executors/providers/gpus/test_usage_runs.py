@@ -56,7 +56,7 @@ def seen(cluster, node, holds):
 @pytest.mark.server
 @pytest.mark.usefixtures("quick")
 @pytest.mark.parametrize("kind", ["process", "ssh", "docker"])
-def test_a_busy_node_and_one_that_holds_idle_gpus_differ(bench, machine, kind):
+def test_status_usage_distinguishes_a_busy_node_from_a_node_with_idle_gpus(bench, machine, kind):
     for index in range(4):
         machine.set(index, **{"utilization.gpu": 3 if index < 2 else 90, "memory.used": 100})
     busy, idle = {"command": SHORT_LIVED}, {"command": "sleep 1000", "gpu": 2}
@@ -71,7 +71,9 @@ def test_a_busy_node_and_one_that_holds_idle_gpus_differ(bench, machine, kind):
 
 
 @pytest.mark.usefixtures("quick")
-def test_a_hung_nvidia_smi_is_left_alone_and_the_other_figures_go_on(bench, machine, monkeypatch):
+def test_usage_sampling_continues_without_calling_a_hung_nvidia_smi_again(
+    bench, machine, monkeypatch
+):
     monkeypatch.setattr(common, "GPU_ANSWER_S", 1.0)
     with start(ProcessProvider(), w={"command": "sleep 1000", "gpu": 1}) as cluster:
         cluster.wait_converged(DEADLINE_S)
@@ -96,7 +98,7 @@ def test_a_hung_nvidia_smi_is_left_alone_and_the_other_figures_go_on(bench, mach
         ({"SLURM_JOB_ID": "7"}, []),
     ],
 )
-def test_a_node_with_a_machine_of_its_own_has_the_devices_that_it_sees(
+def test_usage_of_a_node_on_a_dedicated_machine_covers_its_visible_gpus(
     machine, tmp_path, monkeypatch, env, indexes
 ):
     machine.set(1, **{"utilization.gpu": "[N/A]", "memory.used": "[N/A]"})
@@ -120,7 +122,7 @@ def test_a_node_with_a_machine_of_its_own_has_the_devices_that_it_sees(
         (False, {}, ()),
     ],
 )
-def test_devices_that_cannot_be_asked_are_not_taken_for_none(
+def test_usage_reports_unknown_gpu_readings_when_nvidia_smi_is_unusable(
     tmp_path, monkeypatch, has_program, env, gpus
 ):
     if has_program:
@@ -137,7 +139,9 @@ def test_devices_that_cannot_be_asked_are_not_taken_for_none(
     assert [reading.gpus for reading in common.readings_in(answer).values()] == [gpus]
 
 
-def test_the_status_of_a_rented_machine_has_its_gpu_until_the_reconciler_is_gone(tmp_path, machine):
+def test_status_shows_gpu_usage_of_a_rented_machine_only_while_the_reconciler_runs(
+    tmp_path, machine
+):
     machine.set(0, **{"utilization.gpu": 80})
     printed = []
     program = machine.bin / "nvidia-smi"

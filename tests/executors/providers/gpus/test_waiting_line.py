@@ -42,7 +42,7 @@ def finish(run, index):
 
 
 @pytest.mark.parametrize("keys", [{"gpu": 3, "count": 1}, {"count": 3, "together": True}])
-def test_later_jobs_wait_behind_a_large_node_or_gang_and_use_what_it_does_not_need(run, keys):
+def test_freed_gpus_are_reserved_for_a_large_node_or_gang_ahead_of_later_jobs(run, keys):
     small, large = run("small"), run("large", **keys)
     members = range(keys["count"])
     assert [small.ask(0), small.ask(1), small.ask(2)] == ["0", "1", "2"]
@@ -57,7 +57,7 @@ def test_later_jobs_wait_behind_a_large_node_or_gang_and_use_what_it_does_not_ne
     assert small.ask(3) == "0"
 
 
-def test_no_device_is_kept_idle_for_a_node_that_no_end_of_a_job_helps(run, programs):
+def test_no_gpu_is_reserved_for_a_node_blocked_by_services_or_outside_programs(run, programs):
     programs.append("GPU-0, 7, 9000, python")
     service, large = run("service", restart="always"), run("large", gpu=3)
 
@@ -66,7 +66,7 @@ def test_no_device_is_kept_idle_for_a_node_that_no_end_of_a_job_helps(run, progr
     assert run("small").ask() == "2"
 
 
-def test_a_turn_holds_up_no_node_that_a_job_in_its_way_may_wait_for(run):
+def test_a_gpu_reservation_does_not_block_a_node_whose_address_other_nodes_need(run):
     assert run("holder").ask() == "0"
     assert "4 free GPUs" in run("large", gpu=4).ask()
     named = run("named")
@@ -76,7 +76,7 @@ def test_a_turn_holds_up_no_node_that_a_job_in_its_way_may_wait_for(run):
     assert named.ask() == "1"
 
 
-def test_of_two_large_nodes_the_earlier_one_is_served_first(run):
+def test_of_two_large_gpu_requests_the_earlier_is_served_first(run):
     small, early, late = run("small"), run("early", gpu=4), run("late", gpu=4)
     assert small.ask() == "0"
     assert all("4 free GPUs" in one.ask() for one in (early, late, early, late))
@@ -87,7 +87,7 @@ def test_of_two_large_nodes_the_earlier_one_is_served_first(run):
     assert early.ask() == "0,1,2,3"
 
 
-def test_ignore_gpu_use_takes_used_devices_last_and_never_those_of_a_node(run, programs):
+def test_ignore_gpu_use_takes_busy_gpus_last_and_never_those_of_another_node(run, programs):
     programs.append("GPU-0, 7, 9000, python")
     assert run("other", gpu=2).ask() == "1,2"
     sharing = run("sharing", ignore_gpu_use=True)
@@ -97,7 +97,7 @@ def test_ignore_gpu_use_takes_used_devices_last_and_never_those_of_a_node(run, p
 
 
 @pytest.mark.usefixtures("bench", "programs")
-def test_a_wait_names_a_drained_host_that_would_do_and_says_how_a_gang_is_spread():
+def test_gpu_wait_message_names_a_suitable_drained_host_and_the_gangs_needs():
     survey, requirement = ledger.Ledger().survey(), Requirement("A100", "A100", 1, None)
     surveys = {"h1": {**survey, "devices": []}, "h2": survey}
     barred = {name: f"{name} is drained" for name in surveys}

@@ -86,7 +86,9 @@ def machines(server):
     return made
 
 
-def test_a_kuberc_keeps_its_policy_and_loses_its_defaults(server, machines):
+def test_kubectl_calls_keep_the_kuberc_credential_policy_and_drop_its_default_flags(
+    server, machines
+):
     policy = {"kind": "Preference", "credentialPluginPolicy": "DenyAll"}
     (folder := Path.home() / ".kube").mkdir()
     (folder / "kuberc").write_text(json.dumps(policy | {"defaults": [{"command": "delete"}]}))
@@ -108,7 +110,7 @@ def test_a_kuberc_keeps_its_policy_and_loses_its_defaults(server, machines):
         "error: --raw and --output are mutually exclusive",
     ],
 )
-def test_a_usage_error_is_not_blamed_on_the_network(server, machines, error):
+def test_a_kubectl_usage_error_is_reported_as_needing_user_action(server, machines, error):
     server.error = error
 
     with pytest.raises(ProviderError, match=r"^kubectl refuses the call") as raised:
@@ -117,7 +119,7 @@ def test_a_usage_error_is_not_blamed_on_the_network(server, machines, error):
     assert raised.value.error.needs_user
 
 
-def test_the_path_of_a_server_does_not_depend_on_the_version_of_kubectl(server):
+def test_the_path_prefix_of_a_kubernetes_server_url_moves_into_the_raw_request_path(server):
     server.moves_to("https://one.invalid/k8s/c-1/")
 
     server.machines().list(TAGS)
@@ -126,7 +128,9 @@ def test_the_path_of_a_server_does_not_depend_on_the_version_of_kubectl(server):
     assert server.calls[-1][-2:] == ("--server=https://one.invalid", raw)
 
 
-def test_a_context_that_leads_to_another_server_gets_no_call(server, machines):
+def test_kubernetes_calls_are_refused_when_the_context_points_to_a_different_server(
+    server, machines
+):
     stored, calls = ProviderEntry("kubernetes").pinning(), len(server.calls)
 
     server.moves_to("https://two.invalid")
@@ -155,7 +159,9 @@ def test_a_context_that_leads_to_another_server_gets_no_call(server, machines):
         ("pods=1", "pods=0", "pods=0", 0),
     ],
 )
-def test_only_a_pod_that_fits_the_whole_quota_waits(server, requested, used, limited, fits):
+def test_a_pod_waits_for_a_used_up_quota_but_fails_if_the_quota_is_too_small(
+    server, requested, used, limited, fits
+):
     server.error = 'Error from server (Forbidden): pods "p" is forbidden: exceeded quota: q, '
     server.error += f"requested: {requested}, used: {used}, limited: {limited}"
 
@@ -165,7 +171,7 @@ def test_only_a_pod_that_fits_the_whole_quota_waits(server, requested, used, lim
     assert isinstance(raised.value, Throttled) == fits
 
 
-def test_a_pod_that_lacks_a_secret_says_so_and_frees_its_host(server, machines):
+def test_a_pod_with_a_missing_secret_is_reported_and_deleted_after_ten_minutes(server, machines):
     server.reports("Warning", "FailedMount", NO_SECRET)
     server.reports("Warning", "FailedMount", "Unable to attach or mount volumes: timed out")
 
@@ -180,7 +186,7 @@ def test_a_pod_that_lacks_a_secret_says_so_and_frees_its_host(server, machines):
         assert NO_SECRET in found.cause
 
 
-def test_a_pod_that_has_got_its_secret_has_time_for_its_image(server, machines):
+def test_a_pod_whose_missing_secret_appears_is_not_deleted_during_the_image_pull(server, machines):
     server.reports("Warning", "FailedMount", NO_SECRET)
     assert server.after(5, machines).never_starts
 
@@ -190,7 +196,7 @@ def test_a_pod_that_has_got_its_secret_has_time_for_its_image(server, machines):
     assert found.alive and not found.never_starts and server.pods
 
 
-def test_without_events_a_start_still_has_its_limit(server, machines):
+def test_pod_start_timeout_applies_even_without_permission_to_list_events(server, machines):
     server.events = None
 
     assert "to see its events, ask for the role" in server.after(3599, machines).waiting
@@ -201,7 +207,9 @@ def test_without_events_a_start_still_has_its_limit(server, machines):
 
 
 @pytest.mark.parametrize("state", ["queued", "init", "running"])
-def test_a_pod_that_is_queued_or_at_work_has_no_limit(server, machines, state):
+def test_start_timeout_does_not_apply_to_queued_initializing_or_running_pods(
+    server, machines, state
+):
     pod, running = server.pods["p"], [{"name": "node", "state": {"running": {}}}]
     if state == "queued":
         del pod["spec"]["nodeName"]
@@ -212,7 +220,7 @@ def test_a_pod_that_is_queued_or_at_work_has_no_limit(server, machines, state):
     assert server.pods
 
 
-def test_the_third_pod_whose_init_container_fails_is_the_last(server):
+def test_three_init_container_failures_mark_a_pod_as_unable_to_start(server):
     end = {"exitCode": 3, "message": "loading\nno data\n"}
     statuses = [{"name": "get", "state": {"terminated": end}}]
     machines, ends = server.machines(), []
@@ -226,7 +234,7 @@ def test_the_third_pod_whose_init_container_fails_is_the_last(server):
     assert all("get has ended with code 3: no data" in one.cause for one in ends)
 
 
-def test_an_init_container_that_an_eviction_has_killed_does_not_count(server):
+def test_an_init_container_killed_by_eviction_does_not_count_as_a_start_failure(server):
     statuses = [{"name": "get", "state": {"terminated": {"exitCode": 137}}}]
     status = {"phase": "Failed", "reason": "Evicted", "initContainerStatuses": statuses}
     machines, ends = server.machines(), []
@@ -239,7 +247,7 @@ def test_an_init_container_that_an_eviction_has_killed_does_not_count(server):
     assert all("was evicted" in one.cause and not one.never_starts for one in ends)
 
 
-def test_a_pod_without_its_labels_is_still_found_but_not_a_copy_of_it(server, machines):
+def test_a_pod_stripped_of_its_labels_is_still_listed_but_its_clone_is_not(server, machines):
     metadata = server.pods["p"]["metadata"]
 
     metadata["labels"] = {}
@@ -252,7 +260,7 @@ def test_a_pod_without_its_labels_is_still_found_but_not_a_copy_of_it(server, ma
 
 
 @pytest.mark.parametrize(("outputs", "seconds"), [((), 60), (("model.pt",), 170)])
-def test_outputs_get_time_after_the_whole_stop_time(server, outputs, seconds):
+def test_pod_grace_period_adds_time_to_fetch_outputs_to_the_stop_time(server, outputs, seconds):
     lifecycle = Lifecycle(outputs=outputs, outputs_to="/outputs")
     server.boot = BootSpec(stop_time=timedelta(seconds=50), lifecycle=lifecycle)
 

@@ -14,7 +14,7 @@ def project(kubernetes, tmp_path):
 
 
 @pytest.mark.proof
-def test_restart_makes_a_new_pod_for_a_job_whose_pod_was_given_up(project):
+def test_restart_creates_a_new_pod_for_a_job_after_its_start_timeout(project):
     template = project.template(
         containers=[{"name": "node", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
         volumes=[{"name": "v", "configMap": {"name": "late"}}],
@@ -29,7 +29,7 @@ def test_restart_makes_a_new_pod_for_a_job_whose_pod_was_given_up(project):
     project.says("| started", 2)
 
 
-def test_a_running_pod_keeps_its_outputs_for_the_fetch_timeout_that_was_applied(project):
+def test_apply_updates_the_fetch_timeout_of_a_running_pod(project):
     def write(timeout):
         job = f"{JOB}\ncommand = 'touch out; echo started; exec sleep 1000'\noutputs = ['out']"
         project.write(

@@ -44,7 +44,7 @@ def kubeconfig(path, current="a", **namespaces):
     return str(path)
 
 
-def test_the_page_has_the_role_of_the_tests_and_templates_that_load(tmp_path):
+def test_kubernetes_docs_show_the_example_role_and_valid_pod_templates(tmp_path):
     *templates, role = re.findall(r"(?s)```yaml\n(.*?)```", PAGE)
 
     assert role == (ROOT / "examples/kubernetes-role.yaml").read_text()
@@ -59,7 +59,9 @@ def test_the_page_has_the_role_of_the_tests_and_templates_that_load(tmp_path):
         ("unattended = '9h'", "spec: {}", None),
     ],
 )
-def test_a_notice_says_where_and_how_long_results_would_wait(tmp_path, top, template, limit):
+def test_unattended_finish_gives_a_notice_of_how_long_outputs_wait_in_pods(
+    tmp_path, top, template, limit
+):
     loading(tmp_path, template)
     file = tmp_path / "cluster.toml"
     file.write_text(f"{top}\n{file.read_text()}\nrestart = 'never'\noutputs = ['model.pt']")
@@ -70,7 +72,7 @@ def test_a_notice_says_where_and_how_long_results_would_wait(tmp_path, top, temp
     assert all("outputs of w wait in their pods" in one and limit in one for one in notices)
 
 
-def test_only_the_content_of_a_template_changes_a_group(tmp_path):
+def test_reformatting_a_pod_template_does_not_change_the_group_but_editing_a_value_does(tmp_path):
     texts = "spec: {hostIPC: true}", "# Why.\nspec:\n  hostIPC: true", "spec: {hostIPC: false}"
 
     first, same, other = (loading(tmp_path, text).loaded.shape.groups for text in texts)
@@ -104,13 +106,13 @@ def test_a_plan_names_the_fields_of_a_template_that_have_changed(tmp_path):
         ("spec: {containers: [{name: main}]}", "name it `node`"),
     ],
 )
-def test_a_template_that_would_break_a_node_is_a_fault_of_the_file(tmp_path, template, fault):
+def test_an_invalid_pod_template_is_reported_as_a_shape_file_error(tmp_path, template, fault):
     [found] = loading(tmp_path, template).faults
 
     assert fault in str(found) and "pod_template" in str(found)
 
 
-def test_the_keys_are_merged_into_what_the_template_has():
+def test_pod_manifest_merges_cpu_memory_and_gpu_keys_into_the_pod_template():
     zones = [{"matchExpressions": [{"key": "zone", "values": [one]}]} for one in "ab"]
     required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": zones}}
     own = {
@@ -144,13 +146,13 @@ def test_the_keys_are_merged_into_what_the_template_has():
         ("x9", "Acme-X9", "Acme-X9-SHARED"),
     ],
 )
-def test_a_model_stands_for_the_labels_of_its_devices(model, fits, other):
+def test_a_gpu_model_maps_to_the_matching_kubernetes_product_labels(model, fits, other):
     values = values_for(model, [("Acme-X9", 0), (other, 0)])
 
     assert fits in values and other not in values
 
 
-def test_kubeconfigs_are_merged_as_kubectl_does_it(tmp_path, monkeypatch):
+def test_multiple_kubeconfig_files_are_merged_like_kubectl_does(tmp_path, monkeypatch):
     first, second = kubeconfig(tmp_path / "1", "b", a="one"), tmp_path / "2"
     second.write_text(
         "current-context: a\ncontexts: [{name: b, context: {cluster: c, namespace: 7}}]"
@@ -177,7 +179,9 @@ def test_kubeconfigs_are_merged_as_kubectl_does_it(tmp_path, monkeypatch):
         ("token: s3cret: [", "is no kubeconfig"),
     ],
 )
-def test_without_a_server_no_provider_is_made(tmp_path, monkeypatch, content, fault):
+def test_kubernetes_provider_rejects_a_missing_or_incomplete_kubeconfig(
+    tmp_path, monkeypatch, content, fault
+):
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "config"))
     if content is not None:
         (tmp_path / "config").write_text(content)
@@ -188,7 +192,9 @@ def test_without_a_server_no_provider_is_made(tmp_path, monkeypatch, content, fa
     assert "s3cret" not in str(raised.value)
 
 
-def test_a_stored_provider_keeps_its_context_unless_its_table_names_another(tmp_path, monkeypatch):
+def test_a_stored_run_keeps_its_kubernetes_context_unless_the_shape_file_names_another(
+    tmp_path, monkeypatch
+):
     monkeypatch.setenv("KUBECONFIG", kubeconfig(tmp_path / "config", a="one", b="two"))
     table = ProviderEntry("kubernetes")
     old = ProviderEntry.restored(ProviderEntry, table.pinning().stored())
@@ -232,7 +238,9 @@ def own(**state):
         (own(waiting={"reason": "ErrImagePull", "message": "x:1: not found"}), "check `image`", 1),
     ],
 )  # fmt: skip
-def test_the_status_of_a_pod_gives_the_cause(status, text, never_starts):
+def test_pod_status_is_translated_into_a_readable_failure_or_wait_reason(
+    status, text, never_starts
+):
     container = {"name": "node", "resources": {"limits": {"memory": "1Gi"}}}
     spec = {"nodeName": "host", "containers": [container]}
     pod = {"metadata": {"name": "p", "uid": "1"}, "spec": spec, "status": status}

@@ -123,7 +123,7 @@ def test_a_run_stays_in_its_namespace_when_the_user_switches_the_context(project
     assert not project.cluster.pods()
 
 
-def test_each_wait_and_each_end_has_its_cause(project):
+def test_unschedulable_out_of_memory_and_deleted_pods_are_reported_with_their_cause(project):
     project.write(
         big=f"{SERVICE}\ngpu = 'H100'",
         hungry="memory = '80m'\ncommand = 'test -e ate && exec sleep 1000; touch ate; "
@@ -158,7 +158,7 @@ def until_restarted(cluster):
     cluster.until(lambda: cluster.admin("get", "pods", path) == "1")
 
 
-def test_a_job_goes_on_from_its_checkpoint_after_its_container_was_killed_for_memory(project):
+def test_a_kubernetes_job_resumes_from_its_checkpoint_after_an_oom_kill(project):
     project.write(w=HUNGRY + "env = { STEP = 'second' }")
     project.up()
     project.says("| ate")
@@ -264,14 +264,14 @@ def check_at_once(laws):
         pytest.param(others(OF_A_KIND, OF_A_MACHINE), id="of shared code", marks=proof),
     ],
 )
-def test_the_laws_hold(kubernetes, laws):
+def test_kubernetes_provider_passes_the_conformance_laws(kubernetes, laws):
     check_at_once(laws)
 
     assert not kubernetes.pods()
 
 
 @proof
-def test_a_full_quota_is_a_wait_that_holds_no_other_group_up(project):
+def test_pods_wait_for_a_full_quota_without_blocking_other_groups(project):
     project.cluster.admin("create", "quota", "gpus", "--hard=requests.nvidia.com/gpu=1")
     wait = "command = 'echo started; until test -e go; do sleep 0.1; done'"
     project.write(trial=f"{JOB}\ncount = 2\ngpu = 1\n{wait}", web=SERVICE)
@@ -321,7 +321,7 @@ def test_up_ends_with_the_cause_if_no_pod_can_start(project, keys, spec, cause):
 
 
 @proof
-def test_an_image_that_cannot_be_pulled_is_a_wait_until_it_is_there(project):
+def test_a_pod_waits_for_an_unpullable_image_and_starts_once_the_image_exists(project):
     project.write(image="localhost/late:1", w=SERVICE)
     project.up()
     project.shows("the image localhost/late:1 cannot be pulled")
@@ -332,7 +332,7 @@ def test_an_image_that_cannot_be_pulled_is_a_wait_until_it_is_there(project):
 
 
 @proof
-def test_a_pod_that_lacks_a_volume_frees_its_gpus_until_a_new_start(project):
+def test_a_pod_with_a_missing_volume_is_deleted_at_start_timeout_and_recreated_by_restart(project):
     template = project.template(
         containers=[{"name": "node", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
         volumes=[{"name": "v", "configMap": {"name": "late"}}],
@@ -352,7 +352,9 @@ def test_a_pod_that_lacks_a_volume_frees_its_gpus_until_a_new_start(project):
 
 @proof
 @pytest.mark.parametrize("more", [{}, {"credentialPluginPolicy": "DenyAll"}])
-def test_a_run_outlasts_a_kuberc_lost_labels_and_a_context_that_leads_elsewhere(project, more):
+def test_a_kubernetes_run_survives_kuberc_defaults_removed_labels_and_a_changed_server(
+    project, more
+):
     options = {"delete": "interactive", "create": "edit", "get": "watch", "exec": "tty"}
     defaults = [
         {"command": verb, "options": [{"name": name, "default": "true"}]}
@@ -385,7 +387,7 @@ def test_a_run_outlasts_a_kuberc_lost_labels_and_a_context_that_leads_elsewhere(
     assert "belong on" not in project.run("up", code=None)
 
 
-def test_an_evicted_job_goes_on_from_its_outputs_in_a_new_pod(project):
+def test_an_evicted_job_resumes_from_its_outputs_in_a_new_pod(project):
     project.write(
         w="restart = 'on-failure'\noutputs = ['steps']\nstop_time = '50s'\ncommand = '''"
         "test -e steps && echo second >>steps && exit\n"
@@ -407,7 +409,7 @@ def test_an_evicted_job_goes_on_from_its_outputs_in_a_new_pod(project):
 
 @proof
 @pytest.mark.parametrize("how", ["--wait=false", "--force"])
-def test_the_only_pod_of_a_run_is_missed_within_ten_seconds(project, how):
+def test_deletion_of_a_runs_only_pod_is_detected_and_the_pod_is_replaced(project, how):
     project.write(w=SERVICE)
     project.up()
     project.says("| started")
@@ -438,7 +440,7 @@ def test_pods_end_without_a_reconciler_and_gc_removes_them(project):
 
 @proof
 @pytest.mark.timeout(300)
-def test_a_pod_on_a_silent_host_is_forced_out_only_after_its_keeper_has_stopped(project):
+def test_a_pod_on_an_unresponsive_host_is_force_deleted_only_after_its_command_stops(project):
     template = project.template(terminationGracePeriodSeconds=1)
     marker = f"1000.{os.getpid()}"
     service = f"command = 'echo started; exec sleep {marker}'\nstop_time = '1s'"
@@ -461,7 +463,7 @@ def test_a_pod_on_a_silent_host_is_forced_out_only_after_its_keeper_has_stopped(
 
 
 @proof
-def test_nodes_outlast_expired_credentials_which_are_named(project):
+def test_expired_kubernetes_credentials_are_reported_and_restart_no_node(project):
     project.write(w=SERVICE)
     project.up()
     project.says("| started")
@@ -479,7 +481,7 @@ def test_nodes_outlast_expired_credentials_which_are_named(project):
 
 
 @proof
-def test_cp_and_port_forward_and_an_edited_template(project):
+def test_pods_support_cp_and_port_forward_and_are_replaced_after_a_template_edit(project):
     service = "command = 'echo started; exec httpd -f -p 8000'\nready = { port = 8000 }"
     project.write(w=f"{service}\n{project.template()}")
     project.up("--watch")
@@ -535,7 +537,9 @@ def test_a_reconciler_in_a_pod_uses_its_service_account(kubernetes, tmp_path, mo
     assert not kubernetes.pods()
 
 
-def test_orders_in_one_call_get_their_own_errors_and_a_late_delete_spares_a_new_pod(kubernetes):
+def test_batched_pod_creates_fail_separately_and_destroy_spares_a_new_pod_of_the_same_name(
+    kubernetes,
+):
     def order(name, **options):
         try:
             return machines.create(name, {"n": name}, DesiredNodeShape(IMAGE, options=options))
@@ -559,7 +563,7 @@ def test_orders_in_one_call_get_their_own_errors_and_a_late_delete_spares_a_new_
         assert "deletionTimestamp" not in kubernetes.pods()["a"]["metadata"]
 
 
-def test_a_pod_names_its_host_and_keeps_off_those_that_are_avoided(kubernetes):
+def test_a_pod_reports_its_host_and_is_not_scheduled_on_avoided_hosts(kubernetes):
     with closing(KubernetesProvider()) as provider:
         machines, shape = provider.machines, DesiredNodeShape(IMAGE, options={"gpu": "A100"})
 

@@ -67,7 +67,7 @@ def test_an_evicted_member_of_a_pod_group_is_replaced(project):
     assert not excess
 
 
-def test_pods_that_join_the_finished_workload_of_their_group_are_replaced(project):
+def test_pods_that_kueue_will_never_admit_are_replaced(project):
     # given pods as Kueue leaves them then: with its label and gate, but without its finalizer
     template = group_template(2)
     template["metadata"]["labels"][FINALIZER] = "true"
@@ -82,7 +82,7 @@ def test_pods_that_join_the_finished_workload_of_their_group_are_replaced(projec
 
 
 @proof
-def test_a_finalizer_that_stays_holds_up_neither_the_end_nor_the_next_run(project):
+def test_a_stuck_pod_finalizer_blocks_neither_the_end_of_the_run_nor_the_next_run(project):
     project.write(w=f"{JOB}\ncommand = '{UNTIL_GO}'")
     project.up()
     project.says("| started")
@@ -132,7 +132,7 @@ def left(cluster):
 
 
 @pytest.mark.usefixtures("owners_only")
-def test_where_pods_need_an_owner_the_refusal_names_the_setting_that_helps(project):
+def test_doctor_suggests_wrap_in_job_where_a_policy_refuses_ownerless_pods(project):
     job = f"{JOB}\ncount = 3\noutputs = ['out']\ncommand = 'echo $CLUSTER_RECONCILER_NODE >out'"
     project.write(w=job)
     assert WRAPPED in project.run("doctor", code=1)
@@ -148,7 +148,7 @@ def test_where_pods_need_an_owner_the_refusal_names_the_setting_that_helps(proje
 
 @proof
 @pytest.mark.usefixtures("owners_only")
-def test_a_job_whose_pod_is_refused_says_why_it_waits_or_never_starts(project):
+def test_wrap_in_job_reports_a_quota_that_is_too_small_or_used_up(project):
     project.cluster.admin("create", "quota", "gpus", "--hard=requests.nvidia.com/gpu=1")
     project.write(provider=WRAPPED, w=f"{JOB}\ngpu = 2\ncommand = 'true'")
     assert "the quota gpus is too small for one node" in project.run("up", code=None)
@@ -164,7 +164,7 @@ def test_a_job_whose_pod_is_refused_says_why_it_waits_or_never_starts(project):
 
 
 @pytest.mark.usefixtures("owners_only")
-def test_a_job_keeps_its_pod_and_checkpoint_when_the_container_is_killed(project):
+def test_wrap_in_job_keeps_the_checkpoint_when_the_container_is_killed(project):
     command = f"test -e out && echo second >>out && exit; echo saved >out; {UNTIL_GO}"
     project.write(
         provider=WRAPPED, w=f"restart = 'on-failure'\noutputs = ['out']\ncommand = '{command}'"
@@ -181,7 +181,7 @@ def test_a_job_keeps_its_pod_and_checkpoint_when_the_container_is_killed(project
 
 @pytest.mark.usefixtures("owners_only")
 @pytest.mark.parametrize("how", ["deleted", *proofs("suspended")])
-def test_a_second_pod_of_a_job_is_not_taken_for_the_first(project, how):
+def test_takeover_does_not_adopt_a_replacement_pod_created_by_a_kubernetes_job(project, how):
     job = "restart = 'on-failure'\noutputs = ['out']\nsetup = 'touch /installed'\n"
     job += f"command = 'ls /installed >out || exit; {UNTIL_GO}'"
     project.write("unattended = 'finish'", WRAPPED, w=job)
@@ -210,7 +210,7 @@ def test_a_second_pod_of_a_job_is_not_taken_for_the_first(project, how):
 
 @proof
 @pytest.mark.usefixtures("owners_only")
-def test_a_takeover_without_the_setting_keeps_the_pod_and_removes_its_job(project):
+def test_takeover_without_wrap_in_job_keeps_the_pod_and_removes_its_job_at_the_end(project):
     job = f"{JOB}\ncommand = '{UNTIL_GO}'"
     project.write("unattended = 'finish'", WRAPPED, w=job)
     project.up()
@@ -239,7 +239,7 @@ def test_a_takeover_without_the_setting_keeps_the_pod_and_removes_its_job(projec
         ({}, "/tmp"),
     ],
 )
-def test_a_command_has_a_user_name_and_a_home_that_it_can_write_to(project, context, home):
+def test_a_pod_command_has_a_user_name_and_a_writable_home(project, context, home):
     own = {"name": "node", "securityContext": context}
     own["env"] = [] if context else [{"name": "HOME", "value": home}]
     (project.folder / "job.sh").write_text(
@@ -252,7 +252,7 @@ def test_a_command_has_a_user_name_and_a_home_that_it_can_write_to(project, cont
 
 
 @proof
-def test_the_log_of_a_pod_has_the_output_without_secrets_and_its_status_has_none(project):
+def test_command_output_appears_masked_in_the_pod_log_and_not_in_the_pod_status(project):
     project.env["TOKEN"] = "s3cret-" + os.urandom(8).hex()
     template = project.template(securityContext={"runAsUser": 4321})
     project.write(
@@ -275,7 +275,7 @@ def test_the_log_of_a_pod_has_the_output_without_secrets_and_its_status_has_none
 
 
 @proof
-def test_a_log_that_nobody_reads_does_not_hold_the_command_up(project):
+def test_a_stalled_pod_log_reader_does_not_block_the_command(project):
     command = f"{UNTIL_GO}; yes {'x' * 999} | head -n 20000; echo printed"
     project.write(w=f"{JOB}\ncommand = '{command}'")
     project.up()
@@ -300,7 +300,7 @@ def test_a_log_that_nobody_reads_does_not_hold_the_command_up(project):
 
 
 @proof
-def test_a_pod_that_outgrows_the_limit_of_its_namespace_names_disk_which_makes_room(project):
+def test_a_pod_over_its_storage_limit_suggests_the_disk_key_and_succeeds_with_that_key(project):
     limits = [{"type": "Container", "default": {"ephemeral-storage": "20Mi"}}]
     head = {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "disk"}}
     project.cluster.admin("create", "-f-", stdin=json.dumps(head | {"spec": {"limits": limits}}))
@@ -332,7 +332,7 @@ def test_a_pod_that_outgrows_the_limit_of_its_namespace_names_disk_which_makes_r
         ("TerminationTarget", "WorkloadEvictedDueToPreempted", "to make room"),
     ],
 )
-def test_autoscalers_are_told_to_spare_jobs_and_other_disruptions_are_named(
+def test_job_pods_opt_out_of_autoscaler_disruption_and_eviction_causes_are_reported(
     project, kind, reason, cause
 ):
     project.write(job=f"{JOB}\ncommand = '{UNTIL_GO}'", web=SERVICE)
@@ -353,7 +353,7 @@ def test_autoscalers_are_told_to_spare_jobs_and_other_disruptions_are_named(
 # -- without a reconciler -------------------------------------------------------------------------
 
 
-def test_a_job_ends_alone_and_its_outputs_wait_where_the_user_was_told(project):
+def test_outputs_of_an_unattended_job_stay_in_the_pod_until_wait_fetches_them(project):
     job = f"{JOB}\noutputs = ['out']\nfetch_timeout = '1s'\n"
     job += f"command = '{UNTIL_GO}; sleep 12; echo result >>out; echo ended'"
     project.write("unattended = 'finish'", "lost_after = '3s'", w=job)

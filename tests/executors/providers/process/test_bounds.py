@@ -30,7 +30,7 @@ def level():
 
 
 @pytest.mark.process
-def test_files_threads_and_children_do_not_grow_with_attempts(ground):
+def test_process_provider_leaks_no_descriptors_threads_or_children_across_attempts(ground):
     settled = None
     for attempt in range(1, 9):
         node = ground.start("exit 3", attempt=attempt)
@@ -65,7 +65,7 @@ def test_a_closed_provider_leaves_no_thread_no_file_and_no_node(tmp_path):
 
 
 @pytest.mark.process
-def test_only_the_command_sees_secrets(ground):
+def test_secrets_appear_only_in_the_commands_environment_and_never_in_argv_or_files(ground):
     secret = "s3cr3t-but-not-in-any-list"
     node = ground.create()
     ground.bootstrap(node, resolved={"API_KEY": secret}, verify_commands=("exit 0",))
@@ -123,7 +123,7 @@ def test_secrets_that_a_command_prints_are_masked(ground, tmp_path, monkeypatch,
 
 @pytest.mark.process
 @ANY_CONTAINMENT
-def test_a_secret_across_the_bound_of_a_line_is_masked(ground):
+def test_a_secret_spanning_the_line_length_limit_is_masked(ground):
     """Lines are cut at 64 KiB, and a read may return any part of one."""
     line = f'printf \'%{LINE_BYTES_MAX - 9}s%s\' x "$API_KEY"; sleep 0.2; echo "$API_KEY"; exit 3'
     node = ground.create()
@@ -134,7 +134,7 @@ def test_a_secret_across_the_bound_of_a_line_is_masked(ground):
 
 
 @pytest.mark.process
-def test_a_secret_that_is_no_text_is_refused_and_not_shown(ground):
+def test_a_secret_with_invalid_unicode_is_refused_without_appearing_in_the_error(ground):
     with pytest.raises(ProviderError, match="is no text") as refused:
         ground.bootstrap(ground.create(), resolved={"API_KEY": "s3cr3t\ud800"})
     assert "s3cr3t" not in f"{refused.value} {refused.value.__cause__!r}"
@@ -149,7 +149,7 @@ def test_an_environment_that_is_not_utf8_is_passed_on_unchanged(ground, monkeypa
 
 
 @pytest.mark.process
-def test_only_the_owner_may_read_what_a_node_writes(ground):
+def test_node_logs_and_folders_are_readable_only_by_their_owner(ground):
     node = ground.start("echo hello; exec sleep 1000")
     node.wait_said("hello")
 
@@ -180,7 +180,7 @@ def test_a_command_inherits_three_descriptors_and_has_its_own_session(ground):
 
 
 @pytest.mark.process
-def test_nodes_get_signals_that_their_host_blocks(ground):
+def test_nodes_receive_signals_that_the_reconciler_process_has_blocked(ground):
     numbers = (signal.SIGTERM, signal.SIGCHLD, signal.SIGINT)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
     try:
@@ -200,7 +200,7 @@ def test_nodes_get_signals_that_their_host_blocks(ground):
 
 @pytest.mark.process
 @ANY_CONTAINMENT
-def test_any_output_becomes_bounded_lines(ground):
+def test_invalid_utf8_output_is_replaced_and_long_lines_are_split(ground):
     node = ground.start(
         r"printf 'bad \377 byte\n\n'; head -c 200000 /dev/zero | tr '\0' x; echo; exec sleep 1000"
     )
@@ -211,14 +211,14 @@ def test_any_output_becomes_bounded_lines(ground):
 
 @pytest.mark.process
 @ANY_CONTAINMENT
-def test_further_sources_are_read_and_last_lines_need_no_line_end(ground):
+def test_stdout_sources_are_read_including_a_last_line_without_newline(ground):
     command = "echo one >app.log; sleep 0.4; printf 'two\nthree' >>app.log; printf 'no end'; exit 3"
     node = ground.start(command, stdout_sources=("app.log", "never.log"))
     assert node.wait_lost().endswith("its last output: no end")
     assert sorted(node.said, key="no end".__eq__) == ["one", "two", "three", "no end"]
 
 
-def test_a_log_file_starts_anew_at_its_bound(tmp_path, monkeypatch):
+def test_a_log_file_rotates_at_its_size_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(logs, "LOG_BYTES_MAX", 100)
     path = tmp_path / "stdout.log"
     # A log that is opened again keeps to the bound as well.
@@ -232,12 +232,12 @@ def test_a_log_file_starts_anew_at_its_bound(tmp_path, monkeypatch):
         assert path.read_text().endswith("line 99\n")
 
 
-def test_a_state_directory_that_cannot_be_shown_is_refused(tmp_path):
+def test_a_state_dir_with_a_non_utf8_name_is_refused(tmp_path):
     with pytest.raises(ProviderError, match="choose another state_dir"):
         ProcessProvider(tmp_path / os.fsdecode(b"caf\xe9"))
 
 
-def test_a_user_without_a_home_is_told_what_to_set(monkeypatch):
+def test_process_provider_without_a_home_suggests_setting_home_or_xdg_state_home(monkeypatch):
     for name in ("HOME", "XDG_STATE_HOME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr("os.getuid", lambda: 2**31)  # It has no entry in /etc/passwd.
@@ -246,7 +246,7 @@ def test_a_user_without_a_home_is_told_what_to_set(monkeypatch):
 
 
 @pytest.mark.process
-def test_processes_are_found_by_the_real_name_of_the_state_directory(tmp_path):
+def test_node_processes_are_found_when_the_state_dir_is_a_symlink(tmp_path):
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "real")
     ground = Ground(tmp_path / "link", Containment.SUBREAPER)

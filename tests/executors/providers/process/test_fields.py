@@ -60,7 +60,7 @@ def on_cue(tmp_path):
 
 @pytest.mark.process
 @each_end
-def test_an_end_has_its_code_and_host(start, command, boot, code, words):
+def test_an_ended_local_node_reports_its_exit_code_and_host(start, command, boot, code, words):
     cluster = start(ProcessProvider(), command, **boot)
 
     assert_end(cluster, code, words, "localhost")
@@ -68,7 +68,7 @@ def test_an_end_has_its_code_and_host(start, command, boot, code, words):
 
 @pytest.mark.process
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_code_of_a_ready_node_outlasts_its_restart(start, on_cue, tmp_path, kind):
+def test_a_nodes_last_exit_code_is_still_reported_after_its_restart(start, on_cue, tmp_path, kind):
     (make, host), (command, end) = KINDS[kind], on_cue
     cluster = start(make(), command)
     assert first_event(cluster, EventKind.READY).host == host
@@ -87,7 +87,9 @@ def test_the_code_of_a_ready_node_outlasts_its_restart(start, on_cue, tmp_path, 
     [(None, 7), (lambda _: 1 / 0, None), (str, None)],
     ids=["known", "raises", "text"],
 )
-def test_the_provider_is_asked_if_the_swarm_is_first(start, on_cue, monkeypatch, answer, code):
+def test_exit_code_is_queried_from_the_provider_if_the_swarm_reports_the_exit_first(
+    start, on_cue, monkeypatch, answer, code
+):
     provider, (command, end) = ProcessProvider(), on_cue
     provider.exit_code_of = answer or provider.exit_code_of
     cluster = start(provider, command)
@@ -100,12 +102,12 @@ def test_the_provider_is_asked_if_the_swarm_is_first(start, on_cue, monkeypatch,
 
 
 @pytest.mark.parametrize("reason", [None, "its check failed: `ready.command` exited with code 1"])
-def test_the_code_of_a_command_that_was_stopped_does_not_count(reason):
+def test_a_command_stopped_by_its_keeper_reports_no_exit_code(reason):
     assert end_in({"stage": "ended", "reason": reason, "code": 1}).exit_code is None
 
 
 @pytest.mark.process
-def test_a_line_has_its_stream_and_number(start):
+def test_an_output_event_has_its_stream_and_line_number(start):
     cluster = start(ProcessProvider(), "echo 'stdout[9] x' >&2; sleep 99")
 
     event = first_event(cluster, EventKind.OUTPUT)

@@ -59,7 +59,9 @@ def files_of(pid):
 
 
 @ANY_CONTAINMENT
-def test_a_keeper_is_a_fork_that_shows_as_its_nodes(ground, servers):
+def test_a_keeper_is_forked_from_the_fork_server_and_counts_as_a_process_of_its_node(
+    ground, servers
+):
     node = joined(ground, "a")
 
     (server,), keeper = servers(), node.pids()["keeper"]
@@ -71,7 +73,9 @@ def test_a_keeper_is_a_fork_that_shows_as_its_nodes(ground, servers):
 
 
 @ANY_CONTAINMENT
-def test_no_secret_or_descriptor_reaches_the_server_or_a_later_node(ground, servers):
+def test_a_nodes_secrets_and_descriptors_reach_neither_the_fork_server_nor_later_nodes(
+    ground, servers
+):
     secret = os.urandom(12).hex()
     first = joined(ground, "a", resolved={"API_KEY": secret}, env={"API_KEY": "env:SECRET"})
     second = joined(ground, "b")
@@ -85,7 +89,9 @@ def test_no_secret_or_descriptor_reaches_the_server_or_a_later_node(ground, serv
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_server_that_is_killed_or_paused_costs_no_node(ground, servers, number):
+def test_nodes_keep_running_and_starting_after_the_fork_server_is_killed_or_paused(
+    ground, servers, number
+):
     first = joined(ground, "a", STUBBORN + SLEEP)
     (server,) = servers()
 
@@ -100,7 +106,9 @@ def test_a_server_that_is_killed_or_paused_costs_no_node(ground, servers, number
 
 
 @ANY_CONTAINMENT
-def test_a_server_that_ends_with_a_request_unread_costs_no_node(ground, monkeypatch):
+def test_a_keeper_starts_without_forking_if_the_fork_server_exits_during_the_request(
+    ground, monkeypatch
+):
     with monkeypatch.context() as patch:
         patch.setattr(fork_client.ForkServer, "ask", lambda server, *_: server.close())
         first = joined(ground, "a")
@@ -108,7 +116,7 @@ def test_a_server_that_ends_with_a_request_unread_costs_no_node(ground, monkeypa
     assert [is_fork(first), is_fork(joined(ground, "b"))] == [False, True]
 
 
-def test_a_python_without_ctypes_starts_each_keeper_anew(ground, servers, monkeypatch):
+def test_keepers_start_without_a_fork_server_when_ctypes_is_missing(ground, servers, monkeypatch):
     *options, code, name = spawning.ARGUMENTS
     code = f"import sys; sys.modules['_ctypes'] = None; {code}"
     monkeypatch.setattr(spawning, "ARGUMENTS", (*options, code, name))
@@ -122,7 +130,7 @@ def test_a_python_without_ctypes_starts_each_keeper_anew(ground, servers, monkey
 
 
 @ANY_CONTAINMENT
-def test_a_node_gets_the_umask_and_the_limits_of_the_moment(ground, servers):
+def test_a_forked_node_inherits_the_reconcilers_current_umask_and_resource_limits(ground, servers):
     first = joined(ground, "a")
     limit, umask = resource.getrlimit(resource.RLIMIT_MEMLOCK), os.umask(0o027)
     try:
@@ -136,7 +144,7 @@ def test_a_node_gets_the_umask_and_the_limits_of_the_moment(ground, servers):
 
 
 @ANY_CONTAINMENT
-def test_a_command_ignores_and_blocks_no_signal(ground):
+def test_a_node_command_starts_with_no_ignored_or_blocked_signals(ground):
     before = signal.signal(signal.SIGQUIT, signal.SIG_IGN)
     try:
         node = ground.start()
@@ -150,7 +158,7 @@ def test_a_command_ignores_and_blocks_no_signal(ground):
 
 
 @ANY_CONTAINMENT
-def test_a_command_that_the_kernel_refuses_ends_with_the_cause(ground):
+def test_a_command_that_cannot_be_spawned_exits_with_127_and_the_os_error(ground):
     node = ground.start(verify_commands=("cd ..; rmdir work; touch work",))
 
     reason = node.wait_lost()
@@ -175,7 +183,7 @@ ground.close()
 """
 
 
-def test_another_user_than_root_has_forks_without_capabilities(containment, repository):
+def test_keepers_forked_for_a_non_root_user_have_no_capabilities(containment, repository):
     if os.geteuid() != 0:
         pytest.skip("the other tests run as such a user")
     if shutil.which("python3", path=os.defpath) is None:

@@ -29,12 +29,14 @@ from tests.kits.process.process_kit import SLEEP, STUBBORN, Ground
     ],
 )
 @ANY_CONTAINMENT
-def test_arguments_arrive_behind_a_comment(ground, command, said):
+def test_args_are_appended_correctly_to_a_command_with_a_trailing_shell_comment(
+    ground, command, said
+):
     ground.start(command, args=("a", "#b")).wait_said(said)
 
 
 @pytest.mark.process
-def test_a_node_finds_itself_in_proc(ground):
+def test_a_nodes_pid_matches_its_entry_in_proc(ground):
     ground.start(f"read pid rest </proc/self/stat; echo $((pid - $$)); {SLEEP}").wait_said("0")
 
 
@@ -56,7 +58,9 @@ def test_a_node_has_the_callers_limit_of_open_files(ground, limit_files):
 
 
 @pytest.mark.process
-def test_the_nodes_that_fit_run_and_the_next_one_is_told_why_it_waits(ground, limit_files):
+def test_a_node_beyond_the_open_file_limit_is_refused_with_advice_to_raise_ulimit(
+    ground, limit_files
+):
     limit_files(len(os.listdir("/proc/self/fd")) + open_files.SPARE + 2 * open_files.FILES_A_NODE)
     first, second = (ground.start(name=name) for name in "ab")
 
@@ -69,7 +73,7 @@ def test_the_nodes_that_fit_run_and_the_next_one_is_told_why_it_waits(ground, li
 
 
 @pytest.mark.process
-def test_without_pidfds(ground, monkeypatch):
+def test_a_killed_keeper_is_detected_without_pidfd_support(ground, monkeypatch):
     monkeypatch.delattr(os, "pidfd_open", raising=False)
     node = ground.start()
     node.wait_joined()
@@ -78,7 +82,7 @@ def test_without_pidfds(ground, monkeypatch):
 
 
 @pytest.mark.process
-def test_a_thread_that_cannot_be_started_is_tried_again(ground, monkeypatch):
+def test_node_startup_can_be_retried_after_a_thread_fails_to_start(ground, monkeypatch):
     node = ground.create()
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("no thread")))
@@ -96,13 +100,13 @@ def sigchld_ignored():
 
 
 @pytest.mark.process
-def test_a_host_that_ignores_sigchld_sees_a_refusal_of_unshare(sigchld_ignored, monkeypatch):
+def test_an_unshare_failure_is_detected_when_sigchld_is_ignored(sigchld_ignored, monkeypatch):
     monkeypatch.setattr("shutil.which", lambda _name: "/bin/false")
     assert spawning.unshare_command.__wrapped__() is None
 
 
 @pytest.mark.process
-def test_a_host_that_ignores_sigchld_learns_how_a_node_ended(ground, sigchld_ignored):
+def test_a_nodes_exit_code_is_reported_when_sigchld_is_ignored(ground, sigchld_ignored):
     node = ground.start(STUBBORN + "exit 3")
     assert node.wait_lost().startswith("exited with code 3")
     assert (ground.destroy(node), node.processes()) == (True, [])
@@ -118,7 +122,7 @@ def test_term_to_the_keeper_or_its_parent_stops_the_node_with_a_reason(ground, p
 
 
 @pytest.mark.process
-def test_a_frozen_program_uses_the_python_of_the_machine(tmp_path, monkeypatch):
+def test_a_frozen_executable_runs_keepers_with_python3_from_the_path(tmp_path, monkeypatch):
     (tmp_path / "python3").symlink_to(os.path.realpath(sys.executable))
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     monkeypatch.setattr(sys, "executable", "/bin/false")
@@ -132,7 +136,9 @@ def test_a_frozen_program_uses_the_python_of_the_machine(tmp_path, monkeypatch):
 
 
 @pytest.mark.process
-def test_a_running_provider_needs_no_file_of_the_package(ground, monkeypatch, tmp_path):
+def test_a_running_process_provider_starts_nodes_after_the_package_files_disappear(
+    ground, monkeypatch, tmp_path
+):
     keeper_program.keeper_program.cache_clear()
     monkeypatch.setattr(keeper_program, "files", lambda _package: tmp_path)
 
@@ -143,7 +149,9 @@ def test_a_running_provider_needs_no_file_of_the_package(ground, monkeypatch, tm
 
 
 @pytest.mark.parametrize("platform", ["darwin", "freebsd14"])
-def test_another_system_is_told_at_the_start(tmp_path, monkeypatch, platform):
+def test_process_provider_refuses_to_start_on_platforms_other_than_linux(
+    tmp_path, monkeypatch, platform
+):
     monkeypatch.setattr(sys, "platform", platform)
     with pytest.raises(ProviderError, match="nodes on this machine need Linux"):
         ProcessProvider(tmp_path)

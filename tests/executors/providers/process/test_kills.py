@@ -84,7 +84,9 @@ def folders(home):
 
 
 @pytest.mark.parametrize("kills", [2, pytest.param(50, marks=pytest.mark.proof)])
-def test_no_node_is_doubled_restarted_or_left(tmp_path, start, kills):
+def test_random_reconciler_kills_never_duplicate_restart_or_leak_an_unattended_node(
+    tmp_path, start, kills
+):
     for number in range(kills):
         with start(number, "change") as program:
             time.sleep(random.uniform(0, 0.6))
@@ -105,7 +107,7 @@ def test_no_node_is_doubled_restarted_or_left(tmp_path, start, kills):
 
 
 @pytest.mark.proof
-def test_a_program_that_is_paused_for_many_beats_keeps_its_nodes(start):
+def test_a_reconciler_paused_for_many_heartbeats_keeps_its_nodes(start):
     with start(0, "stay") as program:
         assert program.stdout.readline()
         for number, seconds in ((signal.SIGSTOP, 7), (signal.SIGCONT, 7)):

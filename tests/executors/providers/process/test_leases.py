@@ -38,7 +38,7 @@ def end_with_log(ground, attempt, text="hello"):
     assert ground.destroy(node)
 
 
-def test_reads_return_what_exists(ground):
+def test_find_lookup_and_list_return_exactly_the_existing_local_leases(ground):
     provider, node, facts = ground.provider, ground.node(), LeaseFacts(KIND, "any")
     other = ground.create("other")
     assert provider.find_lease(node.identity) is None
@@ -58,7 +58,7 @@ def test_reads_return_what_exists(ground):
     assert provider.list_leases(8) == []
 
 
-def test_without_a_lease_nothing_starts_and_every_end_succeeds(ground):
+def test_without_a_local_lease_start_fails_while_cancel_and_destroy_succeed(ground):
     node = ground.node()
     with pytest.raises(ProviderError, match="is gone: there is no"):
         ground.bootstrap(node)
@@ -66,7 +66,7 @@ def test_without_a_lease_nothing_starts_and_every_end_succeeds(ground):
     assert ground.destroy(node)
 
 
-def test_a_half_removed_lease_is_removed_at_the_next_lock(ground):
+def test_locking_a_run_cleans_up_a_partly_removed_lease_folder(ground):
     # Given a whole lease, and one whose removal was interrupted by a kill
     whole, half = ground.create(), ground.create(attempt=2)
     (half.directory / "work" / "old").touch()
@@ -104,7 +104,7 @@ def ruined(request, ground):
 
 
 @pytest.mark.process
-def test_a_ruined_folder_is_destroyed_and_its_neighbour_is_not(ground, ruined):
+def test_destroying_a_corrupted_lease_folder_leaves_other_leases_intact(ground, ruined):
     node, neighbour = ruined
     assert ground.destroy(node)
     assert not os.path.lexists(node.directory)
@@ -114,7 +114,7 @@ def test_a_ruined_folder_is_destroyed_and_its_neighbour_is_not(ground, ruined):
 
 
 @pytest.mark.process
-def test_a_ruined_folder_is_put_aside_for_the_next_process(ground, ruined):
+def test_locking_a_run_moves_a_corrupted_lease_folder_aside(ground, ruined):
     ground.provider.lock_run(7).close()
     [aside] = ground.kept()
     assert aside.name.startswith(f"run-7-{ruined[0].directory.name}-")
@@ -122,7 +122,7 @@ def test_a_ruined_folder_is_put_aside_for_the_next_process(ground, ruined):
     assert ground.listed() == [node.identity for node in ruined]
 
 
-def test_a_file_in_the_place_of_the_run_folder_is_put_aside(ground):
+def test_locking_a_run_moves_aside_a_file_at_the_run_folders_path(ground):
     ground.state_dir.mkdir()
     (ground.state_dir / "run-7").write_text("precious")
     assert ground.listed() == []
@@ -131,7 +131,7 @@ def test_a_file_in_the_place_of_the_run_folder_is_put_aside(ground):
     ground.create()
 
 
-def test_only_known_parts_of_a_nodes_process_file_are_shown(ground):
+def test_describe_node_ignores_unknown_entries_in_the_process_file(ground):
     node = ground.create()
     told = '{"command": [4, 5], "directory": [1, 2], "\\u001b[31m": [6, 7]}'
     (node.directory / "processes.json").write_text(told)
@@ -141,7 +141,7 @@ def test_only_known_parts_of_a_nodes_process_file_are_shown(ground):
     assert described["command"].endswith("pid 4, started 5")
 
 
-def test_a_lease_that_cannot_be_made_leaves_nothing(ground, monkeypatch):
+def test_creating_a_lease_on_a_full_disk_fails_and_leaves_no_folder(ground, monkeypatch):
     monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(28, "No space left on device")))
     with pytest.raises(ProviderError, match="No space left on device; make the place writable"):
         ground.create()
@@ -162,9 +162,7 @@ def test_kept_logs_are_removed_after_a_week(ground, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("bytes_max", "lives"), [(10, 2), *proofs((1000, 5), (1, 1))])
-def test_a_node_that_crashes_in_a_loop_pushes_out_only_its_own_logs(
-    ground, monkeypatch, bytes_max, lives
-):
+def test_a_crash_looping_node_evicts_only_its_own_kept_logs(ground, monkeypatch, bytes_max, lives):
     monkeypatch.setattr(ended, "BYTES_MAX", bytes_max)
     once = ground.create("n-0-0")
     (once.directory / "stderr.log").write_text("worth reading")
@@ -181,7 +179,7 @@ def test_a_node_that_crashes_in_a_loop_pushes_out_only_its_own_logs(
 
 
 @pytest.mark.parametrize(("machine", "state"), [("lab2", "live"), (None, "dead"), ("", "dead")])
-def test_a_node_of_another_boot_is_dead_unless_it_is_of_another_machine(ground, machine, state):
+def test_a_lease_from_another_boot_is_dead_unless_owned_by_another_machine(ground, machine, state):
     node = ground.create()
     file = node.directory / "identity.json"
     record = json.loads(file.read_text())
@@ -198,7 +196,7 @@ def test_a_node_of_another_boot_is_dead_unless_it_is_of_another_machine(ground, 
         assert file.exists()
 
 
-def test_an_attempt_number_that_comes_again_does_not_replace_kept_logs(ground, monkeypatch):
+def test_a_reused_attempt_number_does_not_overwrite_kept_logs(ground, monkeypatch):
     seconds = count(1)
     monkeypatch.setattr(ended, "_ended_at", lambda: f"20260101T00000{next(seconds)}")
     for word in ("first", "second"):
@@ -218,7 +216,7 @@ def test_any_node_id_makes_a_safe_directory(ground, name):
 
 
 @pytest.mark.process
-def test_a_state_directory_that_cannot_be_written_is_named(tmp_path, containment):
+def test_an_unwritable_state_dir_gives_clear_errors_for_create_and_lock(tmp_path, containment):
     (tmp_path / "file").touch()
     ground = Ground(tmp_path / "file", containment)
     with pytest.raises(ProviderError, match="the node's folder cannot be made"):
@@ -228,7 +226,7 @@ def test_a_state_directory_that_cannot_be_written_is_named(tmp_path, containment
     ground.close()
 
 
-def test_a_run_is_held_even_if_its_directory_is_removed(ground):
+def test_a_run_stays_locked_after_its_state_directory_is_removed(ground):
     lock, other = ground.provider.lock_run(7), ProcessProvider(ground.state_dir)
     half = ground.state_dir / "run-7" / "n-0-being-made-1"
     half.mkdir(parents=True)
@@ -245,7 +243,7 @@ def test_a_run_is_held_even_if_its_directory_is_removed(ground):
     other.close()
 
 
-def test_a_lock_file_that_is_replaced_before_it_is_locked_is_opened_again(ground, monkeypatch):
+def test_a_lock_file_replaced_before_locking_is_reopened(ground, monkeypatch):
     file = ground.state_dir / "run-7.lock"
     flock, calls = fcntl.flock, []
 
@@ -264,7 +262,7 @@ def test_a_lock_file_that_is_replaced_before_it_is_locked_is_opened_again(ground
 
 
 @pytest.mark.process
-def test_pipes_in_the_place_of_our_files_block_nobody(ground):
+def test_node_files_replaced_by_named_pipes_do_not_block_the_provider(ground):
     # Given a node that replaces its log and its identity by pipes, and kills its keeper
     files = "identity.json keeper.log stdout.log"
     piped = ground.start(f"cd ..; rm {files}; mkfifo {files}; kill -9 $PPID")
@@ -290,7 +288,7 @@ def test_a_tree_that_is_too_deep_for_a_path_or_a_stack_is_removed(tmp_path, monk
     assert remove_tree(tmp_path / ("d" * 40))
 
 
-def test_a_lease_with_a_mount_below_it_is_not_removed(ground, monkeypatch):
+def test_a_lease_folder_containing_a_mount_point_is_not_removed(ground, monkeypatch):
     node = ground.create()
     (node.directory / "work" / "precious").touch()
     mounted = str(node.directory / "work" / "data")
@@ -303,7 +301,7 @@ def test_a_lease_with_a_mount_below_it_is_not_removed(ground, monkeypatch):
     assert ground.destroy(node)
 
 
-def test_mounts_are_read_with_their_real_names(tmp_path, monkeypatch):
+def test_mount_points_with_escaped_spaces_are_parsed_from_mountinfo(tmp_path, monkeypatch):
     table = tmp_path / "mountinfo"
     points = (rb"/srv/a\040b/job/data", rb"/srv/a\040b", rb"/srv/a\040bc/x")
     table.write_bytes(b"".join(b"36 35 98:0 / %s rw - ext4 /dev/root rw\n" % at for at in points))
@@ -314,7 +312,7 @@ def test_mounts_are_read_with_their_real_names(tmp_path, monkeypatch):
 
 
 @pytest.mark.process
-def test_folders_that_their_owner_may_not_enter_are_opened_again(ground):
+def test_lease_folders_with_mode_zero_can_still_be_listed_and_destroyed(ground):
     node = ground.start("mkdir -p a/b; touch a/b/c; chmod 0 a/b a . .. ../..; exit 3")
     node.wait_lost()
     run = node.directory.parent
@@ -327,7 +325,7 @@ def test_folders_that_their_owner_may_not_enter_are_opened_again(ground):
     assert not node.directory.exists()
 
 
-def test_remove_tree_tells_whether_anything_is_left(tmp_path, monkeypatch):
+def test_remove_tree_returns_false_if_the_folder_could_not_be_removed(tmp_path, monkeypatch):
     (tmp_path / "kept").mkdir()
     for name in ("shutil.rmtree", "subprocess.run"):
         monkeypatch.setattr(name, Mock(side_effect=PermissionError("immutable")))
@@ -335,14 +333,14 @@ def test_remove_tree_tells_whether_anything_is_left(tmp_path, monkeypatch):
     assert not remove_tree(tmp_path / "kept")
 
 
-def test_a_pipe_in_the_place_of_the_keepers_log_is_an_error(ground):
+def test_node_startup_fails_if_the_keeper_log_is_a_named_pipe(ground):
     node = ground.create()
     os.mkfifo(node.directory / "keeper.log")
     with pytest.raises(ProviderError, match="the node's processes cannot be started"):
         ground.bootstrap(node)
 
 
-def test_the_quick_removal_follows_no_link(tmp_path):
+def test_remove_flat_does_not_follow_symlinks(tmp_path):
     theirs, lease, link = tmp_path / "theirs", tmp_path / "lease", tmp_path / "link"
     for folder in (theirs, lease):
         folder.mkdir()

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.process
 CHECKING, STARTING = "boot_checking", "swactor_starting"
 
 
-def test_a_whole_life(ground):
+def test_a_local_node_starts_joins_stops_and_leaves_its_logs_after_destroy(ground):
     # Given a lease
     node, provider = ground.create(), ground.provider
     assert provider.find_bootstrap(node.identity) is None
@@ -63,7 +63,7 @@ def test_a_whole_life(ground):
     assert "one\n" in (kept / "stdout.log").read_text()
 
 
-def test_a_node_without_a_command_is_its_keeper_alone(ground):
+def test_a_node_with_an_empty_command_runs_only_its_keeper_and_joins(ground):
     node = ground.start("", args=("not", "a", "command"))
     node.wait_joined()
     assert sorted(node.pids()) == ["agent", "keeper", "shim"]
@@ -82,7 +82,7 @@ def test_a_command_gets_its_arguments_environment_and_directory(ground):
     assert node.said == [*own, "n", "0", "7", "a b", "$HOME", "it's"]
 
 
-def test_a_running_session_is_not_touched_by_requests_for_another(ground):
+def test_a_second_start_or_a_cancel_of_another_session_leaves_a_running_node_untouched(ground):
     node = ground.start()
     node.wait_joined()
     before = node.pids()
@@ -93,7 +93,7 @@ def test_a_running_session_is_not_touched_by_requests_for_another(ground):
     assert all(identify(pid) for pid in before.values())
 
 
-def test_a_look_for_an_ended_session_reports_its_end_again(ground):
+def test_find_bootstrap_reports_the_failure_of_an_ended_session_again(ground):
     node = ground.start("exit 3")
     reason = node.wait_lost()
     until(lambda: node.failures == [reason], "the failure")
@@ -152,7 +152,9 @@ LONG = f"for i in 1 2 3 4 5 6; do printf '%s\\n' {'y' * 50_000}; done; exit 9"
         ),
     ],
 )
-def test_a_command_that_ends_gives_a_short_reason(ground, command, env, reason):
+def test_an_exited_command_is_reported_with_a_short_descriptive_reason(
+    ground, command, env, reason
+):
     node = ground.start(command, env=env)
     told = settled(ground, node)
     assert reason in told
@@ -160,7 +162,7 @@ def test_a_command_that_ends_gives_a_short_reason(ground, command, env, reason):
     assert node.stages[:2] == [CHECKING, STARTING]
 
 
-def test_a_failed_boot_check_is_named_with_its_output(ground):
+def test_a_failed_verify_command_is_reported_with_its_output(ground):
     node = ground.start("echo never", verify_commands=("true", "echo no disk >&2; exit 4"))
     assert settled(ground, node) == (
         "`verify` exited with code 4: no disk; its command: 'echo no disk >&2; exit 4'; "
@@ -169,7 +171,7 @@ def test_a_failed_boot_check_is_named_with_its_output(ground):
     assert (node.stages, node.said) == ([CHECKING], [])
 
 
-def test_a_boot_check_that_hangs_is_ended(ground, monkeypatch):
+def test_a_hanging_verify_command_is_killed_at_its_timeout(ground, monkeypatch):
     monkeypatch.setattr(ground.provider, "_verify_timeout", timedelta(milliseconds=500))
     check = STUBBORN + "trap '' TERM; echo waiting for a disk; sleep 1000"
     reason = settled(ground, ground.start("echo never", verify_commands=(check,)))
@@ -177,7 +179,7 @@ def test_a_boot_check_that_hangs_is_ended(ground, monkeypatch):
     assert "waiting for a disk" in reason
 
 
-def test_all_output_of_a_boot_check_is_reported(ground):
+def test_all_output_of_a_verify_command_is_reported(ground):
     # More than one read of the pipe, and less than the queue for a slow reader holds.
     node = ground.start(verify_commands=("seq 1 10000",))
     until(lambda: len(node.said) == 10_000, "every line")
@@ -213,7 +215,7 @@ def stubborn_node(ground, command=SLEEP):
     ],
     ids=str,
 )
-def test_sigkill_of_a_part_ends_the_whole_node(ground, stopped, killed):
+def test_sigkill_of_the_command_keeper_or_shim_ends_the_whole_node(ground, stopped, killed):
     node = stubborn_node(ground)
     pids = node.pids()
     for part in stopped:
@@ -235,7 +237,7 @@ def test_a_destroy_ends_a_node_that_ignores_term_or_is_stopped(ground, stopped):
     assert (node.processes(), node.directory.exists(), node.losses) == ([], False, [])
 
 
-def test_a_stopped_shim_does_not_delay_a_close(ground):
+def test_a_paused_shim_process_does_not_delay_closing_the_provider(ground):
     node = ground.start(stop_time=NEVER)
     node.wait_joined()
     os.kill(node.pids()["shim"], signal.SIGSTOP)
@@ -243,7 +245,7 @@ def test_a_stopped_shim_does_not_delay_a_close(ground):
     assert node.processes() == []
 
 
-def test_a_child_without_the_lease_mark_ends_with_its_node(ground):
+def test_a_child_process_with_a_cleared_environment_ends_with_its_node(ground):
     """A process can clear its environment. It is then found as a descendant of the shim."""
     node = ground.start("(setsid env -i sleep 1000 &) ; " + SLEEP)
     node.wait_command()

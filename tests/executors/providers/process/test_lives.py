@@ -55,7 +55,7 @@ def work(node):
 
 
 @pytest.mark.process
-def test_lives_share_a_folder_and_a_numbering_and_none_runs_twice(ground):
+def test_restarts_share_the_folder_and_line_numbers_and_a_repeated_start_runs_nothing(ground):
     command = "echo x >> count; wc -l < count; echo file >> app.log; test $(wc -l < count) = 2"
     boot = {"stderr_sources": ("app.log",)}
     first = live(ground, 1, command, **boot)
@@ -79,7 +79,7 @@ def test_lives_share_a_folder_and_a_numbering_and_none_runs_twice(ground):
 
 
 @pytest.mark.process
-def test_an_exit_with_0_after_term_is_no_success(keeper_clock, new):
+def test_exit_code_zero_after_a_stop_or_time_limit_is_not_a_success(keeper_clock, new):
     ground, polite = new(), "trap 'exit 0' TERM; echo up; sleep 1000 & wait"
     limit = Lifecycle("never", time_limit=NEVER)
     late, stopped = live(ground, 1, polite, limit, name="late-0"), live(ground, 1, polite)
@@ -96,7 +96,7 @@ def test_an_exit_with_0_after_term_is_no_success(keeper_clock, new):
 
 
 @pytest.mark.process
-def test_an_exit_that_is_noticed_with_the_stop_request_counts(new):
+def test_a_command_that_exits_just_before_a_stop_request_keeps_its_exit_code(new):
     node = live(ground := new(), 1, GATED)
     node.wait_said("up")
     until(lambda: "command" in node.pids(), "its pids")
@@ -112,7 +112,7 @@ def test_an_exit_that_is_noticed_with_the_stop_request_counts(new):
 
 
 @pytest.mark.process
-def test_a_killed_keeper_loses_the_life_but_not_the_machine_or_the_numbers(ground):
+def test_a_killed_keeper_marks_the_command_lost_and_a_restart_continues_the_line_numbers(ground):
     node = live(ground, 1, GATED)
     node.wait_said("up")
     node.wait_joined()
@@ -136,13 +136,15 @@ def test_a_killed_keeper_loses_the_life_but_not_the_machine_or_the_numbers(groun
         ({"life": 0}, "outdated", "no command has been started"),
     ],
 )
-def test_other_ends_have_their_cause(new, boot, cause, words):
+def test_verify_shell_copy_and_service_exit_failures_each_report_their_end_cause(
+    new, boot, cause, words
+):
     end = live(new(), **{"life": 1, "command": "true", **boot}).wait_end()
     assert (end.cause, words in end.reason) == (cause, True), end
 
 
 @pytest.mark.process
-def test_a_later_session_attaches_and_hears_an_end_that_came_meanwhile(new):
+def test_takeover_reports_the_exit_and_output_of_a_command_that_ended_unattended(new):
     live(ground := new(60), 4, GATED).wait_joined()
     live(ground, 4, GATED).wait_joined()
     (node := live(new(60), 0, GATED)).wait_joined()
@@ -160,7 +162,7 @@ def test_a_later_session_attaches_and_hears_an_end_that_came_meanwhile(new):
 
 
 @pytest.mark.process
-def test_a_later_provider_stops_or_replaces_a_life_that_it_never_attached_to(new):
+def test_a_new_provider_can_stop_or_replace_a_running_command_without_attaching(new):
     ground = new(60)
     nodes = [live(ground, 1, SLEEP, name=name) for name in ("n-0", "n-1")]
     for node in nodes:
@@ -175,7 +177,7 @@ def test_a_later_provider_stops_or_replaces_a_life_that_it_never_attached_to(new
 
 
 @pytest.mark.process
-def test_the_kill_of_a_foreground_reconciler_orphans_its_life(new, tmp_path):
+def test_a_command_ends_as_orphaned_when_its_foreground_reconciler_is_killed(new, tmp_path):
     program = f"""
 import os, pathlib
 from cluster_reconciler.messages import Lifecycle, LifeSpec
@@ -194,7 +196,7 @@ os.kill(os.getpid(), 9)
 
 
 @pytest.mark.process
-def test_a_success_that_cannot_be_recorded_is_still_a_success(new):
+def test_a_job_succeeds_even_if_its_result_file_cannot_be_written(new):
     command = "cd ..; rm life.json.new; mkdir life.json.new"
     node = live(ground := new(), 1, command)
 
@@ -204,7 +206,7 @@ def test_a_success_that_cannot_be_recorded_is_still_a_success(new):
     assert live(ground, 1, command).wait_end().is_success
 
 
-def test_the_record_of_a_job_with_many_outputs_fits_into_its_room(tmp_path):
+def test_the_result_file_of_a_job_with_many_outputs_fits_its_preallocated_size(tmp_path):
     life = {"number": 1, "digest": "d" * 64, "may_end": True, "in_gang": False}
     record.begin(str(tmp_path), {**life, "results": [f"é{n}" for n in range(1000)]})
 
@@ -214,7 +216,7 @@ def test_the_record_of_a_job_with_many_outputs_fits_into_its_room(tmp_path):
     assert record.read_life(str(tmp_path))["results"][0] == "é0"
 
 
-def test_a_keeper_does_not_begin_a_life_behind_the_fence(tmp_path):
+def test_keeper_refuses_a_start_number_that_was_already_stopped_or_used(tmp_path):
     life = {"number": 2, "digest": "d", "may_end": True, "results": [], "in_gang": False}
     record.fence(str(tmp_path), 2)
     assert record.begin(str(tmp_path), life)["cause"] == "stopped"
@@ -223,7 +225,9 @@ def test_a_keeper_does_not_begin_a_life_behind_the_fence(tmp_path):
 
 
 @pytest.mark.process
-def test_the_environment_has_devices_functions_and_the_gang(new, monkeypatch, tmp_path):
+def test_a_local_command_inherits_gpu_variables_bash_functions_and_gang_variables(
+    new, monkeypatch, tmp_path
+):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
     monkeypatch.setenv("BASH_FUNC_greet%%", '() { echo "$@"; }')
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -246,7 +250,7 @@ def test_the_environment_has_devices_functions_and_the_gang(new, monkeypatch, tm
 
 
 @pytest.mark.process
-def test_code_and_inputs_arrive_and_new_code_spares_what_the_command_made(new, tmp_path):
+def test_a_local_node_receives_code_and_inputs_and_a_code_update_keeps_its_own_files(new, tmp_path):
     ground, app, inputs = new(), tmp_path / "app", tmp_path / "outputs" / "prepare-0"
     for path in (app / "old.py", inputs / "data"):
         path.parent.mkdir(parents=True)
@@ -265,7 +269,9 @@ def test_code_and_inputs_arrive_and_new_code_spares_what_the_command_made(new, t
 
 
 @pytest.mark.process
-def test_outputs_come_home_by_link_and_other_files_are_named(new, tmp_path, warnings):
+def test_local_outputs_are_fetched_by_hard_link_and_undeclared_files_get_a_warning(
+    new, tmp_path, warnings
+):
     paths, home = ("model.pt", "logs", "absent*"), tmp_path / "outputs" / "n-0"
     job = Lifecycle("never", outputs=paths, outputs_to=str(home.parent))
     command = "head -c 2000000 /dev/zero > model.pt; mkdir logs; echo a > logs/a; echo b > extra"
@@ -303,7 +309,9 @@ def test_outputs_that_were_not_fetched_are_kept(new, tmp_path, warnings, removal
 
 
 @pytest.mark.process
-def test_a_workdir_is_used_in_place_and_never_changed_by_us(new, tmp_path, warnings):
+def test_a_job_runs_directly_in_its_workdir_and_fetch_and_destroy_leave_the_files_unchanged(
+    new, tmp_path, warnings
+):
     ground, own = new(), tmp_path / "project"
     (data := own / "outputs" / "prepare-0" / "data").parent.mkdir(parents=True)
     data.write_bytes(bytes(2_000_000))
@@ -328,7 +336,9 @@ def test_a_workdir_is_used_in_place_and_never_changed_by_us(new, tmp_path, warni
     ("command", "lifecycle", "needs_stop"),
     [("exit 3", Lifecycle("never"), False), (f"{STRAY} exit 3", Lifecycle("always"), True)],
 )
-def test_an_exit_needs_a_stop_only_if_a_process_is_left(new, command, lifecycle, needs_stop):
+def test_an_exited_command_needs_a_stop_call_only_if_child_processes_remain(
+    new, command, lifecycle, needs_stop
+):
     ground = new()
     node = live(ground, 1, command, lifecycle, stop_time=timedelta(seconds=0.2))
 

@@ -24,7 +24,7 @@ SERVE = f"exec {sys.executable} -S {web_server.__file__} 127.0.0.1 $CLUSTER_RECO
         ("https://me:8000@[::1]", "https://me:8000@[::1]:463"),
     ],
 )
-def test_only_the_port_of_a_url_differs(written, own):
+def test_port_step_changes_only_the_port_of_the_ready_url(written, own):
     assert ready_of(ReadyCheck(http=written, port_step=10), "a-b-2") == ReadyCheck(http=own)
 
 
@@ -36,7 +36,7 @@ def test_only_the_port_of_a_url_differs(written, own):
         ({"port": 80, "port_step": -1}, "port_step: expected"),
     ],
 )
-def test_a_step_that_cannot_work_is_refused(ready, said):
+def test_an_invalid_port_step_is_rejected(ready, said):
     with pytest.raises(ShapeFileError, match=said):
         Group("g", count=2, command="serve", ready=ready)
 
@@ -49,7 +49,7 @@ def test_the_ports_of_two_groups_must_not_overlap(user):
 
 
 @pytest.mark.process
-def test_a_replica_names_the_one_that_has_its_port_and_the_remedy_works(user):
+def test_a_port_conflict_names_the_other_replica_and_port_step_resolves_the_conflict(user):
     port = free_port(2)
     text = (
         f"[groups.w]\ncount = 2\ncommand = '{SERVE}'\nready.http = 'http://localhost:{port}/200'\n"

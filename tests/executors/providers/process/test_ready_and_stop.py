@@ -28,7 +28,7 @@ def serve(port):
 
 @pytest.mark.parametrize("kind", ["port", "command", "output", "unfinished output", "file"])
 @ANY_CONTAINMENT
-def test_a_node_joins_only_when_its_check_passes(ground, kind, port, tmp_path):
+def test_a_local_node_joins_only_after_its_ready_check_passes(ground, kind, port, tmp_path):
     log = tmp_path / "app.log"
     log.write_text("listening, said an earlier life\n")
     ready, then = {
@@ -66,9 +66,7 @@ def test_a_node_joins_only_when_its_check_passes(ground, kind, port, tmp_path):
     ids=str,
 )
 @ANY_CONTAINMENT
-def test_a_node_that_is_not_ready_in_time_says_what_was_missing(
-    keeper_clock, ground, check, fault, port
-):
+def test_a_ready_timeout_reports_why_the_check_failed(keeper_clock, ground, check, fault, port):
     check = {"port": port} if "port" in check else check
     node = ground.start(ready=ReadyCheck(**check, timeout=NEVER, check_time=NEVER))
     node.wait_command()
@@ -83,13 +81,13 @@ def test_a_node_that_is_not_ready_in_time_says_what_was_missing(
     assert fault in reason
 
 
-def test_a_command_that_ends_does_not_wait_for_its_check(ground):
+def test_a_command_exit_is_reported_without_waiting_for_the_ready_check(ground):
     node = ground.start("exit 3", ready=ReadyCheck(command=SLEEP))
     assert node.wait_lost().startswith("exited with code 3")
     node.wait_gone()
 
 
-def test_a_port_that_is_taken_starts_nothing(ground, port):
+def test_the_command_is_not_started_if_its_ready_port_is_already_taken(ground, port):
     with socket.create_server(("127.0.0.1", port)):
         node = ground.start(ready=ReadyCheck(port=port))
         assert node.wait_lost().startswith(f"port {port} is taken by another program")
@@ -97,7 +95,7 @@ def test_a_port_that_is_taken_starts_nothing(ground, port):
 
 
 @ANY_CONTAINMENT
-def test_only_failures_in_a_row_end_a_ready_node(ground):
+def test_only_consecutive_ready_check_failures_end_a_running_node(ground):
     check = "echo >>runs; n=$(wc -l <runs); echo run $n; [ $n = 1 -o $n = 4 -o $n = 7 ]"
     node = ground.start(ready=ReadyCheck(command=check, every=SHORT / 30, failures=3))
     cause = "its check failed 3 times: `ready.command` exited with code 1: run 10; "
@@ -105,7 +103,7 @@ def test_only_failures_in_a_row_end_a_ready_node(ground):
 
 
 @ANY_CONTAINMENT
-def test_a_check_that_hangs_counts_as_failed(keeper_clock, ground):
+def test_a_hanging_ready_check_counts_as_failed(keeper_clock, ground):
     check = ReadyCheck(
         command=f"[ ! -e hang ] || {{ touch hangs; {SLEEP}; }}", every=SHORT / 30, check_time=NEVER
     )
@@ -118,7 +116,7 @@ def test_a_check_that_hangs_counts_as_failed(keeper_clock, ground):
 
 
 @ANY_CONTAINMENT
-def test_verify_time_limits_a_check(ground):
+def test_a_verify_command_fails_after_verify_time(ground):
     reason = ground.start(verify_commands=(SLEEP,), verify_time=SHORT).wait_lost()
     assert reason.startswith("`verify` did not end within 0.3 s")
 
@@ -134,14 +132,14 @@ IN_A_THREAD = (
     [f"cd / && {WORKER}; true", f"(setsid env -i {WORKER} &); {SLEEP}", f"{IN_A_THREAD} {WORKER}"],
     ids=["below a shell", "a daemon", "a thread's child"],
 )
-def test_each_process_gets_term_and_the_time_to_end(ground, command):
+def test_stopping_a_node_gives_every_descendant_sigterm_and_time_to_finish(ground, command):
     node = ground.start(command, stop_time=NEVER)
     node.wait_said("up")
     assert ground.destroy(node)
     assert node.said == ["up", "saved"]
 
 
-def test_a_failure_is_reported_at_once_while_the_rest_has_its_time_to_stop(ground):
+def test_a_command_failure_is_reported_before_its_child_processes_have_stopped(ground):
     node = ground.start(f"{STUBBORN}{GO}exit 3", stop_time=NEVER)
     node.wait_said("stubborn")
 
@@ -154,7 +152,7 @@ def test_a_failure_is_reported_at_once_while_the_rest_has_its_time_to_stop(groun
 
 
 @pytest.mark.parametrize("paused", ["keeper", "command"])
-def test_a_paused_node_goes_on_to_save(ground, paused):
+def test_stopping_a_paused_node_resumes_its_processes_for_a_graceful_exit(ground, paused):
     node = ground.start(f"exec {WORKER}", stop_time=NEVER)
     node.wait_said("up")
     os.kill(node.pids()[paused], signal.SIGSTOP)
@@ -162,7 +160,7 @@ def test_a_paused_node_goes_on_to_save(ground, paused):
     assert node.said == ["up", "saved"]
 
 
-def test_a_check_that_is_ended_leaves_no_process(keeper_clock, ground):
+def test_a_timed_out_ready_check_leaves_no_child_process(keeper_clock, ground):
     check = "timeout 1000 sh -c 'echo $$ >pid; exec sleep 1000'; false"
     gone = f"if [ -s pid ]; then ! kill -0 $(cat pid); else {check}; fi"
     node = ground.start(ready=ReadyCheck(command=gone, check_time=NEVER, timeout=10 * NEVER))
@@ -175,7 +173,7 @@ def test_a_check_that_is_ended_leaves_no_process(keeper_clock, ground):
 
 
 @ANY_CONTAINMENT
-def test_the_kept_logs_have_the_end_of_a_long_source_and_the_cause(ground):
+def test_kept_logs_contain_the_tail_of_a_large_source_file_and_the_exit_reason(ground):
     node = ground.start("seq 3000000 >f; echo last >>f; echo no >&2; exit 3", stdout_sources=("f",))
     node.wait_lost()
     ground.destroy(node)
@@ -185,7 +183,7 @@ def test_the_kept_logs_have_the_end_of_a_long_source_and_the_cause(ground):
 
 
 @ANY_CONTAINMENT
-def test_a_secret_stays_hidden_when_the_node_fails_between_its_halves(ground):
+def test_a_secret_printed_partly_before_and_partly_after_a_crash_is_masked(ground):
     command = "trap '' TERM; printf s3c; (until [ -e go ]; do sleep 0.01; done; echo r3t) & exit 1"
     node = ground.start(command, resolved={"KEY": "s3cr3t"}, env={"KEY": "env:K"}, stop_time=NEVER)
     node.wait_lost()

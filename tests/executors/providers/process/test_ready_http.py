@@ -52,11 +52,11 @@ def serving():
         ("/raw/HTTP/1.1%20500%20a%1B[2Jb%0D%0A%0D%0A", "500 a[2Jb"),
     ],
 )
-def test_answers_count_as_for_a_probe_of_kubernetes(serving, path, fault):
+def test_ready_http_judges_statuses_and_redirects_like_a_kubernetes_probe(serving, path, fault):
     assert fault_of(f"http://localhost:{serving()}{path}", connect_here) == fault
 
 
-def test_the_url_is_sent_as_it_is_with_its_login_and_past_any_proxy(
+def test_ready_http_sends_the_literal_path_with_basic_auth_and_ignores_proxies(
     serving, port, monkeypatch, capsys
 ):
     monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{port}")
@@ -68,7 +68,7 @@ def test_the_url_is_sent_as_it_is_with_its_login_and_past_any_proxy(
     assert capsys.readouterr().out == request
 
 
-def test_a_redirect_to_another_port_does_not_get_the_login(serving, capsys):
+def test_ready_http_drops_credentials_on_a_redirect_to_another_port(serving, capsys):
     other = f"localhost:{serving()}"
 
     fault_of(f"http://ada:pw@localhost:{serving()}/302/http:%2F%2F{other}%2F200", connect_here)
@@ -76,7 +76,7 @@ def test_a_redirect_to_another_port_does_not_get_the_login(serving, capsys):
     assert capsys.readouterr().out.endswith(f"GET /200 {other} None\n")
 
 
-def test_localhost_is_also_the_loopback_of_ipv6(serving):
+def test_ready_http_on_localhost_also_tries_the_ipv6_loopback(serving):
     try:
         number = serving("::1")
     except OSError:
@@ -91,7 +91,9 @@ def test_localhost_is_also_the_loopback_of_ipv6(serving):
 
 
 @pytest.mark.process
-def test_https_takes_any_certificate_and_says_if_the_server_has_none(serving, tmp_path):
+def test_ready_http_accepts_any_certificate_and_suggests_http_for_a_server_without_tls(
+    serving, tmp_path
+):
     pem = tmp_path / "server.pem"
     key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=example.invalid"
     line = ["openssl", "req", "-x509", *key.split(), "-keyout", pem, "-out", pem]
@@ -102,7 +104,7 @@ def test_https_takes_any_certificate_and_says_if_the_server_has_none(serving, tm
 
 
 @pytest.mark.process
-def test_a_node_joins_when_its_server_is_healthy_and_is_lost_when_it_is_not(ground, port):
+def test_ready_http_admits_a_healthy_node_and_fails_the_node_once_unhealthy(ground, port):
     # Given a server that is still loading
     ready = ReadyCheck(http=f"http://localhost:{port}/file", every=SHORT, failures=2)
     node = ground.start(serve(port), ready=ready)
@@ -122,7 +124,9 @@ def test_a_node_joins_when_its_server_is_healthy_and_is_lost_when_it_is_not(grou
 
 @pytest.mark.process
 @one_containment
-def test_a_node_without_a_server_says_so_and_hides_the_password(keeper_clock, ground, port):
+def test_ready_http_reports_connection_refused_and_masks_the_url_password(
+    keeper_clock, ground, port
+):
     url = f"http://ada:hunter22@localhost:{port}/"
 
     node = ground.start("echo hunter22; exec sleep 1000", ready=ReadyCheck(http=url, timeout=NEVER))
@@ -138,7 +142,7 @@ def test_a_node_without_a_server_says_so_and_hides_the_password(keeper_clock, gr
 @pytest.mark.process
 @one_containment
 @pytest.mark.parametrize("path", ["silent", "trickle"])
-def test_a_server_that_never_answers_is_asked_again_after_check_time(ground, port, path):
+def test_ready_http_retries_an_unanswered_request_after_check_time(ground, port, path):
     url = f"http://localhost:{port}/{path}"
 
     node = ground.start(serve(port), ready=ReadyCheck(http=url, check_time=6 * SHORT))
@@ -148,7 +152,7 @@ def test_a_server_that_never_answers_is_asked_again_after_check_time(ground, por
 
 
 @pytest.mark.process
-def test_a_request_without_an_answer_delays_neither_output_nor_the_stop(ground, port):
+def test_a_hanging_ready_http_request_delays_neither_output_nor_stop(ground, port):
     ready = ReadyCheck(http=f"http://localhost:{port}/silent", check_time=timedelta(hours=1))
     node = ground.start(serve(port), ready=ready, stop_time=timedelta(hours=1))
     until(lambda: node.said, "the server's line about the request")
@@ -160,7 +164,7 @@ def test_a_request_without_an_answer_delays_neither_output_nor_the_stop(ground, 
 
 @pytest.mark.process
 @one_containment
-def test_another_program_on_the_port_makes_no_node_ready(ground, serving):
+def test_ready_http_fails_the_node_if_another_program_holds_the_port(ground, serving):
     number = serving()
 
     node = ground.start(ready=ReadyCheck(http=f"http://localhost:{number}/200"))
@@ -186,7 +190,7 @@ def test_another_program_on_the_port_makes_no_node_ready(ground, serving):
     ],
     ids=lambda url: url[:40],
 )
-def test_a_url_that_cannot_be_asked_is_refused(url):
+def test_ready_http_rejects_malformed_and_non_local_urls(url):
     with pytest.raises(ShapeFileError, match=r"ready\.http: expected a URL"):
         Group("g", count=1, command="serve", ready={"http": url})
     good = Group("g", count=1, command="serve")
@@ -195,6 +199,6 @@ def test_a_url_that_cannot_be_asked_is_refused(url):
         ClusterShape(groups=(bad,)).canonical()
 
 
-def test_nodes_that_would_share_the_port_get_a_warning():
+def test_local_replicas_sharing_a_ready_http_port_get_a_warning():
     with pytest.warns(UserWarning, match="2 nodes on this machine cannot all have port 80"):
         Group("g", count=2, command="serve", ready={"http": "http://localhost/"})

@@ -67,7 +67,9 @@ def kill(reconciler, state_dir):
 
 
 @pytest.mark.parametrize("lines", [1, 4], ids=["on its way", "complete"])
-def test_nodes_end_with_their_reconciler_and_the_next_one_cleans_up(tmp_path, reconciler, lines):
+def test_sigkill_of_the_reconciler_ends_its_nodes_and_the_next_reconciler_cleans_up(
+    tmp_path, reconciler, lines
+):
     """Even if a fork (multiprocessing) lives on, which has copies of every pipe."""
     for _ in range(lines):
         assert reconciler.stdout.readline() in (b"started\n", b"all\n")

@@ -42,7 +42,7 @@ def ran(ground, name, command="true", **boot):
     return keeper
 
 
-def test_the_next_task_has_the_keeper_but_its_own_folder_variables_and_output(ground):
+def test_a_reused_keeper_gives_the_next_task_its_own_folder_environment_and_output(ground):
     first = ran(ground, "n-0", "echo one; exit 3", env={"ONLY_FIRST": "1"})
     files = {os.readlink(one.path) for one in os.scandir(f"/proc/{first.pid}/fd")}
     assert not any(str(ground.state_dir) in name for name in files)
@@ -57,7 +57,7 @@ def test_the_next_task_has_the_keeper_but_its_own_folder_variables_and_output(gr
     assert not node.processes() and identify(first.pid) is None
 
 
-def test_a_keeper_that_a_folder_still_names_takes_no_other_task(ground):
+def test_a_keeper_is_not_reused_until_its_previous_task_is_destroyed(ground):
     first = live(ground, 1, "true")
     first.wait_end()
     assert stop(ground, first, 1).is_success and not first.processes()
@@ -65,7 +65,7 @@ def test_a_keeper_that_a_folder_still_names_takes_no_other_task(ground):
     assert ran(ground, "n-1") != keeper_of(first)
 
 
-def test_another_group_or_secret_gets_another_keeper(ground):
+def test_a_keeper_is_reused_only_for_the_same_group_and_secrets(ground):
     secret = {"env": {"KEY": "env:KEY"}, "resolved": {"KEY": "hunter2-hunter2"}}
 
     keepers = [ran(ground, "n-0"), ran(ground, "m-0"), ran(ground, "n-1", **secret)]
@@ -76,7 +76,9 @@ def test_another_group_or_secret_gets_another_keeper(ground):
 @pytest.mark.parametrize(
     "change", ["renice -n 19 -p 1", "prlimit -p 1 --cpu=999", "mount -t tmpfs none $EMPTY"]
 )
-def test_what_a_task_does_to_its_keeper_does_not_reach_the_next(ground, tmp_path, change):
+def test_a_keeper_is_not_reused_after_a_task_changes_its_priority_limits_or_mounts(
+    ground, tmp_path, change
+):
     if "mount" in change and os.geteuid():
         pytest.skip("only root's commands can mount")
     (empty := tmp_path / "empty").mkdir()
@@ -86,7 +88,7 @@ def test_what_a_task_does_to_its_keeper_does_not_reach_the_next(ground, tmp_path
     assert identify(first.pid) is None
 
 
-def test_a_task_that_was_entered_leaves_no_spare(ground):
+def test_a_keeper_is_not_reused_after_exec_into_its_task(ground):
     node = live(ground, 1, "until [ -e go ]; do sleep 0.01; done")
     node.wait_joined()
     ground.provider._sessions.get(node.identity).visit()
@@ -97,7 +99,7 @@ def test_a_task_that_was_entered_leaves_no_spare(ground):
     assert identify(keeper_of(node).pid) is None
 
 
-def test_a_spare_that_was_killed_costs_no_task(ground):
+def test_the_next_task_succeeds_after_a_spare_keeper_is_killed(ground):
     first = ran(ground, "n-0")
     os.kill(first.pid, signal.SIGKILL)
     os.waitid(os.P_PID, first.pid, os.WEXITED | os.WNOWAIT)
@@ -107,7 +109,7 @@ def test_a_spare_that_was_killed_costs_no_task(ground):
 
 
 @pytest.mark.parametrize("by", ["waiting", "a close"])
-def test_a_spare_is_ended_and_collected(ground, monkeypatch, by):
+def test_a_spare_keeper_is_reaped_after_its_idle_time_or_on_provider_close(ground, monkeypatch, by):
     first = ran(ground, "n-0")
 
     monkeypatch.setattr(spares, "WAIT_SECONDS", 0) if by == "waiting" else ground.provider.close()
@@ -115,7 +117,7 @@ def test_a_spare_is_ended_and_collected(ground, monkeypatch, by):
     until(lambda: not os.path.exists(f"/proc/{first.pid}"), "the end of the spare")
 
 
-def test_a_spare_ends_with_its_reconciler_even_if_nodes_may_go_on(containment, tmp_path):
+def test_a_spare_keeper_exits_with_its_reconciler_even_in_unattended_mode(containment, tmp_path):
     program = (
         f"import os, pathlib, {__name__} as here\n"
         f"ground = here.Ground(pathlib.Path({str(tmp_path)!r}), None, 1000)\n"
@@ -128,7 +130,7 @@ def test_a_spare_ends_with_its_reconciler_even_if_nodes_may_go_on(containment, t
     until(lambda: identify(pid) is None, "the end of the spare")
 
 
-def test_the_next_reconciler_takes_over_a_task_of_a_keeper_that_was_spare(containment, tmp_path):
+def test_takeover_adopts_a_task_that_runs_under_a_reused_keeper(containment, tmp_path):
     grounds = [Ground(tmp_path, containment, 1000) for _ in range(2)]
     command = "echo ran >> witness; echo up; until [ -e go ]; do sleep 0.01; done"
     try:

@@ -28,7 +28,7 @@ def once(up, tmp_path):  # noqa: F811
     return start
 
 
-def test_a_limit_reaches_a_stop_under_way_and_leaves_it_the_least_time(ground):
+def test_limit_stop_time_shortens_a_running_stop_but_keeps_a_minimum_grace_period(ground):
     node = ground.start(DEAF, stop_time=DEFAULT_STOP_TIME)
     node.wait_said("up")
     began = time.monotonic()
@@ -55,7 +55,9 @@ def test_a_limit_reaches_a_stop_under_way_and_leaves_it_the_least_time(ground):
     ],
     ids=["drain", "rounds", "operation"],
 )
-def test_the_default_stop_time_gives_way_to_a_timeout(once, more, words, setting):
+def test_the_default_stop_time_is_shortened_to_fit_the_drain_or_operation_timeout(
+    once, more, words, setting
+):
     run = once(more, *words)
 
     assert run.wait() == 0
@@ -63,7 +65,7 @@ def test_the_default_stop_time_gives_way_to_a_timeout(once, more, words, setting
     assert "the provider" not in run.errors
 
 
-def test_an_own_stop_time_lasts_until_the_run_ends_and_the_kill_is_told(once):
+def test_a_stop_time_beyond_the_drain_timeout_ends_in_a_reported_kill_and_exit_code_1(once):
     run = once("stop_time = 3600", "--drain-timeout", "2s")
 
     assert run.wait() == 1

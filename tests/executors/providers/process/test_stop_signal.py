@@ -24,7 +24,9 @@ def started(ground, folder, command, **boot):
 
 
 @pytest.mark.process
-def test_the_master_gets_the_signal_and_the_rest_gets_term_after_its_end(ground, tmp_path):
+def test_the_main_process_gets_the_stop_signal_and_others_get_sigterm_after_its_exit(
+    ground, tmp_path
+):
     command = 'cd / && $MASTER; echo "the next command" >>$RECORD'
     node = started(ground, tmp_path, command, stop_signal="SIGQUIT")
 
@@ -47,7 +49,9 @@ def test_the_master_gets_the_signal_and_the_rest_gets_term_after_its_end(ground,
         "printf '%s\\n' '$MASTER' true >run.sh; bash run.sh; true",
     ],
 )
-def test_shells_around_the_master_are_passed_over(ground, tmp_path, shell, command):
+def test_stop_signal_skips_wrapper_shells_and_reaches_the_main_process(
+    ground, tmp_path, shell, command
+):
     node = started(ground, tmp_path, command, stop_signal="int", shell=shell)
 
     ground.destroy(node)
@@ -68,7 +72,7 @@ def test_shells_around_the_master_are_passed_over(ground, tmp_path, shell, comma
         (". ./run.sh", "QUIT", "QUIT"),
     ],
 )
-def test_a_shell_with_a_trap_for_the_signal_is_the_main_process(ground, tmp_path, run, names, sent):
+def test_stop_signal_goes_to_a_shell_that_traps_that_signal(ground, tmp_path, run, names, sent):
     script = f"trap 'echo trapped >>$RECORD; trap - EXIT; exit' {names}\n$MASTER & wait"
     (tmp_path / "run.sh").write_text(script)
     command = f"cd $HERE; {run}" if run else script
@@ -82,7 +86,7 @@ def test_a_shell_with_a_trap_for_the_signal_is_the_main_process(ground, tmp_path
 
 @pytest.mark.process
 @one_containment
-def test_without_a_stop_signal_all_get_term(ground, tmp_path):
+def test_without_a_stop_signal_every_process_of_the_node_gets_sigterm(ground, tmp_path):
     node = started(ground, tmp_path, "$MASTER; true")
 
     ground.destroy(node)
@@ -103,7 +107,7 @@ def test_a_main_process_that_ignores_the_signal_is_killed_after_the_stop_time(gr
 
 
 @pytest.mark.process
-def test_a_node_without_a_reconciler_is_stopped_in_the_same_way(tmp_path):
+def test_stop_signal_is_also_used_when_the_unattended_time_expires(tmp_path):
     ground = Ground(tmp_path / "state", Containment.SUBREAPER, unattended=0.2)
     try:
         started(ground, tmp_path, "$MASTER; true", stop_signal="USR1")
@@ -116,7 +120,7 @@ def test_a_node_without_a_reconciler_is_stopped_in_the_same_way(tmp_path):
         ground.close()
 
 
-def test_all_spellings_of_a_signal_are_one_spec():
+def test_stop_signal_spellings_are_normalized_to_the_same_name():
     names = ("SIGQUIT", "QUIT", "sigquit")
 
     boots = [Group("g", count=1, command="nginx", stop_signal=name).boot for name in names]
@@ -125,13 +129,13 @@ def test_all_spellings_of_a_signal_are_one_spec():
 
 
 @pytest.mark.parametrize("name", ["SIGFOO", "STOP", "9", "SIG", "QUIT; id", 3])
-def test_what_is_no_signal_is_refused(name):
+def test_an_invalid_stop_signal_is_rejected(name):
     with pytest.raises(ShapeFileError, match="stop_signal: expected"):
         Group("g", count=1, command="nginx", stop_signal=name)
 
 
 @pytest.mark.parametrize("keys", [{"stop_signal": "INT"}, {"ready": {"http": "http://localhost"}}])
-def test_an_older_release_refuses_a_state_file_with_a_key_that_it_would_ignore(keys):
+def test_stop_signal_and_ready_http_raise_the_state_file_version_and_change_the_digest(keys):
     group = Group("g", count=1, command="nginx", **keys)
 
     assert encoded(Stored(ClusterShape(groups=(group,)))).startswith(b'{"version":3,')

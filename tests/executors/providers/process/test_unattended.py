@@ -61,7 +61,7 @@ def change_start(node, change):
     path.write_text(json.dumps(start))
 
 
-def test_the_next_provider_hears_the_same_command_until_its_end(new):
+def test_local_takeover_keeps_the_running_command_and_reports_its_later_exit(new):
     pids = polite(new()).pids()
 
     ground = new()
@@ -76,7 +76,7 @@ def test_the_next_provider_hears_the_same_command_until_its_end(new):
 
 
 @pytest.mark.parametrize("attached", [True, False])
-def test_the_next_provider_stops_it_gracefully_and_keeps_its_logs(new, attached):
+def test_a_new_provider_stops_an_unattended_node_gracefully_and_keeps_its_logs(new, attached):
     (node := polite(new())).touch("go")
     ground = new(0)
     if attached:
@@ -88,28 +88,28 @@ def test_the_next_provider_stops_it_gracefully_and_keeps_its_logs(new, attached)
     assert (ground.kept()[0] / "stdout.log").read_text() == "up\nterm\nsaved\n"
 
 
-def test_what_ignores_term_is_killed_without_an_attach(new):
+def test_a_new_provider_kills_an_unattended_node_that_ignores_sigterm(new):
     node = new().start(STUBBORN + "sleep 1000")
     node.wait_said("stubborn")
     assert new().destroy(node)
     assert not node.processes()
 
 
-def test_it_stops_gracefully_after_the_time_of_its_last_provider(new):
+def test_a_node_stops_gracefully_after_the_unattended_time_of_its_latest_provider(new):
     polite(new()).touch("go")
     node = polite(new(0.1))
     assert listed_dead(new()).startswith("no reconciler was attached for 0.1 s")
     assert "saved" in (node.directory / "stdout.log").read_text()
 
 
-def test_it_ends_with_a_provider_that_allows_no_time(new):
+def test_a_node_taken_over_with_unattended_zero_ends_when_the_provider_closes(new):
     polite(new())
     node = polite(ground := new(0))
     ground.provider.close()
     assert not node.processes()
 
 
-def test_a_node_that_died_alone_has_its_reason_and_is_not_started_again(new):
+def test_takeover_reports_an_unattended_exit_without_running_the_command_again(new):
     node, ground = polite(new()), new()
     node.touch("fail")
     listed = lambda: ground.provider.list_leases(7)[0]
@@ -120,7 +120,9 @@ def test_a_node_that_died_alone_has_its_reason_and_is_not_started_again(new):
 
 
 @pytest.mark.parametrize(("protocol", "reason"), [(1, "another command"), (99, "later release")])
-def test_a_node_that_does_not_fit_is_lost(new, protocol, reason):
+def test_takeover_marks_a_node_lost_if_its_command_or_protocol_version_differs(
+    new, protocol, reason
+):
     (old := polite(new())).touch("go")
     change_start(old, lambda start: start.update(protocol=protocol))
     node = (ground := new()).start("echo other")
@@ -129,13 +131,13 @@ def test_a_node_that_does_not_fit_is_lost(new, protocol, reason):
     assert (node.joined.is_set(), node.said) == (False, ["up", "term", "saved"])
 
 
-def test_after_a_reboot_a_pid_means_nothing(new):
+def test_a_local_lease_from_before_a_reboot_is_listed_as_dead(new):
     change_start(polite(new()), lambda start: start["process"].update(boot_id="earlier"))
     assert listed_dead(new()).startswith("its machine has restarted")
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_keeper_that_is_killed_or_hangs_is_noticed(new, monkeypatch, number):
+def test_a_killed_or_hung_keeper_is_detected_after_a_takeover(new, monkeypatch, number):
     polite(new()).touch("go")
     for module in (reader, session):
         monkeypatch.setattr(module, "BEAT_SECONDS", 0.05)
@@ -148,7 +150,7 @@ def test_a_keeper_that_is_killed_or_hangs_is_noticed(new, monkeypatch, number):
     assert not node.processes()
 
 
-def test_a_stop_goes_on_without_its_provider(new):
+def test_a_graceful_stop_continues_after_its_provider_closes(new):
     old = polite(ground := new())
     (stop := threading.Thread(target=ground.destroy, args=(old,))).start()
     old.wait_said("term")
@@ -163,7 +165,7 @@ def test_a_stop_goes_on_without_its_provider(new):
 
 
 @pytest.mark.parametrize("sent", [0, -300, None], ids=["nothing", "half the spec", "all"])
-def test_a_start_that_is_cut_off_gives_one_command(new, monkeypatch, sent):
+def test_takeover_after_an_interrupted_start_runs_the_command_exactly_once(new, monkeypatch, sent):
     write = KeeperProcess.write
     with monkeypatch.context() as patch:
         patch.setattr(KeeperProcess, "write", lambda keeper, data: write(keeper, data[:sent]))
@@ -172,7 +174,7 @@ def test_a_start_that_is_cut_off_gives_one_command(new, monkeypatch, sent):
     assert (node.directory / "stdout.log").read_text() == "up\n"
 
 
-def test_a_start_that_cannot_be_written_down_runs_nothing(new, monkeypatch):
+def test_node_startup_fails_if_its_start_record_cannot_be_written(new, monkeypatch):
     monkeypatch.setattr(kept, "write_file", Mock(side_effect=OSError(28, "No space left")))
     node = (ground := new()).create()
     with pytest.raises(ProviderError, match="No space left"):
@@ -180,14 +182,14 @@ def test_a_start_that_cannot_be_written_down_runs_nothing(new, monkeypatch):
     node.wait_gone()
 
 
-def test_a_node_whose_folder_is_removed_does_not_run_unseen(new):
+def test_an_unattended_node_stops_if_its_folder_is_removed(new):
     (node := new().start()).wait_joined()
     shutil.rmtree(node.directory)
     new()
     node.wait_gone()
 
 
-def test_a_node_whose_identity_is_damaged_does_not_run_unseen(new):
+def test_locking_a_run_kills_a_node_whose_identity_file_is_corrupt(new):
     node = polite(new())
     (node.directory / "identity.json").write_text("{")
     new().provider.lock_run(7).close()

@@ -50,7 +50,7 @@ def measured(folder, keeper):
     return usage.measure({str(folder): keeper}, 0, is_alone=False)["nodes"].get(str(folder))
 
 
-def test_the_time_of_processes_that_have_ended_counts(start, tmp_path):
+def test_cpu_usage_includes_child_processes_that_have_exited(start, tmp_path):
     keeper = start(KEEPER, BURN, WAIT)
 
     found = measured(tmp_path, keeper)
@@ -58,7 +58,7 @@ def test_the_time_of_processes_that_have_ended_counts(start, tmp_path):
     assert 0.18 <= found["cpu_seconds"] <= found["age"] + 0.02
 
 
-def test_a_counter_that_misses_ended_workers_is_not_given(start, tmp_path):
+def test_cpu_usage_is_unknown_if_a_process_ignores_sigchld(start, tmp_path):
     keeper = start(KEEPER, f"import signal; signal.signal(signal.SIGCHLD, signal.SIG_IGN)\n{WAIT}")
 
     found = measured(tmp_path, keeper)
@@ -66,14 +66,14 @@ def test_a_counter_that_misses_ended_workers_is_not_given(start, tmp_path):
     assert (found["cpu_seconds"], found["memory"] > 0) == (None, True)
 
 
-def test_a_process_that_computes_right_now_is_seen(start, tmp_path):
+def test_usage_measurement_flags_a_process_that_is_currently_computing(start, tmp_path):
     keeper = start(KEEPER, "import os; os.write(1, b'\\n')\nwhile True: pass")
 
     until(lambda: measured(tmp_path, keeper)["computes"])
 
 
 @pytest.mark.parametrize("walked_max", [usage.WALKED_BYTES_MAX, 0], ids=["read", "estimated"])
-def test_memory_that_workers_share_counts_once(start, tmp_path, monkeypatch, walked_max):
+def test_memory_shared_by_forked_workers_is_counted_once(start, tmp_path, monkeypatch, walked_max):
     monkeypatch.setattr(usage, "WALKED_BYTES_MAX", walked_max)
     keeper = start(KEEPER, LOADER)
     assert sum(int(stat(pid)[21]) for pid in descendants(keeper)) * 4096 > 17 * 64 * MB
@@ -81,7 +81,7 @@ def test_memory_that_workers_share_counts_once(start, tmp_path, monkeypatch, wal
     assert 60 * MB < measured(tmp_path, keeper)["memory"] < 128 * MB
 
 
-def test_a_command_beside_the_keeper_counts_by_its_mark_and_the_keeper_does_not(start, tmp_path):
+def test_usage_counts_processes_with_the_lease_variable_but_not_the_keeper(start, tmp_path):
     env = {LEASE_VARIABLE: str(tmp_path)}
     keeper = start(f"data = b'x' * {64 * MB}\n{WAIT}", env=env)
     assert measured(tmp_path, keeper)["memory"] == 0
@@ -91,7 +91,7 @@ def test_a_command_beside_the_keeper_counts_by_its_mark_and_the_keeper_does_not(
     assert measured(tmp_path, keeper)["cpu_seconds"] >= 0.18
 
 
-def test_another_process_with_the_pid_of_a_keeper_is_not_measured(start, tmp_path):
+def test_usage_ignores_an_unrelated_process_with_the_keepers_pid(start, tmp_path):
     other = start(KEEPER, WAIT, cwd="/")
 
     assert measured(tmp_path, other) is None

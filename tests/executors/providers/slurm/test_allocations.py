@@ -30,7 +30,7 @@ def submitted(attempts, hosts="host|n1\nhost|n2\nhost|n3\n"):
     return made, blank._replace(id="7", state="RUNNING", host="n1", restarts="0", tags=tags)
 
 
-def test_a_listing_gives_each_member_its_attempt_and_host():
+def test_a_slurm_gang_listing_gives_each_member_its_attempt_and_host():
     made, job = submitted([23, 20, 4])
     assert [
         (one.id, one.tags[NODE], one.tags[ATTEMPT], one.tags.get(DIGEST), one.address.peer_host)
@@ -42,19 +42,21 @@ def test_a_listing_gives_each_member_its_attempt_and_host():
     ]
 
 
-def test_a_member_whose_first_process_has_ended_is_not_alive_and_still_holds_its_host():
+def test_a_gang_member_whose_first_process_ended_is_dead_while_its_slurm_job_runs():
     made, job = submitted([19, 20, 21])
     found = [*made.machines(job._replace(note=" 2 0;"))]
     assert [(one.alive, one.is_over) for one in found] == [(False, False), (True, False), (False, False)]  # fmt: skip
 
 
-def test_no_member_is_sent_to_a_host_that_may_be_another_members():
+def test_gang_members_get_no_address_while_the_slurm_host_list_is_incomplete():
     made, job = submitted([19, 20, 21], hosts="host|n1\nhost|n3\n")
     assert [one.address for one in made.machines(job)] == [None] * 3
 
 
 @pytest.mark.parametrize(("first_exits", "is_cancelled"), [(False, True), (True, False)])
-def test_the_last_to_exit_cancels_a_job_in_which_another_stays(first_exits, is_cancelled):
+def test_a_gangs_slurm_job_is_cancelled_only_if_a_member_does_not_exit_by_itself(
+    first_exits, is_cancelled
+):
     records = Records(QueueRecord, None, None)
     orders = SimpleNamespace(starter=None)
     gangs = Gangs(SimpleNamespace(records=records, listing=None, expiry=None, orders=orders))
@@ -70,7 +72,7 @@ def test_the_last_to_exit_cancels_a_job_in_which_another_stays(first_exits, is_c
     assert answers == [False, is_cancelled]
 
 
-def test_a_comment_names_a_hundred_members_but_not_a_thousand():
+def test_a_slurm_job_comment_fits_a_hundred_gang_members_but_not_a_thousand():
     submitted(range(20, 120))
     with pytest.raises(TooLarge):
         submitted(range(20, 1020))

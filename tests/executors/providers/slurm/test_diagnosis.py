@@ -20,7 +20,9 @@ pytestmark = pytest.mark.process
     ],
     ids=["writable", "not writable", "no Python"],
 )
-def test_a_bad_folder_is_told_from_a_bad_python(tmp_path, python, folder, topic, level, words):
+def test_slurm_doctor_distinguishes_an_unwritable_state_dir_from_a_missing_python(
+    tmp_path, python, folder, topic, level, words
+):
     (tmp_path / "file").touch()
     with closing(Clients(None, python, None)) as clients:
         found = diagnosis._state_dir(clients, python, str(tmp_path / folder))

@@ -66,7 +66,7 @@ def partition(slurm, rule):
         slurm.admin("scontrol", "delete", "PartitionName=ruled")
 
 
-def test_a_gang_runs_where_a_user_may_have_one_job(project, slurm, submitted):
+def test_a_gang_runs_as_a_single_slurm_job_under_a_per_user_job_limit(project, slurm, submitted):
     slurm.limit("MaxJobsPerUser=1")
     facts = f"{FACTS} $CUDA_VISIBLE_DEVICES $SLURM_NNODES/$SLURM_NTASKS $(srun uname -n)"
     project.write(gang(f"{facts} > result", more="gpu = 2"))
@@ -79,7 +79,7 @@ def test_a_gang_runs_where_a_user_may_have_one_job(project, slurm, submitted):
 
 @proof
 @pytest.mark.parametrize("where", ["on a login node", "through ssh"])
-def test_each_member_has_its_own_log_and_exec_where_jobs_need_two_hosts(project, slurm, where):
+def test_logs_and_exec_address_each_gang_member_within_a_shared_slurm_job(project, slurm, where):
     with partition(slurm, "MinNodes=2") as key:
         login = project.through_login() if where == "through ssh" else ""
         project.write(gang(f"{FACTS}; {WAITS}", 3, f'{key}\nsbatch = "--export=NONE"'), login)
@@ -95,7 +95,7 @@ def test_each_member_has_its_own_log_and_exec_where_jobs_need_two_hosts(project,
         assert slurm.jobs() == {}
 
 
-def test_no_member_holds_a_gpu_while_another_waits(project, slurm):
+def test_a_queued_slurm_gang_holds_no_gpu_until_all_members_can_start(project, slurm):
     words = "--output=/dev/null", "--nodes=2", "--gres=gpu:4", "--wrap=sleep 500"
     other = slurm.admin("sbatch", "--parsable", *words).strip()
     slurm.until(lambda: slurm.jobs("RUNNING"))
@@ -110,7 +110,9 @@ def test_no_member_holds_a_gpu_while_another_waits(project, slurm):
 
 
 @pytest.mark.parametrize("host", ["n1", *proofs("n2")])
-def test_after_a_failed_host_the_gang_goes_on_from_its_outputs(project, slurm, submitted, host):
+def test_a_slurm_gang_resumes_from_its_outputs_after_a_host_failure(
+    project, slurm, submitted, host
+):
     command = gang(f"echo try $CLUSTER_RECONCILER_TRY >> result; {WAITS}")
     project.write(command.replace('"never"', '"on-failure"'), project.through_login())
     up = project.start("up")
@@ -126,7 +128,9 @@ def test_after_a_failed_host_the_gang_goes_on_from_its_outputs(project, slurm, s
 
 
 @proof
-def test_a_member_that_loses_its_first_process_gets_all_a_new_job(project, slurm, submitted):
+def test_a_gang_gets_a_new_slurm_job_when_a_members_first_process_is_killed(
+    project, slurm, submitted
+):
     project.write(gang(f"{WAITS}; {FACTS} > result").replace('"never"', '"on-failure"'))
     up = project.start("up")
     until_started(slurm)
@@ -143,14 +147,14 @@ def test_a_member_that_loses_its_first_process_gets_all_a_new_job(project, slurm
 
 
 @proof
-def test_a_command_that_fails_is_tried_again_in_the_same_job(project, submitted):
+def test_a_failed_gang_command_is_retried_in_the_same_slurm_job(project, submitted):
     command = gang(f"[ $RANK$CLUSTER_RECONCILER_TRY != 11 ] && {FACTS} > result")
     project.write(command.replace('"never"', '"on-failure"'))
     project.run("up")
     assert (len(results(project)), submitted()) == (2, [2])
 
 
-def test_a_cancelled_gang_gets_time_to_save(project, slurm):
+def test_a_gang_cancelled_with_scancel_has_time_to_save_its_outputs(project, slurm):
     command = f"trap 'sleep 1; echo saved > result; exit 1' TERM; {WAITS}"
     project.write(gang(command), project.through_login())
     up = project.start("up")
@@ -164,7 +168,7 @@ def test_a_cancelled_gang_gets_time_to_save(project, slurm):
 
 @proof
 @pytest.mark.timeout(300)
-def test_a_gang_goes_on_in_a_new_job_after_its_wall_time(project, slurm, submitted):
+def test_a_gang_resumes_in_a_new_slurm_job_after_its_wall_time(project, slurm, submitted):
     slurm.limit("MaxJobsPerUser=1")
     command = f"[ -e result ] && echo resumed >> result && exit; echo saved > result; {WAITS}"
     project.write(gang(command, more='time = "1m"\nretries = 0').replace("never", "on-failure"))
@@ -178,7 +182,7 @@ def test_a_gang_goes_on_in_a_new_job_after_its_wall_time(project, slurm, submitt
 
 @proof
 @pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 3), (3, 2)])
-def test_another_count_gets_a_new_job_with_the_files_and_costs_no_try(
+def test_resizing_a_gang_submits_a_new_slurm_job_keeps_files_and_uses_no_try(
     project, slurm, submitted, before, after
 ):
     slurm.limit("MaxJobsPerUser=1")
@@ -197,7 +201,7 @@ def test_another_count_gets_a_new_job_with_the_files_and_costs_no_try(
 
 
 @proof
-def test_another_count_replaces_a_queued_job(project, slurm, submitted):
+def test_scaling_a_queued_gang_replaces_its_slurm_job(project, slurm, submitted):
     project.write(gang(count=3, more='sbatch = "--hold"'))
     project.start("up")
     project.until_waiting("JobHeldUser")
@@ -209,7 +213,7 @@ def test_another_count_replaces_a_queued_job(project, slurm, submitted):
 
 @proof
 @pytest.mark.parametrize("key", ["", 'partition = "p,small"'])
-def test_a_gang_with_more_members_than_hosts_gets_a_job_for_each(project, submitted, key):
+def test_a_gang_with_more_members_than_hosts_gets_a_slurm_job_per_member(project, submitted, key):
     project.write(gang(count=4, more=key))
     assert "so each member would get a job of its own" in " ".join(project.run("doctor").split())
 
@@ -222,7 +226,9 @@ def test_a_gang_with_more_members_than_hosts_gets_a_job_for_each(project, submit
 
 @proof
 @pytest.mark.parametrize("rule", ["MaxNodes=1", "MaxTRESPerJob=gres/gpu=1"])
-def test_a_gang_whose_job_could_never_start_gets_a_job_for_each(project, slurm, submitted, rule):
+def test_a_gang_exceeding_per_job_limits_falls_back_to_a_slurm_job_per_member(
+    project, slurm, submitted, rule
+):
     if "TRES" in rule:
         slurm.limit(rule)
     with partition(slurm, "State=UP" if "TRES" in rule else rule) as key:
@@ -235,14 +241,18 @@ def test_a_gang_whose_job_could_never_start_gets_a_job_for_each(project, slurm, 
 @pytest.mark.parametrize(
     ("srun", "key"), [("srun", 'sbatch = "--ntasks=2"'), ("srun -n2 -c1", "cpus = 2")]
 )
-def test_members_with_several_tasks_keep_a_job_each(project, submitted, srun, key):
+def test_gang_members_that_run_several_srun_tasks_get_separate_slurm_jobs(
+    project, submitted, srun, key
+):
     project.write(gang(f"{srun} echo task > result", more=key))
     project.run("up")
     assert (results(project), submitted()) == (["task\ntask"] * 2, [1, 1])
 
 
 @proof
-def test_so_do_members_whose_script_starts_several_tasks(project, submitted):
+def test_gang_members_whose_script_runs_several_srun_tasks_get_separate_slurm_jobs(
+    project, submitted
+):
     (project.folder / "code").mkdir()
     (project.folder / "code/t.sh").write_text("srun -n2 -c1 echo task > result")
     project.write(gang("sh t.sh", more='cpus = 2\ncopy = "code"'))
@@ -251,7 +261,7 @@ def test_so_do_members_whose_script_starts_several_tasks(project, submitted):
 
 
 @proof
-def test_a_gang_that_needs_a_host_which_is_down_names_the_way_out(project, slurm):
+def test_a_gang_waiting_for_a_down_host_suggests_separate_slurm_jobs(project, slurm):
     slurm.fail_host("n3")
     project.write(gang(count=3))
     project.start("up")
@@ -259,21 +269,21 @@ def test_a_gang_that_needs_a_host_which_is_down_names_the_way_out(project, slurm
 
 
 @proof
-def test_a_refusal_that_has_nothing_to_do_with_the_size_ends_up(project, slurm):
+def test_up_fails_without_fallback_when_slurm_refuses_a_gangs_account(project, slurm):
     project.write(gang(more='account = "nobody"'))
     assert "check `account`" in project.run("up", code=2)
     assert slurm.jobs() == {}
 
 
 @proof
-def test_a_host_without_python_is_explained(project):
+def test_a_slurm_gang_on_hosts_without_python_suggests_the_python_setting(project):
     project.write(gang(), 'python = "/opt/none/python3"')
     project.start("up")
     assert "/opt/none/python3: not found; set `python`" in project.until_failure()
 
 
 @pytest.mark.parametrize("delay", [0, *proofs(15)])
-def test_an_sbatch_whose_answer_is_lost_is_not_repeated(project, slurm, submitted, delay):
+def test_a_gangs_sbatch_is_not_repeated_when_its_reply_is_lost(project, slurm, submitted, delay):
     late = f'(sleep {delay}; $real "$@" < script) >/dev/null 2>&1 &'
     lost = "echo 'sbatch: error: Socket timed out on send/recv operation' >&2; exit 1"
     project.before("sbatch", f"cat > script; {late} {lost}")
@@ -283,7 +293,9 @@ def test_an_sbatch_whose_answer_is_lost_is_not_repeated(project, slurm, submitte
 
 
 @pytest.mark.parametrize("then", ["up", "down"])
-def test_a_kill_during_sbatch_leaves_nothing_and_doubles_nothing(project, slurm, submitted, then):
+def test_a_reconciler_killed_during_sbatch_neither_leaks_nor_duplicates_the_gangs_job(
+    project, slurm, submitted, then
+):
     project.before("sbatch", '$real "$@"; touch called; exec sleep 60')
     project.write(gang(f"echo $RANK >> ~/starts; {FACTS} > result"))
     project.start("up")
@@ -298,7 +310,9 @@ def test_a_kill_during_sbatch_leaves_nothing_and_doubles_nothing(project, slurm,
 
 @proof
 @pytest.mark.parametrize("then", ["up", "gc"])
-def test_without_the_state_folder_the_comment_tells_the_members(project, slurm, submitted, then):
+def test_up_and_gc_recover_a_gang_from_its_slurm_comment_without_local_state(
+    project, slurm, submitted, then
+):
     project.write(gang(f"{WAITS}; {FACTS} > result", 3), top=FINISH)
     project.start("up")
     until_started(slurm, 3)
@@ -318,7 +332,7 @@ def test_without_the_state_folder_the_comment_tells_the_members(project, slurm, 
 
 
 @pytest.mark.timeout(300)
-def test_a_member_that_failed_without_a_reconciler_is_noticed(project, slurm):
+def test_takeover_reports_a_slurm_gang_member_that_failed_unattended(project, slurm):
     project.write(
         gang(f"{WAITS}; [ $RANK = 0 ] && exec sleep 600; exit 3"), project.through_login(), FINISH
     )
@@ -335,7 +349,7 @@ def test_a_member_that_failed_without_a_reconciler_is_noticed(project, slurm):
 
 
 @pytest.mark.timeout(300)
-def test_a_gang_that_ends_without_a_reconciler_gives_its_job_back(project, slurm):
+def test_a_gang_that_finishes_unattended_releases_its_slurm_job(project, slurm):
     project.write(gang(f"{WAITS}; {FACTS} > result"), project.through_login(), FINISH)
     project.start("up")
     until_started(slurm)
@@ -352,7 +366,7 @@ def test_a_gang_that_ends_without_a_reconciler_gives_its_job_back(project, slurm
 
 @proof
 @pytest.mark.parametrize(("code", "record"), [(0, "COMPLETED"), (3, "FAILED")])
-def test_slurm_records_how_the_gang_has_fared(project, slurm, code, record):
+def test_slurm_accounting_records_the_gangs_success_or_exit_code(project, slurm, code, record):
     command = f"{WAITS}; [ $RANK = 1 ] && exit {code}; [ {code} = 0 ] || exec sleep 600"
     project.write(gang(command), project.through_login())
     up = project.start("up")
@@ -377,7 +391,9 @@ def with_one_member_done(project, slurm, provider=""):
 
 
 @proof
-def test_slurm_records_a_success_of_which_an_earlier_reconciler_has_seen_a_part(project, slurm):
+def test_slurm_records_completed_when_gang_members_finish_before_and_after_a_takeover(
+    project, slurm
+):
     job = with_one_member_done(project, slurm)
     project.kill()
     up = project.start("up")
@@ -389,7 +405,7 @@ def test_slurm_records_a_success_of_which_an_earlier_reconciler_has_seen_a_part(
 
 
 @proof
-def test_with_a_slow_listing_down_cancels_a_job_in_which_one_member_is_done(project, slurm):
+def test_down_cancels_a_partly_finished_slurm_gang_under_a_long_poll_interval(project, slurm):
     job = with_one_member_done(project, slurm, 'poll_interval = "11s"')
 
     project.run("down")
@@ -398,7 +414,9 @@ def test_with_a_slow_listing_down_cancels_a_job_in_which_one_member_is_done(proj
 
 
 @proof
-def test_a_gang_with_a_job_for_each_member_outlives_the_upgrade(project, slurm, submitted):
+def test_takeover_keeps_a_gang_submitted_as_separate_jobs_by_an_older_release(
+    project, slurm, submitted
+):
     release = released_build("cfbb0b7", project.folder / "release") or lacks("the history")
     project.write(gang(f"{WAITS}; {FACTS} > result"), top='unattended = "5m"')
     project.start("up", PYTHONPATH=str(release))

@@ -49,7 +49,7 @@ def changed(slurm, do, undo):
         slurm.admin(*undo.split())
 
 
-def test_up_ends_if_a_job_alone_is_above_the_limit_of_its_user(project, slurm):
+def test_up_fails_if_a_single_slurm_job_exceeds_the_per_user_gpu_limit(project, slurm):
     slurm.limit("MaxTRESPerUser=gres/gpu=1")
     project.write(f'gpu = "A100:2"\n{JOB}')
 
@@ -67,7 +67,9 @@ def test_up_ends_if_a_job_alone_is_above_the_limit_of_its_user(project, slurm):
         ("GrpTRES=gres/gpu=1", "--gres=gpu:1", "--gres=gpu:2", "its jobs together gres/gpu=1"),
     ],
 )
-def test_a_job_that_fits_alone_only_waits(slurm, limit, fits, too_much, words):
+def test_a_slurm_job_within_a_qos_limit_waits_and_a_job_above_the_limit_never_starts(
+    slurm, limit, fits, too_much, words
+):
     slurm.limit(limit)
     first = submit(slurm, fits)
     slurm.until(lambda: first in slurm.jobs("RUNNING"))
@@ -80,7 +82,7 @@ def test_a_job_that_fits_alone_only_waits(slurm, limit, fits, too_much, words):
 
 
 @pytest.mark.parametrize("whose", ["user alice", "account lab"])
-def test_the_limit_of_an_association_is_named(slurm, whose):
+def test_a_slurm_job_above_an_association_limit_reports_that_limit_and_never_starts(slurm, whose):
     limit = f"sacctmgr -i modify {whose} set GrpTRES=cpu="
     with changed(slurm, f"{limit}2", f"{limit}-1"):
         slurm.until(lambda: "GrpTRES=cpu=2" in slurm.admin("scontrol", "show", "assoc"))
@@ -90,7 +92,7 @@ def test_the_limit_of_an_association_is_named(slurm, whose):
 
 
 @pytest.mark.parametrize("room", ["LimitFactor=2", "GrpTRES=cpu=4"])
-def test_a_job_only_waits_if_its_qos_lifts_the_limit_of_the_association(slurm, room):
+def test_a_slurm_job_keeps_waiting_if_its_qos_overrides_the_association_limit(slurm, room):
     slurm.limit(room)
     limit = "sacctmgr -i modify user alice set GrpJobs={} GrpTRES=cpu={}"
     with changed(slurm, limit.format(1, 2), limit.format(-1, -1)):
@@ -101,7 +103,7 @@ def test_a_job_only_waits_if_its_qos_lifts_the_limit_of_the_association(slurm, r
     assert ("AssocGrp" in found.waiting, found.never_starts) == (True, False)
 
 
-def test_up_ends_if_the_partition_is_for_other_groups(project, slurm):
+def test_up_fails_if_the_slurm_partition_excludes_the_users_groups(project, slurm):
     update = "scontrol update PartitionName=narrow AllowGroups="
     project.write(f'partition = "narrow"\n{JOB}')
     with changed(slurm, f"{update}daemon", f"{update}ALL"):
@@ -121,7 +123,7 @@ def test_the_qos_of_a_partition_overrides_that_of_the_job(slurm):
     assert (waits.never_starts, never.never_starts) == (False, True)
 
 
-def test_a_number_of_hosts_that_the_partition_forbids_is_named(slurm):
+def test_a_slurm_job_outside_the_partitions_min_or_max_nodes_reports_that_limit(slurm):
     jobs = submit(slurm, "-pwide", "--nodes=1"), submit(slurm, "-pnarrow", "--nodes=2")
 
     few, many = listed(slurm, *jobs)
@@ -132,14 +134,14 @@ def test_a_number_of_hosts_that_the_partition_forbids_is_named(slurm):
 
 
 @pytest.mark.proof
-def test_a_job_waits_for_a_host_that_is_down(slurm):
+def test_a_slurm_job_stays_queued_while_a_required_host_is_down(slurm):
     slurm.fail_host("n2")
     [found] = listed(slurm, submit(slurm, "--nodes=2"))
     assert (found.is_queued, found.never_starts) == (True, False)
 
 
 @pytest.mark.proof
-def test_a_submit_limit_is_a_wait(project, slurm):
+def test_nodes_wait_without_failing_at_the_slurm_submit_limit(project, slurm):
     slurm.limit("MaxSubmitJobsPerUser=0")
     project.write(f"count = 3\n{SERVICE}")
     project.start("up")

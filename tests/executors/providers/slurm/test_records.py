@@ -66,7 +66,9 @@ def submitted():
         {"name": "two\nlines", "comment": "mine"},
     ],
 )
-def test_a_changed_job_is_listed_reached_and_cancelled(controller, change, is_taken_over):
+def test_a_slurm_job_with_an_edited_name_or_comment_is_still_listed_and_cancelled(
+    controller, change, is_taken_over
+):
     machines = submitted()
     address = process().address("7")
     assert controller.job["name"] == "my-run.cr-w"
@@ -81,7 +83,7 @@ def test_a_changed_job_is_listed_reached_and_cancelled(controller, change, is_ta
 
 
 @pytest.mark.parametrize("is_taken_over", [False, True])
-def test_another_job_with_the_same_id_is_not_cancelled(controller, is_taken_over):
+def test_an_unrelated_slurm_job_that_reuses_the_job_id_is_not_cancelled(controller, is_taken_over):
     machines = submitted()
 
     controller.job |= {"name": "bash", "comment": "(null)", "at": NOW + 10}
@@ -91,7 +93,7 @@ def test_another_job_with_the_same_id_is_not_cancelled(controller, is_taken_over
     assert (machines.destroy("7"), controller.cancelled) == (True, [])
 
 
-def test_the_clock_of_the_controller_may_differ(controller):
+def test_a_renamed_slurm_job_is_recognized_despite_controller_clock_skew(controller):
     machines = submitted()
     controller.job["at"] -= 600
     machines.list(TAGS)
@@ -111,7 +113,7 @@ def test_a_job_whose_sbatch_timed_out_is_found_without_its_comment(controller):
     assert [one.id for one in process().list(TAGS)] == ["7"]
 
 
-def test_an_ended_job_keeps_its_cause_and_leaves_no_record(controller, tmp_path):
+def test_an_ended_slurm_job_keeps_its_cause_after_its_local_record_is_removed(controller, tmp_path):
     submitted()
     controller.job |= {"state": "TIMEOUT", "comment": "mine"}
     machines = process()

@@ -21,7 +21,7 @@ def test_a_command_can_use_srun(project, keys):
     assert result == ("n1 0\n" if keys else "n1\n")
 
 
-def test_a_python_that_only_knows_its_version_is_quoted_by_the_next_job(project, slurm):
+def test_the_error_output_of_a_broken_python_appears_in_the_slurm_nodes_failure(project, slurm):
     broken = '[ "$1" = -V ] && echo Python 3.11.2 && exit; echo no module encodings >&2; exit 1'
     (slurm.home / "broken").write_text(broken)
     project.write(SERVICE, 'python = "sh ~/broken"')
@@ -30,7 +30,7 @@ def test_a_python_that_only_knows_its_version_is_quoted_by_the_next_job(project,
     project.until(lambda nodes: quoted in (nodes[0]["last_failure"] or ""))
 
 
-def test_a_killed_job_is_named(project, slurm):
+def test_a_killed_slurm_batch_script_is_reported_with_its_signal(project, slurm):
     project.write(SERVICE)
     project.start("up")
     project.until_ready()

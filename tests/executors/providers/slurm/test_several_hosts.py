@@ -47,7 +47,7 @@ def test_srun_starts_a_task_on_each_host_and_a_stop_lets_them_save(project):
 
 @proof
 @pytest.mark.parametrize("name", ["INT", "USR1"])
-def test_the_stop_signal_reaches_the_tasks(project, name):
+def test_the_stop_signal_reaches_srun_tasks_on_every_host(project, name):
     save = f'trap "echo saved > task$SLURM_PROCID; exit" {name}; echo task $SLURM_PROCID'
     command = tasks(f"{save}; sleep 600 & wait", "exec")
     project.write(f'{TWO_HOSTS}stop_signal = "{name}"\n{command}')
@@ -59,7 +59,7 @@ def test_the_stop_signal_reaches_the_tasks(project, name):
 
 
 @proof
-def test_tasks_that_ignore_the_stop_are_killed_before_the_next_start(project, slurm):
+def test_restart_kills_srun_tasks_that_ignore_sigterm_and_keeps_the_slurm_job(project, slurm):
     script = 'trap "" TERM; exec sleep 600'
     project.write(f'{TWO_HOSTS}stop_time = "1s"\n{tasks(script)}')
     project.start("up")
@@ -73,7 +73,7 @@ def test_tasks_that_ignore_the_stop_are_killed_before_the_next_start(project, sl
 
 
 @proof
-def test_a_folder_that_only_one_host_has_is_refused(project):
+def test_a_multi_host_slurm_node_fails_if_state_dir_is_not_shared(project):
     project.write(TWO_HOSTS + tasks("touch task"), 'state_dir = "/dev/shm/nodes"')
     said = " ".join(project.run("up", code=None).split())
     assert "not all hosts of its job have its folder /dev/shm/nodes/" in said
@@ -81,7 +81,7 @@ def test_a_folder_that_only_one_host_has_is_refused(project):
 
 
 @proof
-def test_the_node_is_reached_where_its_batch_script_runs(project, slurm):
+def test_exec_on_a_multi_host_slurm_node_runs_on_the_batch_host_after_a_takeover(project, slurm):
     # Slurm would put a step on the host without one.
     project.write(f"{TWO_HOSTS}command = 'srun -N1 -n1 -w $(uname -n) sleep 600'")
     project.run("up", "-d")

@@ -31,7 +31,7 @@ def site(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("where", ["on a login node", *proofs("through ssh")])
-def test_a_full_cluster_is_named_and_listings_go_on(site, where):
+def test_nodes_wait_at_slurm_max_job_count_while_running_jobs_stay_monitored(site, where):
     project = site("MaxJobCount=2")
     login = project.through_login() if where == "through ssh" else ""
     project.write(f"count = 8\n{SERVICE}", login)
@@ -61,7 +61,7 @@ def test_a_host_whose_name_does_not_resolve_is_reached_by_its_address(project, s
 
 
 @pytest.mark.proof
-def test_closed_ports_of_srun_are_named(project, slurm):
+def test_a_firewall_blocking_srun_ports_is_shown_as_the_wait_reason(project, slurm):
     rule = "dport", "60001-60100", "blackhole"
     slurm.on_host("n1", "ip", "rule", "add", *rule)
     project.write(SERVICE)
@@ -74,7 +74,7 @@ def test_closed_ports_of_srun_are_named(project, slurm):
     project.until_ready()
 
 
-def test_a_job_has_the_functions_of_the_shell_and_no_variable_of_ours(project):
+def test_a_slurm_job_inherits_bash_functions_but_no_internal_variables(project):
     command = "module load cuda; echo $LOADED/$SLURM_TIME_FORMAT/$CLUSTER_RECONCILER_FUNCTIONS"
     project.write(f'shell = "bash"\ncommand = "{command} > result.txt"\n{RESULT}')
 
@@ -85,7 +85,7 @@ def test_a_job_has_the_functions_of_the_shell_and_no_variable_of_ours(project):
 
 @pytest.mark.proof
 @pytest.mark.parametrize("gang", ["", "count = 2\ntogether = true"], ids=["one node", "a gang"])
-def test_a_user_with_a_token_reaches_her_jobs(site, tmp_path, gang):
+def test_slurm_jobs_run_for_a_user_with_a_jwt_token(site, tmp_path, gang):
     (key := tmp_path / "slurm/jwt.key").parent.mkdir()
     key.touch(0o600)
     key.write_text(secrets.token_hex(32))

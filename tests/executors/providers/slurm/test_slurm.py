@@ -80,7 +80,7 @@ def test_a_job_gets_its_code_and_gpus_and_its_outputs_arrive(project, slurm, whe
 
 
 @pytest.mark.server
-def test_a_service_outlives_the_reconciler_and_srun_and_can_be_entered(project, slurm):
+def test_a_slurm_service_survives_a_takeover_and_supports_logs_and_exec(project, slurm):
     project.write(f"count = 2\n{SERVICE}")
     project.run("up", "-d", CUDA_VISIBLE_DEVICES="7")
     project.until_ready()
@@ -110,7 +110,7 @@ def test_a_service_outlives_the_reconciler_and_srun_and_can_be_entered(project, 
 
 
 @pytest.mark.server
-def test_a_queued_node_shows_why_keeps_its_place_and_a_cancel_is_named(project, slurm):
+def test_a_slurm_node_shows_its_queue_reason_keeps_its_job_and_reports_scancel(project, slurm):
     first = blocker(slurm)
     project.write(SERVICE)
     project.start("up")
@@ -136,14 +136,14 @@ def test_a_queued_node_shows_why_keeps_its_place_and_a_cancel_is_named(project, 
         pytest.param('gpu = "H100"', "has H100:1 (Slurm lists a100:4)", marks=proof),
     ],
 )
-def test_a_job_that_cannot_start_ends_up_with_the_cause(project, slurm, key, told):
+def test_up_fails_with_the_cause_when_a_slurm_job_can_never_start(project, slurm, key, told):
     project.write(f"{JOB}\n{key}")
     assert told in project.run("up", code=2)
     assert slurm.jobs() == {}
 
 
 @pytest.mark.server
-def test_an_sbatch_that_timed_out_is_adopted(project, slurm):
+def test_a_slurm_job_accepted_after_sbatch_timed_out_is_adopted(project, slurm):
     """The controller is frozen, and takes the job after sbatch has given up."""
     project.write(JOB)
     before = slurm.jobs("all")
@@ -160,7 +160,7 @@ def test_an_sbatch_that_timed_out_is_adopted(project, slurm):
 
 
 @pytest.mark.server
-def test_a_batch_script_that_fails_is_explained(project):
+def test_a_slurm_job_without_python_suggests_the_python_setting(project):
     project.write(SERVICE, 'python = "/opt/none/python3"')
     project.start("up")
     reason = project.until_failure()
@@ -168,7 +168,7 @@ def test_a_batch_script_that_fails_is_explained(project):
 
 
 @pytest.mark.server
-def test_doctor_tries_each_group_and_submits_nothing(project, slurm):
+def test_slurm_doctor_checks_each_group_without_submitting_jobs(project, slurm):
     others = {"long": 'time = "2h"', "big": 'memory = "1t"', "rare": 'gpu = "A100:8"'}
     tables = "".join(f'[groups.{n}]\nprovider = "hpc"\n{JOB}\n{k}\n' for n, k in others.items())
     project.write(f'{JOB}\ngpu = "A100"\n{tables}', project.through_login())
@@ -186,14 +186,14 @@ def test_doctor_tries_each_group_and_submits_nothing(project, slurm):
 
 
 @proof
-def test_the_example_runs(project, repository):
+def test_the_slurm_example_runs_and_produces_outputs(project, repository):
     (project.folder / "cluster.toml").write_text((repository / "examples/slurm.toml").read_text())
     project.run("up")
     assert " on box" in (project.folder / "outputs/trial-1/result.txt").read_text()
 
 
 @proof
-def test_without_slurm_the_error_names_login(project):
+def test_up_without_slurm_commands_suggests_a_login_node(project):
     project.write(JOB)
     (empty := project.folder / "empty").mkdir()
     (empty / "env").symlink_to("/usr/bin/env")
@@ -203,7 +203,7 @@ def test_without_slurm_the_error_names_login(project):
 
 @proof
 @pytest.mark.parametrize("where", ["on a login node", "through ssh"])
-def test_a_gang_meets_and_a_port_and_files_are_reached(project, where):
+def test_a_slurm_gang_connects_its_members_and_supports_cp_and_port_forward(project, where):
     server = "python3 -m http.server $MASTER_PORT"
     fetch = "python3 -c \"import os, urllib.request as u; u.urlopen('http://$MASTER_ADDR:$MASTER_PORT')\""
     project.write(
@@ -228,7 +228,7 @@ def test_a_gang_meets_and_a_port_and_files_are_reached(project, where):
 
 
 @pytest.mark.server
-def test_gc_cancels_what_a_dead_reconciler_has_left_and_nothing_else(project, slurm):
+def test_gc_cancels_only_the_slurm_jobs_left_by_a_dead_reconciler(project, slurm):
     words = "sbatch", "--parsable", "--output=/dev/null", "--comment={}", "--wrap=sleep 500"
     own = slurm.run("SLURM_CONF=/run/box/slurm.conf", *words, user=True).strip()
     project.write(f"{SERVICE}\n[groups.held]\nprovider = 'hpc'\nsbatch = '--hold'\n{SERVICE}")
@@ -247,7 +247,7 @@ def test_gc_cancels_what_a_dead_reconciler_has_left_and_nothing_else(project, sl
 
 
 @proof
-def test_preemption_is_named(project, slurm):
+def test_slurm_preemption_is_reported_as_the_failure_cause(project, slurm):
     project.write(SERVICE)
     project.start("up")
     project.until_ready()
@@ -256,14 +256,14 @@ def test_preemption_is_named(project, slurm):
 
 
 @proof
-def test_memory_is_named(project):
+def test_a_slurm_job_over_its_memory_limit_is_reported_as_out_of_memory(project):
     project.write("memory = '100m'\ncommand = '''python3 -c 'b\"x\" * 10**9' '''")
     project.start("up")
     assert "out of memory" in project.until_failure()
 
 
 @pytest.mark.server
-def test_a_requeued_job_is_replaced(project, slurm):
+def test_a_job_requeued_by_slurm_is_replaced_with_a_new_job(project, slurm):
     project.write(SERVICE)
     project.start("up")
     job = project.until_ready()[0]["machine"]
@@ -298,7 +298,7 @@ def test_outputs_are_fetched_before_the_wall_time(project, slurm):
 
 
 @proof
-def test_a_suspended_job_is_waited_for(project, slurm):
+def test_a_suspended_slurm_job_is_kept_until_resumed(project, slurm):
     project.write(SERVICE, 'lost_after = "20s"')
     project.start("up")
     job, pids = project.until_ready()[0]["machine"], project.sleepers()
@@ -316,7 +316,7 @@ def test_a_suspended_job_is_waited_for(project, slurm):
 
 @proof
 @pytest.mark.timeout(200)
-def test_a_controller_that_is_away_restarts_nothing_and_new_nodes_wait(project, slurm):
+def test_a_slurm_controller_outage_restarts_no_node_and_new_nodes_wait(project, slurm):
     project.write(SERVICE)
     project.run("up", "-d")
     project.until_ready()
@@ -339,7 +339,7 @@ def test_a_controller_that_is_away_restarts_nothing_and_new_nodes_wait(project, 
 
 @proof
 @pytest.mark.timeout(200)
-def test_two_hundred_queued_nodes_need_one_login(project, slurm):
+def test_two_hundred_queued_slurm_nodes_need_at_most_two_ssh_logins(project, slurm):
     project.write(f"count = 200\nsbatch = '--hold'\n{SERVICE}", project.through_login())
     logins = (slurm.folder / "sshd.log").read_text().count("Accepted")
     up = project.start("up")
@@ -353,7 +353,7 @@ def test_two_hundred_queued_nodes_need_one_login(project, slurm):
 
 
 @proof
-def test_the_reconciler_can_run_in_a_job_and_login_scripts_give_module(project, slurm):
+def test_up_works_inside_a_slurm_job_and_a_login_shell_provides_module(project, slurm):
     (slurm.home / ".bash_profile").write_text('module() { export LOADED="$2"; }\n')
     command = "module load cuda; echo $LOADED $SLURM_JOB_ID/$CUDA_VISIBLE_DEVICES > result.txt"
     project.write(f'shell = "bash -l"\n{JOB.replace("echo done > result.txt", command)}')
@@ -367,9 +367,7 @@ def test_the_reconciler_can_run_in_a_job_and_login_scripts_give_module(project, 
 
 
 @proof
-def test_the_login_host_may_have_slurm_only_in_a_login_shell_and_variables_of_its_own(
-    project, slurm
-):
+def test_slurm_works_on_a_login_host_with_a_minimal_path_and_interfering_variables(project, slurm):
     slurm.run("sh", "-c", "mkdir few; cd few; ln -s /usr/bin/env /bin/bash /bin/sh .", user=True)
     own = "PATH=$HOME/few SQUEUE_STATES=PD SLURM_LABELIO=1 SBATCH_WAIT=1"
     project.write(JOB, f'{project.through_login()}python = "env {own} /usr/bin/python3"')
@@ -389,7 +387,7 @@ def test_a_job_that_appears_long_after_its_sbatch_has_failed_is_adopted(project,
 
 
 @proof
-def test_a_state_folder_that_cannot_be_made_is_explained(project):
+def test_up_reports_a_slurm_state_dir_that_cannot_be_created(project):
     project.write(SERVICE, 'state_dir = "/scratch/alice"')
     project.start("up").wait_for("/scratch", "state_dir")
 
@@ -414,7 +412,7 @@ def test_a_job_that_ends_without_a_reconciler_is_not_run_again(project, slurm):
 
 
 @proof
-def test_a_long_queue_outlasts_the_timeouts_and_a_takeover(project, slurm):
+def test_a_queued_slurm_job_survives_the_endpoint_timeout_and_a_takeover(project, slurm):
     project.write(f"{SERVICE}\nsbatch = '--hold'", top='retry.endpoint_timeout = "15s"')
     project.start("up", "-d")
     job = project.until_waiting("JobHeldUser")[0]["machine"]
@@ -427,14 +425,16 @@ def test_a_long_queue_outlasts_the_timeouts_and_a_takeover(project, slurm):
 
 
 @proof
-def test_doctor_tries_the_state_folder(project):
+def test_slurm_doctor_reports_an_unwritable_state_dir(project):
     project.write(JOB, f'{project.through_login()}state_dir = "/scratch/alice"')
     assert "on login, /scratch/alice cannot be written" in project.run("doctor")
 
 
 @proof
 @pytest.mark.parametrize("changer", ["the user", "a submit filter"])
-def test_jobs_with_another_comment_and_name_are_taken_over_and_cancelled(project, slurm, changer):
+def test_slurm_jobs_with_edited_names_and_comments_are_taken_over_and_cancelled(
+    project, slurm, changer
+):
     if changer == "a submit filter":
         project.before("sbatch", 'set -- "$@" --comment=project=42 --job-name=site')
     project.write(f"{SERVICE}\n[groups.x]\nprovider = 'hpc'\nsbatch = '--hold'\n{SERVICE}")
@@ -455,7 +455,7 @@ def test_jobs_with_another_comment_and_name_are_taken_over_and_cancelled(project
 
 
 @pytest.mark.server
-def test_a_job_names_its_host_and_runs_on_an_avoided_one_if_no_other_is_left(project, monkeypatch):
+def test_a_slurm_job_runs_on_an_avoided_host_if_no_other_host_exists(project, monkeypatch):
     asked, submit = [], Clients.submit
     monkeypatch.setattr(Clients, "submit", lambda *given: asked.append(given[1]) or submit(*given))
 

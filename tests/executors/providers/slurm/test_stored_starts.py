@@ -35,7 +35,7 @@ def release(slurm):
 
 
 @pytest.mark.parametrize("keys", ["", 'poll_interval = "20s"'])
-def test_through_a_login_host(project, slurm, keys):
+def test_a_slurm_job_queued_through_a_login_host_runs_without_the_reconciler(project, slurm, keys):
     # given
     queued(project, project.through_login() + keys)
     project.kill()
@@ -51,7 +51,7 @@ def test_through_a_login_host(project, slurm, keys):
     assert paths_under(slurm.home, "cr-*") == []
 
 
-def test_without_a_shared_disk_the_reconciler_starts_it_and_says_so(project, slurm):
+def test_without_a_shared_disk_the_reconciler_starts_the_queued_job_and_reports_why(project, slurm):
     # given a state directory that the cluster does not see
     queued(project, "")
 

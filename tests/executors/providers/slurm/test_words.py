@@ -27,7 +27,7 @@ def options(group, provider=""):
     return sbatch_options(SlurmOptions.of(spec.shape.options))
 
 
-def test_only_what_is_given_is_sent():
+def test_a_slurm_group_without_settings_adds_no_sbatch_options():
     assert options("") == []
 
 
@@ -39,14 +39,14 @@ def test_a_group_overrides_and_clears_the_defaults_of_its_provider():
     ]  # fmt: skip
 
 
-def test_further_options_stay_text_and_a_gres_keeps_the_gpus():
+def test_extra_sbatch_options_pass_unchanged_and_gres_is_merged_with_gpu():
     given = """["--gres=scratch:9", "--nodes=2", "--exclusive", "--wckey='a $b'", "--time-min=5"]"""
     assert options(f"gpu = 2\nsbatch = {given}") == [
         "--gres=gpu:2,scratch:9", "--nodes=2", "--exclusive", "--wckey=a $b", "--time-min=5",
     ]  # fmt: skip
 
 
-def test_times_in_both_notations():
+def test_slurm_time_accepts_durations_and_slurm_notation():
     expected = {
         "4h": 240, "61s": 2, "04:00:00": 240, "0:00:30": 1, "2-0": 2880, "1-01:30": 1530,
         "1-00:00:01": 1441, "UNLIMITED": 0,
@@ -72,18 +72,18 @@ def test_times_in_both_notations():
         ('memory = "1g"\nsbatch = "--mem-per-cpu=1G"', "both memory and --mem-per-cpu"),
     ],
 )
-def test_a_wrong_key_is_refused_with_a_reason(keys, fault):
+def test_invalid_slurm_group_keys_are_rejected_with_a_reason(keys, fault):
     [said] = told(FILE.format("", keys))
     assert fault in said
 
 
-def test_a_login_is_a_host():
+def test_slurm_login_rejects_a_value_that_looks_like_an_ssh_option():
     [said] = told(FILE.format('login = "-oProxyCommand=x"', ""))
     assert "expected a host" in said
 
 
 @pytest.mark.parametrize(("keys", "warnings"), [("", 1), ('sbatch = "--exclusive"', 0)])
-def test_jobs_may_share_the_ports_of_a_host(keys, warnings):
+def test_slurm_replicas_with_the_same_port_get_a_warning_unless_exclusive(keys, warnings):
     loading = read(FILE.format("", f"count = 2\nready.port = 8000\n{keys}"))
     assert ["same host" in str(one) for one in loading.cautions] == [True] * warnings
 
@@ -107,11 +107,11 @@ hosts|old|infinite|5|gpu:4(S:0-1),tmp:100|ib,V100
         ("", "Tesla V100", 4, ("", "V100")),
     ],
 )
-def test_a_model_gets_the_name_that_the_site_has_given_it(partition, model, count, found):
+def test_a_gpu_model_maps_to_the_sites_gres_type_or_feature(partition, model, count, found):
     assert partitions.name_of_model(HOSTS, partition, model, count) == found
 
 
-def test_a_model_that_the_partition_lacks_is_refused_with_those_that_it_has():
+def test_a_gpu_model_missing_from_the_partition_is_refused_with_the_available_models():
     with pytest.raises(ProviderError, match=r"partition old has A100:1 .*without a type:4"):
         partitions.name_of_model(HOSTS, "old", "A100", 1)
 
@@ -121,7 +121,7 @@ def machine(state, reason="None", *, left="1:00", start="N/A", preempted="N/A", 
     return Job.read(line).machine(ADDRESS)
 
 
-def test_other_lines_are_no_jobs():
+def test_squeue_parser_skips_non_job_lines_and_ignores_invalid_comments():
     fields = "7|RUNNING|n1|1:00|1:00|1|2|N/A|0|0|p|5|u|q|a|node=1|None|name|"
     lines = "CLUSTER: a", "", f"7_[1-3]{fields[1:]}{{}}|"
     assert [Job.read(line) for line in lines] == [None] * 3
@@ -137,14 +137,14 @@ def test_a_running_job_has_its_tags_address_and_time_left():
     ]
 
 
-def test_a_wait_has_words_the_code_and_the_expected_start():
+def test_a_pending_slurm_job_shows_its_reason_code_explanation_and_expected_start():
     found = machine("PENDING", "Priority", start=4_102_488_000)
     assert "7 is queued: other jobs come first (Priority), expected to start Jan 0" in found.waiting
     assert (found.alive, found.is_queued, found.address) == (True, True, None)
     assert machine("PENDING", "NewCode").waiting == "Slurm job 7 is queued (NewCode)"
 
 
-def test_only_limits_on_one_job_mean_that_it_never_starts():
+def test_only_permanent_pending_reasons_mark_a_slurm_job_as_unable_to_start():
     never = {
         "PartitionTimeLimit", "PartitionConfig", "QOSMaxWallDurationPerJobLimit", "QOSMinGRES",
         "AssocMaxCpuPerJobLimit", "QOSMaxGRESPerJob", "DependencyNeverSatisfied",
@@ -166,13 +166,13 @@ def test_a_job_that_has_outlived_its_reservation_never_starts(reason):
 
 
 @pytest.mark.parametrize(("flags", "is_misfit"), [("", True), ("DenyOnLimit,Relative", False)])
-def test_a_limit_in_percent_is_not_compared_with_a_number_of_cores(flags, is_misfit):
+def test_a_relative_qos_limit_is_not_treated_as_a_cpu_count(flags, is_misfit):
     line = "7|PENDING|n/a|1:00|1:00|N/A|N/A|N/A|0|0|p|5|u|q|a|cpu=32|QOSMaxCpuPerUserLimit|cr|{}|"
     limits = Limits(lambda *_: f"q|{flags}|cpu=20", list)
     assert bool(limits.misfit(Job.read(line))) == is_misfit
 
 
-def test_a_job_may_still_start_in_another_of_its_partitions():
+def test_a_partition_limit_is_not_fatal_for_a_slurm_job_with_several_partitions():
     job = Job.read(
         "7|PENDING|n/a|1:00|1:00|N/A|N/A|N/A|0|0|a,b|5|u|q|a|node=1|PartitionTimeLimit|cr|{}|"
     )
@@ -196,7 +196,7 @@ def test_a_job_may_still_start_in_another_of_its_partitions():
         (machine("FAILED", "JobLaunchFailure", status=53), "53 (FAILED, JobLaunchFailure)", True),
     ],
 )
-def test_an_end_has_its_cause(found, cause, is_over):
+def test_slurm_end_states_are_translated_into_failure_causes(found, cause, is_over):
     assert cause in found.cause
     assert (found.alive, found.is_over) == (False, is_over)
 
@@ -225,7 +225,9 @@ def test_an_end_has_its_cause(found, cause, is_over):
         (255, "Socket timed out on send/recv operation", "unknown"),
     ],
 )
-def test_what_a_failure_of_sbatch_means(code, error, meaning):
+def test_sbatch_errors_are_classified_as_ambiguous_throttled_retryable_or_needing_the_user(
+    code, error, meaning
+):
     failure = failure_of_sbatch(Finished(code, "", f"sbatch: error: {error}\n"))
     holds = {
         "unknown": failure.error.disposition is Disposition.AMBIGUOUS,
@@ -251,18 +253,18 @@ def test_what_a_failure_of_sbatch_means(code, error, meaning):
         ("Unspecified error", "`partition`, `account`, `qos`, `time`, `cpus`, `memory`, `gpu` and `sbatch`"),
     ],
 )  # fmt: skip
-def test_a_refusal_names_the_key_that_it_points_to(error, advice):
+def test_an_sbatch_refusal_names_the_shape_file_key_to_check(error, advice):
     failure = failure_of_sbatch(Finished(1, "", error), lambda: ["cpu", "gpu"])
     assert str(failure).endswith(f"; check {advice}")
 
 
-def test_a_link_that_breaks_after_a_remark_of_sbatch_is_no_refusal():
+def test_a_disconnect_after_an_sbatch_notice_is_ambiguous_and_not_a_refusal():
     failure = failure_of_sbatch(Finished(255, "", "sbatch: using your default account\n"))
     assert failure.error.disposition is Disposition.AMBIGUOUS
 
 
 @pytest.mark.process
-def test_a_client_that_does_not_answer_is_named():
+def test_a_slurm_command_timeout_names_the_command():
     with pytest.raises(ProviderError, match=r"^`squeue` has not answered"):
         Programs().run(["env", "sleep", "60"], seconds=0.01, name="squeue")
 
@@ -271,7 +273,7 @@ def test_a_client_that_does_not_answer_is_named():
     ("command", "warnings"),
     [("srun python train.py", 1), ("srun torchrun train.py", 0), ("python my-srun x", 0)],
 )
-def test_a_gang_whose_members_would_train_alone_under_srun_is_told(command, warnings):
+def test_a_gang_command_using_srun_without_a_distributed_launcher_gets_a_warning(command, warnings):
     text = FILE.format("", "count = 2\ntogether = true").replace("serve", command)
     assert ['"--nodes=2 --nt' in str(one) for one in read(text).cautions] == [True] * warnings
 
@@ -285,7 +287,9 @@ def test_a_gang_whose_members_would_train_alone_under_srun_is_told(command, warn
         ('"""Trains."""\nos.system("""srun -n2 train""")', False),
     ],
 )
-def test_only_an_srun_that_a_script_may_run_splits_a_gang(tmp_path, script, is_one_job):
+def test_srun_in_a_scripts_code_splits_a_gang_into_jobs_but_srun_in_comments_does_not(
+    tmp_path, script, is_one_job
+):
     (tmp_path / "serve").write_text(script)
     keys = f'count = 2\ntogether = true\ncopy = "{tmp_path}"'
     [group] = read(FILE.format("", keys)).loaded.shape.groups

@@ -25,7 +25,7 @@ def write(user, lab, hosts, count, group=SERVICE):
     )
 
 
-def test_one_apply_adds_a_host_and_its_node_and_the_next_removes_another(user, lab):
+def test_apply_adds_and_removes_ssh_hosts_without_restarting_unaffected_nodes(user, lab):
     hosts = [lab.host(), lab.host()]
     write(user, lab, "h0", 1)
     user("up -d")
@@ -52,7 +52,7 @@ def test_one_apply_adds_a_host_and_its_node_and_the_next_removes_another(user, l
     assert_clean(hosts)
 
 
-def test_a_job_on_a_removed_host_goes_on_elsewhere_with_its_outputs(user, lab):
+def test_a_job_on_a_removed_ssh_host_resumes_on_another_host_with_its_outputs(user, lab):
     hosts = [lab.host(), lab.host()]
     (hosts[1].home / "end").touch()
     job = "command = 'basename ~ >> model; test -e ~/end || exec sleep 1000'"

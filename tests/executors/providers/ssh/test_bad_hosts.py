@@ -36,7 +36,7 @@ def tasks_on(host):
 
 @pytest.mark.proof
 @pytest.mark.parametrize("restart_on", ["same-machine", "new-machine"])
-def test_all_tasks_succeed_although_they_fail_on_one_of_three_hosts(user, lab, restart_on):
+def test_a_sweep_succeeds_by_avoiding_the_host_on_which_its_tasks_fail(user, lab, restart_on):
     broken = sweep(user, lab, 3, count=18, restart_on=restart_on)
 
     said = user("up")
@@ -47,7 +47,7 @@ def test_all_tasks_succeed_although_they_fail_on_one_of_three_hosts(user, lab, r
     assert len(tasks_on(broken)) <= 3
 
 
-def test_a_bad_host_is_known_after_a_kill_until_it_is_resumed(user, lab):
+def test_an_avoided_host_stays_avoided_after_a_takeover_until_hosts_resume(user, lab):
     sweep(user, lab, 2, count=2, retries=2)
     user("up -d --keep")
     until(lambda: "gets no more jobs" in user("status"), "the host is named")
@@ -62,7 +62,7 @@ def test_a_bad_host_is_known_after_a_kill_until_it_is_resumed(user, lab):
     user("down")
 
 
-def test_a_node_waits_for_a_host_that_is_not_avoided_unless_there_is_none(lab):
+def test_an_avoided_ssh_host_is_used_only_when_no_other_host_is_in_service(lab):
     names = [lab.host().name, lab.host().name]
     specs = workers(2).expand()
     first, second = (AttemptIdentity(1, name, n) for n, name in enumerate(specs, 1))

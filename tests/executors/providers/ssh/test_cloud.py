@@ -23,7 +23,7 @@ def cloud(lab, monkeypatch):
     return Cloud(lab)
 
 
-def test_a_lost_answer_and_a_slow_boot_make_one_machine(lab, cloud, start):
+def test_a_lost_create_reply_and_a_slow_boot_create_only_a_single_cloud_machine(lab, cloud, start):
     def create(*given):
         Cloud.create(cloud, *given)
         lab.hosts[0].power_off()
@@ -51,7 +51,7 @@ def test_a_machine_that_the_cloud_takes_away_is_replaced_soon(lab, cloud, start,
     assert list(cloud.machines) == ["h1"]
 
 
-def test_a_wrong_listing_costs_no_machine_that_answers(lab, cloud, start):
+def test_a_reachable_cloud_machine_missing_from_the_listing_is_not_replaced(lab, cloud, start):
     cluster = start(workers(1), provider=MachinesProvider(cloud))
     cluster.wait_converged(DEADLINE_S)
 
@@ -62,7 +62,7 @@ def test_a_wrong_listing_costs_no_machine_that_answers(lab, cloud, start):
     await_commands(lab.hosts, [1])
 
 
-def test_the_end_of_a_machine_that_was_never_seen_is_not_believed(cloud):
+def test_destroy_stays_unconfirmed_for_a_cloud_machine_not_yet_listed(cloud):
     cloud.settle_time, cloud.is_hiding = 60, True
     provider, identity = MachinesProvider(cloud), AttemptIdentity(1, "w-0", 1)
     handle = provider.create_lease(identity, workers(1).expand()["w-0"]).lease.handle
@@ -75,7 +75,9 @@ def test_the_end_of_a_machine_that_was_never_seen_is_not_believed(cloud):
     assert (early, late, cloud.machines) == (False, True, {})
 
 
-def test_another_key_than_the_pinned_one_is_refused(cloud, start, tmp_path):
+def test_a_cloud_machine_whose_host_key_differs_from_the_pinned_key_is_refused(
+    cloud, start, tmp_path
+):
     cloud.trust = {"host_key": new_key(tmp_path / "other")}
 
     with start(workers(1), provider=MachinesProvider(cloud)) as cluster:
@@ -84,7 +86,7 @@ def test_another_key_than_the_pinned_one_is_refused(cloud, start, tmp_path):
     assert cloud.machines == {}
 
 
-def test_only_the_first_key_is_trusted(lab, cloud, start):
+def test_trust_first_key_refuses_a_later_change_of_the_host_key(lab, cloud, start):
     cloud.trust = {"trust_first_key": True}
     cluster = start(workers(1), provider=MachinesProvider(cloud))
     cluster.wait_converged(DEADLINE_S)
@@ -97,7 +99,7 @@ def test_only_the_first_key_is_trusted(lab, cloud, start):
     assert "is not the expected one" in first(cluster, EventKind.WARNING, "host key")
 
 
-def test_a_wrong_answer_is_named(cloud, start):
+def test_a_plug_in_address_of_the_wrong_type_is_reported(cloud, start):
     cloud.address = lambda machine: "10.0.0.7"
 
     with start(workers(1), provider=MachinesProvider(cloud)) as cluster:
@@ -105,7 +107,9 @@ def test_a_wrong_answer_is_named(cloud, start):
 
 
 @pytest.mark.parametrize("returns", [False, True])
-def test_a_slow_address_is_used_and_keeps_no_machine(cloud, start, monkeypatch, returns):
+def test_a_slow_plug_in_address_call_is_awaited_but_does_not_block_drain(
+    cloud, start, monkeypatch, returns
+):
     monkeypatch.setattr(addresses, "ADDRESS_S", 0.05)
     answers = threading.Semaphore(0)
     cloud.address = lambda machine: (
@@ -131,7 +135,7 @@ def test_a_failing_login_is_printed_without_secrets(cloud, start, monkeypatch):
         assert "no login yet to 127.0.0.1: login: bad ***;" in first(cluster, EventKind.PROGRESS)
 
 
-def test_an_exception_names_method_file_and_line(cloud, start):
+def test_a_plug_in_exception_is_reported_with_method_file_and_line(cloud, start):
     cloud.address = lambda machine: {}["ip"]
     where = f"({__file__}, line {cloud.address.__code__.co_firstlineno})"
 
@@ -153,7 +157,7 @@ def test_mapped_ports_reach_the_endpoint(cloud):
     assert endpoint.peer_ports == ((29500, 41000),)
 
 
-def test_each_ssh_host_is_diagnosed_with_advice(lab):
+def test_doctor_checks_each_ssh_host_and_gives_advice_for_an_unreachable_host(lab):
     good, off = lab.host(), lab.host()
     off.power_off()
     provider = SshProvider([good.name, off.name], ssh_config=lab.config)

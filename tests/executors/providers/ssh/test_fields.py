@@ -10,7 +10,7 @@ pytestmark = pytest.mark.server
 
 
 @each_end
-def test_an_end_has_its_code_and_host(lab, start, command, boot, code, words):
+def test_an_ended_ssh_node_reports_its_exit_code_and_host(lab, start, command, boot, code, words):
     lab.host()
 
     cluster = start(workers(1, command, **boot))
@@ -18,7 +18,7 @@ def test_an_end_has_its_code_and_host(lab, start, command, boot, code, words):
     assert_end(cluster, code, words, "h0")
 
 
-def test_the_address_is_what_other_nodes_get(lab, start):
+def test_status_shows_the_same_ssh_node_address_that_an_address_reference_resolves_to(lab, start):
     lab.host()
 
     cluster = start(workers(1, "echo $PEER; sleep 99", env={"PEER": "address:w-0"}))

@@ -20,7 +20,7 @@ from tests.kits.waiting import DEADLINE_S, until
 
 
 @pytest.mark.process
-def test_copy_leaves_out_what_git_ignores(tmp_path):
+def test_copy_excludes_gitignored_files_exactly_like_git(tmp_path):
     app = tmp_path / "app"
     names = (
         ".env a.log keep.log top out/a x/out a.pyc a.pyx #a b1 bb c/d/e c/e f/g own q/r/s.t q/s.t"
@@ -47,7 +47,7 @@ def test_copy_leaves_out_what_git_ignores(tmp_path):
 
 
 @pytest.mark.server
-def test_a_stop_does_not_wait_for_the_packing(lab, start, tmp_path):
+def test_drain_does_not_wait_for_a_huge_copy_folder_to_be_packed(lab, start, tmp_path):
     lab.host()
     (tmp_path / "app").mkdir()
     run("truncate", "-s", "100G", tmp_path / "app/empty")
@@ -61,7 +61,9 @@ def test_a_stop_does_not_wait_for_the_packing(lab, start, tmp_path):
 
 
 @pytest.mark.server
-def test_a_folder_that_stays_is_named_and_its_node_is_replaced(lab, start, monkeypatch):
+def test_an_unremovable_node_folder_is_logged_and_the_node_is_still_replaced(
+    lab, start, monkeypatch
+):
     host, warned = lab.host(), []
     monkeypatch.setattr(node, "logger", SimpleNamespace(warning=lambda *said: warned.append(said)))
     cluster = start(workers(1))
@@ -90,7 +92,7 @@ def test_a_node_whose_folder_was_removed_gets_term(lab, start, is_attached):
     until((host.home / "saved").exists, "it saves")
 
 
-def test_a_held_lock_is_named_and_hides_no_place(tmp_path, monkeypatch):
+def test_a_held_host_lock_fails_new_claims_but_does_not_block_listing(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(directories, "LOCK_S", 0.05)
     host = directories.NodeDirectories(str(tmp_path))

@@ -28,7 +28,9 @@ LOCAL = 'name = "lab"\n[groups.w]\ncommand = "echo up; exec sleep 1000"\nready.o
     ],
     ids=["same", "renamed", "namesake", "another machine", "never seen", "another state_dir"],
 )
-def test_only_the_machine_that_had_the_node_can_clear_it(root, login, said, is_there):
+def test_an_abandoned_node_record_applies_only_to_the_machine_that_ran_the_node(
+    root, login, said, is_there
+):
     Abandoned(GPU1).store("place", {}, root)
     abandoned = Abandoned(login)
 
@@ -49,7 +51,7 @@ def give_up(user, lab):
 
 
 @pytest.mark.server
-def test_a_host_is_named_and_cleaned_after_its_provider_has_left_the_file(user, lab):
+def test_an_abandoned_host_is_reported_and_cleaned_after_its_provider_is_removed(user, lab):
     host, mend = give_up(user, lab)
     (user.folder / "cluster.toml").write_text(LOCAL)
 
@@ -67,7 +69,9 @@ def test_a_host_is_named_and_cleaned_after_its_provider_has_left_the_file(user, 
 @pytest.mark.server
 @pytest.mark.parametrize("verb", ["gc", *proofs("hosts", "down", "up --once")])
 @pytest.mark.parametrize("change", ["list", "state_dir", "alias"])
-def test_each_verb_cleans_a_host_that_the_file_names_no_more(user, lab, verb, change):
+def test_hosts_gc_down_and_up_handle_an_abandoned_host_no_longer_in_the_shape_file(
+    user, lab, verb, change
+):
     host, mend = give_up(user, lab)
     mend()
     file, other = user.folder / "cluster.toml", lab.host()
@@ -88,7 +92,7 @@ def test_each_verb_cleans_a_host_that_the_file_names_no_more(user, lab, verb, ch
 
 
 @pytest.mark.server
-def test_down_names_kept_outputs_and_a_host_can_be_forgotten(user, lab):
+def test_gc_forget_drops_an_abandoned_host_and_down_lists_its_kept_outputs(user, lab):
     host, mend = give_up(user, lab)
     assert "there are some on h0" in user("gc --forget h9", 2)
     notes = {file: file.read_bytes() for file in user.folder.glob("state*/*/abandoned/*")}

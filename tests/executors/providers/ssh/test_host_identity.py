@@ -44,13 +44,17 @@ def folder_of(tmp_path, monkeypatch):
         ({"boot": "2", "name": "login2", "hardware": "bb"}, "host-login2"),  # One alias for two.
     ],
 )
-def test_the_folder_follows_the_host(folder_of, later, folder):
+def test_a_host_keeps_its_state_folder_across_renames_and_a_clone_gets_its_own(
+    folder_of, later, folder
+):
     assert folder_of() == "host-gpu"
 
     assert [folder_of(**later), folder_of(**later), folder_of()] == [folder, folder, "host-gpu"]
 
 
-def test_a_folder_of_an_earlier_release_needs_its_name_or_a_place_as_proof(folder_of, tmp_path):
+def test_an_older_releases_host_folder_is_adopted_only_if_name_node_or_boot_id_match(
+    folder_of, tmp_path
+):
     for name, boot in ("a", "0"), ("b", "0"), ("c", "1"), ("d", "0"):
         (place := tmp_path / f"host-{name}/cr-{name}").mkdir(parents=True)
         (place / "start.json").write_text(json.dumps({"boot": boot}))
@@ -61,7 +65,7 @@ def test_a_folder_of_an_earlier_release_needs_its_name_or_a_place_as_proof(folde
     assert folder_of("h3", boot="4", hardware="0d") == "host-gpu"
 
 
-def test_a_damaged_record_costs_no_folder(folder_of, tmp_path):
+def test_a_host_keeps_its_state_folder_when_its_identity_file_is_corrupt(folder_of, tmp_path):
     (tmp_path / folder_of() / "host.json").write_text("[")
 
     assert [folder_of(), folder_of(name="other")] == ["host-gpu"] * 2
@@ -71,7 +75,9 @@ def test_a_damaged_record_costs_no_folder(folder_of, tmp_path):
     ("name", "address", "is_shared", "is_own"),
     [("old (1)", "aa", True, True), ("gpu (1)", "bb", True, False), ("gpu (1)", "bb", False, True)],
 )
-def test_a_local_node_knows_its_machine_after_a_boot(monkeypatch, name, address, is_shared, is_own):
+def test_the_local_machine_is_identified_by_hardware_address_if_the_disk_is_shared(
+    monkeypatch, name, address, is_shared, is_own
+):
     monkeypatch.setattr(processes, "machine_name", lambda: "gpu (1)")
     monkeypatch.setattr(processes, "hardware_address", lambda: "aa")
 
@@ -79,7 +85,9 @@ def test_a_local_node_knows_its_machine_after_a_boot(monkeypatch, name, address,
 
 
 @pytest.mark.server
-def test_hosts_of_one_name_and_home_keep_their_own_nodes_after_a_rename(lab, start, tmp_path):
+def test_hosts_sharing_a_hostname_and_home_keep_their_own_nodes_after_a_rename(
+    lab, start, tmp_path
+):
     hosts = [lab.isolated_host(), lab.isolated_host()]
     settings = {"store": tmp_path / "run.json", "unattended": 600, "state_dir": tmp_path / "home"}
     first = start(workers(2), **settings)
@@ -99,7 +107,7 @@ def test_hosts_of_one_name_and_home_keep_their_own_nodes_after_a_rename(lab, sta
 
 
 @pytest.mark.server
-def test_nodes_of_b118468_are_taken_over_also_on_a_renamed_host(user, lab, tmp_path):
+def test_nodes_of_an_older_release_are_taken_over_even_on_a_renamed_host(user, lab, tmp_path):
     if (old := released_build("b118468", tmp_path / "old")) is None:
         pytest.skip("needs the repository's history")
     hosts = [lab.isolated_host(), lab.isolated_host()]

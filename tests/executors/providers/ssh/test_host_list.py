@@ -45,11 +45,11 @@ def group(name, count, more=""):
         ("[fd00::7]:22", "[fd00::7]:22"),
     ],
 )
-def test_a_range_stands_for_its_hosts(read, text, names):
+def test_a_host_range_expands_to_individual_hosts(read, text, names):
     assert hosts_of(read(f"hosts = ['{text}']")) == names.split()
 
 
-def test_a_table_gives_each_of_its_hosts_the_settings_and_a_run_stores_them(read):
+def test_host_table_settings_apply_to_each_host_of_a_range_and_survive_storage(read):
     entry = "{ host = 'n[1-2]', slots = 4, address = '10.1.0.[5-6]', labels = ['ib'] }"
 
     loading = read(f"hosts = [{{ host = 'login' }}, {entry}]")
@@ -81,7 +81,7 @@ def test_a_table_gives_each_of_its_hosts_the_settings_and_a_run_stores_them(read
         ("7", "hosts[0]: expected a string"),
     ],
 )
-def test_a_wrong_entry_gets_one_fault(read, entry, said):
+def test_an_invalid_hosts_entry_gives_a_single_error(read, entry, said):
     [fault] = read(f"hosts = [{entry}]").faults
 
     assert said in str(fault)
@@ -121,19 +121,19 @@ def test_a_host_file_beside_the_shape_file_adds_its_hosts(read, content):
         ("a:8\n", "write `a slots=8`, or for a port `ssh://a:8`"),
     ],
 )
-def test_a_wrong_host_file_gets_one_fault_with_its_line(read, content, said):
+def test_an_invalid_hosts_file_gives_a_single_error_that_points_to_the_problem(read, content, said):
     [fault] = read("hosts_file = 'hosts'", file=content).faults
 
     assert fault.path == "providers.ssh.hosts_file"
     assert said in str(fault)
 
 
-def test_a_host_file_may_be_one_node_list_of_slurm(read):
+def test_a_hosts_file_may_contain_a_slurm_node_list(read):
     assert hosts_of(read("hosts_file = 'hosts'", file="n[1,3],login\n")) == ["n1", "n3", "login"]
 
 
 @pytest.mark.parametrize("word", ["!login", "^a100"])
-def test_a_negation_is_not_taken_for_a_misspelling(read, word):
+def test_a_negated_host_selector_is_reported_as_unsupported(read, word):
     [fault] = read(LAB, group("w", 1, f"hosts = '{word}'")).faults
 
     assert "no host can be excluded" in str(fault)
@@ -149,7 +149,7 @@ def test_hosts_are_chosen_by_label_pattern_range_or_name(words, chosen):
     assert len(chosen_by(words.split(), hosts)) == chosen
 
 
-def test_only_a_group_that_chooses_hosts_has_them_in_its_spec(read):
+def test_the_hosts_option_is_stored_only_for_a_group_that_selects_hosts(read):
     loading = read(LAB, group("any", 1) + group("some", 1, "hosts = 'a100'"))
 
     chosen = {"hosts": "a100", "enable": "hosts"}
@@ -169,14 +169,14 @@ def test_only_a_group_that_chooses_hosts_has_them_in_its_spec(read):
         (group("w", 40, "gpu = 1\ntogether = true"), "", ""),
     ],
 )
-def test_validate_tells_what_cannot_fit(read, groups, faults, cautions):
+def test_validate_reports_unknown_host_selectors_and_too_few_slots(read, groups, faults, cautions):
     loading = read(LAB, groups)
 
     for found, expected in (loading.faults, faults), (loading.cautions, cautions):
         assert [expected in str(one) for one in found] == [True] * bool(expected), found
 
 
-def test_a_plan_has_a_line_for_each_host_that_differs_and_none_for_their_order(read):
+def test_plan_lists_each_changed_host_and_ignores_host_order(read):
     old = read("hosts = ['a', 'b', 'c', 'd']\npython = 'python3'")
 
     report = plan_report(old, read("hosts = ['d', 'e', {host='b', slots=2}, 'a']\npython = 'py'"))
@@ -189,7 +189,7 @@ def test_a_plan_has_a_line_for_each_host_that_differs_and_none_for_their_order(r
     }
 
 
-def test_the_schema_knows_tables_host_files_and_the_choice_of_a_group(capsys):
+def test_json_schema_describes_host_tables_hosts_file_and_the_group_hosts_key(capsys):
     assert main(["schema"]) == 0
 
     tables = json.loads(capsys.readouterr().out)["$defs"]
@@ -218,6 +218,6 @@ def test_the_schema_knows_tables_host_files_and_the_choice_of_a_group(capsys):
         ({"hosts_file": "none"}, "hosts_file: expected a file that exists"),
     ],
 )
-def test_wrong_hosts_in_python_are_named(given, said):
+def test_ssh_provider_rejects_invalid_hosts_arguments(given, said):
     with pytest.raises(ValueError, match=said):
         SshProvider(**given)

@@ -35,7 +35,7 @@ def await_hint(user):
 
 
 @pytest.mark.server
-def test_a_project_that_is_not_up_shows_and_marks_its_hosts(user, lab):
+def test_hosts_lists_and_drains_hosts_while_the_run_is_not_up(user, lab):
     lab.host(), lab.host().power_off()
     write_project(user.folder, lab, {"w": workers(1)})
 
@@ -46,7 +46,7 @@ def test_a_project_that_is_not_up_shows_and_marks_its_hosts(user, lab):
     assert "h9" in user("hosts drain h9", 2)
 
 
-def test_the_table_has_the_gpus_and_nodes_of_each_host():
+def test_hosts_table_shows_the_slots_gpus_and_nodes_of_each_host():
     gpus = HostGpu(0, "A100", "w-0"), HostGpu(1, "A100")
     busy = HostView("a", "ssh", "up", slots=3, nodes=("w-0",), others=1, gpus=gpus, slots_taken=2)
 
@@ -60,7 +60,7 @@ def test_the_table_has_the_gpus_and_nodes_of_each_host():
     ]
 
 
-def test_nodes_that_take_no_slot_are_counted_beside_the_slots():
+def test_hosts_table_counts_gpu_nodes_separately_from_slots():
     gpus = HostGpu(0, "A100", "w-0"), HostGpu(1, "A100", "w-1")
 
     _, row = host_lines([HostView("a", "ssh", "up", slots=1, nodes=("w-0", "w-1"), gpus=gpus)])
@@ -68,7 +68,7 @@ def test_nodes_that_take_no_slot_are_counted_beside_the_slots():
     assert "0/1 +2 on GPUs" in row
 
 
-def test_wrong_words_are_refused_with_the_right_ones(user):
+def test_hosts_rejects_invalid_arguments_with_a_hint(user):
     assert "did you mean resume?" in user("hosts uncordon h0", 2)
     assert "a host is missing" in user("hosts gone", 2)
     assert "only with `hosts drain`" in user("hosts gone h0 --force", 2)
@@ -76,7 +76,7 @@ def test_wrong_words_are_refused_with_the_right_ones(user):
 
 
 @pytest.mark.server
-def test_the_hint_of_the_status_moves_the_nodes_of_a_dead_host(user, lab):
+def test_hosts_gone_as_suggested_by_status_moves_the_nodes_off_a_dead_host(user, lab):
     hosts = up(user, lab, 3, {"w": workers(2)})
     assert "answers" in user("hosts gone h0", 2)
     mend = cut_off(lab, hosts[0])
@@ -93,7 +93,7 @@ def test_the_hint_of_the_status_moves_the_nodes_of_a_dead_host(user, lab):
 
 
 @pytest.mark.server
-def test_after_a_stuck_down_a_new_start_works_and_later_ends_the_old_node(user, lab):
+def test_up_works_after_down_is_stuck_on_a_dead_host_and_the_old_node_is_cleaned_later(user, lab):
     # given a `down` that waits for a host with unfetched outputs
     command = "echo 1 > model; echo up; exec sleep 1000"
     hosts = up(user, lab, 2, {"w": workers(1, command=command, outputs=["model"])})
@@ -120,7 +120,7 @@ def test_after_a_stuck_down_a_new_start_works_and_later_ends_the_old_node(user, 
 
 
 @pytest.mark.server
-def test_a_mark_that_is_set_without_a_reconciler_lets_down_end(user, lab):
+def test_declaring_a_host_gone_without_a_reconciler_lets_down_finish(user, lab):
     hosts = up(user, lab, 2, {"w": workers(2)})
     user.kill()
     hosts[0].power_off()
@@ -134,7 +134,7 @@ def test_a_mark_that_is_set_without_a_reconciler_lets_down_end(user, lab):
 
 
 @pytest.mark.server
-def test_a_group_may_choose_early_replacement_without_a_restart(user, lab):
+def test_replace_after_applies_without_a_restart_and_moves_only_its_own_group(user, lab):
     hosts = up(user, lab, 3, {"early": workers(1), "safe": workers(1)}, "slots = 2")
     await_commands(hosts, [1, 1, 0])
     before = [host.processes("sleep") for host in hosts]
@@ -154,7 +154,7 @@ def test_a_group_may_choose_early_replacement_without_a_restart(user, lab):
 
 
 @pytest.mark.server
-def test_a_drain_moves_services_with_their_outputs_and_waits_for_jobs(user, lab):
+def test_hosts_drain_moves_services_with_their_outputs_and_waits_for_jobs(user, lab):
     # given a service and a job on the only host in use
     hosts = [lab.host(), lab.host()]
     command = "echo more >> state; echo up; exec sleep 1000"
@@ -184,7 +184,7 @@ def test_a_drain_moves_services_with_their_outputs_and_waits_for_jobs(user, lab)
 
 
 @pytest.mark.server
-def test_a_drain_stops_no_service_that_has_nowhere_to_go(user, lab, monkeypatch):
+def test_hosts_drain_keeps_a_service_running_when_no_other_host_has_room(user, lab, monkeypatch):
     monkeypatch.setattr(control, "NO_ROOM_S", 0.2)
     hosts = up(user, lab, 2, {"w": workers(3)}, "slots = 2")
     stays = max(node.node for node in connect().status().nodes if node.host == "h0")
@@ -198,7 +198,7 @@ def test_a_drain_stops_no_service_that_has_nowhere_to_go(user, lab, monkeypatch)
 
 
 @pytest.mark.server
-def test_a_forced_drain_starts_a_job_anew_with_its_outputs(user, lab):
+def test_hosts_drain_force_restarts_a_job_elsewhere_with_its_outputs(user, lab):
     job = {"count": 1, "command": JOB, "restart": "never", "outputs": ["model"]}
     hosts = up(user, lab, 2, {"job": job})
     until(lambda: paths_under(hosts[0].home, "model"), "it has begun")

@@ -64,7 +64,7 @@ def mac(tmp_path):
 
 
 @pytest.mark.server
-def test_a_background_job_on_ssh_hosts_outlasts_a_kill_and_brings_its_outputs(mac, lab, tmp_path):
+def test_on_macos_a_background_ssh_job_survives_a_takeover_and_delivers_outputs(mac, lab, tmp_path):
     hosts = [lab.host().name, lab.host().name]
     mac.folder.mkdir()
     (mac.folder / "train.sh").write_text(TRAIN)
@@ -94,7 +94,7 @@ def test_a_background_job_on_ssh_hosts_outlasts_a_kill_and_brings_its_outputs(ma
 
 
 @pytest.mark.server
-def test_a_job_runs_at_vast_and_so_does_a_law(mac, tmp_path):
+def test_on_macos_offers_up_and_conformance_work_with_vast(mac, tmp_path):
     with project_at_vast(tmp_path, speed=100) as project:
         project.write(f"image = 'pytorch/pytorch'\ncommand = 'date > model'\n{JOB}")
         mac.more = project.env
@@ -108,7 +108,7 @@ def test_a_job_runs_at_vast_and_so_does_a_law(mac, tmp_path):
 
 
 @pytest.mark.proof
-def test_a_job_runs_at_ec2(mac, tmp_path):
+def test_on_macos_a_job_runs_on_ec2(mac, tmp_path):
     with project_at_ec2(tmp_path) as project:
         project.write(f"[groups.worker]\ncommand = 'date > model'\n{JOB}")
 
@@ -119,7 +119,7 @@ def test_a_job_runs_at_ec2(mac, tmp_path):
 
 
 @pytest.mark.server
-def test_a_job_runs_in_a_container(mac):
+def test_on_macos_a_job_runs_in_a_docker_container(mac):
     mac.folder.mkdir()
     with own_engine("dockerd") as engine:
         (mac.folder / "cluster.toml").write_text(
@@ -133,7 +133,7 @@ def test_a_job_runs_in_a_container(mac):
 
 
 @pytest.mark.process
-def test_the_process_provider_says_that_it_needs_linux(mac):
+def test_on_macos_up_and_doctor_report_that_local_nodes_need_linux(mac):
     mac.folder.mkdir()
     (mac.folder / "cluster.toml").write_text("[groups.a]\ncommand = 'true'")
 
@@ -142,7 +142,7 @@ def test_the_process_provider_says_that_it_needs_linux(mac):
 
 
 @pytest.mark.process
-def test_every_module_can_be_imported(mac):
+def test_on_macos_every_module_can_be_imported(mac):
     code = (
         "import importlib, pkgutil, cluster_reconciler as top\n"
         "for one in pkgutil.walk_packages(top.__path__, 'cluster_reconciler.'):\n"
@@ -152,7 +152,7 @@ def test_every_module_can_be_imported(mac):
     subprocess.run([sys.executable, "-c", code], env=os.environ | mac.variables, check=True)
 
 
-def test_signals_of_nodes_keep_their_names(monkeypatch):
+def test_on_macos_node_signals_are_reported_with_their_linux_names(monkeypatch):
     on_linux = [how_it_ended(-number) for number in range(1, 34)]
 
     monkeypatch.setattr(sys, "platform", "darwin")
@@ -160,9 +160,7 @@ def test_signals_of_nodes_keep_their_names(monkeypatch):
     assert [how_it_ended(-number) for number in range(1, 34)] == on_linux
 
 
-def test_outputs_whose_names_differ_in_case_all_arrive_on_a_disk_that_ignores_it(
-    tmp_path, monkeypatch
-):
+def test_fetch_renames_outputs_that_collide_on_a_case_insensitive_disk(tmp_path, monkeypatch):
     def ignore_case(call, position):
         def make(*given, **options):
             above, name = os.path.split(given[position])

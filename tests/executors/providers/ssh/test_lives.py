@@ -69,7 +69,7 @@ def provider(lab):
         yield made
 
 
-def test_lives_share_a_folder_get_new_code_and_leave_their_outputs(provider, tmp_path):
+def test_remote_restarts_share_a_folder_receive_new_code_and_deliver_outputs(provider, tmp_path):
     old = code.snapshot(write(tmp_path / "old", {"a": "1\n", "gone": ""}), tmp_path)
     new = code.snapshot(write(tmp_path / "new", {"a": "2\n"}), tmp_path)
     inputs = str(write(tmp_path / "prepare-0", {"data": "in\n"})), str(tmp_path / "none")
@@ -89,7 +89,9 @@ def test_lives_share_a_folder_get_new_code_and_leave_their_outputs(provider, tmp
     assert len(lines) == 1 and "(scrap); to keep such files, name them in `outputs`" in lines[0]
 
 
-def test_short_tasks_share_one_login_and_one_worker_which_may_die(lab, provider, tmp_path):
+def test_short_ssh_tasks_share_a_login_and_a_worker_process_that_is_replaced_if_killed(
+    lab, provider, tmp_path
+):
     host = lab.host()
     hosts, seen = provider(), []
 
@@ -109,7 +111,7 @@ def test_short_tasks_share_one_login_and_one_worker_which_may_die(lab, provider,
     assert host.logins() == 1 and seen[0] == seen[1] != seen[2]
 
 
-def test_a_job_resumes_from_its_fetched_outputs_once(provider, tmp_path):
+def test_fetched_outputs_are_restored_only_for_the_first_start_on_a_machine(provider, tmp_path):
     fetched = str(write(tmp_path / "w-0", {"saved/step": "6\n"}))
     job = Job(provider(Here()), ("saved",))
 
@@ -120,7 +122,9 @@ def test_a_job_resumes_from_its_fetched_outputs_once(provider, tmp_path):
 
 
 @pytest.mark.parametrize(("code", "kept"), [(0, ["weights\n"]), (1, [])])
-def test_a_mistyped_output_keeps_the_files_of_a_success(lab, provider, tmp_path, code, kept):
+def test_a_successful_ssh_job_with_a_missing_output_keeps_its_files_on_the_host(
+    lab, provider, tmp_path, code, kept
+):
     host = lab.host()
     job = Job(provider(), ("modle",))
     job.start(1, f"echo weights > model; exit {code}").wait_end()
@@ -132,7 +136,7 @@ def test_a_mistyped_output_keeps_the_files_of_a_success(lab, provider, tmp_path,
     assert [path.read_text() for path in host.home.glob("**/kept/*/model")] == kept
 
 
-def test_a_fetch_that_cannot_write_closes_its_program_and_is_repeated(provider, tmp_path):
+def test_a_fetch_to_an_unwritable_folder_leaks_no_pipe_and_can_be_retried(provider, tmp_path):
     job, blocked = Job(provider(Here()), ("model",)), write(tmp_path, {"out": ""}) / "out"
     job.run(1, "truncate -s 5000000 model")
 
@@ -144,7 +148,7 @@ def test_a_fetch_that_cannot_write_closes_its_program_and_is_repeated(provider, 
     gc.collect()  # A pipe that is left open fails the test.
 
 
-def test_no_life_runs_twice_whatever_breaks_and_its_place_stays(lab, provider):
+def test_an_ssh_command_never_runs_twice_across_takeovers_disconnects_and_reboots(lab, provider):
     host, line = lab.host(), f"echo >> ~/starts; {SLEEP}"
     job = Job(provider())
     job.start(1, line).wait_joined()
@@ -182,7 +186,9 @@ def test_no_life_runs_twice_whatever_breaks_and_its_place_stays(lab, provider):
     assert_clean([host])
 
 
-def test_a_fetch_goes_on_after_a_cut_link(lab, provider, tmp_path, impatient, monkeypatch):
+def test_an_ssh_fetch_resumes_after_a_network_outage(
+    lab, provider, tmp_path, impatient, monkeypatch
+):
     monkeypatch.setattr(outputs, "POLL_S", 0.05)
     host, pieces, read_piece = lab.isolated_host(), [], bulk.Bulk._take
     job = Job(provider(), ("model",))
@@ -213,7 +219,7 @@ def test_a_fetch_goes_on_after_a_cut_link(lab, provider, tmp_path, impatient, mo
     ]
 
 
-def test_random_outputs_arrive_as_rsync_brings_them(lab, provider, tmp_path):
+def test_fetching_a_random_output_tree_over_ssh_matches_rsync(lab, provider, tmp_path):
     host, job = lab.host(), Job(provider(), ("tree",))
     job.run(1, "true")
     random_tree((work := host.places()[0] / "work") / "tree", random.Random(3))
@@ -224,7 +230,9 @@ def test_random_outputs_arrive_as_rsync_brings_them(lab, provider, tmp_path):
     assert described(tmp_path / "w-0") == as_rsync_brings(work, tmp_path / "rsync")
 
 
-def test_the_next_reconciler_asks_only_for_the_rest(lab, provider, tmp_path, monkeypatch):
+def test_a_fetch_resumed_after_a_takeover_transfers_only_the_missing_data(
+    lab, provider, tmp_path, monkeypatch
+):
     host, pieces, take = lab.host(), [], bulk.Bulk._take
     job = Job(provider(), ("model", "z.log"))
     job.run(1, "head -c 20000000 /dev/urandom > model; echo 1 > z.log")
@@ -257,7 +265,9 @@ def bound_by_modes():
 UNREADABLE = "mkdir -p out/shut; echo 1 > out/good; echo 2 > out/bad; chmod 0 out/bad out/shut"
 
 
-def test_an_unreadable_output_ends_the_fetch_and_stays_on_its_host(lab, provider, tmp_path):
+def test_an_unreadable_output_makes_the_fetch_incomplete_and_is_kept_on_the_ssh_host(
+    lab, provider, tmp_path
+):
     host, job = lab.host(), Job(provider(python=bound_by_modes()), ("out",))
     job.run(1, UNREADABLE)
 
@@ -272,7 +282,9 @@ def test_an_unreadable_output_ends_the_fetch_and_stays_on_its_host(lab, provider
     assert len([*host.home.glob("**/kept/*/out/bad")]) == 1
 
 
-def test_a_rented_machine_stays_until_its_unreadable_output_is_corrected(provider, tmp_path):
+def test_fetch_from_a_rented_machine_stays_retryable_until_an_unreadable_output_is_fixed(
+    provider, tmp_path
+):
     job = Job(provider(Here(), python=bound_by_modes()), ("out",))
     [work] = job.run(1, f"{UNREADABLE}; pwd")
 
@@ -288,7 +300,7 @@ def test_a_rented_machine_stays_until_its_unreadable_output_is_corrected(provide
     job.destroy()
 
 
-def test_a_silent_host_is_given_up_after_its_command_and_keeps_the_outputs(
+def test_an_unreachable_host_is_abandoned_after_its_command_stops_and_keeps_the_outputs(
     lab, provider, tmp_path, impatient, monkeypatch
 ):
     monkeypatch.setattr(node, "RECONNECT_S", 0.1)
@@ -315,7 +327,7 @@ def test_a_silent_host_is_given_up_after_its_command_and_keeps_the_outputs(
 
 
 @pytest.mark.parametrize("is_rented", [False, True])
-def test_an_exit_without_a_reconciler_is_reported_and_counted(
+def test_takeover_reports_an_unattended_remote_exit_and_counts_the_restart(
     lab, provider, start, tmp_path, is_rented
 ):
     lab.host()

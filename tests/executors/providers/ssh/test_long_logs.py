@@ -24,7 +24,7 @@ def waits_for_log(run):
 
 
 @pytest.mark.parametrize("is_away", [pytest.param(False, marks=pytest.mark.proof), True])
-def test_the_status_shows_the_wait_for_a_log_and_no_limit_cuts_it_off(user, lab, is_away):
+def test_a_long_log_on_a_slow_connection_shows_in_status_and_arrives_complete(user, lab, is_away):
     # given a log that takes longer to arrive than a node may take to connect
     SlowLine(lab, lab.host(), 1_500_000)
     go, done = user.folder / "go", user.folder / "done"

@@ -42,7 +42,9 @@ def starts(host):
     ("gpu", "slots", "fit"),
     [("", 1, 1), ("", 0, 0), ("A100", None, 2), ("A100", 1, 1), ("2", None, 1), ("L4", None, 0)],
 )
-def test_room_for_a_move_counts_slots_and_devices_once(monkeypatch, tmp_path, gpu, slots, fit):
+def test_nodes_fit_on_another_host_only_up_to_its_free_slots_and_gpus(
+    monkeypatch, tmp_path, gpu, slots, fit
+):
     rows = [f"GPU-{n}, {n}, 81920, 4, Disabled, Default, [N/A], NVIDIA A100" for n in range(2)]
     monkeypatch.setattr(
         ledger, "ask_here", lambda query: "" if "apps" in query else "\n".join(rows)
@@ -98,7 +100,7 @@ def test_a_job_moves_from_a_host_that_was_removed_while_no_reconciler_ran(user, 
         pytest.param({}, marks=pytest.mark.proof),
     ],
 )
-def test_a_node_leaves_a_host_that_cannot_take_its_code(user, lab, keys):
+def test_a_node_moves_to_another_host_when_its_code_cannot_be_copied(user, lab, keys):
     hosts = [lab.host(FULL), lab.host()]
     (user.folder / "app").mkdir()
     (user.folder / "app/large").write_bytes(os.urandom(1_000_000))
@@ -111,7 +113,7 @@ def test_a_node_leaves_a_host_that_cannot_take_its_code(user, lab, keys):
 
 
 @pytest.mark.proof
-def test_a_job_that_no_host_can_take_fails(user, lab):
+def test_a_job_fails_if_its_code_cannot_be_copied_to_any_host(user, lab):
     lab.host(FULL), lab.host(FULL)
     (user.folder / "app").mkdir()
     (user.folder / "app/large").write_bytes(os.urandom(1_000_000))
@@ -122,7 +124,7 @@ def test_a_job_that_no_host_can_take_fails(user, lab):
 
 
 @pytest.mark.proof
-def test_a_drain_fails_while_the_moved_service_is_down(user, lab):
+def test_hosts_drain_times_out_if_the_moved_service_does_not_start_again(user, lab):
     lab.host(), lab.host()
     command = 'test "$(basename ~)" = h0 && echo up && exec sleep 1000'
     write_project(user.folder, lab, {"w": workers(1, command=command)})
@@ -134,7 +136,7 @@ def test_a_drain_fails_while_the_moved_service_is_down(user, lab):
 
 
 @pytest.mark.proof
-def test_a_wait_for_a_drained_host_names_the_way_out(user, lab, monkeypatch):
+def test_up_waiting_for_a_drained_host_suggests_hosts_resume(user, lab, monkeypatch):
     monkeypatch.setattr(control, "NO_ROOM_S", 0.2)
     lab.host()
     write_project(user.folder, lab, {"w": workers(1)})

@@ -28,7 +28,7 @@ from tests.kits.waiting import DEADLINE_S, NEVER, NEVER_S, until
 
 
 @pytest.mark.server
-def test_nodes_are_spread_use_one_login_a_host_and_leave_nothing(lab, start):
+def test_ssh_nodes_spread_evenly_share_a_login_per_host_and_are_cleaned_up(lab, start):
     hosts = [lab.host(), lab.host()]
 
     with start(workers(24), slots=20) as cluster:
@@ -41,7 +41,9 @@ def test_nodes_are_spread_use_one_login_a_host_and_leave_nothing(lab, start):
 
 
 @pytest.mark.server
-def test_a_node_has_its_hosts_environment_and_no_file_has_its_secret(lab, start, monkeypatch):
+def test_an_ssh_node_gets_the_hosts_environment_and_its_secret_is_never_written_to_disk(
+    lab, start, monkeypatch
+):
     host = lab.host()
     monkeypatch.setenv("TOKEN", "open-sesame")
     line = "echo $HOME $CLUSTER_RECONCILER_ADDRESS $KEY slot $CLUSTER_RECONCILER_SLOT"
@@ -56,7 +58,7 @@ def test_a_node_has_its_hosts_environment_and_no_file_has_its_secret(lab, start,
 
 
 @pytest.mark.server
-def test_a_command_that_fails_on_one_host_is_named_and_moves_on(lab, start):
+def test_a_node_that_keeps_failing_on_an_ssh_host_is_reported_and_moved(lab, start):
     bad, good = lab.host(), lab.host()
     (good.home / "model").touch()
 
@@ -75,7 +77,9 @@ def test_a_command_that_fails_on_one_host_is_named_and_moves_on(lab, start):
 @pytest.mark.parametrize(
     ("victims", "cause"), [("sleep", "was ended by SIGKILL"), ("python", "its keeper has ended")]
 )
-def test_a_killed_node_comes_back_once_on_its_host(lab, start, victims, cause):
+def test_a_killed_ssh_node_restarts_on_the_same_host_without_a_duplicate(
+    lab, start, victims, cause
+):
     hosts = [lab.host(), lab.host()]
     cluster = start(workers(1))
     cluster.wait_converged(DEADLINE_S)
@@ -92,7 +96,7 @@ def test_a_killed_node_comes_back_once_on_its_host(lab, start, victims, cause):
 
 
 @pytest.mark.server
-def test_a_stop_gives_time_to_save_and_ends_daemons(tmp_path, lab, start):
+def test_stopping_an_ssh_node_allows_time_to_save_and_kills_daemons(tmp_path, lab, start):
     host = lab.host()
     saves = "trap 'sleep 0.2; touch ~/saved; exit' TERM; mkdir -p a/b; chmod 500 a; "
     shape = workers(
@@ -129,7 +133,7 @@ def test_two_reconcilers_share_the_slots_of_a_host(lab, start, tmp_path, monkeyp
     await_commands([host], [3])
 
 
-def test_of_many_claims_at_once_each_slot_goes_to_one(tmp_path, monkeypatch):
+def test_concurrent_claims_on_a_host_never_share_a_slot(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     agents = {f"n{number}": NodeDirectories(str(tmp_path)) for number in range(40)}
 
@@ -154,7 +158,7 @@ def test_a_stop_while_a_copy_is_unpacked_leaves_nothing(lab, start, tmp_path):
 
 
 @pytest.mark.server
-def test_a_folder_is_copied_as_it_is_at_each_start(lab, start, tmp_path):
+def test_each_restart_of_an_ssh_node_copies_the_current_folder_contents(lab, start, tmp_path):
     host, app, data = lab.host(), tmp_path / "app", os.urandom(2_000_000)
     for name in (".git/HEAD", "env/pyvenv.cfg", "deep/data"):
         (app / name).parent.mkdir(parents=True)
@@ -172,7 +176,7 @@ def test_a_folder_is_copied_as_it_is_at_each_start(lab, start, tmp_path):
 
 
 @pytest.mark.server
-def test_a_closed_connection_costs_no_node_and_no_line(lab, start):
+def test_an_ssh_disconnect_neither_restarts_the_node_nor_loses_output(lab, start):
     host = lab.host()
     cluster = start(workers(1, "while sleep 0.02; do echo $((n += 1)); done"))
     cluster.wait_converged(DEADLINE_S)
@@ -192,7 +196,7 @@ def test_a_closed_connection_costs_no_node_and_no_line(lab, start):
 
 
 @pytest.mark.server
-def test_nodes_end_when_the_reconciler_is_killed_and_the_next_one_cleans_up(lab, start):
+def test_ssh_nodes_end_when_the_reconciler_is_killed_and_the_next_run_cleans_up(lab, start):
     host = lab.host()
     program = f"""if True:
         import os
@@ -226,6 +230,6 @@ def test_a_close_without_a_drain_ends_the_nodes(monkeypatch, lab, start):
 
 
 @pytest.mark.parametrize("given", [{"hosts": "gpu1"}, {"hosts": ["-oX=y"]}, {"slots": 0}])
-def test_wrong_arguments_are_named(given):
+def test_ssh_provider_rejects_invalid_hosts_or_slots_and_names_the_argument(given):
     with pytest.raises(ValueError, match=f"^{next(iter(given))}: expected"):
         closing(SshProvider(**{"hosts": ["gpu1"], **given}))

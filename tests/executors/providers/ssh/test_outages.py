@@ -18,7 +18,7 @@ from tests.kits.waiting import DEADLINE_S, until
 pytestmark = [pytest.mark.server, pytest.mark.usefixtures("impatient")]
 
 
-def test_a_partition_of_most_hosts_shows_and_restarts_nothing(lab, start):
+def test_a_network_partition_marks_nodes_unreachable_and_restarts_none(lab, start):
     hosts = [lab.isolated_host() for _ in range(5)]
     cluster = start(workers(5), slots=3)
     cluster.wait_converged(DEADLINE_S)
@@ -39,7 +39,9 @@ def test_a_partition_of_most_hosts_shows_and_restarts_nothing(lab, start):
     assert_clean(hosts)
 
 
-def test_a_node_moves_only_after_it_has_stopped_on_its_silent_host(lab, start, tmp_path):
+def test_a_node_on_an_unreachable_host_is_replaced_only_after_its_command_has_stopped(
+    lab, start, tmp_path
+):
     hosts = [lab.isolated_host(), lab.isolated_host()]
     alone = f"trap '' TERM; flock -n {tmp_path}/only sleep 1000 || touch {tmp_path}/doubled"
     cluster = start(workers(1, alone, stop_time=0.5), lost_after=1)
@@ -54,7 +56,7 @@ def test_a_node_moves_only_after_it_has_stopped_on_its_silent_host(lab, start, t
     until(lambda: not hosts[0].places(), "its old place is removed")
 
 
-def test_a_power_cut_during_the_start_costs_one_restart(lab, start):
+def test_a_host_power_cut_during_startup_causes_a_single_restart(lab, start):
     host = lab.isolated_host()
     cluster = start(workers(1, f"cat ~/word; {SLEEP}", ready=ReadyCheck(output="mended")))
     await_commands([host], [1])
@@ -81,7 +83,9 @@ def test_a_node_that_ended_during_a_partition_gives_its_reason_afterwards(lab, s
     assert "exited with code 4: full (on h0)" in failure(cluster)
 
 
-def test_a_drain_names_the_node_on_a_silent_host_and_ends_it_later(lab, start):
+def test_drain_reports_a_node_on_an_unreachable_host_and_cleans_up_when_the_host_returns(
+    lab, start
+):
     hosts = [lab.isolated_host(), lab.isolated_host()]
     cluster = start(workers(2))
     cluster.wait_converged(DEADLINE_S)

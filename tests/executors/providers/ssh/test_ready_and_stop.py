@@ -15,7 +15,9 @@ pytestmark = pytest.mark.server
 
 
 @pytest.mark.parametrize("kind", ["hosts", "cloud"])
-def test_a_server_gets_ready_by_its_url_and_outlasts_its_client(lab, start, tmp_path, kind):
+def test_a_remote_server_passes_ready_http_and_is_stopped_after_its_client(
+    lab, start, tmp_path, kind
+):
     # Given a server, and a client that names it and has a stop_signal
     port, env = free_port(), master_in(tmp_path)
     command = f"trap 'echo server >>$RECORD; exit' TERM; ({serve(port)}) & wait"
@@ -38,7 +40,9 @@ def test_a_server_gets_ready_by_its_url_and_outlasts_its_client(lab, start, tmp_
     "kind",
     ["hosts", pytest.param("cloud", marks=pytest.mark.proof)],
 )
-def test_before_stop_runs_first_and_its_failure_is_reported(lab, start, tmp_path, kind):
+def test_remote_before_stop_runs_before_sigterm_and_its_failure_is_logged(
+    lab, start, tmp_path, kind
+):
     command = "trap 'echo TERM >>$RECORD; exit' TERM; echo up; sleep 1000 & wait"
     line, ready = "echo before >>$RECORD; echo no luck; exit 3", ReadyCheck(output="up")
     shape = workers(

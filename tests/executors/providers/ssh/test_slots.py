@@ -58,7 +58,7 @@ def kill_all(cluster, *hosts):
     until(lambda: not any(host.places() for host in hosts), "their folders are gone")
 
 
-def test_a_slot_passes_from_place_to_place_and_is_never_free_between(tmp_path):
+def test_a_slot_is_handed_to_the_next_attempt_without_becoming_free(tmp_path):
     ours, theirs = NodeDirectories(str(tmp_path)), NodeDirectories(str(tmp_path))
     assert [ours.claim(name, {}, 2) for name in ("cr-a-1", "cr-b-1")] == [0, 1]
     assert theirs.claim("cr-more", {}, 3) == 2
@@ -71,7 +71,7 @@ def test_a_slot_passes_from_place_to_place_and_is_never_free_between(tmp_path):
     assert "next-b" not in ours.listing()
 
 
-def test_the_places_of_an_agent_that_has_left_stay_taken_for_its_time(tmp_path):
+def test_slots_of_a_disconnected_agent_stay_reserved_until_its_timeout(tmp_path):
     for name, seconds in ("cr-short", 1e-9), ("cr-long", 600):
         agent = NodeDirectories(str(tmp_path))
         agent.claim(name, {}, 2)
@@ -83,7 +83,7 @@ def test_the_places_of_an_agent_that_has_left_stay_taken_for_its_time(tmp_path):
     assert found == {"cr-short": (False, False), "cr-long": (False, True)}
 
 
-def test_a_node_that_only_gpus_limit_uses_up_no_slot(tmp_path):
+def test_a_node_limited_only_by_gpus_does_not_count_against_host_slots(tmp_path):
     agent = NodeDirectories(str(tmp_path))
 
     slots = [agent.claim(f"cr-{n}", {}, limit) for n, limit in enumerate((None, None, 1, 1))]
@@ -92,7 +92,7 @@ def test_a_node_that_only_gpus_limit_uses_up_no_slot(tmp_path):
 
 
 @pytest.mark.server
-def test_groups_get_their_hosts_and_one_without_a_choice_leaves_those_to_them(lab, start):
+def test_groups_without_a_host_selector_leave_selected_hosts_to_other_groups(lab, start):
     lab.host(), lab.host()
     hosts = [SshHost("h0", slots=2, labels=("big",), address="fast.lab"), SshHost("h1", slots=3)]
 
@@ -103,7 +103,7 @@ def test_groups_get_their_hosts_and_one_without_a_choice_leaves_those_to_them(la
 
 
 @pytest.mark.server
-def test_nodes_that_all_restart_keep_their_places_against_another_run(lab, start):
+def test_restarting_nodes_keep_their_slots_while_another_run_waits(lab, start):
     hosts = [lab.host(), lab.host()]
     ours = start(shape(group("w", 4)), slots=2)
     before = places(ours, lab)
@@ -120,7 +120,9 @@ def test_nodes_that_all_restart_keep_their_places_against_another_run(lab, start
 
 
 @pytest.mark.server
-def test_a_kept_place_outlasts_its_reconciler_and_goes_when_its_node_does(lab, start, tmp_path):
+def test_a_reserved_slot_survives_a_takeover_and_is_freed_when_its_node_is_removed(
+    lab, start, tmp_path
+):
     host, kept_run = lab.host(), {"store": tmp_path / "run.json", "unattended": 600, "slots": 2}
     ours = start(shape(group("w", 2)), **kept_run)
     before = places(ours, lab)
@@ -143,7 +145,7 @@ def test_a_kept_place_outlasts_its_reconciler_and_goes_when_its_node_does(lab, s
 
 
 @pytest.mark.server
-def test_a_node_that_never_becomes_ready_stays_while_the_other_hosts_are_full(lab, start):
+def test_a_failing_node_keeps_its_slot_while_the_other_hosts_are_full(lab, start):
     hosts = [lab.host(), lab.host()]
     late = group("late", 1, f"test -e ~/model || exit 1; {SERVE}")
     cluster = start(shape(group("full", 1, hosts="h1"), late))
@@ -158,7 +160,7 @@ def test_a_node_that_never_becomes_ready_stays_while_the_other_hosts_are_full(la
 
 
 @pytest.mark.server
-def test_jobs_wait_for_a_place_without_using_a_try(lab, start):
+def test_jobs_wait_for_a_free_slot_without_using_a_try(lab, start):
     host = lab.host()
 
     cluster = start(shape(group("job", 3, "echo ran >> ~/log", restart="never")))
@@ -171,7 +173,7 @@ def test_jobs_wait_for_a_place_without_using_a_try(lab, start):
 
 
 @pytest.mark.server
-def test_a_job_that_is_queued_again_gives_its_place_to_the_one_whose_turn_it_is(lab, start):
+def test_a_requeued_job_releases_its_slot_to_the_next_job(lab, start):
     lab.host()
     second_try = (
         "cd; test -e $CLUSTER_RECONCILER_NODE || { touch $CLUSTER_RECONCILER_NODE; false; }"
@@ -192,7 +194,7 @@ def head_and_worker(way):
 
 @pytest.mark.server
 @pytest.mark.parametrize("way", ["address:head-0:8786", "gang"])
-def test_a_loopback_address_for_a_node_elsewhere_gets_a_warning(lab, start, way):
+def test_passing_a_loopback_address_to_a_node_on_another_host_gives_a_warning(lab, start, way):
     lab.host(), lab.isolated_host()
 
     cluster = start(head_and_worker(way))
@@ -202,7 +204,7 @@ def test_a_loopback_address_for_a_node_elsewhere_gets_a_warning(lab, start, way)
 
 
 @pytest.mark.server
-def test_the_address_of_a_host_is_what_a_node_elsewhere_gets(lab, start):
+def test_nodes_on_other_hosts_receive_a_hosts_configured_address(lab, start):
     _, far = lab.host(), lab.isolated_host()
     hosts = [{"host": "h0", "address": f"{lab.network}.1"}, "h1"]
 

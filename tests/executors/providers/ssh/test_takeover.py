@@ -27,7 +27,9 @@ def refusing(lab):
     return other
 
 
-def test_a_node_on_a_silent_host_is_kept_and_needs_no_copy(lab, resume, tmp_path):
+def test_takeover_keeps_a_node_on_an_unreachable_host_without_copying_code_again(
+    lab, resume, tmp_path
+):
     hosts, app = [lab.host(), lab.host()], tmp_path / "app"
     app.mkdir()
     leave(resume(workers(1), copy=app))
@@ -44,7 +46,7 @@ def test_a_node_on_a_silent_host_is_kept_and_needs_no_copy(lab, resume, tmp_path
     assert ([host.processes("sleep") for host in hosts], restarts(cluster)) == (before, 0)
 
 
-def test_a_node_on_a_host_that_left_the_list_is_stopped_and_moves(lab, resume):
+def test_takeover_moves_a_node_whose_host_was_removed_from_the_list(lab, resume):
     hosts = [lab.host(), lab.host()]
     leave(resume(workers(1)))
 
@@ -54,7 +56,9 @@ def test_a_node_on_a_host_that_left_the_list_is_stopped_and_moves(lab, resume):
     assert_clean(hosts[:1])
 
 
-def test_the_longer_times_of_the_earlier_process_count(lab, resume):
+def test_takeover_honors_the_previous_reconcilers_longer_timeouts_for_an_unreachable_node(
+    lab, resume
+):
     lab.host(), lab.host()
     leave(resume(shape := workers(1, stop_time=1200)))
 
@@ -65,7 +69,9 @@ def test_the_longer_times_of_the_earlier_process_count(lab, resume):
     assert (status.nodes[0].until - status.at).total_seconds() > 600 + 1200
 
 
-def test_a_node_on_a_host_that_stays_silent_moves_after_its_end(lab, resume, tmp_path, impatient):
+def test_takeover_replaces_an_unreachable_node_only_after_its_command_has_stopped(
+    lab, resume, tmp_path, impatient
+):
     hosts = [lab.host(), lab.host()]
     line = f"flock -n {tmp_path}/only sleep 1000 || touch {tmp_path}/doubled"
     leave(resume(shape := workers(1, line, stop_time=0.5), unattended=10, lost_after=1))

@@ -48,7 +48,9 @@ def job(lab):
 
 
 @pytest.mark.parametrize(("seed", "count"), [(0, 60), (1, 4)])
-def test_code_and_a_checkpoint_arrive_as_they_are(lab, job, tmp_path, seed, count):
+def test_random_code_and_checkpoint_trees_are_uploaded_unchanged_over_ssh(
+    lab, job, tmp_path, seed, count
+):
     host, chance = lab.host(), random.Random(seed)
     random_tree(tmp_path / "app/code", chance, count)
     random_tree(tmp_path / "w-0/saved", chance, count)
@@ -60,7 +62,7 @@ def test_code_and_a_checkpoint_arrive_as_they_are(lab, job, tmp_path, seed, coun
     started.destroy()
 
 
-def test_tasks_share_what_has_arrived_and_cannot_spoil_it(user, lab):
+def test_tasks_on_a_host_share_the_upload_cache_and_cannot_corrupt_each_others_code(user, lab):
     line = SlowLine(lab, host := lab.host())
     folder = app(user.folder)
     spoil = 'for f in ../../cache/*/*/*; do [ "$(cat $f)" = first ] && chmod u+w $f && echo worst >$f; done'
@@ -74,7 +76,7 @@ def test_tasks_share_what_has_arrived_and_cannot_spoil_it(user, lab):
     until(lambda: not caches(host), "the cache has gone with the run")
 
 
-def test_after_an_edit_only_that_file_is_sent(user, lab):
+def test_apply_uploads_only_the_edited_file(user, lab):
     line = SlowLine(lab, host := lab.host())
     folder = app(user.folder)
     service = {"copy": "app", "command": "cp train.py seen; exec sleep 1000"}
@@ -92,7 +94,9 @@ def test_after_an_edit_only_that_file_is_sent(user, lab):
     assert (seen.parent / "weights").read_bytes() == NOISE
 
 
-def test_a_slow_upload_outlasts_join_timeout_shows_its_progress_and_goes_on_after_a_cut(user, lab):
+def test_a_slow_upload_outlasts_join_timeout_shows_progress_and_resumes_after_a_disconnect(
+    user, lab
+):
     line = SlowLine(lab, host := lab.host(), rate=MB)
     app(user.folder)
     task = {"copy": "app", "command": "wc -c <weights >~/size", "restart": "never"}
@@ -130,7 +134,7 @@ def test_a_log_that_keeps_growing_in_the_folder_does_not_stop_the_copy(
     started.destroy()
 
 
-def test_a_file_that_cannot_be_read_is_named_and_nothing_starts(lab, job, tmp_path):
+def test_a_damaged_snapshot_fails_the_upload_and_the_command_does_not_start(lab, job, tmp_path):
     host = lab.host()
     saved = code.snapshot(app(tmp_path), tmp_path / "snapshots")
     tree = code.saved_tree(saved)
@@ -143,7 +147,7 @@ def test_a_file_that_cannot_be_read_is_named_and_nothing_starts(lab, job, tmp_pa
     started.destroy()
 
 
-def test_a_tree_that_cannot_fit_is_refused_before_it_is_sent(user, lab):
+def test_an_upload_too_large_for_the_host_disk_is_refused_before_the_transfer(user, lab):
     line = SlowLine(lab, lab.small_host(8))
     app(user.folder)
     write_project(user.folder, lab, {"job": {"copy": "app", "command": "true", "restart": "never"}})
@@ -152,7 +156,7 @@ def test_a_tree_that_cannot_fit_is_refused_before_it_is_sent(user, lab):
     assert line.sent < 3 * MB
 
 
-def test_a_tree_that_fits_only_once_is_not_kept_in_the_cache(user, lab):
+def test_tasks_succeed_when_the_host_disk_has_no_room_for_a_cached_second_copy(user, lab):
     lab.small_host(20)
     command = f"cmp weights {app(user.folder)}/weights"
     task = {"copy": "app", "command": command, "restart": "never", "count": 2, "parallel": 1}

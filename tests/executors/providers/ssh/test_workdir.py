@@ -24,7 +24,7 @@ def folder(user, monkeypatch):
     return made
 
 
-def test_steps_run_in_the_project_also_a_second_time(user, lab, folder):
+def test_dependent_ssh_jobs_run_in_the_project_workdir_on_repeated_runs(user, lab, folder):
     hosts, before = [lab.host(), lab.host()], write_steps(folder)
     table = f"kind = 'ssh'\nhosts = ['h0', 'h1']\nssh_config = '{lab.config}'"
     (folder / "cluster.toml").write_text(f"{STEPS}[providers.cluster]\n{table}")
@@ -38,7 +38,7 @@ def test_steps_run_in_the_project_also_a_second_time(user, lab, folder):
     assert not [path for host in hosts for path in host.home.glob("**/cr-*")]
 
 
-def test_exec_cp_and_checkpoints_reach_the_folder_on_the_host(user, lab, folder):
+def test_exec_cp_and_checkpoints_use_the_workdir_on_the_ssh_host(user, lab, folder):
     (there := lab.host().home / "there/ckpt").mkdir(parents=True)
     (there / "old").write_text("0")
     keys = {"workdir": "~/there", "checkpoints": ["ckpt"], "checkpoint_every": "1s"}
@@ -59,7 +59,9 @@ def test_exec_cp_and_checkpoints_reach_the_folder_on_the_host(user, lab, folder)
     assert not [*folder.glob("outputs/**/old")]
 
 
-def test_a_job_moves_to_the_host_that_has_its_folder_and_none_is_made(user, lab, folder):
+def test_a_job_moves_to_the_host_that_has_its_workdir_and_a_missing_workdir_is_not_created(
+    user, lab, folder
+):
     lacking, having = lab.host(), lab.host()
     (having.home / "there").mkdir()
     (having.home / "there/set").write_text("data")
@@ -73,7 +75,9 @@ def test_a_job_moves_to_the_host_that_has_its_folder_and_none_is_made(user, lab,
     assert not [*lacking.home.glob("t*"), *having.home.glob("typo")]
 
 
-def test_another_folder_with_the_same_path_is_not_taken_for_the_project(user, lab, monkeypatch):
+def test_a_relative_workdir_is_refused_if_the_host_has_a_different_folder_at_that_path(
+    user, lab, monkeypatch
+):
     host = lab.small_host(10)  # It has a disk of its own in the place of its home.
     monkeypatch.chdir(host.home)
     write_project(host.home, lab, {"w": {"workdir": ".", **JOB}})

@@ -29,7 +29,7 @@ def rent_and_get_killed(project):
 
 
 @pytest.mark.process
-def test_only_a_rental_needs_the_variable_of_image_login(project):
+def test_the_vast_image_login_variable_is_required_by_up_but_not_by_down(project):
     project.env["LOGIN"] = "-u me -p the-token ghcr.io"
     project.write(JOB, provider="image_login = 'env:LOGIN'")
     rent_and_get_killed(project)
@@ -44,7 +44,7 @@ def test_only_a_rental_needs_the_variable_of_image_login(project):
 
 
 @pytest.mark.process
-def test_another_account_neither_ends_nor_repeats_a_job_until_its_note_is_deleted(
+def test_another_vast_account_blocks_takeover_and_down_until_the_rental_record_is_deleted(
     project, tmp_path
 ):
     project.write(JOB)
@@ -78,7 +78,7 @@ def taken_over(fake, account, count=1):
 
 
 @pytest.mark.parametrize("restricted", [[], [KEY], [NEW]])
-def test_a_machine_is_not_gone_because_another_account_lacks_it(fake, restricted):
+def test_a_vast_machine_is_not_reported_gone_under_another_accounts_key(fake, restricted):
     fake.restricted = restricted
     later, [machine] = taken_over(fake, account=2)
 
@@ -97,7 +97,7 @@ def test_a_new_key_of_the_same_account_sees_that_a_machine_is_gone(fake, tmp_pat
     assert not [*tmp_path.glob("state/*/vast/*")]
 
 
-def test_without_user_read_one_listed_machine_shows_that_the_account_is_the_same(fake):
+def test_a_restricted_vast_key_proves_the_same_account_by_listing_a_known_machine(fake):
     fake.restricted = [KEY, NEW]
     later, [gone, left] = taken_over(fake, account=1, count=2)
     fake.answer("DELETE", f"/api/v0/instances/{gone}/", {}, {}, KEY)
@@ -106,7 +106,7 @@ def test_without_user_read_one_listed_machine_shows_that_the_account_is_the_same
     assert later.destroy(gone) and later.destroy(left)
 
 
-def test_the_key_that_rented_needs_no_user_read_and_is_not_stored(fake, tmp_path):
+def test_the_renting_vast_key_needs_no_user_read_permission_and_is_not_stored(fake, tmp_path):
     fake.restricted = [KEY]
     machine = rent(machines_of(fake))
     fake.answer("DELETE", f"/api/v0/instances/{machine}/", {}, {}, KEY)

@@ -46,7 +46,7 @@ def save(tmp_path):
     return lambda kind, key: (folder / f"vast_{kind}_key").write_text(key)
 
 
-def test_an_expired_login_proves_no_absence_and_says_how_to_get_a_key_that_lasts(fake, vast):
+def test_an_expired_vast_login_fails_list_and_destroy_and_suggests_a_permanent_key(fake, vast):
     rental = running(fake, vast)
 
     fake.expired = [KEY]
@@ -57,7 +57,7 @@ def test_an_expired_login_proves_no_absence_and_says_how_to_get_a_key_that_lasts
     assert fake.existing() == [rental]
 
 
-def test_the_saved_session_is_used_and_a_new_one_is_found_without_a_restart(fake, save):
+def test_a_renewed_vast_two_factor_session_is_picked_up_without_a_restart(fake, save):
     save("api", KEY)
     save("tfa", SESSION)
     fake.sessions = [SESSION, "the-next-session"]
@@ -73,7 +73,7 @@ def test_the_saved_session_is_used_and_a_new_one_is_found_without_a_restart(fake
     assert vast.destroy(machine) and not fake.existing()
 
 
-def test_a_session_is_the_key_only_if_there_is_no_other(monkeypatch, save):
+def test_a_saved_vast_api_key_takes_precedence_over_a_two_factor_session(monkeypatch, save):
     monkeypatch.delenv("VAST_API_KEY")
     save("tfa", SESSION)
     assert account_key(None) == SESSION
@@ -83,7 +83,7 @@ def test_a_session_is_the_key_only_if_there_is_no_other(monkeypatch, save):
     assert account_key(None) == KEY
 
 
-def test_the_session_of_another_saved_key_is_not_used(fake, save):
+def test_a_vast_two_factor_session_of_a_different_api_key_is_not_used(fake, save):
     save("api", KEY)
     vast, fake.sessions = machines_of(fake), [SESSION]
 
@@ -120,7 +120,9 @@ REPLIES = [  # With the words to show, and whether it proves that nothing was do
 
 
 @pytest.mark.parametrize("call", ["search", "create", "list", "destroy", "manage", "user", "logs"])
-def test_an_unknown_answer_is_shown_in_its_words_and_is_never_gone_or_done(fake, vast, call):
+def test_an_unexpected_vast_response_raises_an_error_quoting_the_text_without_secrets(
+    fake, vast, call
+):
     machine = str(running(fake, vast).id)
     method, *arguments = {
         "search": (vast.offers, ANY), "create": (rent, vast), "list": (vast.list, {}),
@@ -142,7 +144,9 @@ def test_an_unknown_answer_is_shown_in_its_words_and_is_never_gone_or_done(fake,
 
 @pytest.mark.process
 @pytest.mark.parametrize("client", ["curl", "wget", "python"])
-def test_a_try_of_the_timer_fails_unless_its_success_is_confirmed(fake, vast, tmp_path, client):
+def test_vast_self_destruct_command_fails_unless_the_api_confirms_success(
+    fake, vast, tmp_path, client
+):
     # given an image that has only this client
     if not (program := sys.executable if client == "python" else shutil.which(client)):
         pytest.skip(f"{client} is not installed")
@@ -164,7 +168,7 @@ def test_a_try_of_the_timer_fails_unless_its_success_is_confirmed(fake, vast, tm
     assert (tried().returncode, fake.existing()) == (0, [])
 
 
-def test_our_key_is_attached_again_after_each_unknown_answer(fake, vast):
+def test_attaching_the_ssh_key_is_retried_after_each_unexpected_vast_response(fake, vast):
     rental = running(fake, vast)
     vast.let_in(str(rental.id))
 
@@ -183,7 +187,9 @@ def test_our_key_is_attached_again_after_each_unknown_answer(fake, vast):
         ((503, {"msg": "The server is already busy"}), 2),
     ],
 )
-def test_only_a_refusal_proves_that_our_key_is_attached_already(fake, vast, reply, tries):
+def test_an_already_attached_reply_stops_ssh_key_retries_but_a_server_error_does_not(
+    fake, vast, reply, tries
+):
     vast.let_in(str(running(fake, vast).id))
     fake.replies = {"attach": reply}
 
@@ -194,7 +200,7 @@ def test_only_a_refusal_proves_that_our_key_is_attached_already(fake, vast, repl
 
 
 @pytest.mark.process
-def test_a_refused_key_is_a_warning_until_it_is_attached(fake):
+def test_a_refused_ssh_key_attachment_shows_a_warning_until_a_retry_succeeds(fake):
     with closing(VastProvider(**fake.settings())) as provider:
         provider.send_notices_to(heard := Told())
         lease = provider.create_lease(attempt(0), replace(spec(), shape=ANY)).lease
@@ -209,7 +215,7 @@ def test_a_refused_key_is_a_warning_until_it_is_attached(fake):
         assert not any(heard.warnings.values())
 
 
-def test_a_rate_limit_is_shown_in_its_words(fake, vast):
+def test_a_vast_rate_limit_error_quotes_the_server_message_without_secrets(fake, vast):
     fake.replies = {"destroy": (429, {"msg": ODD})}
 
     assert "(odd *** ***)" in str(error_of(vast.destroy, "1"))
@@ -218,7 +224,7 @@ def test_a_rate_limit_is_shown_in_its_words(fake, vast):
 @pytest.mark.process
 @pytest.mark.parametrize("relabel", [lambda _: None, lambda _: "best", lambda old: f"{old} keep"])
 @pytest.mark.parametrize("is_takeover", [False, True])
-def test_a_relabelled_machine_stays_on_the_books(fake, relabel, is_takeover):
+def test_a_relabelled_vast_machine_is_still_listed_for_its_node(fake, relabel, is_takeover):
     node = replace(spec(), shape=ANY)
     with closing(VastProvider(**fake.settings())) as first:
         lease = first.create_lease(attempt(0), node).lease
@@ -232,7 +238,7 @@ def test_a_relabelled_machine_stays_on_the_books(fake, relabel, is_takeover):
     assert (listed.identity, listed.lease.lease_id) == (attempt(0), lease.lease_id)
 
 
-def test_new_words_for_a_missing_instance_do_not_block_its_end(fake, vast):
+def test_vast_destroy_succeeds_for_a_missing_instance_despite_an_unknown_error_code(fake, vast):
     fake.replies = {"destroy": (404, {"error": "invalid_id"})}
 
     assert vast.destroy("1")
@@ -251,7 +257,7 @@ def test_new_words_for_a_missing_instance_do_not_block_its_end(fake, vast):
         ("OCI runtime create failed: permission denied: unknown", True, False, True),
     ],
 )
-def test_a_machine_without_its_image_is_replaced_at_once_only_if_its_host_may_be_at_fault(
+def test_vast_image_errors_are_attributed_to_either_the_image_or_the_host(
     message, has_login, has_run, is_replaced
 ):
     instances, row = Instances("key", 600, 60, has_login=has_login), {"id": 1, "image_uuid": "a"}
@@ -263,7 +269,7 @@ def test_a_machine_without_its_image_is_replaced_at_once_only_if_its_host_may_be
     assert message in machine.cause
 
 
-def test_a_registry_login_is_in_no_message(fake):
+def test_the_registry_password_is_hidden_in_api_and_validation_errors(fake):
     fake.replies = {"user": (400, {"error": "wrong password t0ken"})}
     api = Api(fake.url, KEY, "-u me -p t0ken ghcr.io")
 
@@ -283,7 +289,7 @@ def test_a_registry_login_is_in_no_message(fake):
         ("apt", "", False),
     ],
 )
-def test_the_log_of_the_first_machine_without_sshd_is_shown(
+def test_vast_boot_log_is_shown_when_login_fails_and_a_broken_sshd_releases_the_machine(
     fake, monkeypatch, line, then, is_fatal
 ):
     monkeypatch.setattr(logins, "LOG_S", 0.05)

@@ -41,7 +41,7 @@ def shape(**options):
 # -- offers ---------------------------------------------------------------------------------------
 
 
-def test_each_wish_excludes_an_offer_and_the_price_has_the_disk(fake, vast):
+def test_each_requirement_filters_vast_offers_and_the_price_includes_the_disk(fake, vast):
     lacks = {
         "gpu_name": "RTX 3090", "num_gpus": 1, "gpu_ram": 12000, "disk_space": 99, "inet_down": 9,
         "inet_up": 9, "reliability": 0.5, "verification": "unverified", "cuda_max_good": 11.8,
@@ -63,7 +63,7 @@ def test_each_wish_excludes_an_offer_and_the_price_has_the_disk(fake, vast):
     ("given", "name"),
     [("4090", "RTX 4090"), ("rtx3080ti", "RTX 3080 Ti"), ("A100", "A100 SXM4"), ("t4", "Tesla T4")],
 )
-def test_a_model_may_be_written_as_people_say_it(given, name):
+def test_informal_gpu_model_names_map_to_vast_names(given, name):
     assert name in spellings(given)
 
 
@@ -77,7 +77,7 @@ def test_a_model_may_be_written_as_people_say_it(given, name):
         ({"gpu": "RTX 409"}, "check its spelling, or choose one of RTX 4090"),
     ],
 )  # fmt: skip
-def test_without_an_offer_the_wish_that_excludes_most_is_named(fake, vast, options, said):
+def test_no_matching_vast_offer_names_the_most_restrictive_requirement(fake, vast, options, said):
     errors = [error_of(vast.offers, shape(**options)) for _ in range(2)]
 
     assert all(said in str(error) and error.error.needs_user for error in errors)
@@ -85,7 +85,9 @@ def test_without_an_offer_the_wish_that_excludes_most_is_named(fake, vast, optio
 
 
 @pytest.mark.parametrize(("options", "bid"), [({}, 0.18), ({"max_price": "0.165"}, 0.16)])
-def test_a_bid_lies_above_the_least_one_and_within_max_price(fake, vast, options, bid):
+def test_a_vast_spot_bid_exceeds_the_minimum_bid_and_stays_within_max_price(
+    fake, vast, options, bid
+):
     wanted = shape(spot="true", **options)
     best = vast.offers(wanted)[0]
 
@@ -115,7 +117,9 @@ def test_without_a_model_only_nvidia_cards_on_x86_are_offered(fake, vast):
         ({"inet_up_cost": 0.04}, {"max_traffic_price": 0.05}),
     ],
 )
-def test_an_offer_below_a_floor_needs_the_key_that_the_message_names(fake, vast, lack, keys):
+def test_a_vast_offer_below_a_default_minimum_is_available_once_the_named_key_is_lowered(
+    fake, vast, lack, keys
+):
     plain, lowered = (Group("w", provider="vast", image="a", command="a", **k) for k in ({}, keys))
     fake.offers = [offer(0, **lack), offer(1)]
 
@@ -130,13 +134,15 @@ def test_an_offer_below_a_floor_needs_the_key_that_the_message_names(fake, vast,
     ("lack", "said"),
     [({"inet_up": 9}, "the default floor min_up_mbps"), ({"dph_base": 9}, "can be met from $9")],
 )
-def test_a_floor_or_price_is_named_although_many_cheaper_offers_lack_a_wish(fake, vast, lack, said):
+def test_the_blocking_minimum_or_price_is_named_despite_many_cheaper_unsuitable_offers(
+    fake, vast, lack, said
+):
     fake.offers = [*(offer(n) for n in range(150)), offer(150, num_gpus=2, **lack)]
 
     assert said in str(error_of(vast.offers, shape(gpu="2", max_price="5")))
 
 
-def test_cpus_and_memory_are_the_least_that_an_offer_has(fake, vast):
+def test_cpus_and_memory_are_minimums_for_vast_offers(fake, vast):
     fake.offers = [offer(0, cpu_cores_effective=4), offer(1, cpu_ram=16000), offer(2)]
     group = Group("w", provider="vast", image="a", command="a", cpus=8, memory="32g")
 
@@ -145,13 +151,13 @@ def test_cpus_and_memory_are_the_least_that_an_offer_has(fake, vast):
     ]
 
 
-def test_a_version_of_cuda_hides_no_new_card(fake, vast):
+def test_min_cuda_does_not_exclude_newer_gpus_from_vast_offers(fake, vast):
     fake.offers = [offer(0, gpu_name="H100 SXM", compute_cap=900)]
 
     assert [one.id for one in vast.offers(shape(gpu="H100", min_cuda="12.4"))] == ["1000"]
 
 
-def test_an_offer_with_an_odd_price_hides_no_other(fake, vast):
+def test_vast_offers_with_a_negative_or_nan_price_are_skipped(fake, vast):
     fake.offers = [offer(0, dph_base=-1), offer(1, dph_base=float("nan")), offer(2)]
 
     assert [one.id for one in vast.offers(ANY)] == ["1002"]
@@ -174,7 +180,7 @@ def test_a_machine_is_listed_with_its_tags_price_and_mapped_ports(fake, vast):
     assert [vast.destroy(machine.id), vast.destroy(machine.id), vast.list({})] == [True, True, []]
 
 
-def test_a_lost_reply_is_not_repeated_and_a_taken_offer_is_gone(fake, vast):
+def test_vast_rent_is_ambiguous_after_a_lost_reply_and_reports_a_taken_offer_as_gone(fake, vast):
     order, fake.loses = Order("name", TAGS, ANY, vast.offers(ANY)[0]), {"create": 1}
 
     assert error_of(vast.rent, order).error.disposition is Disposition.AMBIGUOUS
@@ -185,7 +191,9 @@ def test_a_lost_reply_is_not_repeated_and_a_taken_offer_is_gone(fake, vast):
 
 
 @pytest.mark.parametrize(("offers", "needs_user"), [(9, [False, False, True]), (2, [False, True])])
-def test_a_refused_offer_is_passed_over_until_several_are_refused(fake, vast, offers, needs_user):
+def test_refused_vast_offers_are_skipped_until_repeated_refusals_need_user_action(
+    fake, vast, offers, needs_user
+):
     del fake.offers[offers:]
     fake._create = lambda number, **_: fake_vast.refusal(400, "invalid_args", f"no {number}")
 
@@ -195,7 +203,7 @@ def test_a_refused_offer_is_passed_over_until_several_are_refused(fake, vast, of
     assert [error.error.needs_user for error in errors] == needs_user
 
 
-def test_the_spend_limit_of_a_new_account_needs_the_user(fake, vast):
+def test_the_vast_spend_limit_error_suggests_verifying_the_account_email(fake, vast):
     fake._create = lambda _number, **_: fake_vast.refusal(400, "spend_rate_limit", "")
 
     error = error_of(rent, vast)
@@ -203,7 +211,7 @@ def test_the_spend_limit_of_a_new_account_needs_the_user(fake, vast):
     assert error.error.needs_user and "verify the account's email" in str(error)
 
 
-def test_a_stopped_machine_is_started_once_there_is_credit(fake, vast):
+def test_resuming_a_stopped_vast_machine_fails_until_the_account_has_credit(fake, vast):
     rental = running(fake, vast)
     fake.credit = 0
     fake.stop(rental.id)
@@ -216,7 +224,7 @@ def test_a_stopped_machine_is_started_once_there_is_credit(fake, vast):
     until(lambda: vast.list({})[0].address, "it has an address")
 
 
-def test_an_unusable_ssh_key_rents_nothing_but_prevents_no_destroy(fake, vast, tmp_path):
+def test_a_missing_ssh_key_blocks_vast_offers_but_not_destroy(fake, vast, tmp_path):
     rental = running(fake, vast)
     provider = VastProvider(ssh_key=tmp_path / "missing", **fake.settings())
 
@@ -226,14 +234,14 @@ def test_an_unusable_ssh_key_rents_nothing_but_prevents_no_destroy(fake, vast, t
 
 
 @pytest.mark.process
-def test_a_damaged_key_of_our_own_is_replaced(tmp_path):
+def test_a_corrupt_generated_vast_login_key_is_regenerated(tmp_path):
     file, public = login_key(None)
     Path(file).write_text("")
 
     assert login_key(None)[1] not in {public, ""}
 
 
-def test_a_refusal_for_the_rate_says_how_long_to_wait(fake):
+def test_a_vast_rate_limit_raises_throttled_with_the_retry_delay(fake):
     fake.speed = 1
     vast = machines_of(fake)
     rent(vast)
@@ -245,7 +253,7 @@ def test_a_refusal_for_the_rate_says_how_long_to_wait(fake):
     assert all(getattr(vast.traits.pace, name) > s for name, s in fake_vast.INTERVALS.items())
 
 
-def test_the_eleventh_search_of_a_minute_is_not_sent(fake):
+def test_vast_searches_are_throttled_locally_to_ten_per_minute(fake):
     fake.speed, fake.offers = 1, [offer(0)]
     vast = machines_of(fake)
     for _ in range(10):
@@ -255,7 +263,7 @@ def test_the_eleventh_search_of_a_minute_is_not_sent(fake):
     assert not fake.throttled
 
 
-def test_a_wrong_key_and_no_credit_need_the_user_and_prove_no_absence(fake, vast):
+def test_an_invalid_vast_key_or_no_credit_raises_an_error_that_needs_user_action(fake, vast):
     stranger, fake.credit = machines_of(fake, "wrong-key"), 0
 
     errors = [error_of(stranger.offers, ANY), error_of(stranger.list, {})]
@@ -267,14 +275,16 @@ def test_a_wrong_key_and_no_credit_need_the_user_and_prove_no_absence(fake, vast
 
 
 @pytest.mark.parametrize("outage", ["503", "no list"])
-def test_an_answer_without_its_list_raises(fake, vast, outage):
+def test_a_vast_outage_raises_a_retryable_error_instead_of_returning_an_empty_list(
+    fake, vast, outage
+):
     fake.outage = outage
 
     assert not error_of(vast.list, {}).error.needs_user
     assert not error_of(vast.offers, ANY).error.needs_user
 
 
-def test_a_listing_reads_all_pages_within_the_rate(fake):
+def test_vast_listing_reads_all_pages_without_exceeding_the_rate_limit(fake):
     fake.speed, fake.load = 50, 1000
     for number in range(51):
         fake.rentals[number + 1] = fake_vast.MachineRecord(
@@ -284,7 +294,7 @@ def test_a_listing_reads_all_pages_within_the_rate(fake):
     assert len(machines_of(fake).list({})) == 51
 
 
-def test_our_key_is_attached_once_and_only_to_our_machines(fake, vast):
+def test_the_ssh_key_is_attached_once_and_only_to_the_runs_vast_machines(fake, vast):
     ours, other = running(fake, vast), running(fake, vast)
 
     vast.let_in(str(ours.id))
@@ -319,7 +329,9 @@ def machine_of(seen, status, message=None, **others):
         ("a new word", {}, "", None),
     ],
 )
-def test_the_state_of_an_instance_has_its_cause_and_its_price(status, others, cause, price_now):
+def test_vast_instance_status_maps_to_a_failure_cause_and_current_price(
+    status, others, cause, price_now
+):
     machine = machine_of(instances.Instances("key", 600, 60), status, **others)
 
     assert cause in machine.cause
@@ -340,7 +352,7 @@ def test_the_state_of_an_instance_has_its_cause_and_its_price(status, others, ca
         ("Unable to find image 'a:latest' locally", False),
     ],
 )
-def test_a_fault_of_the_host_ends_the_load_but_progress_does_not(message, is_fault):
+def test_host_errors_fail_a_loading_vast_machine_but_progress_messages_do_not(message, is_fault):
     machine = machine_of(instances.Instances("key", 600, 60), "loading", message)
 
     assert (machine.alive, machine.can_resume) == (not is_fault, False)
@@ -373,14 +385,16 @@ def test_only_a_stopped_on_demand_machine_can_resume(status, others, can_resume)
         {"dph_total": -1},
     ],
 )
-def test_an_odd_field_counts_as_missing(odd):
+def test_a_malformed_vast_instance_field_is_treated_as_missing(odd):
     machine = machine_of(instances.Instances("key", 600, 60), "running", public_ipaddr="a", **odd)
 
     assert (machine.alive, machine.rented_at, machine.address, machine.price) == (True, *[None] * 3)
 
 
 @pytest.mark.parametrize(("progresses", "minutes"), [(False, 11), (True, 61)])
-def test_a_loading_machine_is_queued_but_not_for_ever(monkeypatch, progresses, minutes):
+def test_vast_image_loading_times_out_sooner_without_progress_than_with_progress(
+    monkeypatch, progresses, minutes
+):
     seen, states = instances.Instances("key", 600, 60), []
 
     for minute in range(70):
@@ -395,7 +409,7 @@ def test_a_loading_machine_is_queued_but_not_for_ever(monkeypatch, progresses, m
 # -- limits of the service ------------------------------------------------------------------------
 
 
-def test_the_longest_name_that_validate_allows_fits_into_a_label():
+def test_the_longest_valid_node_name_fits_in_a_vast_label():
     node = max(("w" * n for n in range(300) if not label.excess("w" * n, {})), key=len)
     ownership, identity = Ownership("vast"), AttemptIdentity(2**63 - 1, node, 10**9)
     more = {"cluster-reconciler-digest": "2-" + "f" * 24, "cluster-reconciler-name": "f" * 12}
@@ -409,7 +423,7 @@ def test_the_longest_name_that_validate_allows_fits_into_a_label():
     assert label.parse_label("my own machine") == ("my own machine", {})
 
 
-def test_the_start_script_has_room_for_a_long_key():
+def test_vast_start_script_stays_within_its_size_limit_with_a_long_rsa_key():
     times = {"date": 2**53, "most": 10**9, "least": 300, "login": 300}
     script = timer_script(start.self_destruct(URL), self_stop=start.self_stop(URL), **times)
 
@@ -417,7 +431,9 @@ def test_the_start_script_has_room_for_a_long_key():
 
 
 @pytest.mark.process
-def test_the_keys_need_no_setup(tmp_path, monkeypatch):
+def test_vast_api_key_is_read_from_the_vastai_config_and_a_login_key_is_generated(
+    tmp_path, monkeypatch
+):
     monkeypatch.delenv("VAST_API_KEY")
     assert "set VAST_API_KEY" in str(error_of(account_key, None))
     (tmp_path / "config/vastai").mkdir(parents=True)
@@ -441,7 +457,7 @@ def test_the_keys_need_no_setup(tmp_path, monkeypatch):
         ("wrong", 100, 2, ["error"]),
     ],
 )
-def test_the_diagnosis_covers_key_offers_and_credit(fake, key, credit, count, levels):
+def test_vast_doctor_checks_the_api_key_offers_and_credit(fake, key, credit, count, levels):
     fake.credit = credit
 
     found = machines_of(fake, key).diagnose([RunNodeGroupSpec(count=count, shape=ANY)])
@@ -456,7 +472,9 @@ def test_the_diagnosis_covers_key_offers_and_credit(fake, key, credit, count, le
     ("finishes", "options", "days"),
     [(False, {}, 2), (True, {}, 8), (True, {"min_duration": "86400"}, 2)],
 )
-def test_a_result_that_may_wait_gets_a_machine_that_lasts_a_week(fake, finishes, options, days):
+def test_finishes_jobs_selects_vast_offers_lasting_a_week_unless_min_duration_is_set(
+    fake, finishes, options, days
+):
     fake.offers = [offer(number, duration=number * 86400.0) for number in (2, 8)]
     provider = VastProvider(finishes_jobs=finishes, **fake.settings())
 
@@ -466,7 +484,7 @@ def test_a_result_that_may_wait_gets_a_machine_that_lasts_a_week(fake, finishes,
     assert cheapest.id == str(1000 + days)
 
 
-def test_the_keys_of_a_group_become_its_shape():
+def test_vast_group_keys_become_shape_fields_and_options():
     keys = 'disk = 50\nports = [80, "81"]\nmin_duration = "48h"\nmin_reliability = 0.9\nspot = true'
 
     [group] = read(file(keys)).loaded.shape.groups
@@ -486,7 +504,7 @@ def test_the_keys_of_a_group_become_its_shape():
         ('[providers.vast]\nurl = "console"', "an address without a path"),
     ],
 )
-def test_validate_refuses_what_cannot_work(text, fault):
+def test_validate_rejects_invalid_or_unsupported_vast_settings(text, fault):
     assert fault in "".join(told(text))
 
 
@@ -503,7 +521,7 @@ def test_validate_warns_of_a_port_that_is_not_mapped(reference, warning):
 
 
 @pytest.mark.process
-def test_a_program_cannot_start_a_gang(fake):
+def test_cluster_start_rejects_a_multi_node_gang_on_vast(fake):
     gang = Group("rank", count=2, together=True, provider="gpu", command="true")
     provider = VastProvider(kind="gpu", **fake.settings())
 
@@ -513,7 +531,7 @@ def test_a_program_cannot_start_a_gang(fake):
 
 
 @pytest.mark.process
-def test_a_used_up_quota_is_named_with_its_end_and_not_asked_again(fake):
+def test_an_exhausted_vast_search_quota_reports_its_reset_time_and_stops_searches(fake):
     fake.quota, provider = 0, VastProvider(**fake.settings())
 
     errors = [error_of(provider.list_offers, ANY) for _ in range(2)]
@@ -523,7 +541,7 @@ def test_a_used_up_quota_is_named_with_its_end_and_not_asked_again(fake):
     assert len(fake.calls("search")) == 1
 
 
-def test_retry_after_holds_back_only_its_endpoint(fake, vast):
+def test_vast_retry_after_delays_only_the_affected_api_endpoint(fake, vast):
     fake.retry_after = {"destroy": 40}
 
     errors = [error_of(vast.destroy, machine) for machine in "12"]

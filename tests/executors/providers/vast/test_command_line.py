@@ -44,7 +44,7 @@ def test_a_job_runs_on_the_cheapest_free_offers_and_leaves_only_its_outputs(proj
     assert not any(key in said for key in (KEY, *(one.key for one in fake.rentals.values())))
 
 
-def test_a_peer_is_reached_at_its_mapped_port_and_down_ends_all(project):
+def test_vast_nodes_connect_through_mapped_ports_and_never_see_the_account_key(project):
     fetch = "import os, urllib.request as r; print(r.urlopen('http://' + os.environ['AT']).status)"
     project.write(
         f"{TORCH}ports = [8000]\ncommand = 'python -m http.server 8000'\nready.port = 8000\n"
@@ -65,7 +65,7 @@ def test_a_peer_is_reached_at_its_mapped_port_and_down_ends_all(project):
     assert [rental.destroyed_by for rental in project.fake.rentals.values()] == ["account"] * 2
 
 
-def test_the_ranks_of_one_machine_meet_without_its_public_address(project):
+def test_a_single_node_vast_gang_uses_loopback_as_its_master_address(project):
     project.write(f"{TORCH}together = true\ncommand = 'echo at $PET_MASTER_ADDR; sleep 1000'")
 
     project.up()
@@ -88,7 +88,7 @@ def test_an_outbid_machine_is_destroyed_and_replaced_on_another_host(project):
     assert "outbid" in project.said()
 
 
-def test_a_takeover_keeps_the_machine_although_its_keys_are_gone(project, tmp_path):
+def test_takeover_keeps_a_vast_machine_after_its_ssh_keys_are_lost(project, tmp_path):
     project.write(SERVICE, "unattended = '5m'")
     project.up()
     project.until(lambda: "| started" in project.said(), "the node runs")
@@ -125,7 +125,7 @@ def with_checkpoint(project, top="unattended = '5m'"):
     return project.fake.running()[0]
 
 
-def test_a_job_goes_on_from_its_checkpoint_after_the_credit_has_run_out(project):
+def test_a_vast_job_resumes_from_its_checkpoint_after_credit_is_added(project):
     project.fake.credit = 3
     first = with_checkpoint(project, "budget = { total = 25 }")
     assert "has $3.00 of credit, less than the $25.00" in project.said()
@@ -145,7 +145,9 @@ def test_a_job_goes_on_from_its_checkpoint_after_the_credit_has_run_out(project)
 @pytest.mark.parametrize(
     "then", ["returns", "takeover", *proofs("new ports", "stopped", "abandoned", "shortened")]
 )
-def test_the_checkpoint_on_an_offline_host_is_waited_for(project, then):
+def test_an_offline_vast_machine_with_a_checkpoint_is_kept_until_recovered_or_abandoned(
+    project, then
+):
     # given a job whose host has been offline for longer than `lost_after`
     fake = project.fake
     job, settings = f"{CHECKPOINTS}\nstop_time = '1s'", ("unattended = '5m'", "lost_after = '2s'")
@@ -188,7 +190,9 @@ def test_the_checkpoint_on_an_offline_host_is_waited_for(project, then):
 
 
 @pytest.mark.parametrize("fault", ["stopped", "unlisted", "lost key", "offline"])
-def test_down_after_a_kill_fetches_the_outputs(project, tmp_path, fault):
+def test_down_fetches_outputs_from_a_faulty_vast_machine_after_a_reconciler_kill(
+    project, tmp_path, fault
+):
     rental = with_checkpoint(project)
     project.kill()
     if fault == "stopped":
@@ -208,7 +212,7 @@ def test_down_after_a_kill_fetches_the_outputs(project, tmp_path, fault):
     assert not [*tmp_path.glob("state/**/address-*")]
 
 
-def test_after_an_expired_login_down_keeps_the_run_and_the_timer_keeps_trying(project):
+def test_an_expired_vast_login_fails_down_while_the_shutdown_timer_keeps_retrying(project):
     # given a machine whose reconciler has died, and logins that have expired
     fake = project.fake
     project.write(f"{SERVICE}\nstop_time = '1s'", "unattended = '3s'", "lost_after = '3s'")
@@ -249,7 +253,7 @@ def test_a_private_image_with_its_python_in_venv_runs_and_its_login_stays_secret
     assert not [path for path in files if token.encode() in path.read_bytes()]
 
 
-def test_a_wrong_registry_login_costs_one_rental(project):
+def test_a_wrong_registry_login_fails_up_after_a_single_rental(project):
     project.env["LOGIN"], project.fake.image_login = "-u me -p wrong-token", "-u me -p right-token"
     job = "image = 'private/a'\nrestart = 'never'\ncommand = 'true'"
     project.write(job, provider="image_login = 'env:LOGIN'")
@@ -260,7 +264,7 @@ def test_a_wrong_registry_login_costs_one_rental(project):
     assert "pull access denied" in said and "`image_login`" in said
 
 
-def test_the_key_of_the_account_is_not_copied(project):
+def test_the_vast_account_key_is_masked_in_copied_files(project):
     (project.folder / ".env").write_text(f"KEY={KEY}\n")
     project.write(f"{TORCH}copy = '.'\nrestart = 'never'\ncommand = 'cat .env'")
 
@@ -270,7 +274,7 @@ def test_the_key_of_the_account_is_not_copied(project):
     assert f"| KEY={'*' * len(KEY)}\n" in said
 
 
-def test_a_margin_that_outlasts_the_total_rents_nothing(project):
+def test_up_rents_nothing_if_the_budget_margin_costs_more_than_the_total(project):
     project.write(SERVICE, "budget = { total = 0.05, margin = '1h' }")
 
     code, said = project.run("up")
@@ -304,7 +308,9 @@ def test_machines_destroy_themselves_when_the_reconciler_never_returns(project):
         (KEY, 5, "RTX 4090:8", "the number of GPUs (8) excludes 60 of 60"),
     ],
 )
-def test_what_only_the_user_can_mend_ends_up_quickly(project, key, credit, gpu, cause):
+def test_up_fails_before_renting_on_a_wrong_key_no_credit_or_no_matching_offer(
+    project, key, credit, gpu, cause
+):
     project.env["VAST_API_KEY"], project.fake.credit = key, credit
     project.write(f"image = 'a'\ngpu = '{gpu}'\ncommand = 'true'")
 
@@ -315,7 +321,7 @@ def test_what_only_the_user_can_mend_ends_up_quickly(project, key, credit, gpu, 
     assert not project.fake.rentals
 
 
-def test_the_cheapest_offer_is_left_when_tasks_fail_there_that_succeed_on_others(project):
+def test_the_cheapest_vast_host_is_avoided_after_tasks_fail_only_there(project):
     project.fake.host_env = {500: {"IS_BROKEN": "yes"}}
     job = "command = 'test -z \"$IS_BROKEN\"'\nrestart = 'on-failure'\ncount = 6\nparallel = 2"
     project.write(f"{TORCH}{job}", "retry = { initial_delay = '20ms' }")
@@ -339,7 +345,7 @@ def test_the_cheapest_offer_is_left_when_tasks_fail_there_that_succeed_on_others
     ("group", "top", "limit"),
     [("max_price = 0.4", "", "max_price"), ("", "budget = { per_hour = 0.4 }", "budget.per_hour")],
 )
-def test_a_machine_whose_price_has_risen_past_a_limit_is_given_back(project, group, top, limit):
+def test_a_vast_machine_whose_price_rises_above_a_limit_is_replaced(project, group, top, limit):
     project.fake.rises = [1.67, 1.1]
     project.write(f"image = 'pytorch/pytorch'\ncommand = 'true'\nrestart = 'never'\n{group}", top)
 
@@ -351,7 +357,7 @@ def test_a_machine_whose_price_has_risen_past_a_limit_is_given_back(project, gro
     assert (len(project.fake.rentals), project.fake.existing()) == (2, [])
 
 
-def test_up_names_a_used_up_quota_of_searches(project):
+def test_up_reports_an_exhausted_vast_search_quota(project):
     project.fake.quota = 0
     project.write(SERVICE)
 

@@ -36,5 +36,5 @@ def subject(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "law", [*OF_A_KIND, *OF_A_MACHINE, *proofs(*others(OF_A_KIND, OF_A_MACHINE))]
 )
-def test_the_law_holds(subject, law):
+def test_vast_provider_passes_the_conformance_law(subject, law):
     check(law, subject)

@@ -72,20 +72,20 @@ def machines_of(fake, rate_factor=1e9):
         ({"require_verified": True}, "500 501 502"),
     ],
 )
-def test_only_what_the_group_needs_is_offered(fake, keys, hosts):
+def test_vast_offers_are_filtered_by_gpu_location_memory_host_and_verification(fake, keys, hosts):
     assert [one.host for one in machines_of(fake).offers(group(**keys).shape)] == hosts.split()
 
 
 @pytest.mark.parametrize(
     ("gpu", "smaller", "enough"), [("12GB", 11264, 11441), ("24GB", 22528, 22888)]
 )
-def test_a_card_of_the_next_smaller_size_is_not_offered(fake, gpu, smaller, enough):
+def test_a_gpu_memory_requirement_excludes_the_next_smaller_card_size(fake, gpu, smaller, enough):
     fake.offers = [offer(0, gpu_ram=smaller), offer(1, gpu_ram=enough)]
 
     assert [one.host for one in machines_of(fake).offers(group(gpu=gpu).shape)] == ["501"]
 
 
-def test_a_list_uses_up_no_search_while_too_few_are_left_for_all_of_it(fake):
+def test_a_gpu_list_is_throttled_up_front_if_too_few_vast_searches_remain(fake):
     vast, listed = machines_of(fake, 1), group(gpu=["4090", "L40S:2"])
     for _ in range(9):
         vast.offers(group().shape)
@@ -110,7 +110,7 @@ def test_a_list_uses_up_no_search_while_too_few_are_left_for_all_of_it(fake):
         ({"provider": "docker", "location": "DE"}, "this key is for kind vast"),
     ],
 )
-def test_what_cannot_be_honoured_is_refused(keys, said):
+def test_invalid_or_unsupported_machine_requirements_are_rejected(keys, said):
     with pytest.raises(ShapeFileError, match=said):
         group(**keys)
 
@@ -123,26 +123,26 @@ def test_what_cannot_be_honoured_is_refused(keys, said):
         ('["A100", true]', "a list of strings"),
     ],
 )
-def test_a_wrong_list_of_gpus_is_told_its_form_and_no_false_repair(gpu, said):
+def test_a_malformed_gpu_list_error_shows_the_expected_format(gpu, said):
     [fault] = read(file(f"command = 'a'\ngpu = {gpu}")).faults
 
     assert said in str(fault) and "put it in" not in str(fault)
 
 
-def test_a_scheduler_refuses_a_list_that_no_loader_has_judged():
+def test_scheduler_resource_options_reject_a_list_of_gpu_models():
     options = ResourceOptions.of(group("mine", gpu=["A100", "H100"]).shape.options)
 
     with pytest.raises(ValueError, match="only a cloud"):
         _ = options.resources
 
 
-def test_a_memory_alone_fits_larger_devices_and_one_with_a_model_does_not():
+def test_gpu_memory_alone_is_a_minimum_but_with_a_model_must_match():
     assert [is_model("24GB", "A", mib) for mib in (16384, 23034, 81920)] == [False, True, True]
     assert not is_model("A100 40GB", "A100", 81920)
 
 
 @pytest.mark.parametrize("keys", [{"max_traffic_price": 1}, {"exclude_hosts": [7]}])
-def test_a_key_that_only_chooses_the_next_machine_restarts_nothing(keys):
+def test_changing_max_traffic_price_or_exclude_hosts_restarts_no_node(keys):
     old, new = first_node(group()), first_node(group(**keys))
 
     assert change_between(old, new) is SpecChange.IN_PLACE
@@ -150,7 +150,7 @@ def test_a_key_that_only_chooses_the_next_machine_restarts_nothing(keys):
 
 
 @pytest.mark.parametrize(("enable", "hosts"), [("", "500 501 502 503"), ("memory", "500 501 502")])
-def test_a_long_form_that_releases_ignored_counts_only_with_enable(fake, enable, hosts):
+def test_vast_cpus_and_memory_shape_options_apply_only_when_enabled(fake, enable, hosts):
     options = {"cpus": "64", "memory": "48g", "enable": enable}
 
     offers = machines_of(fake).offers(DesiredNodeShape("a", options=options))
@@ -158,7 +158,7 @@ def test_a_long_form_that_releases_ignored_counts_only_with_enable(fake, enable,
     assert [one.host for one in offers] == hosts.split()
 
 
-def test_a_released_file_keeps_its_digests_and_is_told_what_does_not_count(fake):
+def test_an_older_vast_file_keeps_its_digests_and_gets_warnings_for_ignored_options(fake):
     loading = read(RELEASED)
 
     specs = loading.loaded.shape.expand()

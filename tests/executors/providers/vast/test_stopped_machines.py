@@ -52,7 +52,7 @@ def exit_code(project):
     [f"restart = 'on-failure'\n{OUTPUTS}", f"restart = 'never'\n{OUTPUTS}", "restart = 'never'"],
     ids=["retries", "no retries", "no outputs"],
 )
-def test_a_job_that_has_succeeded_without_a_reconciler_runs_once(project, keys):
+def test_a_job_that_succeeded_unattended_is_not_rerun_after_its_vast_machine_stops(project, keys):
     rental = start_job(project, keys)
     project.kill()
     end_job(rental, 0)
@@ -66,7 +66,7 @@ def test_a_job_that_has_succeeded_without_a_reconciler_runs_once(project, keys):
 
 
 @pytest.mark.parametrize("code", [3, None], ids=["failed", "running"])
-def test_a_job_that_had_not_succeeded_fails_and_keeps_its_outputs(project, code):
+def test_an_unsuccessful_job_on_a_stopped_vast_machine_fails_and_keeps_its_outputs(project, code):
     rental = start_job(project, f"restart = 'never'\n{OUTPUTS}")
     project.kill()
     if code is not None:
@@ -80,7 +80,7 @@ def test_a_job_that_had_not_succeeded_fails_and_keeps_its_outputs(project, code)
     assert (project.folder / "outputs/worker-0/model").exists()
 
 
-def test_a_success_counts_that_the_running_reconciler_has_not_heard_of(project):
+def test_a_success_missed_by_a_paused_reconciler_counts_after_the_vast_machine_stops(project):
     rental = start_job(project, f"restart = 'on-failure'\n{OUTPUTS}")
     project.process.send_signal(signal.SIGSTOP)
     for port in rental.ports.values():

@@ -40,7 +40,7 @@ def test_podman_from_5_4_is_asked_for_cdi_devices(gpus, others, names):
 
 @pytest.mark.server
 @with_podman
-def test_an_older_podman_is_named_with_its_version(make, engine):
+def test_gpus_and_cdi_devices_on_an_old_podman_fail_with_the_version_in_the_error(make, engine):
     version = engine.api.version()["Version"]
     if tuple(map(int, version.split(".")[:2])) >= host_config.PODMAN_WITH_CDI:
         pytest.skip(f"Podman {version} takes CDI devices")
@@ -56,7 +56,9 @@ def test_an_older_podman_is_named_with_its_version(make, engine):
 
 @pytest.mark.server
 @with_podman
-def test_a_missing_source_is_refused_and_discarded_ports_are_named(make, engine, tmp_path, told):
+def test_podman_refuses_a_missing_mount_source_and_warns_of_ports_on_the_host_network(
+    make, engine, tmp_path, told
+):
     with pytest.raises(ProviderError, match=f"does not exist: {tmp_path}/data; make it on the"):
         Node(make(mounts=[f"{tmp_path}/data:/data"]))
     assert not (tmp_path / "data").exists() and engine.containers() == []

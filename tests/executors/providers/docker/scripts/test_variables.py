@@ -51,12 +51,12 @@ def run(tmp_path):
         "nosuch",
     ],
 )
-def test_a_line_keeps_its_meaning(run, line):
+def test_a_dotted_environment_variable_does_not_change_how_a_shell_command_behaves(run, line):
     assert run(line, {"a.b": "x"}) == run(line, {})
 
 
 @pytest.mark.parametrize(
     "line", ["env", "exec './a b/env'", "env | sort; exit 3", 'cd "$DIR" && A=1 B="a b" exec env']
 )
-def test_the_first_program_gets_the_variable(run, line):
+def test_a_dotted_environment_variable_reaches_the_first_program_of_a_shell_command(run, line):
     assert "a.b=it's $x" in run(line, {"a.b": "it's $x"})[1]

@@ -48,7 +48,7 @@ def tree(folder):
 
 
 @pytest.mark.parametrize("shell", EACH_SHELL)
-def test_lives_share_files_and_no_process(make, engine, warnings, shell):
+def test_restarts_in_the_same_container_keep_files_but_no_processes(make, engine, warnings, shell):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
     node = Lives(make(user="1234"), image=image)
     first = "echo $KEY >note; (trap '' TERM; exec sleep 777) & echo oh >&2; exit 3"
@@ -73,7 +73,9 @@ def test_lives_share_files_and_no_process(make, engine, warnings, shell):
     assert "(note)" in warnings[1] and "`outputs`" in warnings[1]
 
 
-def test_each_end_has_its_cause_and_leaves_the_container(make, engine):
+def test_each_kind_of_command_failure_reports_its_cause_and_the_container_keeps_running(
+    make, engine
+):
     node, never = Lives(make()), ReadyCheck(output="never", timeout=seconds(0.1))
     assert node.live(0).end().cause is EndCause.OUTDATED
     cases = [
@@ -93,7 +95,7 @@ def test_each_end_has_its_cause_and_leaves_the_container(make, engine):
     assert len(engine.containers(ended=False)) == 1
 
 
-def test_a_job_that_ends_alone_is_reported_and_fetched_from_its_stopped_container(
+def test_a_job_that_ends_unattended_is_reported_and_fetched_from_its_stopped_container(
     make, engine, tmp_path
 ):
     job = "echo >>runs.txt; until [ -e /t/go ]; do sleep 0.02; done; echo done"
@@ -114,7 +116,9 @@ def test_a_job_that_ends_alone_is_reported_and_fetched_from_its_stopped_containe
     assert engine.containers() == []
 
 
-def test_a_killed_life_is_lost_and_unfetched_outputs_keep_their_container(make, engine, warnings):
+def test_a_killed_container_command_is_lost_and_unfetched_outputs_keep_the_container(
+    make, engine, warnings
+):
     outputs = {"outputs": ("model",)}
     Lives(make()).live(1, lifecycle=outputs).ready().provider.close()
     node = Lives(make())
@@ -132,7 +136,9 @@ def test_a_killed_life_is_lost_and_unfetched_outputs_keep_their_container(make, 
     assert isinstance(node.fetch("/nowhere", "model"), NotFetched)
 
 
-def test_a_copy_that_is_cut_off_does_not_replace_the_checkpoint(make, tmp_path, monkeypatch):
+def test_an_interrupted_checkpoint_upload_to_a_container_is_not_fetched_back(
+    make, tmp_path, monkeypatch
+):
     node, note = Lives(make()), Uploader._note
     fetched = write(tmp_path / "w-0", {"step": "6"})
 
@@ -149,7 +155,9 @@ def test_a_copy_that_is_cut_off_does_not_replace_the_checkpoint(make, tmp_path, 
 
 
 @pytest.mark.parametrize(("line", "kept"), [("echo >model", 1), ("true", 0)])
-def test_a_job_without_outputs_keeps_its_container_if_it_makes_files(make, engine, line, kept):
+def test_a_job_without_outputs_keeps_its_container_only_after_writing_files(
+    make, engine, line, kept
+):
     node = Lives(make())
 
     assert node.live(LifeSpec(1), line).end().is_success
@@ -167,7 +175,7 @@ def test_a_job_without_outputs_keeps_its_container_if_it_makes_files(make, engin
         ("echo >model", "", True, 0),
     ],
 )
-def test_a_summary_alone_counts_as_no_outputs(
+def test_a_job_whose_only_output_is_its_summary_keeps_a_container_with_unfetched_files(
     make, engine, tmp_path, line, summary, is_fetched, kept
 ):
     node, job = Lives(make()), {"outputs": ("m",), "summary": summary}
@@ -180,7 +188,7 @@ def test_a_summary_alone_counts_as_no_outputs(
     assert len(engine.containers()) == kept
 
 
-def test_a_summary_that_remains_of_the_outputs_counts_as_no_outputs(make, engine, tmp_path):
+def test_a_container_is_kept_if_only_the_summary_of_its_outputs_was_fetched(make, engine, tmp_path):
     node, job = Lives(make()), {"outputs": ("model", "m"), "summary": "m"}
     assert node.live(LifeSpec(1), "echo >model; echo >m", lifecycle=job).end().is_success
 
@@ -190,7 +198,7 @@ def test_a_summary_that_remains_of_the_outputs_counts_as_no_outputs(make, engine
     assert len(engine.containers()) == 1
 
 
-def test_kept_containers_are_named_and_bounded_in_size(make, engine, monkeypatch):
+def test_kept_containers_are_listed_and_pruned_at_the_size_limit(make, engine, monkeypatch):
     monkeypatch.setattr(leases, "KEPT_BYTES_MAX", 50_000)
     provider = make()
 
@@ -204,7 +212,9 @@ def test_kept_containers_are_named_and_bounded_in_size(make, engine, monkeypatch
     assert named.startswith(f"{kept['Names'][0][1:]}:/")
 
 
-def test_a_job_resumes_once_and_a_mistyped_output_keeps_its_container(make, engine, tmp_path):
+def test_a_checkpoint_is_restored_only_once_and_a_missing_output_keeps_the_container(
+    make, engine, tmp_path
+):
     node, outputs = Lives(make()), {"outputs": ("step", "modle")}
     fetched = str(write(tmp_path / "w-0", {"step": "6"}))
 
@@ -221,7 +231,7 @@ def test_a_job_resumes_once_and_a_mistyped_output_keeps_its_container(make, engi
 
 
 @pytest.mark.parametrize("shell", EACH_SHELL)
-def test_code_comes_in_and_outputs_go_out(make, engine, tmp_path, shell):
+def test_docker_uploads_code_and_inputs_and_fetches_outputs_by_glob(make, engine, tmp_path, shell):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
     app = write(tmp_path / "app", {"a": "1", "old/b": "2", "data/c": "copied"})
     data = write(tmp_path / "data", {"c": "mounted"})
@@ -257,7 +267,7 @@ def test_code_comes_in_and_outputs_go_out(make, engine, tmp_path, shell):
     assert os.readlink(tmp_path / "out/old/in") == "mine"
 
 
-def test_new_code_brings_only_what_the_container_lacks(make, tmp_path, monkeypatch):
+def test_a_code_update_skips_files_that_are_unchanged_in_the_container(make, tmp_path, monkeypatch):
     names = "kept", "edited", "changed there", "removed there", "linked"
     app = write(tmp_path / "app", dict.fromkeys(names, "1"))
     os.link(app / "linked", app / "second name")
@@ -277,7 +287,7 @@ def test_new_code_brings_only_what_the_container_lacks(make, tmp_path, monkeypat
     assert {*sent} == {*names, "second name"} - {"kept"}
 
 
-def test_a_slow_copy_of_a_folder_with_a_growing_log_outlasts_join_timeout(
+def test_a_slow_docker_copy_with_a_growing_file_does_not_trigger_the_join_timeout(
     make, tmp_path, monkeypatch
 ):
     def slowly(*given, stop):
@@ -305,7 +315,9 @@ def test_a_slow_copy_of_a_folder_with_a_growing_log_outlasts_join_timeout(
         assert cluster.wait_converged(timeout=DEADLINE_S).nodes[0].restarts == 0
 
 
-def test_the_status_has_the_figures_of_an_upload(make, tmp_path, monkeypatch):
+def test_status_shows_byte_and_file_progress_of_an_upload_to_a_container(
+    make, tmp_path, monkeypatch
+):
     def held(*given, progress):
         add_to_tar(*given, progress=progress)
         assert is_seen.wait(DEADLINE_S)
@@ -324,7 +336,7 @@ def test_the_status_has_the_figures_of_an_upload(make, tmp_path, monkeypatch):
         assert not waits_for(cluster.wait_converged(timeout=DEADLINE_S).nodes[0])
 
 
-def test_random_outputs_arrive_as_rsync_brings_them_to_the_second(make, tmp_path):
+def test_fetching_a_random_output_tree_from_a_container_matches_rsync(make, tmp_path):
     work = random_tree(tmp_path / "work/tree", random.Random(4)).parent
     for path in work.rglob("*"):  # The engine sends whole seconds.
         os.utime(path, (0, int(path.lstat().st_mtime) - 5), follow_symlinks=False)
@@ -347,7 +359,9 @@ def test_a_copy_never_overwrites_a_mounted_working_folder(make, tmp_path):
     assert tree(mounted) == {"a": "old"}
 
 
-def test_without_a_lifecycle_the_next_process_learns_the_code_and_the_end(make, engine, tmp_path):
+def test_docker_takeover_of_a_service_recovers_its_code_version_and_exit_reason(
+    make, engine, tmp_path
+):
     app = write(tmp_path / "app", {"a": "hello\n"})
     command = "cat a >~/log; until [ -e /t/go ]; do sleep 0.02; done"
     options = {"copy": str(app), "enable": "copy"}
@@ -368,7 +382,9 @@ def test_without_a_lifecycle_the_next_process_learns_the_code_and_the_end(make, 
     assert 'restart = "on-failure"' in node.start().reason()
 
 
-def test_a_gang_runs_again_in_its_containers_and_its_outputs_come_home(make, engine, tmp_path):
+def test_a_docker_gang_retries_in_the_same_containers_and_its_outputs_are_fetched(
+    make, engine, tmp_path
+):
     lifecycle = Lifecycle(
         restart="on-failure",
         setup="echo once >>s",
@@ -385,7 +401,7 @@ def test_a_gang_runs_again_in_its_containers_and_its_outputs_come_home(make, eng
     assert tree(tmp_path / "out") == {"web-0/m": "0 once", "web-1/m": "1 once"}
 
 
-def test_a_life_that_hears_nobody_is_orphaned(make, engine):
+def test_a_container_command_without_a_reconciler_ends_as_orphaned(make, engine):
     first = make(unattended=1, lost_after=1)
     Lives(first).live(1, POLITE).prints("on").provider.close()
     until(lambda: not engine.containers(ended=False))

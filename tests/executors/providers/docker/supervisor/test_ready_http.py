@@ -42,7 +42,7 @@ def test_a_container_is_ready_while_its_server_is_healthy(make, engine, program)
     ],
     ids=["no server", "a server that hangs"],
 )
-def test_a_container_that_is_not_ready_in_time_says_what_was_seen(make, command, fault):
+def test_ready_http_timeout_in_a_container_reports_the_last_connection_error(make, command, fault):
     ready = ReadyCheck(http=URL, timeout=seconds(1.5), check_time=seconds(0.4))
 
     node = Node(make(network="none"), command, ready=ready).start()

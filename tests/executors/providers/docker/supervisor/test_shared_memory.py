@@ -12,7 +12,9 @@ SHELLS = ["busybox", *(pytest.param(one, marks=pytest.mark.proof) for one in ("s
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_a_full_shm_is_named_and_the_next_try_has_only_the_files_of_setup(make, engine, shell):
+def test_full_shared_memory_is_reported_and_cleared_of_all_but_setup_files_for_the_retry(
+    make, engine, shell
+):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
     node = Lives(make(shm_size="2m", user="1234"), image=image)
     assert node.live(LifeSpec(1, is_setup=True), "echo set >'/dev/shm/a b'").end().is_success
@@ -26,7 +28,7 @@ def test_a_full_shm_is_named_and_the_next_try_has_only_the_files_of_setup(make, 
     assert node.lines == ["a b"] and "shm_size" not in other.reason
 
 
-def test_a_bus_error_names_the_key_although_the_segments_are_gone(make):
+def test_a_bus_error_in_a_container_suggests_raising_shm_size(make):
     command = "echo 'DataLoader worker (pid 7) is killed by signal: Bus error.' >&2; exit 1"
 
     reason = Lives(make()).live(1, command).end().reason
@@ -38,7 +40,7 @@ def test_a_bus_error_names_the_key_although_the_segments_are_gone(make):
     "shared",
     [{"mounts": ["segments:/dev/shm"]}, pytest.param({"ipc": "host"}, marks=pytest.mark.proof)],
 )
-def test_segments_that_others_share_are_left_alone(make, shared):
+def test_mounted_or_host_shared_memory_is_not_cleared_between_container_commands(make, shared):
     node = Lives(make(**shared))
 
     first = node.live(1, "echo theirs >/dev/shm/other; echo Bus error; exit 1").end()

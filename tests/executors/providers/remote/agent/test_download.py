@@ -99,7 +99,7 @@ def forge(path, text):
         ({f"d/{n}": "" for n in range(send.SMALL_PATHS_MAX)}, 1),
     ],
 )
-def test_only_small_outputs_take_the_link(machine, tmp_path, made, logins):
+def test_only_small_outputs_are_fetched_without_a_separate_login(machine, tmp_path, made, logins):
     write(machine.work, made)
     machine.has_link = True
 
@@ -108,7 +108,7 @@ def test_only_small_outputs_take_the_link(machine, tmp_path, made, logins):
     assert machine.logins == logins
 
 
-def test_a_small_fetch_goes_on_from_what_a_broken_one_has_left(machine, tmp_path, monkeypatch):
+def test_an_interrupted_small_fetch_resumes_with_the_missing_files(machine, tmp_path, monkeypatch):
     def first_file_only(receiver, _descriptor, index, *rest):
         if index:
             raise ProviderError("it broke")
@@ -126,7 +126,7 @@ def test_a_small_fetch_goes_on_from_what_a_broken_one_has_left(machine, tmp_path
     assert (machine.sent, machine.logins) == ([2], 1)
 
 
-def test_no_second_answer_is_asked_for_while_the_link_carries_one(monkeypatch):
+def test_a_connection_carries_only_a_single_small_fetch_at_a_time(monkeypatch):
     async def ask(what, **_request):
         asked.append(what)
         await arrives.wait()
@@ -149,7 +149,7 @@ def test_no_second_answer_is_asked_for_while_the_link_carries_one(monkeypatch):
     asyncio.run(fetches())
 
 
-def test_only_what_differs_on_either_side_is_sent_again(machine, tmp_path):
+def test_a_repeated_fetch_transfers_only_files_changed_on_either_side(machine, tmp_path):
     write(machine.work, {"d/same": "1", "there": "22", "here": "333", "gone": "4444", "old": "x"})
     machine.fetch(out := tmp_path / "out/n-0")
     forge(machine.work / "there", "ab")
@@ -166,7 +166,7 @@ def test_only_what_differs_on_either_side_is_sent_again(machine, tmp_path):
     assert ((out / "d/same").stat().st_nlink, (out / "d/same").stat().st_mode) == (1, 0o100700)
 
 
-def test_only_the_folder_of_this_job_is_a_base_wherever_it_has_moved(machine, tmp_path):
+def test_incremental_fetch_reuses_only_files_fetched_by_the_same_run(machine, tmp_path):
     write(machine.work, {"model": "1"})
     machine.fetch(out := tmp_path / "out/n-0")
     write(machine.work, {"log": "22"})
@@ -178,7 +178,7 @@ def test_only_the_folder_of_this_job_is_a_base_wherever_it_has_moved(machine, tm
     assert machine.sent == [2]
 
 
-def test_nothing_is_read_through_a_link_in_the_base(machine, tmp_path):
+def test_incremental_fetch_does_not_follow_symlinks_in_the_previous_copy(machine, tmp_path):
     write(machine.work, {"d/a": "1", "b": "22"})
     (base := tmp_path / "base").mkdir()
     for name in "db":
@@ -189,7 +189,7 @@ def test_nothing_is_read_through_a_link_in_the_base(machine, tmp_path):
     assert (machine.sent, machine.hashed) == ([2, 1], [])
 
 
-def test_a_row_of_linked_copies_neither_sends_nor_reads_what_is_unchanged(
+def test_successive_hard_linked_fetches_neither_send_nor_hash_unchanged_files(
     machine, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(send, "COARSE_NS", -(10**9))  # No file is recent.
@@ -210,7 +210,9 @@ def test_a_row_of_linked_copies_neither_sends_nor_reads_what_is_unchanged(
     assert (machine.sent, machine.hashed) == ([], [])
 
 
-def test_a_file_that_was_new_at_its_listing_needs_a_digest(machine, tmp_path, monkeypatch):
+def test_incremental_fetch_hashes_a_file_modified_shortly_before_the_previous_fetch(
+    machine, tmp_path, monkeypatch
+):
     monkeypatch.setattr(send, "COARSE_NS", 3600 * 10**9)
     write(machine.work, {"model": "1"})
     base = machine.fetch(tmp_path / "out/1").as_base(links=True)
@@ -221,7 +223,9 @@ def test_a_file_that_was_new_at_its_listing_needs_a_digest(machine, tmp_path, mo
     assert (tmp_path / "out/2/model").samefile(tmp_path / "out/1/model")
 
 
-def test_a_link_changes_no_mode_in_the_base_and_joins_no_files(machine, tmp_path):
+def test_hard_linked_fetch_keeps_the_previous_copys_modes_and_keeps_distinct_files_apart(
+    machine, tmp_path
+):
     write(machine.work, {"a": "1", "mode": "22"}).joinpath("mode").chmod(0o600)
     os.link(machine.work / "a", machine.work / "b")
     base = machine.fetch(tmp_path / "out/1").as_base(links=True)

@@ -6,7 +6,7 @@ from cluster_reconciler.executors.node.keeper.logs import encoded
 from cluster_reconciler.executors.providers.remote.agent.link import decoded
 
 
-def test_an_answer_that_names_a_file_in_latin_1_arrives():
+def test_an_agent_reply_with_a_non_utf8_file_name_is_decoded():
     line = encoded({"id": 1, "lost": [os.fsdecode(b"caf\xe9.txt"), "é😀"]})
 
     assert decoded(line) == {"id": 1, "lost": ["caf?.txt", "é😀"]}

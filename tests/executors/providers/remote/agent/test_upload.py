@@ -36,7 +36,7 @@ class Machine:
         return answer
 
 
-def test_a_beginning_that_the_machine_has_lost_does_not_become_zeros(tmp_path):
+def test_an_upload_is_intact_even_if_the_machine_loses_the_partial_file(tmp_path):
     name, tree = tree_in(write(tmp_path / "app", {"a": "all of it"}))
     uploader = Uploader(Machine(tmp_path / "node"), "node", {}, lambda *_: None)
 

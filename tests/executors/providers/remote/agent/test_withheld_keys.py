@@ -19,7 +19,7 @@ def sent(folder, *keys):
 
 
 @pytest.mark.parametrize("piece", [7, 64, 1024 * 1024])
-def test_a_key_is_blanked_wherever_it_stands_and_the_rest_is_unchanged(
+def test_upload_masks_the_account_key_in_every_file_and_keeps_other_content(
     tmp_path, monkeypatch, piece
 ):
     monkeypatch.setattr(withheld_keys, "SCAN_BYTES", piece)
@@ -33,7 +33,7 @@ def test_a_key_is_blanked_wherever_it_stands_and_the_rest_is_unchanged(
 
 
 @pytest.mark.parametrize("change", [Path.unlink, lambda file: file.write_text("none")])
-def test_a_file_that_changes_before_it_is_searched_is_searched_again(tmp_path, change):
+def test_a_file_that_changes_during_the_account_key_scan_is_scanned_again(tmp_path, change):
     (file := tmp_path / "key").write_text(KEY)
     with closing(WithheldKeys(lambda: [KEY])) as withheld:
         tree = tree_in(tmp_path)[1]

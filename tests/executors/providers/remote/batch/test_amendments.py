@@ -38,7 +38,7 @@ def amend(cluster, **keys):
 
 
 @pytest.mark.parametrize("keys", [{}, {"count": 2, "together": True}])
-def test_a_restart_replaces_a_machine_that_was_given_up_and_keeps_one_that_is_queued(pods, keys):
+def test_restart_replaces_a_machine_that_can_never_start_but_keeps_a_queued_machine(pods, keys):
     pods.batch.is_holding, count = True, keys.get("count", 1)
     with pods.running("touch state", **keys) as cluster:
         await_waits(cluster, WaitKind.QUEUE, count)
@@ -55,7 +55,7 @@ def test_a_restart_replaces_a_machine_that_was_given_up_and_keeps_one_that_is_qu
     assert len(pods.batch.machines) == count + 1
 
 
-def test_a_job_that_has_failed_with_its_machine_and_outputs_can_be_restarted(pods):
+def test_a_job_that_failed_because_its_pod_was_deleted_can_be_restarted(pods):
     with pods.running(f"echo 7 > state; {WAITS}") as cluster:
         pods.await_starts(1)
         pods.batch.kill("m0", "its pod was deleted")
@@ -95,7 +95,7 @@ def test_a_running_pod_gets_a_changed_fetch_timeout(pods, before, takes_over):
     assert pods.starts() == ["x"]
 
 
-def test_a_job_keeps_its_files_if_all_outputs_but_its_summary_are_removed_while_it_runs(pods):
+def test_a_jobs_files_are_kept_when_an_update_reduces_its_outputs_to_the_summary(pods):
     command = f"touch state m model; {WAITS}"
     with pods.running(command, outputs=("state", "m"), summary="m") as cluster:
         pods.await_starts(1)

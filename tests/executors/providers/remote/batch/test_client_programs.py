@@ -51,7 +51,7 @@ def programs(request, monkeypatch):
 
 
 @pytest.mark.server
-def test_arguments_stay_text_and_unwanted_variables_are_dropped(programs):
+def test_client_programs_get_literal_arguments_and_no_excluded_environment_variables(programs):
     text, script = "a 'b' \"c\"\n$(d) ü", 'cat; printf %s "$0 $BAD_ONE$GOOD" >&2; exit 3'
 
     done = programs.run(["sh", "-c", script, text], input="é" * 1_000_000)
@@ -60,14 +60,14 @@ def test_arguments_stay_text_and_unwanted_variables_are_dropped(programs):
 
 
 @pytest.mark.server
-def test_output_that_comes_after_the_exit_is_not_cut_off(programs):
+def test_client_program_output_written_after_its_exit_is_still_captured(programs):
     done = programs.run(["sh", "-c", "(while kill -0 $$; do :; done 2>&-; echo last) & echo first"])
 
     assert done == Finished(0, "first\nlast\n", "")
 
 
 @pytest.mark.server
-def test_a_missing_program_has_certainly_not_run(programs):
+def test_a_missing_client_program_is_a_definite_error_that_needs_user_action(programs):
     with pytest.raises(NotRun, match=r"`nothing` cannot be started.*: No such file") as raised:
         programs.run(["nothing"])
 
@@ -76,7 +76,7 @@ def test_a_missing_program_has_certainly_not_run(programs):
 
 
 @pytest.mark.server
-def test_a_program_that_takes_too_long_may_have_run_and_is_killed(programs):
+def test_a_timed_out_client_program_is_killed_and_its_outcome_is_ambiguous(programs):
     seconds = f"1000.{os.getpid()}"
 
     with pytest.raises(NoAnswer, match=r"`sleep` has not answered within 0\.05 s") as raised:
@@ -87,14 +87,14 @@ def test_a_program_that_takes_too_long_may_have_run_and_is_killed(programs):
 
 
 @pytest.mark.process
-def test_ctrl_c_does_not_reach_a_program():
+def test_client_programs_run_in_their_own_session_out_of_reach_of_ctrl_c():
     done = Programs().run([sys.executable, "-IS", "-c", "import os; print(os.getsid(0))"])
 
     assert int(done.stdout) != os.getsid(0)
 
 
 @pytest.mark.server
-def test_few_run_at_once(programs, tmp_path):
+def test_the_number_of_concurrent_client_programs_is_limited(programs, tmp_path):
     script = 'cd "$0"; touch $$; sleep 0.02; ls | wc -l; rm $$'
 
     with ThreadPoolExecutor(12) as threads:
@@ -104,7 +104,7 @@ def test_few_run_at_once(programs, tmp_path):
 
 
 @pytest.mark.server
-def test_calls_share_a_login_and_a_break_leaves_the_result_open(lab, remote, tmp_path):
+def test_client_programs_share_an_ssh_login_and_reconnect_after_a_disconnect(lab, remote, tmp_path):
     host = lab.hosts[0]
     remote.run(["true"])
     logins = host.logins()
@@ -147,7 +147,7 @@ def test_a_failed_login_names_its_phase_and_is_not_repeated_for_each_call(lab, m
 
 
 @pytest.mark.server
-def test_a_login_host_without_python_says_so(lab):
+def test_a_login_host_without_python_suggests_the_python_setting(lab):
     with on(lab, python="python0") as programs, pytest.raises(NotRun) as raised:
         programs.run(["true"])
 
@@ -156,7 +156,7 @@ def test_a_login_host_without_python_says_so(lab):
 
 
 @pytest.mark.server
-def test_nothing_stays_on_the_login_host_after_a_close(lab):
+def test_closing_the_connection_leaves_no_process_on_the_login_host(lab):
     host = lab.host()
     with closing(Programs(SshAddress(host.name), ssh_config=str(lab.config))) as programs:
         programs.run(["true"])

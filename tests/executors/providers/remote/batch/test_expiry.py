@@ -42,11 +42,13 @@ def told(cluster, part):
     ("limit", "stop_time", "early"),
     [(60, 10, 20), (60, 300, 30), (HOUR, 10, 190), (48 * HOUR, 120, 1020)],
 )
-def test_the_stop_leaves_time_to_end_and_to_fetch(limit, stop_time, early):
+def test_the_stop_before_the_wall_time_leaves_time_to_exit_and_fetch_outputs(
+    limit, stop_time, early
+):
     assert Allocation(0, limit, stop_time).last_stop == limit - early
 
 
-def test_a_keeper_that_was_suspended_waits_for_the_new_limit(tmp_path):
+def test_a_keeper_resumed_from_suspension_waits_for_an_updated_wall_time_before_stopping(tmp_path):
     wall_time, thawed = WallTime(str(tmp_path)), time.monotonic() + HOUR
     plan_stop(str(tmp_path), -1)
 
@@ -57,7 +59,7 @@ def test_a_keeper_that_was_suspended_waits_for_the_new_limit(tmp_path):
     assert (was_near, wall_time.is_near) == (False, True)
 
 
-def test_services_with_one_wall_time_stop_apart_and_a_replacement_moves_no_stop():
+def test_wall_time_stops_of_services_are_staggered_and_unchanged_by_a_replacement():
     nodes = [type("Node", (), {"name": f"w-{n}"})() for n in range(5)]
     terms = dict.fromkeys(nodes[:4], Allocation(0, 1000, 10))
 
@@ -70,7 +72,7 @@ def test_services_with_one_wall_time_stop_apart_and_a_replacement_moves_no_stop(
 
 
 @pytest.mark.process
-def test_a_job_goes_on_from_its_outputs_when_its_limit_is_shortened(site):
+def test_a_job_resumes_from_its_outputs_on_a_new_machine_when_its_wall_time_is_shortened(site):
     site.batch.time_left = HOUR
     with site.running(TRAINS) as cluster:
         site.await_starts(1)
@@ -92,7 +94,9 @@ def test_a_job_goes_on_from_its_outputs_when_its_limit_is_shortened(site):
     ],
     ids=["no progress", "never"],
 )
-def test_a_job_that_cannot_go_on_fails_at_its_wall_time(site, command, keys, cause):
+def test_a_job_without_progress_or_with_restart_never_fails_at_its_wall_time(
+    site, command, keys, cause
+):
     with site.running(command, **keys) as cluster:
         site.await_starts(1)
 
@@ -104,7 +108,7 @@ def test_a_job_that_cannot_go_on_fails_at_its_wall_time(site, command, keys, cau
 
 
 @pytest.mark.process
-def test_outputs_that_were_only_brought_back_are_no_progress(site):
+def test_restored_outputs_do_not_count_as_progress_at_the_next_wall_time(site):
     with site.running(f"test -f state || {SAVES}; {WAITS}") as cluster:
         for count, machine in enumerate(("m0", "m1"), 1):
             site.await_starts(count)
@@ -115,7 +119,7 @@ def test_outputs_that_were_only_brought_back_are_no_progress(site):
 
 
 @pytest.mark.process
-def test_a_gang_moves_together_and_the_checkpoint_of_one_member_counts_for_all(site):
+def test_at_the_wall_time_a_whole_gang_resumes_if_any_member_saved_outputs(site):
     command = f"""test -f state && touch "$GO"
         test $CLUSTER_RECONCILER_ATTEMPT -gt 2 && exit 0; test $RANK = 0 && {SAVES}; {WAITS}"""
     site.batch.time_left = HOUR
@@ -129,7 +133,7 @@ def test_a_gang_moves_together_and_the_checkpoint_of_one_member_counts_for_all(s
 
 
 @pytest.mark.process
-def test_a_limit_that_is_extended_or_lifted_reaches_the_machine(site):
+def test_extending_or_removing_the_wall_time_updates_the_keepers_planned_stop(site):
     site.batch.time_left = HOUR
     with site.running(WAITS):
         site.await_starts(1)
@@ -156,7 +160,7 @@ def test_a_service_is_replaced_before_its_wall_time(site):
 
 @pytest.mark.process
 @pytest.mark.parametrize("has_disk", [True, False])
-def test_a_job_resumes_from_what_it_saves_while_its_machine_is_being_ended(site, has_disk):
+def test_a_preempted_job_resumes_from_the_outputs_saved_during_termination(site, has_disk):
     site.batch = site.batch if has_disk else Batch(shared_disk=None)
     with site.running(TRAINS, retries=1) as cluster:
         site.await_starts(1)
@@ -185,7 +189,7 @@ def succeed_unwatched(site):
     "is_listed",
     [True, False],
 )
-def test_a_job_that_has_succeeded_unwatched_is_not_run_again(site, is_listed):
+def test_a_job_that_succeeded_unattended_is_not_rerun_after_its_machine_ends(site, is_listed):
     command = succeed_unwatched(site)
     if not is_listed:
         site.batch.machines.clear()
@@ -197,7 +201,7 @@ def test_a_job_that_has_succeeded_unwatched_is_not_run_again(site, is_listed):
 
 
 @pytest.mark.process
-def test_a_wall_time_without_a_reconciler_uses_up_no_try(site):
+def test_reaching_the_wall_time_unattended_does_not_count_as_a_try(site):
     site.batch.time_left = HOUR
     with site.running(TRAINS) as cluster:
         site.await_starts(1)
@@ -213,7 +217,7 @@ def test_a_wall_time_without_a_reconciler_uses_up_no_try(site):
 
 
 @pytest.mark.process
-def test_a_node_failure_leaves_the_outputs_and_the_last_lines(site):
+def test_outputs_and_last_log_lines_are_recovered_from_the_shared_disk_after_a_host_failure(site):
     late = 'until test -f "$GO"; do sleep 0.02; done; echo two; touch state'
     command = f'test -f state && exit 0; echo one; echo x >> "$STARTS"; {late}; exec sleep 1000'
     with site.running(command, retries=1) as cluster:
@@ -232,7 +236,7 @@ def test_a_node_failure_leaves_the_outputs_and_the_last_lines(site):
 
 
 @pytest.mark.process
-def test_gc_removes_only_the_folder_of_an_ended_machine_keeps_outputs_and_signals_nobody(site):
+def test_gc_on_a_shared_disk_removes_only_stale_folders_keeps_outputs_and_kills_nothing(site):
     succeed_unwatched(site)
     [place] = site.places.iterdir()
     site.batch.machines.clear()
@@ -254,7 +258,7 @@ def test_gc_removes_only_the_folder_of_an_ended_machine_keeps_outputs_and_signal
 
 
 @pytest.mark.process
-def test_a_state_dir_that_is_not_shared_is_named(site, monkeypatch):
+def test_a_failed_fetch_reports_that_state_dir_is_not_shared_with_the_login_host(site, monkeypatch):
     monkeypatch.setenv("HOME", str(site.folder / "node"))
     site.batch = Batch(CommandAddress(("env", f"HOME={site.folder}/login"), name="login"))
     site.provider = lambda: MachinesProvider(site.batch, state_dir="~/state")
@@ -267,7 +271,7 @@ def test_a_state_dir_that_is_not_shared_is_named(site, monkeypatch):
 
 
 @pytest.mark.process
-def test_a_machine_whose_state_dir_cannot_be_made_is_given_back(site):
+def test_a_machine_whose_state_dir_cannot_be_created_is_released(site):
     (site.folder / "home").touch()
     with site.running(WAITS) as cluster:
         blocked = next(one for one in cluster.events(past=True) if one.kind is EventKind.BLOCKED)
@@ -277,7 +281,9 @@ def test_a_machine_whose_state_dir_cannot_be_made_is_given_back(site):
 
 
 @pytest.mark.process
-def test_a_copy_that_is_cut_off_does_not_replace_the_checkpoint(site, monkeypatch):
+def test_an_interrupted_checkpoint_upload_does_not_overwrite_the_saved_checkpoint(
+    site, monkeypatch
+):
     async def cut_off(uploader, _make):
         (work := site.places / uploader._node["name"] / "work").mkdir(exist_ok=True)
         (work / "state").write_text("sa")

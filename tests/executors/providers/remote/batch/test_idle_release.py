@@ -38,17 +38,19 @@ def events_until(cluster, kind):
     ("unattended", "poll_interval", "seconds"),
     [(0, 0, 300), (600, 0, 600), (72 * HOUR, 0, 900), (72 * HOUR, 600, 1500)],
 )
-def test_a_machine_in_which_nothing_has_run_waits_for_minutes(unattended, poll_interval, seconds):
+def test_an_unused_scheduler_machine_has_a_timeout_of_minutes_even_with_long_unattended(
+    unattended, poll_interval, seconds
+):
     assert words.unused_timeout(unattended, poll_interval) == seconds
 
 
 @pytest.mark.parametrize("text", ["", "its command's end: {", "its command's end: [1]\n"])
-def test_last_words_that_are_cut_off_tell_no_end(text):
+def test_a_truncated_or_malformed_termination_message_yields_no_command_result(text):
     assert (words.end_in(text), words.for_people(text)) == (None, "")
 
 
 @pytest.mark.process
-def test_a_job_is_given_back_after_its_success_which_the_takeover_reads_from_the_disk(jobs):
+def test_an_unattended_success_releases_the_machine_and_takeover_reads_the_result_from_disk(jobs):
     command = f"{WAITS}; echo 42 > state"
     jobs.leave(command, marks=1)
 
@@ -61,7 +63,7 @@ def test_a_job_is_given_back_after_its_success_which_the_takeover_reads_from_the
 
 
 @pytest.mark.process
-def test_a_success_on_a_machine_that_has_ended_is_not_told_as_a_failure(jobs):
+def test_takeover_emits_no_failure_event_for_a_success_on_a_released_machine(jobs):
     jobs.leave(WAITS, marks=1, outputs=None)
     jobs.go()
     jobs.batch.await_end("m0")
@@ -74,7 +76,7 @@ def test_a_success_on_a_machine_that_has_ended_is_not_told_as_a_failure(jobs):
 
 @pytest.mark.process
 @pytest.mark.parametrize("keys", [{"retries": 1}, {"restart": "always", "retries": None}])
-def test_a_command_that_has_failed_gets_a_new_job(jobs, keys):
+def test_takeover_retries_a_command_that_failed_unattended_on_a_new_machine(jobs, keys):
     command = f"{WAITS}; exit 3"
     jobs.leave(command, marks=1, **keys)
 
@@ -88,7 +90,9 @@ def test_a_command_that_has_failed_gets_a_new_job(jobs, keys):
 
 
 @pytest.mark.process
-def test_a_job_stays_if_the_login_host_does_not_have_its_folder(jobs, monkeypatch):
+def test_a_finished_jobs_machine_is_not_released_if_its_folder_is_not_on_a_shared_disk(
+    jobs, monkeypatch
+):
     async def ask(_disk, what, **_fields):
         return {"mark_shared": {"is_marked": False}, "survey": {"places": {}}}[what]
 
@@ -102,7 +106,7 @@ def test_a_job_stays_if_the_login_host_does_not_have_its_folder(jobs, monkeypatc
 
 
 @pytest.mark.process
-def test_a_gang_is_given_back_when_its_last_member_has_ended(jobs):
+def test_an_unattended_gangs_machines_are_released_only_after_the_last_member_ends(jobs):
     keys = {"count": 2, "together": True, "outputs": None}
     jobs.leave(WAITS, marks=2, **keys)
 
@@ -118,7 +122,7 @@ def test_a_gang_is_given_back_when_its_last_member_has_ended(jobs):
 
 
 @pytest.mark.process
-def test_a_job_that_has_ended_unused_uses_up_no_try(jobs):
+def test_a_machine_that_ends_before_running_the_command_does_not_count_as_a_try(jobs):
     jobs.batch.is_holding = True
     with jobs.running("touch state") as cluster:
         until(lambda: any("its turn" in str(one) for one in cluster.status().nodes), "queued")
@@ -133,7 +137,7 @@ def test_a_job_that_has_ended_unused_uses_up_no_try(jobs):
 
 
 @pytest.mark.process
-def test_a_success_outlasts_its_pod(pods):
+def test_takeover_recognizes_a_jobs_success_after_its_pod_has_ended(pods):
     pods.leave(WAITS, outputs=None)
 
     pods.go()
@@ -146,7 +150,7 @@ def test_a_success_outlasts_its_pod(pods):
 
 
 @pytest.mark.process
-def test_a_pod_keeps_the_checkpoint_of_a_command_that_it_has_stopped(pods):
+def test_a_pod_keeps_the_checkpoint_of_a_command_stopped_by_the_unattended_timeout(pods):
     command = f"test -f state && exit 0; echo 7 > state; {WAITS}"
     pods.leave(command, fetch_timeout=HOUR)
 
@@ -160,7 +164,7 @@ def test_a_pod_keeps_the_checkpoint_of_a_command_that_it_has_stopped(pods):
 
 
 @pytest.mark.process
-def test_a_pod_without_any_of_its_outputs_ends_on_time_and_uses_up_no_try(pods):
+def test_an_unattended_pod_with_no_output_files_ends_early_without_counting_as_a_try(pods):
     command = f"{WAITS}; touch state"
     pods.leave(command, fetch_timeout=HOUR)
 
@@ -172,7 +176,7 @@ def test_a_pod_without_any_of_its_outputs_ends_on_time_and_uses_up_no_try(pods):
 
 
 @pytest.mark.process
-def test_outputs_that_have_ended_with_their_pod_are_named_as_lost(pods):
+def test_takeover_reports_outputs_as_lost_when_their_pod_has_ended(pods):
     command = f"{WAITS}; touch state"
     pods.leave(command, fetch_timeout=0.1)
 

@@ -62,7 +62,7 @@ def wait_kinds(cluster):
 
 
 @pytest.mark.slow
-def test_queued_nodes_keep_their_places_through_an_outage_and_a_takeover(
+def test_queued_nodes_are_not_resubmitted_after_a_scheduler_outage_and_a_takeover(
     monkeypatch, tmp_path, hasty
 ):
     clock = SteppedClock()
@@ -89,7 +89,7 @@ def test_queued_nodes_keep_their_places_through_an_outage_and_a_takeover(
 
 
 @pytest.mark.slow
-def test_the_default_limit_of_up_does_not_run_in_a_queue(tmp_path, hasty):
+def test_the_default_timeout_of_up_pauses_while_nodes_are_queued(tmp_path, hasty):
     scheduler, limit = Scheduler(tmp_path, is_full=True), timedelta(seconds=0.2)
     with running(scheduler, workers(1)) as cluster:
         until(lambda: waits(cluster) == IN_QUEUE, "it is queued")
@@ -100,7 +100,9 @@ def test_the_default_limit_of_up_does_not_run_in_a_queue(tmp_path, hasty):
         assert not default.has_just_passed(cluster)
 
 
-def test_a_machine_that_never_starts_ends_up_and_is_not_ordered_again(tmp_path, hasty, monkeypatch):
+def test_a_machine_that_can_never_start_fails_up_and_is_not_resubmitted(
+    tmp_path, hasty, monkeypatch
+):
     monkeypatch.setattr(provisioning_errors, "GRACE_S", 0)
     scheduler, stuck = Scheduler(tmp_path, is_full=True), provisioning_errors.ProvisioningErrors()
     with running(scheduler, workers(3)) as cluster:
@@ -122,7 +124,9 @@ def test_a_machine_that_never_starts_ends_up_and_is_not_ordered_again(tmp_path, 
         assert (scheduler.calls["create"], scheduler.calls["destroy"]) == (3, 0)
 
 
-def test_an_edit_cancels_a_queued_node_without_waiting_for_its_next_look_up(tmp_path, monkeypatch):
+def test_scaling_down_cancels_a_queued_node_without_waiting_for_the_next_poll(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(queue_poller.QueuePoller, "news_in", lambda *_: 3600)
     scheduler = Scheduler(tmp_path, is_full=True)
     with running(scheduler, workers(2)) as cluster:
@@ -133,7 +137,9 @@ def test_an_edit_cancels_a_queued_node_without_waiting_for_its_next_look_up(tmp_
         until(lambda: len(scheduler.held()) == 1, "one is cancelled")
 
 
-def test_a_refused_group_tries_with_one_node_and_holds_up_no_other(paused_clock, tmp_path):
+def test_a_group_at_the_submit_limit_retries_with_a_single_node_and_blocks_no_other_group(
+    paused_clock, tmp_path
+):
     scheduler, told = Scheduler(tmp_path, is_full=True), Told()
     scheduler.refuses = lambda name: "the submit limit is reached" * name.startswith("w-")
     other = replace(attempt(999), node="other-0")
@@ -170,7 +176,9 @@ def test_nodes_beyond_a_submit_limit_get_machines_when_there_is_room(tmp_path, h
 # -- listings -------------------------------------------------------------------------------------
 
 
-def test_orders_and_destroys_that_follow_each_other_cost_no_listing(tmp_path, monkeypatch):
+def test_a_burst_of_creates_and_destroys_triggers_no_extra_scheduler_listings(
+    tmp_path, monkeypatch
+):
     for name in "QUIET_S", "GAP_MAX_S", "IDLE_S":  # They are one series on any machine.
         monkeypatch.setattr(queue_poller, name, 600)
     scheduler = Scheduler(tmp_path, is_full=True)
@@ -187,7 +195,7 @@ def test_orders_and_destroys_that_follow_each_other_cost_no_listing(tmp_path, mo
     assert scheduler.calls == {"create": 200, "destroy": 200, "list": 1}
 
 
-def test_a_long_poll_interval_is_kept_and_holds_up_no_down(tmp_path):
+def test_a_long_poll_interval_is_respected_and_does_not_delay_shutdown(tmp_path):
     scheduler = Scheduler(tmp_path, poll_interval=NEVER_S)
     with running(scheduler, workers(3), lease_check=0.02) as cluster:
         shown = {"the scheduler: its next listing (poll_interval)"}
@@ -197,7 +205,7 @@ def test_a_long_poll_interval_is_kept_and_holds_up_no_down(tmp_path):
     assert (cluster.possibly_left(), events(cluster, EventKind.WARNING)) == ((), [])
 
 
-def test_gc_needs_one_listing_under_a_long_poll_interval(tmp_path):
+def test_gc_lists_the_scheduler_only_once_under_a_long_poll_interval(tmp_path):
     scheduler = Scheduler(tmp_path, poll_interval=NEVER_S, is_full=True)
     scheduler.create("a", MachinesProvider(scheduler)._ownership.tags(attempt(0)), None)
     with providing(scheduler) as provider:
@@ -208,7 +216,7 @@ def test_gc_needs_one_listing_under_a_long_poll_interval(tmp_path):
     assert (scheduler.held(), scheduler.calls["list"]) == ([], 1)
 
 
-def test_a_lost_order_is_not_given_up_before_a_listing_can_tell(tmp_path):
+def test_an_ambiguous_submission_stays_undecided_until_the_next_scheduler_listing(tmp_path):
     scheduler = Scheduler(tmp_path, poll_interval=NEVER_S)
     scheduler.create = lambda *_: 1 / 0
     with providing(scheduler) as provider:
@@ -220,7 +228,7 @@ def test_a_lost_order_is_not_given_up_before_a_listing_can_tell(tmp_path):
             provider.find_lease(attempt(0))
 
 
-def test_a_machine_that_is_over_is_no_leftover_and_no_twin(tmp_path, hasty):
+def test_a_finished_scheduler_job_is_neither_listed_nor_destroyed_as_a_duplicate(tmp_path, hasty):
     scheduler = Scheduler(tmp_path, is_full=True)
     with providing(scheduler) as earlier:
         earlier.create_lease(attempt(0), spec())
@@ -260,7 +268,9 @@ class TestLaws(ProviderLaws):
 
 
 @pytest.mark.parametrize("is_listed", [True, False])
-def test_the_only_queued_machine_is_cancelled_and_the_cause_is_named(tmp_path, hasty, is_listed):
+def test_outside_cancellation_of_the_only_queued_machine_is_reported_with_its_cause(
+    tmp_path, hasty, is_listed
+):
     scheduler = Scheduler(tmp_path, is_full=True)
     with running(scheduler, workers(1)) as cluster:
         until(lambda: waits(cluster) == IN_QUEUE, "it is queued")
@@ -275,7 +285,7 @@ def test_the_only_queued_machine_is_cancelled_and_the_cause_is_named(tmp_path, h
 
 @pytest.mark.process
 @pytest.mark.parametrize("hears_first", ["keeper", "command"])
-def test_a_job_that_exits_with_0_on_its_machines_end_has_not_succeeded(
+def test_exit_code_zero_during_preemption_does_not_count_as_success(
     tmp_path, hears_first, monkeypatch
 ):
     monkeypatch.setattr(queue_poller, "CAUSE_S", NEVER_S)
@@ -299,7 +309,7 @@ def test_a_job_that_exits_with_0_on_its_machines_end_has_not_succeeded(
 
 
 @pytest.mark.process
-def test_a_job_that_ends_by_itself_has_its_own_result(tmp_path):
+def test_a_job_that_exits_normally_succeeds_and_releases_its_scheduler_machine(tmp_path):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1, "true", lifecycle=Lifecycle(restart="never"))) as cluster:
         (job,) = cluster.wait_finished(DEADLINE_S).nodes
@@ -308,7 +318,7 @@ def test_a_job_that_ends_by_itself_has_its_own_result(tmp_path):
 
 
 @pytest.mark.process
-def test_a_machine_that_is_being_ended_is_lost_although_it_answers(tmp_path, hasty):
+def test_a_machine_listed_as_evicted_is_lost_even_while_still_reachable(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1)) as cluster:
         cluster.wait_converged(DEADLINE_S)
@@ -336,7 +346,7 @@ def test_the_loss_of_a_machine_that_waits_for_its_gang_is_noticed(tmp_path, hast
 
 
 @pytest.mark.process
-def test_an_absent_server_gets_one_warning_and_costs_no_machine(tmp_path, hasty):
+def test_a_scheduler_outage_gives_a_single_warning_and_replaces_no_machine(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(2), lease_check=0.05) as cluster:
         cluster.wait_converged(DEADLINE_S)
@@ -375,7 +385,7 @@ def test_a_suspended_machine_is_kept_beyond_lost_after(clock, tmp_path, hasty):
 
 
 @pytest.mark.process
-def test_a_fetch_that_fails_says_whether_the_server_is_away(tmp_path, hasty):
+def test_a_fetch_error_indicates_whether_the_scheduler_is_unreachable(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     provider = MachinesProvider(scheduler, lost_after=60, unattended=3600)
     with Cluster.start(workers(1), providers=[provider], retry=RETRY) as cluster:
@@ -402,7 +412,9 @@ def test_a_fetch_that_fails_says_whether_the_server_is_away(tmp_path, hasty):
 
 @pytest.mark.process
 @pytest.mark.parametrize("outage", ["server", "suspension"])
-def test_a_link_is_tried_at_once_when_its_outage_is_over(tmp_path, hasty, monkeypatch, outage):
+def test_reconnection_is_immediate_when_a_scheduler_outage_or_suspension_ends(
+    tmp_path, hasty, monkeypatch, outage
+):
     monkeypatch.setattr(link, "RELAYED_FIRST_PAUSE_S", 3600)
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1)) as cluster:

@@ -35,7 +35,7 @@ def running(held, command=SLEEP, **settings):
     return cluster
 
 
-def test_a_server_that_is_away_restarts_nothing_in_the_foreground(held):
+def test_a_relay_server_outage_restarts_no_node_of_a_foreground_run(held):
     cluster = running(held)
     (way,) = held.provider._links.connected()
 
@@ -57,7 +57,9 @@ def commands_of(folder):
     ]
 
 
-def test_the_end_of_the_machine_lets_the_command_stop_and_is_not_its_result(held, tmp_path):
+def test_machine_termination_stops_the_command_gracefully_and_is_reported_as_a_failure(
+    held, tmp_path
+):
     script = f"trap 'sleep 0.1; touch {tmp_path}/saved; exit 0' TERM; echo up; sleep 1000 & wait"
     cluster = running(held, script)
     first(cluster, EventKind.OUTPUT, "up")
@@ -68,7 +70,7 @@ def test_the_end_of_the_machine_lets_the_command_stop_and_is_not_its_result(held
     until((tmp_path / "saved").exists, "the command has had its time")
 
 
-def test_a_close_ends_the_machine(held):
+def test_closing_the_provider_ends_the_machines_first_process(held):
     cluster = running(held)
 
     cluster.close(drain=False)
@@ -100,7 +102,7 @@ def test_the_machine_of_a_dead_reconciler_ends_after_unattended(held):
     assert machine.stderr.read() == b"no reconciler was there for 0.05 s\n"
 
 
-def test_it_waits_longer_if_outputs_would_end_with_it(held):
+def test_an_unattended_machine_stays_up_longer_when_its_job_declares_outputs(held):
     name = str(held.folder / "m0")
     machine = first_process(held, name)
 
@@ -112,7 +114,7 @@ def test_it_waits_longer_if_outputs_would_end_with_it(held):
 
 
 @pytest.mark.server
-def test_links_and_downloads_need_two_logins_for_any_number_of_nodes(held, tmp_path):
+def test_relayed_nodes_and_their_downloads_share_two_ssh_logins(held, tmp_path):
     lab = held.enter_context(Lab(tmp_path / "lab", f"{QUICK}\nMaxSessions 1"))
     host, held.login = lab.host(), SshAddress("h0")
     job = Lifecycle("never", outputs=("model",), outputs_to=str(tmp_path / "results"))

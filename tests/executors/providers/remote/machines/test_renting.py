@@ -65,7 +65,7 @@ def test_orders_follow_each_other_at_the_pace_of_the_service_and_none_is_refused
     assert cloud.refusals == 0
 
 
-def test_paid_machines_end_a_first_start_once_all_of_them_never_start(monkeypatch):
+def test_startup_fails_only_when_all_rented_machines_are_unable_to_start(monkeypatch):
     monkeypatch.setattr(provisioning_errors, "GRACE_S", 0)
     monkeypatch.setattr(provisioning_errors, "LOOK_S", 0)
     monkeypatch.setattr(listing, "AGE_S", 0.05)
@@ -86,7 +86,7 @@ def test_paid_machines_end_a_first_start_once_all_of_them_never_start(monkeypatc
         assert "its machine cannot start: no such image" in str(refusal_after("m1", 2))
 
 
-def test_no_create_begins_after_down():
+def test_rate_limited_pending_rentals_are_not_ordered_after_a_drain():
     cloud = Seller(create=NEVER_S)
     cloud.boots = True
 
@@ -98,7 +98,7 @@ def test_no_create_begins_after_down():
 
 
 @pytest.mark.slow
-def test_a_paced_drain_goes_on_while_machines_go(monkeypatch):
+def test_a_rate_limited_drain_continues_past_its_timeout_while_making_progress(monkeypatch):
     def recorded_left(deadline, left=drain_time.DrainDeadline.left):
         now, seconds = clock.monotonic(), left(deadline)
         checked_at.add(now)
@@ -136,7 +136,7 @@ def test_a_paced_drain_goes_on_while_machines_go(monkeypatch):
     ("deleted", "wasted"),
     [((), 0), ((3,), 0), ((3, 4), 0), (range(3, 20, 2), 0), (range(3, 17), orders.TURNS_MAX)],
 )
-def test_turns_are_used_also_when_their_holders_are_deleted(paused_clock, deleted, wasted):
+def test_rental_throttle_reassigns_the_slots_of_deleted_nodes(paused_clock, deleted, wasted):
     queue = orders.Throttle(SimpleNamespace(seconds=4.5, free_at=0))
     due, given, questions = dict.fromkeys(range(20), monotonic()), [], 0
 
@@ -156,7 +156,7 @@ def test_turns_are_used_also_when_their_holders_are_deleted(paused_clock, delete
     assert questions < 20 * 7
 
 
-def test_a_price_that_is_not_admitted_takes_no_turn_and_no_offer(paused_clock):
+def test_a_rental_deferred_for_its_price_consumes_no_rate_limit_slot_or_offer(paused_clock):
     cloud = Seller(create=30)
     with providing(cloud) as provider:
         assert provider.prepare_lease(attempt(0), spec(), 0) == CreateDeferred(price=0.1)
@@ -171,7 +171,7 @@ def test_a_price_that_is_not_admitted_takes_no_turn_and_no_offer(paused_clock):
         assert provider.find_lease(attempt(1)).lease == provider.list_leases(1)[0].lease == lease
 
 
-def test_attempts_that_rent_at_once_get_different_offers_of_one_search(paused_clock):
+def test_concurrent_rentals_get_different_offers_from_a_single_search(paused_clock):
     cloud = Seller()
     with providing(cloud) as provider:
         threads = [threading.Thread(target=rent, args=(provider, n)) for n in range(16)]
@@ -183,7 +183,7 @@ def test_attempts_that_rent_at_once_get_different_offers_of_one_search(paused_cl
     assert (len(set(cloud.orders)), len(cloud.orders), cloud.calls["offers"]) == (16, 16, 1)
 
 
-def test_offers_that_are_used_up_are_searched_again():
+def test_offers_are_searched_again_when_the_cached_offers_run_out():
     cloud = Seller(stock=1)
     with providing(cloud) as provider:
         rent(provider, 0)
@@ -196,7 +196,7 @@ def test_offers_that_are_used_up_are_searched_again():
 
 
 @pytest.mark.parametrize("refusal", [OfferGone("sold"), Throttled("slow down", retry_after=0.05)])
-def test_a_refused_order_is_no_failure(refusal):
+def test_a_sold_out_or_throttled_rental_is_retried_without_a_node_failure(refusal):
     cloud, refusals = Seller(), [refusal]
     cloud.boots = True
 
@@ -213,7 +213,7 @@ def test_a_refused_order_is_no_failure(refusal):
     assert cloud.orders == ["o1" if isinstance(refusal, OfferGone) else "o0"]
 
 
-def test_an_order_in_doubt_is_not_repeated_and_its_offer_not_used_again():
+def test_an_ambiguous_rental_is_not_repeated_and_its_offer_is_not_reused():
     cloud = Seller()
     cloud.settle_time, cloud.is_blind = 60, True
     cloud.rent = lambda order: [Seller.rent(cloud, order), 1 / 0]
@@ -233,7 +233,7 @@ def test_an_order_in_doubt_is_not_repeated_and_its_offer_not_used_again():
 
 
 @pytest.mark.parametrize("is_ending", [False, True])
-def test_a_second_machine_of_an_attempt_is_destroyed(is_ending):
+def test_a_duplicate_machine_for_the_same_attempt_is_destroyed(is_ending):
     cloud = Cloud()
     cloud.boots = True
     with providing(cloud) as provider:
@@ -260,7 +260,9 @@ def test_a_second_machine_of_an_attempt_is_destroyed(is_ending):
     ],
 )
 @pytest.mark.parametrize("is_new", [True, False])
-def test_a_host_that_has_failed_is_avoided(dies, is_spot, was_used, following, is_new):
+def test_the_next_rental_avoids_a_failed_host_except_after_a_normal_spot_preemption(
+    dies, is_spot, was_used, following, is_new
+):
     cloud = Seller()
     cloud.boots, cloud.stock[0] = True, Offer("o0", 0.1, host="h0", is_spot=is_spot)
     with providing(cloud) as provider:
@@ -276,7 +278,7 @@ def test_a_host_that_has_failed_is_avoided(dies, is_spot, was_used, following, i
     assert cloud.orders == ["o0", following]
 
 
-def test_max_price_holds_whatever_the_plug_in_offers_and_can_be_raised(paused_clock):
+def test_max_price_rejects_costlier_plug_in_offers_until_raised(paused_clock):
     with providing(Seller()) as provider:
         with pytest.raises(ProviderError, match=r"the cheapest costs \$0.10") as raised:
             provider.prepare_lease(attempt(0), spec(max_price="0.05"), math.inf)
@@ -298,7 +300,7 @@ def test_an_unknown_price_is_refused_under_a_budget(paused_clock):
 
 
 @pytest.mark.process
-def test_the_rate_follows_the_listing_and_is_full_once_the_machine_answers():
+def test_billing_rate_follows_the_listing_until_the_machine_is_reachable_then_is_full_price():
     cloud, told = Seller(), Told()
     with providing(cloud, told) as provider:
         lease = rent(provider, 0)
@@ -312,7 +314,7 @@ def test_the_rate_follows_the_listing_and_is_full_once_the_machine_answers():
 
 @pytest.mark.process
 @pytest.mark.parametrize("base", [object, Spending])
-def test_a_spending_with_only_the_released_methods_keeps_a_dearer_machine(base):
+def test_a_spending_object_with_the_older_interface_keeps_a_machine_whose_price_rose(base):
     class Released(base):
         def is_limited(self):
             return True
@@ -334,7 +336,7 @@ def test_a_spending_with_only_the_released_methods_keeps_a_dearer_machine(base):
     assert rates == [0.12]
 
 
-def test_attributes_of_a_released_plug_in_are_not_taken_for_traits():
+def test_unrelated_attributes_of_an_older_plug_in_are_not_mistaken_for_traits():
     class Released(Cloud):
         traits, pace, offers = {"sells": True}, 3, property(lambda self: 1 / 0)
 
@@ -345,7 +347,7 @@ def test_attributes_of_a_released_plug_in_are_not_taken_for_traits():
     provider.close()
 
 
-def test_the_proxy_passes_prices_findings_and_needs_user_without_secrets(paused_clock):
+def test_plug_in_proxy_forwards_prices_findings_and_errors_with_secrets_masked(paused_clock):
     cloud = Seller()
     cloud.diagnose = lambda groups: [Finding("key", "error", "sesame is wrong", "get another")]
 
@@ -362,7 +364,7 @@ def test_the_proxy_passes_prices_findings_and_needs_user_without_secrets(paused_
         assert raised.value.error.needs_user
 
 
-def test_without_checks_of_its_own_a_plug_in_is_asked_for_a_listing():
+def test_doctor_checks_a_plug_in_without_diagnose_by_listing_its_machines():
     cloud = Cloud()
     with providing(cloud) as provider:
         [good] = provider.diagnose([])
@@ -386,7 +388,7 @@ def test_a_named_owner_finds_its_machines_without_the_state_directory(tmp_path, 
     assert found == [0, 1, 0]
 
 
-def test_an_avoided_host_is_rented_only_when_its_group_has_no_other_to_wait_for(paused_clock):
+def test_an_avoided_host_is_rented_only_if_the_group_has_no_other_machine_to_wait_for(paused_clock):
     cloud, told = Seller(stock=2), Told()
     with providing(cloud, told) as provider:
         provider.watch_avoided_hosts(lambda _node: frozenset({"h0"}))
@@ -401,7 +403,7 @@ def test_an_avoided_host_is_rented_only_when_its_group_has_no_other_to_wait_for(
     assert cloud.orders == ["o1", "o1", "o0"]
 
 
-def test_a_plug_in_is_told_the_hosts_to_avoid_only_if_it_has_the_method():
+def test_a_plug_in_receives_the_avoided_hosts_only_through_create_avoiding():
     plain, able, asked = Cloud(), Cloud(), []
     able.traits = Traits()
     able.create_avoiding = lambda *given: asked.append(given[3]) or able.create(*given[:3])

@@ -51,14 +51,14 @@ def rack(tmp_path):
         yield made
 
 
-def test_the_script_has_room_for_a_long_command_and_refuses_a_longer_one():
+def test_timer_script_accepts_a_long_self_destruct_command_and_rejects_an_oversized_command():
     assert len(script("x" * 1300).encode()) <= 2500, "as `Order.script` promises"
 
     with pytest.raises(ProviderError, match=r"make it \d+ bytes shorter"):
         script("x" * 2000)
 
 
-def test_a_keeper_extends_the_deadline_only_up_to_the_limit(tmp_path, monkeypatch):
+def test_a_keeper_extends_the_shutdown_timer_only_up_to_its_limit(tmp_path, monkeypatch):
     orders = tmp_path / "orders"
     orders.touch()
     monkeypatch.setattr(timer, "ORDERS", str(orders))
@@ -76,7 +76,9 @@ def test_a_keeper_extends_the_deadline_only_up_to_the_limit(tmp_path, monkeypatc
     assert orders.read_text() == torn
 
 
-def test_a_result_shortens_the_deadline_only_where_the_timer_can_stop(tmp_path, monkeypatch):
+def test_an_unfetched_result_shortens_the_timer_only_on_a_machine_that_can_stop_itself(
+    tmp_path, monkeypatch
+):
     orders, mark = tmp_path / "orders", tmp_path / "owed"
     orders.touch()
     monkeypatch.setattr(timer, "ORDERS", str(orders))
@@ -94,7 +96,9 @@ def test_a_result_shortens_the_deadline_only_where_the_timer_can_stop(tmp_path, 
     assert (end_after(300), end_after(None)) == (300, HOUR)
 
 
-def test_a_keeper_holds_no_machine_that_nothing_limits(tmp_path, monkeypatch):
+def test_a_keeper_does_not_extend_the_shutdown_timer_when_a_required_limit_is_missing(
+    tmp_path, monkeypatch
+):
     (orders := tmp_path / "orders").touch()
     monkeypatch.setattr(timer, "ORDERS", str(orders))
     monkeypatch.setattr(timer, "_uptime", lambda: 1000.0)
@@ -107,7 +111,9 @@ def test_a_keeper_holds_no_machine_that_nothing_limits(tmp_path, monkeypatch):
 
 @pytest.mark.server
 @pytest.mark.parametrize("is_owed", [True, False])
-def test_a_result_decides_between_stop_and_destroy_and_each_start_gets_a_login(rack, is_owed):
+def test_timer_stops_a_machine_with_an_unfetched_result_and_otherwise_destroys_the_machine(
+    rack, is_owed
+):
     ends = {"self_stop": "echo stop >~/end; poweroff", "login": 60, "most": HOUR, "least": 0}
     box = rack.boot(timer_script("echo destroy >~/end; poweroff", date=2**40, **ends))
 
@@ -126,12 +132,14 @@ def test_a_result_decides_between_stop_and_destroy_and_each_start_gets_a_login(r
     ("date", "expected"), [(10**6, HOUR), (600, 600), (-HOUR, 60)],
     ids=["no budget", "a near end of the budget", "an image that took an hour"],
 )  # fmt: skip
-def test_the_first_boot(rack, date, expected):
+def test_first_boot_clamps_the_shutdown_deadline_between_its_minimum_and_maximum(
+    rack, date, expected
+):
     assert left(rack.boot(script(date=date))) == about(expected)
 
 
 @pytest.mark.server
-def test_the_script_holds_no_pipe_and_starts_one_timer(rack):
+def test_timer_script_detaches_from_its_output_and_starts_a_single_timer_if_run_twice(rack):
     box = rack.boot(env={"SCRIPT": script()}, script='echo "$SCRIPT" >~/start')
     until(lambda: box.run("cat ~/start", check=False), "it is written")
 
@@ -147,7 +155,7 @@ def test_the_script_holds_no_pipe_and_starts_one_timer(rack):
     ("date", "seconds", "expected"), [(600, 900, 600), (10**8, 900, 900), (-(10**8), 900, 30)],
     ids=["a right clock", "a clock that is behind", "a clock that is ahead"],
 )  # fmt: skip
-def test_a_reboot_does_not_renew_the_deadline(rack, date, seconds, expected):
+def test_a_reboot_does_not_extend_the_shutdown_deadline(rack, date, seconds, expected):
     box = rack.boot(script())
 
     reboot_with(box, line(int(time.time()) + date, seconds, 30))
@@ -159,7 +167,7 @@ def test_a_reboot_does_not_renew_the_deadline(rack, date, seconds, expected):
 
 @pytest.mark.server
 @pytest.mark.parametrize("record", ["", "17", "1 2 3 3:2:9", line("x", "-", "*")])
-def test_a_garbled_deadline_counts_as_a_first_boot(rack, record):
+def test_a_corrupt_deadline_file_resets_the_shutdown_timer_as_on_first_boot(rack, record):
     box = rack.boot(script())
 
     reboot_with(box, record)
@@ -168,7 +176,7 @@ def test_a_garbled_deadline_counts_as_a_first_boot(rack, record):
 
 
 @pytest.mark.server
-def test_garbled_or_removed_orders_change_nothing(rack):
+def test_shutdown_timer_restores_a_corrupt_or_deleted_control_file(rack):
     box = rack.boot(script())
     left(box)
 
@@ -180,7 +188,7 @@ def test_garbled_or_removed_orders_change_nothing(rack):
 
 
 @pytest.mark.server
-def test_it_ends_a_machine_with_a_full_disk_and_tries_again_under_each_shell(rack):
+def test_timer_retries_a_failed_self_destruct_on_a_full_disk_under_each_shell(rack):
     # The command fails, has quotes, and needs the script's environment.
     command = """[ "$KEY" = 'a b' ] && echo >>/run/tries; false"""
     start = f"cat /dev/zero >~/all; {script(command, most=1, least=1)}"

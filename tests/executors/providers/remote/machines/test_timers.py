@@ -88,7 +88,9 @@ def start(cloud, tmp_path):
     ],
     ids=["a service", "a job in the foreground", "a service with a limit", "a background job"],
 )
-def test_how_long_a_machine_lasts_at_worst(unattended, keys, seconds):
+def test_maximum_lifetime_of_an_abandoned_machine_follows_unattended_and_time_limit(
+    unattended, keys, seconds
+):
     provider = MachinesProvider(Cloud(), unattended=unattended)
 
     lasts = provider.ends_after(shape(**keys).expand()["w-0"])
@@ -111,7 +113,7 @@ class Stopping(Cloud):
     ],
     ids=["a time limit", "only a budget", "spot", "no self_stop"],
 )
-def test_what_becomes_of_the_machine_of_a_job_that_finishes(
+def test_with_finishes_jobs_machine_lifetime_and_disk_retention_depend_on_self_stop(
     machines, keys, lasts, keeps_disk, after
 ):
     spec = shape(restart="never", time_limit=keys.get("time_limit")).expand()["w-0"]
@@ -122,7 +124,7 @@ def test_what_becomes_of_the_machine_of_a_job_that_finishes(
         assert provider.left_alone(spec) == Alone(True, keeps_disk, timedelta(seconds=after))
 
 
-def test_a_program_cannot_rent_for_a_job_that_nothing_would_end():
+def test_renting_with_finishes_jobs_is_refused_without_a_time_limit_or_budget():
     spec = shape(restart="never").expand()["w-0"]
 
     provider = MachinesProvider(Stopping(), finishes_jobs=True)
@@ -136,7 +138,9 @@ def test_a_program_cannot_rent_for_a_job_that_nothing_would_end():
     [([None], HOUR + 1 + 300, 300), ([100.5], 100, 100), ([None, 0], 59, 59), ([2.5, 0], 2, 2)],
     ids=["no budget", "a small one", "one that is spent without notice", "one that runs out"],
 )
-def test_the_first_deadline_lies_within_the_budget(paused_clock, budgets, most, least):
+def test_the_initial_shutdown_deadline_fits_the_remaining_budget(
+    paused_clock, budgets, most, least
+):
     settings = link.Settings("python3", None, None, 120, HOUR, ())
     with closing(Links(settings)) as links:
         timers = Timers(links, Cloud.traits)
@@ -149,9 +153,7 @@ def test_the_first_deadline_lies_within_the_budget(paused_clock, budgets, most, 
 
 
 @pytest.mark.server
-def test_a_machine_with_a_full_disk_lasts_until_its_last_reconciler_is_killed(
-    cloud, start, tmp_path
-):
+def test_timer_renewal_works_on_a_full_disk_until_the_reconciler_is_killed(cloud, start, tmp_path):
     cluster = start(shape(), unattended=HOUR)
     cluster.wait_converged(DEADLINE_S)
     (box,) = cloud.boxes
@@ -182,7 +184,7 @@ def test_a_machine_that_nobody_logs_in_to_destroys_itself(cloud, start):
 
 
 @pytest.mark.server
-def test_renewals_go_on_in_the_setup_and_after_a_reboot(cloud, start):
+def test_the_shutdown_timer_is_renewed_during_setup_and_after_a_reboot(cloud, start):
     start(shape(setup=UNTIL_TOLD), unattended=HOUR, lost_after=120)
     until(lambda: cloud.boxes and runs(cloud.boxes[0]), "its setup runs")
     (box,) = cloud.boxes
@@ -196,7 +198,7 @@ def test_renewals_go_on_in_the_setup_and_after_a_reboot(cloud, start):
 
 
 @pytest.mark.server
-def test_deadlines_follow_the_budget_and_the_number_of_machines(cloud, start):
+def test_shutdown_deadlines_follow_the_budget_and_the_number_of_machines(cloud, start):
     cluster = start(shape(budget=Budget(total=2000.0)), unattended=HOUR)
     cluster.wait_converged(DEADLINE_S)
     await_left(cloud.boxes[0], 2000)
@@ -211,7 +213,9 @@ def test_deadlines_follow_the_budget_and_the_number_of_machines(cloud, start):
 
 
 @pytest.mark.server
-def test_the_reconciler_fetches_and_destroys_before_the_timer_does(cloud, start, tmp_path):
+def test_at_the_budget_limit_outputs_are_fetched_before_the_shutdown_timer_fires(
+    cloud, start, tmp_path
+):
     budget = Budget(total=9.0, margin=timedelta(seconds=4))
     keys = {"restart": "never", "outputs": ["port"], "outputs_to": str(tmp_path / "out")}
 
@@ -222,7 +226,9 @@ def test_the_reconciler_fetches_and_destroys_before_the_timer_does(cloud, start,
 
 
 @pytest.mark.server
-def test_a_background_job_uses_its_time_limit_and_then_waits_for_unattended(cloud, start):
+def test_an_unattended_job_with_a_time_limit_keeps_its_machine_until_after_the_job_ends(
+    cloud, start
+):
     cluster = start(shape(restart="never", time_limit=HOUR), unattended=2)
     until(lambda: cloud.boxes and runs(cloud.boxes[0]), "it runs")
     (box,) = cloud.boxes
@@ -238,7 +244,9 @@ def test_a_background_job_uses_its_time_limit_and_then_waits_for_unattended(clou
 
 
 @pytest.mark.server
-def test_a_silent_job_runs_again_only_after_its_machine_is_destroyed(clock, cloud, start):
+def test_a_job_on_an_unreachable_machine_reruns_only_after_that_machine_is_destroyed(
+    clock, cloud, start
+):
     cluster = start(shape(restart="on-failure", time_limit=100 * HOUR), unattended=HOUR)
     until(lambda: cloud.boxes and runs(cloud.boxes[0]), "it runs")
 
@@ -267,7 +275,7 @@ def test_large_outputs_make_the_budget_stop_the_run_sooner(cloud, start, tmp_pat
 
 
 @pytest.mark.server
-def test_a_machine_whose_outputs_cannot_be_stored_is_stopped_and_tried_again(
+def test_a_machine_is_stopped_when_its_fetch_fails_and_restarted_for_another_fetch(
     cloud, start, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(logins, "TRY_S", 3.0)
@@ -288,7 +296,7 @@ def test_a_machine_whose_outputs_cannot_be_stored_is_stopped_and_tried_again(
 
 
 @pytest.mark.server
-def test_a_timer_that_was_refused_is_named_with_the_words_of_its_cloud(cloud, start):
+def test_a_failed_self_destruct_gives_a_warning_with_the_clouds_error_message(cloud, start):
     refused = "echo noise >&2; echo 'HTTP Error 401: Unauthorized' >&2; touch /run/tried; false"
     cloud.traits = replace(cloud.traits, self_destruct=refused)
     cluster = start(shape(), unattended=HOUR)
@@ -302,7 +310,7 @@ def test_a_timer_that_was_refused_is_named_with_the_words_of_its_cloud(cloud, st
 
 
 @pytest.mark.server
-def test_a_machine_without_a_timer_is_named(monkeypatch, cloud, start):
+def test_a_machine_without_a_running_shutdown_timer_gives_a_warning(monkeypatch, cloud, start):
     monkeypatch.setattr(timers, "TIMEOUT_S", 0)
     cloud.runs_script = False
 

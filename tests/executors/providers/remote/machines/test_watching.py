@@ -91,7 +91,9 @@ def look(provider, leases):
 
 
 @pytest.mark.parametrize("kind", [Cloud, Seller])
-def test_the_calls_for_machines_that_boot_do_not_grow_with_the_nodes(paused_clock, kind):
+def test_repeated_lookups_of_booting_machines_make_a_bounded_number_of_api_calls(
+    paused_clock, kind
+):
     cloud = kind()
     cloud.boots = True
     with providing(cloud) as provider:
@@ -118,7 +120,7 @@ def test_machines_that_boot_together_get_their_addresses_together(paused_clock):
         assert cloud.calls["address"] == 40
 
 
-def test_not_found_comes_only_from_a_listing_that_began_after_the_question(paused_clock):
+def test_find_lease_does_not_rely_on_a_listing_that_began_before_the_call(paused_clock):
     cloud, entered, goes_on = Cloud(), threading.Event(), threading.Event()
     with providing(cloud) as other, providing(cloud) as provider:
 
@@ -142,7 +144,7 @@ def test_not_found_comes_only_from_a_listing_that_began_after_the_question(pause
 
 
 @pytest.mark.parametrize("kind", [Cloud, Seller])
-def test_a_listing_that_hangs_keeps_no_machine(kind, monkeypatch):
+def test_a_hanging_listing_blocks_neither_endpoint_lookup_nor_destroy(kind, monkeypatch):
     monkeypatch.setattr(listing, "SOON_S", 0.05)
     cloud, ends = kind(), threading.Event()
     cloud.boots, cloud.settle_time = True, 60
@@ -158,7 +160,9 @@ def test_a_listing_that_hangs_keeps_no_machine(kind, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_queued_machine_says_why_it_waits_and_does_not_time_out(monkeypatch, hasty):
+def test_a_queued_machine_shows_its_wait_reason_and_is_exempt_from_endpoint_timeout(
+    monkeypatch, hasty
+):
     cloud = Seller()
     cloud.boots = True
     cloud.rent = lambda order: cloud.create(
@@ -180,7 +184,7 @@ def test_a_queued_machine_says_why_it_waits_and_does_not_time_out(monkeypatch, h
 
 @pytest.mark.process
 @pytest.mark.parametrize("answer", [ProviderError("try later"), None])
-def test_a_fault_of_address_after_a_login_costs_no_machine(answer):
+def test_an_address_lookup_failure_after_login_does_not_replace_the_machine(answer):
     cloud, answers = Cloud(), [HERE]
 
     def address(machine):
@@ -196,7 +200,7 @@ def test_a_fault_of_address_after_a_login_costs_no_machine(answer):
 
 @pytest.mark.process
 @pytest.mark.parametrize("said", ["Permission denied (publickey)", "sh: python3: not found"])
-def test_a_login_that_stays_refused_ends_the_attempt_with_its_cause(clock, said):
+def test_a_persistently_refused_login_fails_the_attempt_with_its_cause(clock, said):
     cloud = Cloud()
     cloud.reach = lambda machine: CommandAddress(("sh", "-c", f"echo '{said}' >&2"))
 
@@ -210,7 +214,7 @@ def test_a_login_that_stays_refused_ends_the_attempt_with_its_cause(clock, said)
 
 
 @pytest.mark.process
-def test_a_login_that_is_refused_during_the_boot_costs_no_machine(tmp_path):
+def test_a_login_refused_only_during_boot_does_not_replace_the_machine(tmp_path):
     cloud, key = Cloud(), tmp_path / "key"
     line = 'test -e "$0" && exec "$@"; echo Permission denied >&2'
     cloud.reach = lambda machine: CommandAddress(("sh", "-c", line, str(key)))
@@ -227,7 +231,9 @@ def test_a_login_that_is_refused_during_the_boot_costs_no_machine(tmp_path):
 
 @pytest.mark.process
 @pytest.mark.parametrize("is_listed", [True, False])
-def test_a_broken_link_leads_to_a_look_and_the_cause_is_named(tmp_path, is_listed):
+def test_a_dropped_connection_triggers_a_listing_that_explains_the_machines_loss(
+    tmp_path, is_listed
+):
     cloud = Cuttable(tmp_path)
     with running(cloud, workers(2), lease_check=600) as cluster:
         cluster.wait_converged(DEADLINE_S)
@@ -244,7 +250,7 @@ def test_a_broken_link_leads_to_a_look_and_the_cause_is_named(tmp_path, is_liste
 
 
 @pytest.mark.process
-def test_an_offline_machine_gets_lost_after_to_answer(clock, tmp_path, hasty):
+def test_an_offline_machine_is_kept_if_reachable_again_within_lost_after(clock, tmp_path, hasty):
     cloud = Cuttable(tmp_path)
     provider = MachinesProvider(cloud, lost_after=LOST_AFTER_S)
     with Cluster.start(workers(1), providers=[provider], retry=RETRY, lease_check=600) as cluster:
@@ -290,7 +296,7 @@ def offline_job(tmp_path, price, *, total=None, gang=0, kept=3600):
 
 @pytest.mark.process
 @pytest.mark.parametrize(("price", "total"), [(0.0, None), (1.0, 3600.0)], ids=["free", "budget"])
-def test_a_job_that_ends_on_an_offline_machine_has_its_result_read(
+def test_a_job_that_ends_while_its_machine_is_offline_succeeds_when_the_machine_returns(
     clock, tmp_path, hasty, price, total
 ):
     with offline_job(tmp_path, price, total=total) as (cloud, cluster):
@@ -318,7 +324,7 @@ def test_a_job_that_ends_on_an_offline_machine_has_its_result_read(
 @pytest.mark.parametrize(
     "terms", [{"price": 1.0}, {"price": 0.0, "gang": 2}, {"price": 0.0, "kept": 1000}], ids=str
 )
-def test_the_wait_for_an_offline_job_ends_if_it_costs_or_its_time_is_up(
+def test_an_offline_jobs_machine_is_destroyed_if_billed_in_a_gang_or_past_fetch_timeout(
     clock, tmp_path, hasty, terms
 ):
     with offline_job(tmp_path, **terms) as (cloud, _):
@@ -354,7 +360,7 @@ def test_a_stopped_machine_that_cannot_be_started_is_kept_for_fetch_timeout(
 
 
 @pytest.mark.process
-def test_a_real_loss_of_all_machines_is_mended_soon(tmp_path):
+def test_losing_all_machines_at_once_replaces_them_without_waiting_for_the_lease_check(tmp_path):
     cloud = Cuttable(tmp_path)
     with running(cloud, workers(3), lease_check=600) as cluster:
         cluster.wait_converged(DEADLINE_S)
@@ -368,7 +374,9 @@ def test_a_real_loss_of_all_machines_is_mended_soon(tmp_path):
 
 
 @pytest.mark.process
-def test_a_broken_link_and_an_empty_listing_cost_no_machine_while_another_answers(tmp_path, hasty):
+def test_an_empty_listing_replaces_no_disconnected_machine_while_another_is_reachable(
+    tmp_path, hasty
+):
     cloud = Cuttable(tmp_path)
     with running(cloud, workers(2), lease_check=600) as cluster:
         cluster.wait_converged(DEADLINE_S)
@@ -384,7 +392,9 @@ def test_a_broken_link_and_an_empty_listing_cost_no_machine_while_another_answer
         assert (restarts(cluster), len(cloud.made)) == (0, 2)
 
 
-def test_when_all_booting_machines_vanish_one_is_tried(paused_clock, monkeypatch):
+def test_if_all_booting_machines_vanish_from_the_listing_only_the_first_counts_as_gone(
+    paused_clock, monkeypatch
+):
     monkeypatch.setattr(listing, "AGE_S", 0)
     monkeypatch.setattr(listing, "GAP_S", 0)
     cloud, told = Seller(), Told()
@@ -407,7 +417,7 @@ def test_when_all_booting_machines_vanish_one_is_tried(paused_clock, monkeypatch
 
 
 @pytest.mark.process
-def test_machines_that_ended_without_a_reconciler_are_replaced_after_one_settle_time(
+def test_machines_lost_while_unattended_are_all_replaced_within_a_single_settle_time(
     clock, monkeypatch, tmp_path
 ):
     cloud, store = Cuttable(tmp_path), tmp_path / "store.json"
@@ -432,7 +442,7 @@ def test_machines_that_ended_without_a_reconciler_are_replaced_after_one_settle_
         cluster.wait_converged(DEADLINE_S)
 
 
-def test_when_all_nodes_that_only_their_provider_vouches_for_vanish_one_is_tried():
+def test_if_all_nodes_vanish_from_the_listing_only_a_single_node_is_replaced_at_a_time():
     missing, nodes = MissingLeases(timedelta(0)), [attempt(n) for n in range(20)]
 
     def told(second, known, listed=()):
@@ -451,7 +461,7 @@ def test_when_all_nodes_that_only_their_provider_vouches_for_vanish_one_is_tried
 
 
 @pytest.mark.process
-def test_exits_restarts_and_a_new_env_stay_on_the_machine(tmp_path):
+def test_crashes_restarts_and_env_changes_reuse_the_rented_machine(tmp_path):
     cloud, log = Cloud(), tmp_path / "log"
     log.touch()
     command = f"echo $WORD >> {log}; test $(wc -l < {log}) -ge 3 || exit 1; exec sleep 1000"
@@ -473,7 +483,7 @@ def test_exits_restarts_and_a_new_env_stay_on_the_machine(tmp_path):
 
 
 @pytest.mark.process
-def test_a_machine_that_is_replaced_for_an_exit_names_the_key():
+def test_replacing_a_machine_after_an_exit_suggests_restart_on_same_machine():
     with running(Cloud(), workers(1, "exit 1")) as cluster:
         assert 'restart_on = "same-machine"' in first(cluster, EventKind.WARNING)
 
@@ -482,7 +492,9 @@ def test_a_machine_that_is_replaced_for_an_exit_names_the_key():
 
 
 @pytest.mark.process
-def test_a_mistyped_output_does_not_cost_the_result(tmp_path, monkeypatch):
+def test_small_undeclared_files_are_rescued_when_a_declared_output_is_missing(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(download, "RESCUE_BYTES_MAX", 100)
     out = tmp_path / "outputs"
     job = Lifecycle(restart="never", outputs=("log", "modle"), outputs_to=str(out))
@@ -497,7 +509,9 @@ def test_a_mistyped_output_does_not_cost_the_result(tmp_path, monkeypatch):
 
 @pytest.mark.process
 @pytest.mark.parametrize(("seconds", "found"), [(60, ["weights\n"]), (-1, [])])
-def test_a_job_without_outputs_has_its_files_rescued_for_a_time(monkeypatch, seconds, found):
+def test_files_of_a_job_without_outputs_are_rescued_within_a_time_limit(
+    monkeypatch, seconds, found
+):
     monkeypatch.setattr(download, "UNDECLARED_S", seconds)
     command = "test $CLUSTER_RECONCILER_INDEX = 1 || echo weights > model"
 
@@ -526,7 +540,7 @@ def test_a_job_with_only_a_summary_has_its_other_files_rescued(tmp_path, reuse):
 
 @pytest.mark.process
 @pytest.mark.parametrize("abandons", [False, True])
-def test_a_drain_ends_a_rescue_in_time_and_keeps_the_whole_files(monkeypatch, abandons):
+def test_drain_cancels_a_stalled_file_rescue_and_keeps_the_completed_files(monkeypatch, abandons):
     is_stalled, write = threading.Event(), Receiver._write
 
     def stall_at_the_large_file(receiver, descriptor, offset, data):

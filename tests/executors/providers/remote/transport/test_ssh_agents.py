@@ -60,7 +60,9 @@ def warnings():
 
 
 @pytest.mark.parametrize("verb", [["status", "-r", "train"], ["down"], *proofs(["up", "-d"])])
-def test_the_ended_agent_is_named_and_the_callers_is_taken(lab, key, typed, verb):
+def test_a_background_run_reports_its_dead_ssh_agent_and_adopts_the_next_callers_agent(
+    lab, key, typed, verb
+):
     with agent_with(key) as old:
         typed("up", "-d", agent=old)
     [host] = lab.hosts
@@ -80,7 +82,7 @@ def test_the_ended_agent_is_named_and_the_callers_is_taken(lab, key, typed, verb
     assert_clean([host])
 
 
-def test_an_agent_with_the_key_is_tried_at_once_also_after_one_without(
+def test_a_newly_offered_ssh_agent_triggers_an_immediate_login_retry(
     lab, key, start, monkeypatch, tmp_path
 ):
     monkeypatch.setattr(link, "FIRST_PAUSE_S", 600)
@@ -104,7 +106,9 @@ def test_an_agent_with_the_key_is_tried_at_once_also_after_one_without(
         assert restarts(cluster) == 0
 
 
-def test_a_caller_without_a_live_agent_leaves_the_earlier_offer(lab, monkeypatch, tmp_path):
+def test_a_caller_without_a_live_ssh_agent_does_not_replace_the_offered_agent(
+    lab, monkeypatch, tmp_path
+):
     with agent_with(lab.key) as good, agent_with(lab.key) as killed:
         killed.process.kill()  # Its socket stays.
         killed.process.wait()

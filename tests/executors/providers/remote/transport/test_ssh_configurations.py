@@ -8,7 +8,7 @@ pytestmark = pytest.mark.server
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_the_verdict_is_that_of_ssh(lab, case):
+def test_login_succeeds_or_fails_like_openssh_for_each_ssh_config(lab, case):
     ssh_works, said = verdicts(lab, case)
 
     assert case.refusal in said and bool(said) == bool(case.refusal), said

@@ -29,7 +29,7 @@ def no_ssh(monkeypatch):
 
 
 @pytest.mark.server
-def test_a_node_runs_without_the_program(lab, start, monkeypatch):
+def test_an_ssh_node_runs_through_asyncssh_when_the_ssh_program_is_missing(lab, start, monkeypatch):
     lab.host()
     monkeypatch.setenv("PATH", str(lab.folder))
 
@@ -37,14 +37,16 @@ def test_a_node_runs_without_the_program(lab, start, monkeypatch):
 
 
 @pytest.mark.server
-def test_a_node_runs_without_the_library(lab, start, monkeypatch):
+def test_an_ssh_node_runs_when_asyncssh_is_not_installed(lab, start, monkeypatch):
     lab.host()
     monkeypatch.setitem(sys.modules, "asyncssh", None)
 
     assert start(workers(1)).wait_converged(DEADLINE_S).counts.ready == 1
 
 
-def test_without_both_the_message_says_what_to_install(no_ssh, monkeypatch):
+def test_ssh_provider_suggests_installing_openssh_or_asyncssh_when_both_are_missing(
+    no_ssh, monkeypatch
+):
     monkeypatch.setitem(sys.modules, "asyncssh", None)
 
     with pytest.raises(ProviderError, match=r"install OpenSSH's client, or .*install asyncssh"):
@@ -71,7 +73,9 @@ def test_without_both_the_message_says_what_to_install(no_ssh, monkeypatch):
         (plain("CheckHostIP yes"), NEEDS_SSH),
     ],
 )
-def test_the_usual_settings_work_and_restrictions_hold(lab, no_ssh, prepare, cause):
+def test_asyncssh_fallback_supports_common_settings_and_enforces_host_key_restrictions(
+    lab, no_ssh, prepare, cause
+):
     prepare(lab)
 
     said = refusal(SshAddress(lab.hosts[-1].name), str(lab.config))
@@ -80,7 +84,7 @@ def test_the_usual_settings_work_and_restrictions_hold(lab, no_ssh, prepare, cau
 
 
 @pytest.mark.server
-def test_a_restriction_in_an_included_file_is_not_ignored(lab, no_ssh):
+def test_asyncssh_fallback_refuses_an_unsupported_restriction_in_an_included_config(lab, no_ssh):
     (lab.folder / "more.conf").write_text("RevokedHostKeys /list\n")
     lab.configure(f"Include {lab.folder}/*.conf\nHostName 127.0.0.1")
 
@@ -88,7 +92,9 @@ def test_a_restriction_in_an_included_file_is_not_ignored(lab, no_ssh):
 
 
 @pytest.mark.server
-def test_a_rented_machine_is_reached_with_a_new_key_pair_and_pinned(lab, no_ssh, tmp_path):
+def test_asyncssh_fallback_logs_in_with_a_generated_key_and_pins_the_first_host_key(
+    lab, no_ssh, tmp_path
+):
     host = lab.host()
     key_pairs.create(key := tmp_path / "made")
     (lab.folder / "key.pub").write_text(key_pairs.public_key(key))

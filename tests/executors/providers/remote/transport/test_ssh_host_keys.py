@@ -99,7 +99,9 @@ def ssh_logs_in(host, config):
         ("h1", "Host h1\nProxyJump h0\nCheckHostIP yes", "* {rsa}*:{port} {host_key}", ""),
     ],
 )
-def test_the_verdict_is_that_of_ssh(site, host, settings, known, cause):
+def test_host_keys_are_accepted_or_refused_exactly_as_by_openssh(
+    site, host, settings, known, cause
+):
     config = configured(site, settings, known)
     target = site.hosts[int(host[1])]
     logins = target.logins()
@@ -112,14 +114,14 @@ def test_the_verdict_is_that_of_ssh(site, host, settings, known, cause):
 
 
 @pytest.mark.parametrize("setting", ["RevokedHostKeys {}/list", "HostKeyAlgorithms rsa-*"])
-def test_the_rules_hold_for_keys_that_a_plug_in_vouches_for(site, setting):
+def test_ssh_config_restrictions_also_apply_to_host_keys_trusted_by_a_plug_in(site, setting):
     config = configured(site, setting, "")
 
     for trust in ({"host_key": site.host_key}, {"trust_first_key": True}):
         assert setting.split()[0] in refusal(SshAddress("h0", **trust), config)
 
 
-def test_a_revocation_in_known_hosts_holds_for_them_too(site):
+def test_known_hosts_revocation_also_applies_to_host_keys_trusted_by_a_plug_in(site):
     config = configured(site, "", "@revoked * {host_key}")
 
     for trust in ({"host_key": site.host_key}, {"trust_first_key": True}):
@@ -127,7 +129,7 @@ def test_a_revocation_in_known_hosts_holds_for_them_too(site):
 
 
 @pytest.mark.parametrize("setting", ["", "KnownHostsCommand /bin/cat {}/known_hosts"])
-def test_a_key_that_the_user_knows_does_not_replace_the_pinned_one(site, setting):
+def test_a_known_hosts_entry_does_not_override_a_pinned_host_key(site, setting):
     other = (site.folder / "ca.pub").read_text()
 
     said = refusal(SshAddress("h0", host_key=other), configured(site, setting, KNOWN))
@@ -135,13 +137,13 @@ def test_a_key_that_the_user_knows_does_not_replace_the_pinned_one(site, setting
     assert "is not the expected one" in said
 
 
-def test_a_pinned_key_is_found_among_several(site):
+def test_a_pinned_host_key_works_on_a_server_with_several_keys(site):
     address = SshAddress("h1", host_key=(site.folder / "rsa.pub").read_text())
 
     assert refusal(address, configured(site, "", "")) == ""
 
 
-def test_the_first_key_is_told_and_not_added_to_the_users_files(site):
+def test_trust_first_key_returns_the_host_key_without_changing_known_hosts(site):
     dialer = Dialer(SshAddress("h2", trust_first_key=True), configured(site, "", ""), lambda: None)
 
     assert (said_by(dialer), said_by(dialer)) == ("", "")

@@ -44,7 +44,9 @@ def own_key(lab):
     ],
     ids=["0644", "no newline", "CRLF", "PKCS#8"],
 )
-def test_a_providers_key_logs_in_and_stays_as_it_is(lab, own_key, change, tmp_path, monkeypatch):
+def test_a_provider_key_file_in_an_unusual_format_logs_in_and_is_not_modified(
+    lab, own_key, change, tmp_path, monkeypatch
+):
     change(own_key)
     before = own_key.read_bytes(), own_key.stat().st_mode
     (temporary := tmp_path / "tmp").mkdir()
@@ -65,7 +67,9 @@ def test_a_providers_key_logs_in_and_stays_as_it_is(lab, own_key, change, tmp_pa
     ],
     ids=["missing", "damaged", "locked"],
 )
-def test_a_providers_key_that_cannot_be_used_is_named(lab, own_key, change, cause):
+def test_a_missing_damaged_or_locked_provider_key_is_named_in_the_login_error(
+    lab, own_key, change, cause
+):
     change(own_key)
 
     said = as_a_cloud(lab)
@@ -73,7 +77,7 @@ def test_a_providers_key_that_cannot_be_used_is_named(lab, own_key, change, caus
     assert said.startswith(f"the key {own_key} {cause}") and "abandon" not in said
 
 
-def test_an_identity_file_that_only_a_library_reads_is_named(lab):
+def test_an_identity_file_that_openssh_cannot_read_gets_advice_to_convert_the_key(lab):
     lab.host()
     exported("pkcs8-der")(lab.key)
 

@@ -36,12 +36,14 @@ def refusal(start, **settings):
         ("me@corp@[fd00::7]:22", SshAddress("fd00::7", 22, "me@corp")),
     ],
 )
-def test_a_host_is_read_and_written(text, address):
+def test_ssh_host_strings_round_trip_through_parse_and_format(text, address):
     assert (parse_host(text), host_text(address)) == (address, text)
 
 
 @pytest.mark.server
-def test_the_users_own_files_are_used_and_what_ssh_skips_is_skipped(lab, start, tmp_path):
+def test_login_uses_the_users_ssh_files_and_tolerates_bad_entries_and_shell_banners(
+    lab, start, tmp_path
+):
     host, own = lab.host(), tmp_path / ".ssh"
     own.mkdir()
     lab.key.rename(own / "lab")
@@ -58,7 +60,9 @@ def test_the_users_own_files_are_used_and_what_ssh_skips_is_skipped(lab, start, 
 
 @pytest.mark.server
 @pytest.mark.parametrize("only", ["yes", "no"])
-def test_a_key_with_a_passphrase_comes_from_a_full_agent(lab, start, monkeypatch, only):
+def test_login_finds_a_passphrase_protected_key_in_an_agent_with_many_keys(
+    lab, start, monkeypatch, only
+):
     lab.host()
     lab.configure(f"IdentitiesOnly {only}")
     others = [lab.folder / f"key{number}" for number in range(7)]
@@ -79,7 +83,7 @@ def test_a_key_with_a_passphrase_comes_from_a_full_agent(lab, start, monkeypatch
         "ProxyCommand ssh -F {} -W $(echo %h):%p h0 2>/dev/null",
     ],
 )
-def test_a_jump_host_is_used(lab, start, way):
+def test_login_goes_through_proxyjump_or_proxycommand(lab, start, way):
     jump, target = lab.host(), lab.host()
     lab.configure(way.format(lab.config))
 
@@ -89,7 +93,7 @@ def test_a_jump_host_is_used(lab, start, way):
 
 
 @pytest.mark.server
-def test_an_unknown_key_says_what_to_type_also_for_a_jump_host(lab, start):
+def test_an_unknown_host_or_jump_host_key_suggests_the_ssh_command_to_run(lab, start):
     jump, _ = lab.host(), lab.host()
     lab.configure("ProxyJump h0")
     lab.known_hosts.unlink()
@@ -103,7 +107,7 @@ def test_an_unknown_key_says_what_to_type_also_for_a_jump_host(lab, start):
 
 @pytest.mark.server
 @pytest.mark.parametrize("file", ["none", "/dev/null"])
-def test_settings_that_keep_no_keys_do_not_turn_the_check_off(lab, start, file):
+def test_disabling_the_known_hosts_file_does_not_disable_host_key_checking(lab, start, file):
     lab.host()
     lab.config.write_text(f"UserKnownHostsFile {file}\n{lab.config.read_text()}")
 
@@ -111,14 +115,14 @@ def test_settings_that_keep_no_keys_do_not_turn_the_check_off(lab, start, file):
 
 
 @pytest.mark.server
-def test_a_changed_key_is_refused(lab, start, tmp_path):
+def test_a_changed_host_key_is_refused(lab, start, tmp_path):
     lab.known_hosts.write_text(f"[127.0.0.1]:{lab.host().port} {new_key(tmp_path / 'old')}")
 
     assert "differs from the one in known_hosts" in refusal(start)
 
 
 @pytest.mark.server
-def test_a_refused_login_is_named(lab, start):
+def test_a_refused_ssh_login_suggests_ssh_copy_id(lab, start):
     lab.host()
     lab.key.unlink()
 
@@ -126,7 +130,7 @@ def test_a_refused_login_is_named(lab, start):
 
 
 @pytest.mark.server
-def test_a_missing_python_is_named(lab, start):
+def test_a_host_without_python_fails_with_advice_to_install_python(lab, start):
     lab.host()
 
     said = refusal(start, python="python9")
@@ -135,12 +139,12 @@ def test_a_missing_python_is_named(lab, start):
 
 
 @pytest.mark.server
-def test_an_unknown_name_is_named(start):
+def test_an_unresolvable_host_name_fails_with_advice_to_check_the_spelling(start):
     assert f"name: {NO_NAME} is not found; check its spelling" in refusal(start, hosts=[NO_NAME])
 
 
 @pytest.mark.server
-def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(
+def test_refusing_silent_or_stalling_ssh_hosts_do_not_block_a_working_host(
     clock, lab, start, monkeypatch
 ):
     monkeypatch.setattr(ssh_target, "LOGIN_S", 200)
@@ -168,7 +172,7 @@ def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(
 
 
 @pytest.mark.server
-def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, monkeypatch):
+def test_a_temporary_name_resolution_failure_restarts_no_node(lab, start, monkeypatch):
     monkeypatch.setattr(link, "PAUSE_MAX_S", 0.2)
     host, tries, settings = lab.host(), lab.folder / "tries", lab.config.read_text()
     cluster = start(workers(1))
@@ -186,7 +190,7 @@ def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, monkeypatc
 
 
 @pytest.mark.server
-def test_the_settings_are_read_as_ssh_reads_them(lab, start, tmp_path):
+def test_quotes_and_comments_in_ssh_config_are_parsed_as_by_openssh(lab, start, tmp_path):
     right, wrong = lab.host("AcceptEnv A B"), lab.host()
     known = lab.known_hosts.rename(tmp_path / "known hosts")
     ours = (
@@ -205,7 +209,7 @@ def test_the_settings_are_read_as_ssh_reads_them(lab, start, tmp_path):
     ("line", "said"),
     [("sh -c 'echo token expired >&2'", "token expired"), ("no-such %h", "not found")],
 )
-def test_a_proxy_command_that_fails_is_quoted(lab, start, line, said):
+def test_the_warning_for_a_failed_proxy_command_includes_its_error_output(lab, start, line, said):
     lab.configure(f"ProxyCommand {line}")
 
     warning = first(start(workers(1), ["h0"]), EventKind.WARNING)
@@ -215,14 +219,14 @@ def test_a_proxy_command_that_fails_is_quoted(lab, start, line, said):
 
 @pytest.mark.server
 @pytest.mark.parametrize("stream", [1, 2])
-def test_an_account_that_runs_no_command_is_not_told_to_install_python(lab, start, stream):
+def test_an_expired_account_is_reported_as_a_login_error_not_as_missing_python(lab, start, stream):
     lab.host(f"ForceCommand echo It has expired >&{stream}")
 
     assert "h0: login: It has expired; check" in refusal(start)
 
 
 @pytest.mark.server
-def test_a_provider_whose_hosts_are_silent_holds_up_neither_start_nor_end(start, monkeypatch):
+def test_unresponsive_ssh_hosts_block_neither_cluster_start_nor_close(start, monkeypatch):
     monkeypatch.setattr(host_pool, "SILENT_S", 0.1)
     monkeypatch.setattr(host_pool, "FIRST_HOST_S", 600)
     monkeypatch.setattr(ssh_target, "LOGIN_S", 600)

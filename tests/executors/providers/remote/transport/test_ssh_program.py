@@ -24,7 +24,7 @@ from tests.kits.waiting import DEADLINE_S, until
 pytestmark = pytest.mark.server
 
 
-def test_settings_for_the_users_own_sessions_have_no_effect(lab, start):
+def test_interactive_session_and_forwarding_options_in_ssh_config_are_ignored(lab, start):
     host, port, ran = lab.host(), free_port(), lab.folder / "ran"
     lab.configure_first(
         "RemoteCommand tmux\nRequestTTY force\nSessionType none\nStdinNull yes\nLogLevel DEBUG3\n"
@@ -41,7 +41,7 @@ def test_settings_for_the_users_own_sessions_have_no_effect(lab, start):
 
 
 @pytest.mark.parametrize("way", ["", "ProxyJump h0", "ProxyCommand ssh -F {} -W %h:%p h0"])
-def test_no_askpass_is_run(lab, monkeypatch, way):
+def test_ssh_login_never_runs_the_askpass_program(lab, monkeypatch, way):
     lab.host()
     lab.host()
     lab.configure(way.format(lab.config))
@@ -55,7 +55,7 @@ def test_no_askpass_is_run(lab, monkeypatch, way):
     assert not (lab.folder / "askpass.ran").exists()
 
 
-def test_a_question_gets_no_answer_and_is_not_asked_for_again(lab):
+def test_a_second_factor_prompt_is_reported_without_an_answer_or_another_login_attempt(lab):
     host = lab.pam_host(f"pam_exec.so expose_authtok /bin/touch {lab.folder}/answered")
     dialer = Dialer(SshAddress("h0"), str(lab.config), lambda: None)
 
@@ -65,7 +65,7 @@ def test_a_question_gets_no_answer_and_is_not_asked_for_again(lab):
     assert host.log.read_text().count("Postponed keyboard-interactive") == 1
 
 
-def test_a_first_key_is_taken_by_an_ssh_that_lacks_accept_new(lab, monkeypatch):
+def test_trust_first_key_works_with_an_old_ssh_that_lacks_accept_new(lab, monkeypatch):
     lab.host()
     (old := lab.folder / "ssh").write_text(
         f'#!/bin/sh\ncase $* in *accept-new*) exit 255;; esac; exec {shutil.which("ssh")} "$@"\n'
@@ -77,7 +77,7 @@ def test_a_first_key_is_taken_by_an_ssh_that_lacks_accept_new(lab, monkeypatch):
     assert said_by(dialer) == "" and lab.host_key.startswith(dialer.host_key())
 
 
-def test_the_users_master_carries_the_run_and_outlives_it(lab, start):
+def test_a_run_reuses_the_users_control_master_and_leaves_the_master_running(lab, start):
     master = open_master(lab)
 
     with start(workers(1)) as cluster:
@@ -86,7 +86,9 @@ def test_the_users_master_carries_the_run_and_outlives_it(lab, start):
     assert (master.poll(), lab.hosts[0].logins()) == (None, 1)
 
 
-def test_nodes_outlast_the_end_of_the_master_if_another_is_opened(lab, start, monkeypatch):
+def test_nodes_survive_the_loss_of_a_control_master_when_a_new_master_is_opened(
+    lab, start, monkeypatch
+):
     monkeypatch.setattr(link, "PAUSE_MAX_S", 0.2)
     master, cluster = open_master(lab), start(workers(1))
     cluster.wait_converged(DEADLINE_S)
@@ -100,7 +102,9 @@ def test_nodes_outlast_the_end_of_the_master_if_another_is_opened(lab, start, mo
 
 
 @pytest.mark.parametrize("has_own_login", [True, False])
-def test_a_master_that_hangs_is_named_and_passed_over(lab, start, monkeypatch, has_own_login):
+def test_a_hung_control_master_is_bypassed_or_reported_but_not_killed(
+    lab, start, monkeypatch, has_own_login
+):
     monkeypatch.setattr(ssh_program, "MASTER_S", 0.5)
     master = lab.master(second_factor(lab), "-i", lab.folder / "code")
     lab.configure_first(f"IdentityFile {lab.folder}/code" * has_own_login)
@@ -115,7 +119,7 @@ def test_a_master_that_hangs_is_named_and_passed_over(lab, start, monkeypatch, h
     assert master.poll() is None
 
 
-def test_a_jump_host_that_is_off_or_a_host_behind_one_is_named(lab):
+def test_a_proxyjump_connection_error_names_the_unreachable_hop(lab):
     _, second, third = lab.host(), lab.host(), lab.host()
     lab.configure("ProxyJump h0,h1")
 
@@ -133,18 +137,18 @@ def test_a_jump_host_that_is_off_or_a_host_behind_one_is_named(lab):
 @pytest.mark.parametrize(
     "address", [SshAddress("-V"), SshAddress("h0 h1"), SshAddress("h0", user="$(true)")]
 )
-def test_a_name_of_a_plug_in_stays_text(lab, address):
+def test_ssh_host_and_user_names_with_options_or_shell_syntax_are_rejected(lab, address):
     assert "name; correct them" in refusal(address, str(lab.config))
 
 
-def test_a_key_file_may_have_any_name(lab):
+def test_an_ssh_key_file_name_may_contain_quotes_percent_signs_and_backslashes(lab):
     host = lab.host()
     key = lab.key.rename(lab.folder / 'a "100%" \\key')
 
     assert refusal(SshAddress(host.name, key_file=str(key)), str(lab.config)) == ""
 
 
-def test_jump_hosts_in_a_circle_are_refused(lab, start):
+def test_a_proxyjump_cycle_is_rejected(lab, start):
     lab.host()
     lab.configure("ProxyJump other\nHost other\nHostName 127.0.0.1\nProxyJump h0")
 
@@ -152,7 +156,7 @@ def test_jump_hosts_in_a_circle_are_refused(lab, start):
         start(workers(1))
 
 
-def test_settings_that_take_forever_to_read_are_given_up(lab, monkeypatch):
+def test_reading_ssh_config_times_out_when_a_match_exec_hangs(lab, monkeypatch):
     monkeypatch.setattr(ssh_target, "LOGIN_S", 0.3)
     lab.host()
     lab.configure('Match exec "sleep 1000"')
