@@ -57,7 +57,7 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     It is cleared when the machine reports how long it has run.
     """
 
-    def doubted(self, amount: float) -> "Bill":
+    def with_unconfirmed(self, amount: float) -> "Bill":
         """Return the bill with `amount` added to the unconfirmed part of its cost."""
         return replace(self, doubt=self.doubt + amount) if amount else self
 

@@ -150,7 +150,7 @@ def budget_step(
     return (step, None) if due is not None and due <= now else (BudgetStep.GO_ON, due)
 
 
-def with_doubt(observed: ClusterState, shape: ClusterShape, now: datetime) -> Account:
+def with_unconfirmed_costs(observed: ClusterState, shape: ClusterShape, now: datetime) -> Account:
     """Return the account with its sum of unconfirmed costs brought up to date.
 
     Machines may have stopped while no reconciler observed them.  If `total` is reached only through

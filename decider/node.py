@@ -251,7 +251,7 @@ ROWS: tuple[Row, ...] = (
         "active, ready or joining, machine may be gone",
         "`LookupEndpoint`",
         "One witness proves nothing, so the machine itself is looked for.",
-        lambda node, desired, now: steps.is_in_doubt(node),
+        lambda node, desired, now: steps.is_suspected_gone(node),
         steps.look_up,
     ),
     Row(

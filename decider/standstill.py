@@ -37,5 +37,5 @@ def after_standstill(node: ManagedNode, span: timedelta) -> ManagedNode:
     if life is not node.life:
         node = replace(node, life=life)
     if node.bill is not None and may_stop_unseen(node):
-        node = replace(node, bill=node.bill.doubted(node.bill.rate * (span / HOUR)))
+        node = replace(node, bill=node.bill.with_unconfirmed(node.bill.rate * (span / HOUR)))
     return node

@@ -268,20 +268,20 @@ def lifecycle_of(node: ManagedNode) -> Lifecycle:
     return node.record.desired.boot.lifecycle or _SERVICE
 
 
-def place_of(node: ManagedNode) -> Place | None:
+def assignment_of(node: ManagedNode) -> Place | None:
     """Return the pool machine assigned to a task with `reuse`, or None if it has none."""
     return None if node.life is None else node.life.place
 
 
 def is_spoiled(node: ManagedNode) -> bool:
     """Return whether a pooled task can be cleaned up only by destroying its machine."""
-    assignment = place_of(node)
+    assignment = assignment_of(node)
     return assignment is not None and bool(assignment.spoiled)
 
 
 def is_billed(node: ManagedNode) -> bool:
     """Return whether the node's machine, or the pool machine that it uses, costs money."""
-    if place_of(node) is None or node.record.lease is None:
+    if assignment_of(node) is None or node.record.lease is None:
         return node.bill is not None
     return node.record.lease.metadata.is_rented
 

@@ -24,9 +24,9 @@ from cluster_reconciler.decider.state import (
     DELETING,
     FAILED,
     ManagedNode,
+    assignment_of,
     needs_repair,
     owes_result,
-    place_of,
 )
 from cluster_reconciler.messages import (
     BootSpec,
@@ -75,7 +75,7 @@ def has_failed(node: ManagedNode) -> bool:
     return node.record.failed_at is not None or node.record.stage is FAILED
 
 
-def is_in_doubt(node: ManagedNode) -> bool:
+def is_suspected_gone(node: ManagedNode) -> bool:
     """Return whether a ready or joining node's machine is missing, and must be looked up.
 
     A node that has another step to take learns the answer from that step.
@@ -216,7 +216,7 @@ def price_max(node: ManagedNode, now: datetime) -> float:
 def create(node: ManagedNode, _desired: Desired, now: datetime) -> NodeDecision:
     """Rent a machine; while deleting, only look for one."""
     price = price_max(node, now)
-    command = CreateLease(node.record.desired, is_deleting(node), price, place_of(node))
+    command = CreateLease(node.record.desired, is_deleting(node), price, assignment_of(node))
     decision = dispatch(node, command)
     if price and node.bill is None and node.quote is not None:
         return NodeDecision(decision.action, node.quote.until)  # The budget may hold it back.

@@ -15,7 +15,7 @@ from cluster_reconciler.executors.node.trees.listing import Entry, Lister
 from cluster_reconciler.messages import BootSpec
 
 
-def no_code(boot: BootSpec) -> list[str]:
+def excluded_from_copy(boot: BootSpec) -> list[str]:
     """Return the paths that `copy` must leave out because they are `inputs` or in `env_file`.
 
     The inputs' names are included, so that no code is ever written through a local node's link.

@@ -128,7 +128,7 @@ def names_in(folder: str) -> list[str]:
     return []
 
 
-def places(folder: str, listed: Listing = names_in) -> Iterator[str]:
+def versions_of(folder: str, listed: Listing = names_in) -> Iterator[str]:
     """Yield a node's output folder, and then its older versions in `earlier/`, the latest first."""
     yield folder
     above, name = os.path.split(folder)
@@ -143,7 +143,7 @@ def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
     If no record matches, `folder` counts provided that it has no record.  The user has made it, or
     has copied it with a tool that drops the record.
     """
-    for candidate in places(folder, listed):
+    for candidate in versions_of(folder, listed):
         if (origin := read(candidate)) and fetch in origin.ids:
             return candidate
     return folder if os.path.isdir(folder) and read(folder) is None else None
@@ -157,9 +157,9 @@ class Stamp:
         self.id, self._describe = os.urandom(6).hex(), describe
         self._placed: set[str] = set()
 
-    def own(self, folder: str) -> Iterator[str]:
+    def folders_of_this_job(self, folder: str) -> Iterator[str]:
         """Yield the current and earlier versions of the folder that this same job has produced."""
-        for candidate in places(folder):
+        for candidate in versions_of(folder):
             if (origin := read(candidate)) and job_of(origin) == job_of(self._describe(self.id)):
                 yield candidate
 

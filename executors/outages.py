@@ -97,7 +97,7 @@ class HasOutages(Protocol):
         The hosts first remove the nodes that were given up.
         """
 
-    def owns(self, place: GivenUp) -> bool:
+    def owns(self, directory: GivenUp) -> bool:
         """Return whether this provider already reports the abandoned directory in `unchecked`."""
 
     def tries(self, login: Login) -> bool:

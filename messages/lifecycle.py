@@ -37,7 +37,7 @@ GANG_MAX = 2_000
 """The largest gang.  All members' addresses must fit in one variable of at most 128 KiB."""
 
 RestartPolicy = Literal["always", "on-failure", "never"]
-RestartPlace = Literal["same-machine", "new-machine"]
+RestartOn = Literal["same-machine", "new-machine"]
 
 
 class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
@@ -45,7 +45,7 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 
     restart: RestartPolicy = "always"
     """When the command restarts.  "on-failure" and "never" make the node a job, which can end."""
-    restart_on: RestartPlace = "same-machine"
+    restart_on: RestartOn = "same-machine"
     retries: int = RETRIES
     """How often an "on-failure" job is tried again."""
     setup: str = ""

@@ -54,15 +54,15 @@ def bench(options: Options, output: Output) -> int:
     wanted = Wanted(tuple(options.nodes), measures, options.quick, options.profile)
     try:
         # `extend` keeps what was measured before an interruption.
-        measurements.extend(measure(wanted, output.say))
+        measurements.extend(measure(wanted, output.inform))
         if options.peers:
-            measurements.extend(compare(min(PEER_NODES_MAX, max(options.nodes)), output.say))
+            measurements.extend(compare(min(PEER_NODES_MAX, max(options.nodes)), output.inform))
     except KeyboardInterrupt:
         interrupted = True
     except (ProviderError, ClusterError, ChildProcessError, TimeoutError) as error:
         if Measure.LOCAL not in options.only:
             raise
-        output.say(f"local cannot be measured: {error}; leave it out of --only")
+        output.inform(f"local cannot be measured: {error}; leave it out of --only")
         return INVALID
     finally:
         if not interrupted:  # After Ctrl-C, threads may still run and log errors.
@@ -80,7 +80,7 @@ def bench(options: Options, output: Output) -> int:
         return report.exit_code
     if measurements and not options.json:
         show_report(report, False, output)
-        output.say("interrupted: what was not measured yet is left out")
+        output.inform("interrupted: what was not measured yet is left out")
     return after_signal(signal.SIGINT)
 
 

@@ -23,7 +23,7 @@ from cluster_reconciler.actors.service.conformance import (
     Prepared,
     prepare,
 )
-from cluster_reconciler.actors.shapes.faults import told
+from cluster_reconciler.actors.shapes.faults import format_faults
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.executors.conformance.paid_run import Verdict, laws_in_order
@@ -46,8 +46,8 @@ def conformance(options: Options, output: Output) -> int:
         elif report.laws:
             output.data("\n".join(map(printable, _summary(report))))
         else:
-            faults = told(report.faults, sources=False)
-            output.say("\n".join(faults) or printable(report.error or ""))
+            faults = format_faults(report.faults, sources=False)
+            output.inform("\n".join(faults) or printable(report.error or ""))
     return report.exit_code
 
 
@@ -89,7 +89,7 @@ def _run(
         run.stop(f"it was ended by {number.name}")
         if count == 1 and is_running:
             with suppress(RuntimeError):  # The signal has interrupted a write.
-                output.say("destroying its machines; a second Ctrl-C leaves them")
+                output.inform("destroying its machines; a second Ctrl-C leaves them")
         elif number != signal.SIGHUP and is_running:  # A closed terminal may send two.
             raise KeyboardInterrupt
 
@@ -99,7 +99,7 @@ def _run(
         for verdict in run.verdicts(laws):
             verdicts.append(verdict)
             file.add(*_lines(verdict))
-            (output.say if options.json else output.data)("\n".join(_lines(verdict)))
+            (output.inform if options.json else output.data)("\n".join(_lines(verdict)))
             if output.failure is not None:
                 run.stop("its output cannot be written")
     is_running, report = False, prepared.report(options.file, laws, verdicts)
@@ -113,7 +113,7 @@ def _run(
         code = exit_codes.DONE
     file.add(*_summary(replace(report, file="FILE")), f"exit code {code}")
     if file.fault:
-        output.say(f"the report cannot be written: {file.fault}")
+        output.inform(f"the report cannot be written: {file.fault}")
     return replace(report, exit_code=code, report_file=None if file.fault else str(file.path))
 
 

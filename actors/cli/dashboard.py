@@ -88,17 +88,17 @@ async def _serve(server: _Server, options: Options, output: Output) -> None:
     with on_signals(lambda *_: loop.call_soon_threadsafe(stop.set)), ExitStack() as stack:
         report = DashboardReport(server.address, server.port)
         output.data(as_json(report) if options.json else report.url)
-        output.say("whoever has this address can see and change your runs; keep it to yourself")
+        output.inform("whoever has this address can see and change your runs; keep it to yourself")
         if "SSH_CONNECTION" in os.environ:
             tunnel = f"ssh -N -L {server.port}:127.0.0.1:{server.port} {socket.gethostname()}"
-            output.say(f"to open it on your own computer, first run there: {tunnel}")
-        output.say("Ctrl-C ends the dashboard, and leaves the runs as they are")
+            output.inform(f"to open it on your own computer, first run there: {tunnel}")
+        output.inform("Ctrl-C ends the dashboard, and leaves the runs as they are")
         if options.open:
             try:
                 page = _redirect_page(server.address, stack)
                 threading.Thread(target=_open, args=[page, output], daemon=True).start()
             except OSError as error:
-                output.say(f"no browser is opened: {error}; open the address yourself")
+                output.inform(f"no browser is opened: {error}; open the address yourself")
         await server.serve(stop)
 
 
@@ -122,4 +122,4 @@ def _open(page: Path, output: Output) -> None:
     """Open the page in a graphical browser.  A text browser would only take over the terminal."""
     has_screen = any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")))
     if not ((has_screen or sys.platform == "darwin") and webbrowser.open(page.as_uri())):
-        output.say("no browser can be opened here; open the address yourself")
+        output.inform("no browser can be opened here; open the address yourself")

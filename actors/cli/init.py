@@ -72,7 +72,7 @@ def init(options: Options, output: Output) -> int:
             text = _HEAD + (_JOB if options.job else _SERVICE)
             file.write(text.format(name=_project_name(), command=written))
     except FileExistsError:
-        output.say(f"{PROJECT_FILE} is there already: edit it, or move it away and try again")
+        output.inform(f"{PROJECT_FILE} is there already: edit it, or move it away and try again")
         return INVALID
     output.data(f"{PROJECT_FILE} is written; `{PROGRAM} up --logs` runs it and shows its output")
     return DONE

@@ -58,7 +58,7 @@ def configure_log(options: Options, output: Output, inform: Callable[[str], None
 @contextmanager
 def logging_to(output: Output, *, quiet: bool = True) -> Iterator[None]:
     """Log errors, and warnings unless `quiet`, to stderr during the block."""
-    configure_log(Options(verbose=0, quiet=quiet, log_file=None), output, output.say)
+    configure_log(Options(verbose=0, quiet=quiet, log_file=None), output, output.inform)
     try:
         yield
     finally:

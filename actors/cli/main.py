@@ -51,14 +51,14 @@ def main(
     except SystemExit:  # argparse has printed the help.
         return exit_codes.DONE
     except WrongUsage as wrong:
-        output.say(str(wrong))
+        output.inform(str(wrong))
         if "--json" in words:
             output.data(as_json(wrong.args[0]))
         return exit_codes.INVALID
     except KeyboardInterrupt:
         return exit_codes.after_signal(signal.SIGINT)
     except Exception as error:  # users get one line, not a traceback
-        output.say(f"internal error: {type(error).__name__}: {error}; please report it")
+        output.inform(f"internal error: {type(error).__name__}: {error}; please report it")
         if "-vv" in words or "-vvv" in words:
             raise
         return exit_codes.LEFT_OR_DIED

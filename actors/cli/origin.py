@@ -20,7 +20,9 @@ def origin(options: Options, output: Output) -> int:
     for folder in options.files:
         if (record := origins.read(os.path.realpath(folder))) is None:
             why = "has no record of its origin" if os.path.isdir(folder) else "is no folder"
-            output.tell(f"{folder} {why}; name a node's folder as it was fetched: outputs/NODE")
+            output.inform_escaped(
+                f"{folder} {why}; name a node's folder as it was fetched: outputs/NODE"
+            )
             code = INVALID
         elif options.json:
             named = msgspec.to_builtins(record) | {"folder": printable(folder)}

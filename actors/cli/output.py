@@ -59,23 +59,23 @@ class Output:
             except OSError as error:
                 self.failure = error
                 if not isinstance(error, BrokenPipeError):  # `| head` is no error.
-                    self.say(f"stdout takes no more data: {error.strerror}")
+                    self.inform(f"stdout takes no more data: {error.strerror}")
 
-    def say(self, text: str, end: str = "\n", *, fit: bool = True) -> None:
+    def inform(self, text: str, end: str = "\n", *, fit: bool = True) -> None:
         """Print a message on stderr.  If that fails, the message is lost without an error."""
         with suppress(OSError, ValueError):
             write_all(sys.stderr, (fitted(text, sys.stderr) if fit else text) + end)
 
-    def tell(self, *texts: str) -> None:
+    def inform_escaped(self, *texts: str) -> None:
         """Print each text as one line on stderr, escaping control characters from untrusted
         nodes.
         """
         if texts:
-            self.say("\n".join(map(printable, texts)))
+            self.inform("\n".join(map(printable, texts)))
 
-    def tell_lines(self, text: str) -> None:
+    def inform_lines(self, text: str) -> None:
         """Print a message on stderr, escaping all control characters except its line breaks."""
-        self.tell(*text.split("\n"))
+        self.inform_escaped(*text.split("\n"))
 
     def look_for_reader(self) -> None:
         """Set `failure` if the reader of stdout has gone, without writing anything."""

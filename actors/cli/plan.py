@@ -12,7 +12,7 @@ from cluster_reconciler.actors.cli.exit_codes import HAS_CHANGES, INVALID
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.shapes import plans, shape_file
 from cluster_reconciler.actors.shapes.comparison import change_words, node_lines, plan_report
-from cluster_reconciler.actors.shapes.faults import told
+from cluster_reconciler.actors.shapes.faults import format_faults
 from cluster_reconciler.actors.system.text import printable
 
 _COLOURS = {"+": "\x1b[32m", "-": "\x1b[31m", "~": "\x1b[33m"}
@@ -35,8 +35,8 @@ def plan(options: Options, output: Output) -> int:
         output.data(as_json(report))
         return report.exit_code
     for caution in report.warnings:
-        output.say(str(caution))
-    lines = told(report.faults, sources=output.stdout_is_terminal) or list(_lines(report))
+        output.inform(str(caution))
+    lines = format_faults(report.faults, sources=output.stdout_is_terminal) or list(_lines(report))
     if output.colours_data:
         lines = [f"{_COLOURS.get(line[0], '')}{line}\x1b[m" for line in lines]
     output.data("\n".join(lines))
@@ -57,7 +57,7 @@ def _hint_if_up(loaded: shape_file.LoadedShape, output: Output) -> None:
         if folder.pid() is not None and Path(full_name(loaded.file)) in folder.origin().files:
             compare = hint(folder, "apply --dry-run", loaded.file)
             cause = f"run {folder.info().name} is up, but this plan starts from nothing"
-            output.tell(f"{cause}; {compare} compares the file with the run")
+            output.inform_escaped(f"{cause}; {compare} compares the file with the run")
 
 
 def _hint_if_begun(loaded: shape_file.LoadedShape, output: Output) -> None:
@@ -70,7 +70,7 @@ def _hint_if_begun(loaded: shape_file.LoadedShape, output: Output) -> None:
     jobs = len(jobs_in(loaded.shape))
     if left is not None and left < jobs:
         again = f"{rerun_command(full_name(loaded.file))} would run {left} of these {jobs} jobs"
-        output.tell(f"this plan starts from nothing, as `up` does; {again}")
+        output.inform_escaped(f"this plan starts from nothing, as `up` does; {again}")
 
 
 def _lines(report: plans.PlanReport) -> Iterator[str]:

@@ -21,7 +21,7 @@ from cluster_reconciler.actors.service.offers import (
     OffersReport,
     offers_for,
 )
-from cluster_reconciler.actors.shapes.faults import told
+from cluster_reconciler.actors.shapes.faults import format_faults
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.shapes.syntax.reading import SUFFIXES
 from cluster_reconciler.actors.system.text import counted, printable
@@ -55,7 +55,7 @@ def doctor(options: Options, output: Output) -> int:
     if options.json:
         output.data(as_json(report))
     else:
-        faults = told(report.faults, sources=output.stdout_is_terminal)
+        faults = format_faults(report.faults, sources=output.stdout_is_terminal)
         output.data("\n".join(faults or _doctor_lines(report, colours=output.colours_data)))
     return report.exit_code
 
@@ -63,7 +63,7 @@ def doctor(options: Options, output: Output) -> int:
 @contextmanager
 def _asking(output: Output) -> Iterator[None]:
     """Print a notice if the block takes long, and hide provider warnings, which the report has."""
-    note = Timer(_QUIET_S, output.say, ["waiting for the providers to answer; Ctrl-C is safe"])
+    note = Timer(_QUIET_S, output.inform, ["waiting for the providers to answer; Ctrl-C is safe"])
     try:
         with logging_to(output):
             note.start()
@@ -128,11 +128,11 @@ def offers(options: Options, output: Output) -> int:
     if options.json:
         output.data(as_json(report))
     elif report.faults:
-        output.data("\n".join(told(report.faults, sources=output.stdout_is_terminal)))
+        output.data("\n".join(format_faults(report.faults, sources=output.stdout_is_terminal)))
     else:
         output.data("\n".join(_offers_lines(report, colours=output.colours_data)))
         if any(group.offers for group in report.groups):
-            output.say(_LEFT_OUT)
+            output.inform(_LEFT_OUT)
     return report.exit_code
 
 

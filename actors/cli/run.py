@@ -72,9 +72,9 @@ def declared(options: Options, output: Output) -> Iterator[tuple[Loading, str]]:
         for caution in loading.cautions:
             # Skip warnings about arguments: the user's shell has already expanded them.
             if ".args" not in caution.path:
-                output.say(_of_option(caution))
+                output.inform(_of_option(caution))
         for unnamed in _unnamed(options):
-            output.say(
+            output.inform(
                 f"warning: --matrix: the command has no ${unnamed}, so only its environment has "
                 f"the value; if your shell has replaced it, write '${unnamed}' in single quotes"
             )

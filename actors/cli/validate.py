@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
 from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.shapes.faults import Caution, Fault, Notice, told
+from cluster_reconciler.actors.shapes.faults import Caution, Fault, Notice, format_faults
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.actors.system.text import counted, printable
 
@@ -45,7 +45,7 @@ def validate(options: Options, output: Output) -> int:
         output.data(as_json(ValidateReport(valid, code, files, against)))
         return code
     for report in files if against is None or against.valid else (against, *files):
-        lines = told((*report.faults, *report.warnings), sources=output.stdout_is_terminal)
+        lines = format_faults((*report.faults, *report.warnings), sources=output.stdout_is_terminal)
         if not report.faults:
             run = printable(report.name or str(report.run_id))
             verdict = f"valid: run {run}, {counted(report.nodes, 'node')}"

@@ -64,19 +64,24 @@ from cluster_reconciler.decider import (
     expire,
     transitions,
 )
-from cluster_reconciler.decider.budget import BudgetStep, budget_step, stopped_in_time, with_doubt
+from cluster_reconciler.decider.budget import (
+    BudgetStep,
+    budget_step,
+    stopped_in_time,
+    with_unconfirmed_costs,
+)
 from cluster_reconciler.decider.folding.observe import fold
 from cluster_reconciler.decider.lives.overtaken import marked, overtaken
-from cluster_reconciler.decider.lives.pools import at_turn, machine_of
+from cluster_reconciler.decider.lives.pools import after_task_change, machine_of
 from cluster_reconciler.decider.plan import ALLOCATED, Amend
 from cluster_reconciler.decider.standstill import after_standstill, standstill
 from cluster_reconciler.decider.state import (
     DELETING,
+    assignment_of,
     is_billed,
     keeps_disk,
     lifecycle_of,
     owes_outputs,
-    place_of,
 )
 from cluster_reconciler.decider.stop_order import NO_ORDER, awaited_until, with_wait_limit
 from cluster_reconciler.messages import (
@@ -465,7 +470,7 @@ class Driver:
     def _keep_total(self) -> None:
         """Enforce `budget.total`: begin a drain in time, and give up outputs once it is spent."""
         shape, now = self.desired.shape, self._now
-        if (account := with_doubt(self.state, shape, now)) is not self.state.account:
+        if (account := with_unconfirmed_costs(self.state, shape, now)) is not self.state.account:
             if bool(account.doubt) != bool(self.state.account.doubt):
                 for node_id in self.state.nodes:
                     self.planning.touch(node_id)
@@ -543,13 +548,13 @@ class Driver:
         if self._guard:
             self._guard.change(node_id, old, node, (next_before, following))
         self._outputs += self._history.events(node_id, old, node, self._now, cause)
-        if old and node and (place_of(old) is None) != (place_of(node) is None):
+        if old and node and (assignment_of(old) is None) != (assignment_of(node) is None):
             self._note_turn(old, node)
 
     def _note_turn(self, old: ManagedNode, task: ManagedNode) -> None:
         """Update the pool machine and the task's cost when a task's turn on it begins or ends."""
-        if machine := machine_of(task if place_of(task) else old, self.state):
-            machine, cost = at_turn(machine, task, self._now)
+        if machine := machine_of(task if assignment_of(task) else old, self.state):
+            machine, cost = after_task_change(machine, task, self._now)
             self._put(machine.record.logical_node_id, machine)
             self._history.add_cost(task.record.logical_node_id, cost)
 

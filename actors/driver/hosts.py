@@ -11,9 +11,9 @@ from cluster_reconciler.decider import ClusterState, ExpandedShape, Life, Manage
 from cluster_reconciler.decider.lives.hosts import (
     Judge,
     Standing,
-    acquitting,
     is_judged,
     unused_host,
+    without_failures_on,
 )
 from cluster_reconciler.decider.lives.results import is_current
 from cluster_reconciler.decider.state import hardware_of, is_live
@@ -120,7 +120,7 @@ class Hosts:
             replace(node, life=life)
             for node in state.nodes.values()
             if node.life is not None and node.record.group_id in groups
-            if (life := acquitting(node, node.life, hosts)) != node.life
+            if (life := without_failures_on(node, node.life, hosts)) != node.life
         ]
 
     def warnings(self, state: ClusterState) -> tuple[str, ...]:
@@ -139,7 +139,7 @@ class Hosts:
         """Return the hosts on which this node should not run.  Any thread may call this."""
         group = node.record.group_id
         judge = self._judges.get(group)
-        suspected = judge.doubted(node.life) if judge and node.life else ()
+        suspected = judge.suspect_hosts(node.life) if judge and node.life else ()
         for_tasks = self._of_tasks(served_by(group), state) if is_pool(node.record.desired) else ()
         return frozenset((*self._avoided.get(group, ()), *for_tasks, *suspected))
 
@@ -147,14 +147,16 @@ class Hosts:
         """Yield the hosts that the group avoids, and those that its waiting tasks avoid."""
         yield from self._avoided.get(group, ())
         if (judge := self._judges.get(group)) is not None:
-            for task in filter(None, map(state.nodes.get, judge.debtors())):
+            for task in filter(None, map(state.nodes.get, judge.failed_jobs())):
                 if (life := task.life) and life.returned and not life.place and is_live(task):
-                    yield from judge.doubted(life)
+                    yield from judge.suspect_hosts(life)
 
     def groups_that_avoid(self, host: str) -> list[NodeGroupId]:
         """Return the groups that avoid or suspect this host.  Any thread may call this."""
         judges = self._judges.copy().items()
-        return [g for g, judge in judges if host in self._avoided.get(g, ()) or judge.doubts(host)]
+        return [
+            g for g, judge in judges if host in self._avoided.get(g, ()) or judge.is_suspect(host)
+        ]
 
 
 def _evidence(node: ManagedNode) -> Life:

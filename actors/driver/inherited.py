@@ -27,7 +27,7 @@ from cluster_reconciler.decider.state import (
     LEASE_REQUESTED,
     Gathering,
     RetryState,
-    place_of,
+    assignment_of,
 )
 from cluster_reconciler.messages import (
     LogicalNodeId,
@@ -95,7 +95,7 @@ def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPol
                 now, earlier.lasts, earlier.stopped_price, keeps_rate=earlier.keeps_rate
             )
             if earlier.stopped_price:
-                bill = bill.doubted(bill.before - earlier.bill.before)
+                bill = bill.with_unconfirmed(bill.before - earlier.bill.before)
             node = replace(node, bill=replace(bill, rate=0.0) if earlier.costs_nothing else bill)
             account = account.changed(spec.group_id, None, node.bill, now)
         if earlier.cost is not None:
@@ -132,7 +132,7 @@ def _first_node(
         trial_time=earlier.trial_time,
         life=earlier.life or fresh.life,
     )
-    if is_pooled(spec) and place_of(node) is None:  # No turn stored means no create yet.
+    if is_pooled(spec) and assignment_of(node) is None:  # No turn stored means no create yet.
         node = replace(fresh, life=node.life, next_operation_sequence=node.next_operation_sequence)
     if earlier.ending:
         about = spec.logical_node_id, earlier.attempt

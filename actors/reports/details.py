@@ -14,7 +14,7 @@ from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.executors.capabilities import by_kind
 from cluster_reconciler.executors.foreign_code import kind_of
-from cluster_reconciler.executors.operations.checked_provider import said
+from cluster_reconciler.executors.operations.checked_provider import describe_error
 from cluster_reconciler.executors.provider import DescribesNodes, Provider
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -90,7 +90,7 @@ def _details(identity: AttemptIdentity, provider: DescribesNodes) -> dict[str, s
     try:
         answer = _described(provider.describe_node(identity))
     except BaseException as error:  # noqa: BLE001 - a provider's fault must not fail the status
-        answer = {"details": f"cannot be told: {said(error)}"}
+        answer = {"details": f"cannot be told: {describe_error(error)}"}
     details = {one_line(name): one_line(text) for name, text in answer.items()}
     return dict(islice(details.items(), DETAILS_MAX))
 

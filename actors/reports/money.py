@@ -6,7 +6,7 @@ from cluster_reconciler.actors.reports.event_kinds import EventKind, News
 from cluster_reconciler.decider import ClusterState, ManagedNode
 from cluster_reconciler.decider.account import MICRO, Account, micros
 from cluster_reconciler.decider.budget import budget_step
-from cluster_reconciler.decider.state import is_live, lifecycle_of, place_of
+from cluster_reconciler.decider.state import assignment_of, is_live, lifecycle_of
 from cluster_reconciler.messages import (
     ClusterShape,
     NodeObservation,
@@ -24,7 +24,7 @@ def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend |
     """Return the run's estimated spend, or None if it has no budget and has rented nothing."""
     account = state.account
     leases = (
-        node.record.lease for node in state.nodes.values() if not (node.bill or place_of(node))
+        node.record.lease for node in state.nodes.values() if not (node.bill or assignment_of(node))
     )
     metadata = (lease.metadata for lease in leases if lease is not None)
     unpriced = sum(machine.is_rented and machine.price is None for machine in metadata)

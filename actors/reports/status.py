@@ -38,7 +38,7 @@ from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.node import is_steady, row_of
 from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.state import needs_repair
-from cluster_reconciler.decider.steps import due, is_in_doubt
+from cluster_reconciler.decider.steps import due, is_suspected_gone
 from cluster_reconciler.decider.stop_order import StopOrder
 from cluster_reconciler.messages import (
     LogicalNodeId,
@@ -513,7 +513,7 @@ def _wait(
             has_limit = start_allowance(node) != IN_QUEUE  # That deadline only stands for "never".
             return Wait(text, own_limit or (until if has_limit else None))
         case "backoff":
-            if is_in_doubt(node):
+            if is_suspected_gone(node):
                 return Wait(f"the next try of {_LOOK_FOR_MISSING}", until, WaitKind.POLL)
             probing = node.progress is not None and node.progress.wait is ProgressWait.ENDPOINT
             text = "the next look for its address" if probing else "the next try"

@@ -54,7 +54,7 @@ from cluster_reconciler.executors.backlog import Backlog
 from cluster_reconciler.executors.capabilities import Capabilities, by_kind
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.keeper.recent_output import REDRAWN
-from cluster_reconciler.executors.operations.checked_provider import checked, said
+from cluster_reconciler.executors.operations.checked_provider import checked, describe_error
 from cluster_reconciler.executors.operations.ledger import RunningOperation
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import (
@@ -354,7 +354,7 @@ class Assembly:
             try:
                 provider.amend_lifecycle(identity, lifecycle)
             except Exception as error:  # noqa: BLE001 - the other nodes must be told
-                logger.warning("provider {}, amend_lifecycle: {}", kind, said(error))
+                logger.warning("provider {}, amend_lifecycle: {}", kind, describe_error(error))
 
     def _reply(self, message: ExecutorResult | NodeObserved) -> None:
         if type(message) is ExecutorResult:
@@ -402,7 +402,7 @@ class Assembly:
             code = self._know_exit_codes[kind].exit_code_of(identity)
             return None if code is None else cast("int", checked(code, int))
         except BaseException as error:  # noqa: BLE001 - the node is lost all the same
-            why = self._executors.masked(identity.attempt, said(error))
+            why = self._executors.masked(identity.attempt, describe_error(error))
             logger.warning("provider {}: exit_code_of failed: {}", kind, one_line(why))
             return None
 
@@ -541,7 +541,9 @@ def _close_within(provider: Provider, timeout: timedelta) -> None:
         try:
             provider.close()
         except BaseException as error:  # noqa: BLE001 - the other providers must be closed too
-            logger.warning("provider {} could not close: {}", provider.kind, one_line(said(error)))
+            logger.warning(
+                "provider {} could not close: {}", provider.kind, one_line(describe_error(error))
+            )
 
     thread = threading.Thread(target=run, name=f"close-{provider.kind}", daemon=True)
     thread.start()

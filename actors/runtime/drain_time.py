@@ -11,7 +11,7 @@ from cluster_reconciler.decider.stop_order import longest_wait
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, format_duration
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.operations.checked_provider import said
+from cluster_reconciler.executors.operations.checked_provider import describe_error
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import LogicalNodeSpec, ProviderKind, ProviderLimits
 from cluster_reconciler.messages.addresses import references_in
@@ -116,7 +116,9 @@ def _fit_stops(provider: Provider, timeout: timedelta, setting: str) -> None:
         try:
             stops.limit_stop_time(max(timeout, TIME_AFTER_KILL) - TIME_AFTER_KILL, setting)
         except Exception as error:  # noqa: BLE001 - the nodes must be stopped all the same
-            logger.warning("provider {}: limit_stop_time failed: {}", provider.kind, said(error))
+            logger.warning(
+                "provider {}: limit_stop_time failed: {}", provider.kind, describe_error(error)
+            )
 
 
 def _time_to_stop(nodes: Collection[LogicalNodeSpec], limits: Limits, more: timedelta) -> timedelta:

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from cluster_reconciler.executors import copied_files, fingerprints
-from cluster_reconciler.executors.node.keeper.logs import write_anew
+from cluster_reconciler.executors.node.keeper.logs import write_atomically
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers import started_files
 
@@ -84,7 +84,7 @@ class SameCode:
         if self._file is not None:
             with suppress(OSError, UnicodeError):  # The next process then looks again.
                 self._file.parent.mkdir(0o700, exist_ok=True)
-                write_anew(str(self._file), msgspec.json.encode(self._record))
+                write_atomically(str(self._file), msgspec.json.encode(self._record))
 
 
 def _before_and_after(

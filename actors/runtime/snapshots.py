@@ -27,7 +27,7 @@ from cluster_reconciler.actors.runtime.same_code import SameCode
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import ClusterState
 from cluster_reconciler.executors import code, snapshot_store
-from cluster_reconciler.executors.named_inputs import no_code
+from cluster_reconciler.executors.named_inputs import excluded_from_copy
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.snapshot_store import TREES
 from cluster_reconciler.messages import (
@@ -133,11 +133,11 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
     Each `env_file` is excluded so that no snapshot stores its values.
     """
     if group.boot.lifecycle is None:
-        return no_code(group.boot)
+        return excluded_from_copy(group.boot)
     lifecycles = (other.boot.lifecycle for other in shape.groups)
     return [
         *group.boot.lifecycle.outputs,
-        *no_code(group.boot),
+        *excluded_from_copy(group.boot),
         *_copies_in(group.shape.options.get(COPY), shape),
         *(file for other in shape.groups for file in other.boot.env_file),
         *(lifecycle.outputs_to for lifecycle in lifecycles if lifecycle and lifecycle.outputs_to),

@@ -25,7 +25,7 @@ from cluster_reconciler.executors.provider import ProviderError
 class DetachedCaller(Protocol):
     """The callbacks through which a background start talks to the user."""
 
-    say: Callable[[str], None]
+    inform: Callable[[str], None]
     progress: Callable[[RunEvent], None]
 
     def agree(self, quote: Quote) -> None:
@@ -57,12 +57,12 @@ class DetachedStart:
         self._loaded, self._caller, self._takes_over = loaded, caller, takes_over
         try:
             run_identity.refuse_other_run(loaded, run_identity.folder_of(loaded), takes_over)
-            finish_down(run_identity.folder_of(loaded), caller.say, timeout)
+            finish_down(run_identity.folder_of(loaded), caller.inform, timeout)
             self.folder = run_identity.folder_of(loaded)
         except ProviderError as error:
             raise RequestRefused(str(error)) from None
         for text in run_identity.earlier_names(loaded):
-            caller.say(printable(f"warning: {text}"))
+            caller.inform(printable(f"warning: {text}"))
         if only_failed and not self.folder.store.exists():
             last_results(loaded, self.folder)  # The reconciler's refusal would lose its exit code.
 
@@ -76,7 +76,7 @@ class DetachedStart:
         except NoAnswer:
             if not was_up or self.folder.pid() is not None:
                 raise
-        self._caller.say("that reconciler has just ended, so a new one starts")
+        self._caller.inform("that reconciler has just ended, so a new one starts")
         return self._start(arguments, timeout)
 
     def _start(self, arguments: Sequence[str], timeout: timedelta | None) -> RunStatus:

@@ -19,7 +19,7 @@ from cluster_reconciler.executors.capabilities import Capabilities, by_kind
 from cluster_reconciler.executors.foreign_code import kind_of
 from cluster_reconciler.executors.inside import OpensNodes, Request, Sync
 from cluster_reconciler.executors.node.frames import HOLD
-from cluster_reconciler.executors.operations.checked_provider import said, writable
+from cluster_reconciler.executors.operations.checked_provider import describe_error, writable
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeStage
 
@@ -80,7 +80,7 @@ class ExecRouter:
         except ProviderError as error:
             raise NodeError(f"{name}: {writable(str(error))}") from None
         except Exception as error:  # noqa: BLE001 - foreign code
-            raise NodeError(f"{name}: its provider has failed: {said(error)}") from None
+            raise NodeError(f"{name}: its provider has failed: {describe_error(error)}") from None
         if not isinstance(session, socket.socket):
             raise NodeError(f"{name}: its provider has answered {kind_of(session)}, not a socket")
         return session

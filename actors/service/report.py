@@ -65,7 +65,7 @@ class RunListener:
         """Report something that needs the user's attention."""
         logger.warning("{}", text)
 
-    def say(self, text: str) -> None:
+    def inform(self, text: str) -> None:
         """Report what the supervisor is doing."""
 
     def loaded(self, loading: Loading) -> None:

@@ -127,7 +127,7 @@ def _with_fetched_folders(status: RunStatus) -> RunStatus:
             and view.state != view.result
         ):
             folder = f"{destination}/{folder_name(view.node)}"
-            for origin in filter(None, map(origins.read, origins.places(folder))):
+            for origin in filter(None, map(origins.read, origins.versions_of(folder))):
                 is_own = (origin.run_id, origin.node) == (status.run.run_id, view.node)
                 if is_own and origin.fetched_at > view.started_at:
                     return replace(view, outputs=folder, origin=origin.ids[0])

@@ -439,7 +439,7 @@ class Supervisor:
                 return None
             self._phase.advance(Phase.ENDING)
         self.reporter.observe(status)
-        self._listener.say(f"{NOTHING_TO_RUN}, so the run ends")
+        self._listener.inform(f"{NOTHING_TO_RUN}, so the run ends")
         return RunEnd.COMPLETED
 
     def _end_if_finished(self, *, is_news: bool) -> RunEnd | None:
@@ -628,14 +628,14 @@ class Supervisor:
         if status is not None and all(node.state == node.result for node in status.nodes):
             return
         if not self.fetches():
-            self._listener.say(f"stopping all nodes, {most}")
+            self._listener.inform(f"stopping all nodes, {most}")
             return
         if self._settings.drain_timeout is DRAIN_TIMEOUT:
             most += ", or longer while outputs arrive"
             budget = self._cluster.shape.budget
             if budget and budget.total is not None:
                 most += " and budget.total lasts"
-        self._listener.say(f"stopping all nodes and fetching their outputs, {most}")
+        self._listener.inform(f"stopping all nodes and fetching their outputs, {most}")
 
     def _report_drain_waits(self, drained: threading.Event, limit: timedelta) -> None:
         """Report at growing intervals which nodes a slow drain is waiting for."""

@@ -82,13 +82,13 @@ class ShapeFileError(ShapeError):
 
     def __init__(self, faults: Iterable[Fault], warnings: Iterable[Caution] = ()) -> None:
         self.faults, self.warnings = tuple(faults), tuple(warnings)
-        super().__init__("\n".join(told((*self.faults, *self.warnings), sources=False)))
+        super().__init__("\n".join(format_faults((*self.faults, *self.warnings), sources=False)))
 
     def __reduce__(self) -> tuple[object, ...]:
         return type(self), (self.faults, self.warnings), self.__dict__
 
 
-def told(faults: Iterable[Fault | Caution], *, sources: bool) -> list[str]:
+def format_faults(faults: Iterable[Fault | Caution], *, sources: bool) -> list[str]:
     """Return a text for each fault.  `sources` adds the faulty line of the file.  Use it only for
     terminals: in a pipe, each fault must be one line."""
     return [

@@ -376,7 +376,7 @@ class RunStore:
         except StoreRefused as refused:
             if isinstance(refused, StoreTooNew) or not valid:
                 raise
-            self.loss = f"{refused}; it is kept as {self.place_aside().name}"
+            self.loss = f"{refused}; it is kept as {self.backup_path().name}"
             base, self._is_damaged = None, True
         if base is None:
             if not valid:
@@ -421,7 +421,7 @@ class RunStore:
                     raise
             return cleanup.pop_all()
 
-    def place_aside(self) -> Path:
+    def backup_path(self) -> Path:
         """Return an unused path under which a damaged state file can be kept."""
         names = (Path(f"{self.path}.refused-{number}") for number in count(1))
         return next(name for name in names if not os.path.lexists(name))
@@ -473,7 +473,7 @@ class RunStore:
             if series:  # Before the file, so that a reader who misses it knows of a loss.
                 os.close(os.open(self._changes, os.O_WRONLY | os.O_CREAT, 0o600))
             if self._is_damaged:
-                write_synced(self.place_aside(), os.O_CREAT | os.O_EXCL, self.path.read_bytes())
+                write_synced(self.backup_path(), os.O_CREAT | os.O_EXCL, self.path.read_bytes())
                 self._is_damaged = False
             new.replace(self.path)
         except OSError:

@@ -16,7 +16,7 @@ from cluster_reconciler.decider.account import HOUR
 from cluster_reconciler.decider.folding.failures import fail_attempt, fail_progress, progress_is_due
 from cluster_reconciler.decider.folding.lives import abandon_outputs, fold_saved
 from cluster_reconciler.decider.folding.results import fold_failure, fold_success
-from cluster_reconciler.decider.folding.sessions import fold_session, is_mere_news, says_nothing_new
+from cluster_reconciler.decider.folding.sessions import adds_nothing_new, fold_session, is_mere_news
 from cluster_reconciler.decider.retry import deadline_after
 from cluster_reconciler.decider.state import (
     DELETING,
@@ -99,7 +99,7 @@ def _fold_rate(node: ManagedNode, observation: RateObserved, now: datetime) -> M
     if observation.has_told:
         bill = replace(bill, doubt=0.0)
     elif may_stop_unseen(node):
-        bill = bill.doubted(node.bill.price * (observation.unseen / HOUR))
+        bill = bill.with_unconfirmed(node.bill.price * (observation.unseen / HOUR))
     if observation.so_far is not None:
         bill = replace(bill, before=observation.so_far)
     if observation.fetch_s is not None:
@@ -190,7 +190,7 @@ def _session_refusal(node: ManagedNode, observation: SessionObservation) -> str 
         return f"the node has joined already, as {node.record.swactor.swactor_id}"
     if type(observation) is BootstrapObserved:
         facts = node.record.bootstrap
-        old_news = facts is not None and says_nothing_new(facts, observation)
+        old_news = facts is not None and adds_nothing_new(facts, observation)
         return "it says nothing new" if old_news else None
     if type(observation) is BootstrapFailed and node.intent is DELETING:
         return "the node is being deleted: this failure needs no backoff"

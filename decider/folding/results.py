@@ -42,10 +42,10 @@ from cluster_reconciler.decider.state import (
     ManagedNode,
     PendingOperation,
     RetryState,
+    assignment_of,
     is_billed,
     is_live,
     lifecycle_of,
-    place_of,
 )
 from cluster_reconciler.decider.steps import due
 from cluster_reconciler.messages import (
@@ -303,7 +303,7 @@ def _spoiled(node: ManagedNode, why: str) -> ManagedNode | None:
 
     Return None if there is nothing new to record.
     """
-    assignment = place_of(node)
+    assignment = assignment_of(node)
     if not why or node.life is None or assignment is None or assignment.spoiled:
         return None
     return replace(node, life=replace(node.life, place=replace(assignment, spoiled=why)))

@@ -115,7 +115,7 @@ def is_mere_news(observation: SessionObservation) -> bool:
     return not ends and stage is not BootstrapStage.CANCELLED
 
 
-def says_nothing_new(facts: BootstrapFacts, seen: BootstrapObserved) -> bool:
+def adds_nothing_new(facts: BootstrapFacts, seen: BootstrapObserved) -> bool:
     """Return whether the report adds nothing to the known facts."""
     return (
         seen.stage is not _COPYING

@@ -16,7 +16,7 @@
 from collections import ChainMap, Counter
 from datetime import datetime
 
-from cluster_reconciler.decider.invariants.pools import check_places
+from cluster_reconciler.decider.invariants.pools import check_assignments
 from cluster_reconciler.decider.life import JobResult, Life
 from cluster_reconciler.decider.plan import (
     Amend,
@@ -151,7 +151,7 @@ def check_lives(
             _check_gang(group, groups[name], plan)
             _check_gathering(group, groups[name], observed, desired, now, plan)
     _check_rolling_update(observed, desired, plan)
-    check_places(observed, plan)
+    check_assignments(observed, plan)
 
 
 def _lifecycle(node: ManagedNode) -> Lifecycle:

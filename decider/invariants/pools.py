@@ -9,16 +9,16 @@
 from collections import Counter
 
 from cluster_reconciler.decider.plan import Dispatch, NextLife, ReconcilePlan
-from cluster_reconciler.decider.state import ClusterState, is_live, lifecycle_of, place_of
+from cluster_reconciler.decider.state import ClusterState, assignment_of, is_live, lifecycle_of
 from cluster_reconciler.messages import CreateLease
 from cluster_reconciler.messages.pools import is_pool, is_pooled
 
 
-def check_places(observed: ClusterState, plan: ReconcilePlan) -> None:
+def check_assignments(observed: ClusterState, plan: ReconcilePlan) -> None:
     """Check the current and planned assignments of tasks to the machines of their pools."""
     nodes = observed.nodes
     assignments = {
-        name: assignment for name, node in nodes.items() if (assignment := place_of(node))
+        name: assignment for name, node in nodes.items() if (assignment := assignment_of(node))
     }
     in_use = {
         assignment.attempt: name

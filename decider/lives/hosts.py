@@ -52,7 +52,7 @@ class _Host:
 
         Only failures since this host's latest success count.
         """
-        self.debtors: set[LogicalNodeId] = set()
+        self.failed_jobs: set[LogicalNodeId] = set()
         """All jobs that have failed here, and have not succeeded."""
 
 
@@ -100,7 +100,7 @@ class Judge:
 
     def _failed(self, node_id: LogicalNodeId, life: Life, name: str) -> None:
         host = self._hosts[name]
-        host.debtors.add(node_id)
+        host.failed_jobs.add(node_id)
         if len(life.setbacks) > 1:
             self._withdraw(node_id, life)
         else:
@@ -131,17 +131,17 @@ class Judge:
         self._sound.add(life.host)
         self._failing.discard(life.host)
         self._bad.discard(life.host)
-        if life.host not in self._proven and len(self._proven) < 2:  # See `doubts`.
-            self.due.update(*(host.debtors for host in self._hosts.values()))
+        if life.host not in self._proven and len(self._proven) < 2:  # See `is_suspect`.
+            self.due.update(*(host.failed_jobs for host in self._hosts.values()))
         self._proven.add(life.host)
         for setback in life.setbacks:
             host = self._hosts[setback.host]
-            host.debtors.discard(node_id)
+            host.failed_jobs.discard(node_id)
             if host.succeeded_at is None or host.succeeded_at < setback.at:
                 host.proof[node_id] = setback.tries
                 if setback.host not in self._bad and sum(host.proof.values()) >= STRIKES:
                     self._bad.add(setback.host)
-                    self.due |= host.debtors
+                    self.due |= host.failed_jobs
 
     def standings(self) -> dict[str, Standing]:
         """Return the hosts that get no more jobs, each with the reason.
@@ -155,23 +155,23 @@ class Judge:
         """Return the jobs whose failures are the reason why this host is avoided."""
         return self._hosts[name].proof if name in self._bad else self._hosts[name].failed
 
-    def debtors(self) -> set[LogicalNodeId]:
+    def failed_jobs(self) -> set[LogicalNodeId]:
         """Return the jobs that have failed somewhere and not succeeded.  Any thread may call it."""
-        return {job for host in self._hosts.copy().values() for job in host.debtors.copy()}
+        return {job for host in self._hosts.copy().values() for job in host.failed_jobs.copy()}
 
     def has_better(self, name: str) -> bool:
         """Return whether a job has succeeded on another host."""
         return len(self._proven) > (name in self._proven)
 
-    def doubted(self, life: Life) -> list[str]:
+    def suspect_hosts(self, life: Life) -> list[str]:
         """Return the hosts that may be at fault for the job's failures.  Any thread may call it."""
-        return [setback.host for setback in life.setbacks if self.doubts(setback.host)]
+        return [setback.host for setback in life.setbacks if self.is_suspect(setback.host)]
 
-    def doubts(self, name: str) -> bool:
+    def is_suspect(self, name: str) -> bool:
         """Return whether a job that failed on this host should try another.  Thread-safe."""
         is_unproven = name in self._hosts and name not in self._proven
-        is_suspect = is_unproven or name in self._failing or name in self._bad
-        return is_suspect and self.has_better(name)
+        may_be_bad = is_unproven or name in self._failing or name in self._bad
+        return may_be_bad and self.has_better(name)
 
     def revised(self, node: ManagedNode, life: Life, *, obeys_zero_retries: bool) -> Life | None:
         """Return the life with the tries that the job gets back, or None if it gets none now.
@@ -185,7 +185,7 @@ class Judge:
         if obeys_zero_retries and lifecycle.retries == 0 and not is_pool(node.record.desired):
             return None
         owed = sum(setback.tries for setback in life.setbacks if setback.host in self._bad)
-        if len(self.doubted(life)) == len(life.setbacks):
+        if len(self.suspect_hosts(life)) == len(life.setbacks):
             owed = max(owed, min(len(life.setbacks), HOSTS_MAX))
         more = min(min(owed, HOSTS_MAX * lifecycle.tries) - life.returned, life.tries)
         if more <= 0:
@@ -207,7 +207,7 @@ def unused_host(node: ManagedNode, life: Life) -> str:
     return hardware_of(node) if is_unused else ""
 
 
-def acquitting(node: ManagedNode, life: Life, hosts: Collection[str]) -> Life:
+def without_failures_on(node: ManagedNode, life: Life, hosts: Collection[str]) -> Life:
     """Return the life without its recorded failures on these hosts.
 
     A job in a scheduler's queue is marked to leave it, because its request still excludes them.

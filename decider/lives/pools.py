@@ -23,9 +23,9 @@ from cluster_reconciler.decider.state import (
     DESTROYED,
     ClusterState,
     ManagedNode,
+    assignment_of,
     hardware_of,
     is_live,
-    place_of,
 )
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 from cluster_reconciler.messages.ids import pool_of
@@ -91,7 +91,7 @@ class Pool(Struct, frozen=True, gc=False):
 def machine_of(task: ManagedNode, observed: ClusterState) -> ManagedNode | None:
     """Return the pool's node whose machine the task uses,
     or None if it has none or that is gone."""
-    assignment = place_of(task)
+    assignment = assignment_of(task)
     node = observed.nodes.get(assignment.node) if assignment else None
     is_there = node is not None and node.record.stage is not DESTROYED
     return node if assignment and node and is_there and node.attempt == assignment.attempt else None
@@ -118,7 +118,7 @@ def _rank(
 
 def _seeks(task: ManagedNode, members: dict[LogicalNodeId, _Conditions]) -> bool:
     is_wanted = Condition.WANTED in members[task.record.logical_node_id]
-    return is_wanted and is_live(task) and place_of(task) is None
+    return is_wanted and is_live(task) and assignment_of(task) is None
 
 
 def _offers(seekers: list[ManagedNode], ready: list[ManagedNode]) -> dict[LogicalNodeId, Place]:
@@ -156,7 +156,7 @@ def idle_until(node: ManagedNode, desired: ExpandedShape) -> datetime | None:
     return later(since, timeout) if since and timeout and not needs_setup(node, life) else None
 
 
-def at_turn(
+def after_task_change(
     machine: ManagedNode, task: ManagedNode, now: datetime
 ) -> tuple[ManagedNode, float | None]:
     """Update a pool's node after a task was assigned to its machine or has left it.
@@ -164,7 +164,7 @@ def at_turn(
     Return the node and, if the task has left a billed machine, what its time there has cost.
     """
     life, cost = machine.life or Life(), machine.bill.cost(now) if machine.bill else None
-    if place_of(task) is not None:
+    if assignment_of(task) is not None:
         return replace(machine, life=replace(life, tries=0, billed=cost or 0.0)), None
     # A machine on which an attempt has failed may be stopped, or about to end.
     leaves = life.leaves or task.record.failed_at is not None

@@ -57,6 +57,7 @@ from cluster_reconciler.decider.state import (
     DESTROYED,
     ClusterState,
     ManagedNode,
+    assignment_of,
     is_asked_to_move,
     is_live,
     is_released,
@@ -64,7 +65,6 @@ from cluster_reconciler.decider.state import (
     lifecycle_of,
     outputs_folder,
     owes_outputs,
-    place_of,
 )
 from cluster_reconciler.messages import (
     CreateLease,
@@ -155,7 +155,7 @@ class LifeRules:
     def _as_pooled_task(self, task: ManagedNode, alone: NodeDecision) -> NodeDecision:
         """Adjust a pooled task's decision, so that it gets a pool machine and rents none."""
         group, action = task.record.group_id, alone.action
-        if place_of(task) is not None:
+        if assignment_of(task) is not None:
             return WAITS if is_spoiled(task) and machine_of(task, self._observed) else alone
         if (
             type(action) is not Dispatch

@@ -7,7 +7,11 @@ from types import NoneType, UnionType
 from typing import Any
 
 from cluster_reconciler.executors.conformance.subject import LawBroken, Subject, require
-from cluster_reconciler.executors.operations.checked_provider import WrongType, checked, said
+from cluster_reconciler.executors.operations.checked_provider import (
+    WrongType,
+    checked,
+    describe_error,
+)
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.messages import (
     EndpointLookup,
@@ -76,7 +80,7 @@ class Call:
     def late_answer(self) -> Any:  # noqa: ANN401  as above
         """Return the checked answer of an ended call, however long it took, or raise LawBroken."""
         if (error := self._future.exception()) is not None:
-            raise CallRaised(f"{self._name} raised {said(error)}") from error
+            raise CallRaised(f"{self._name} raised {describe_error(error)}") from error
         answer = self._future.result()
         try:
             if self._name == "list_leases":

@@ -19,7 +19,7 @@ from cluster_reconciler.executors.conformance import (
 from cluster_reconciler.executors.conformance.meter import Meter
 from cluster_reconciler.executors.conformance.paid_trial import PaidTrial, Stopped
 from cluster_reconciler.executors.conformance.subject import LawBroken, Subject
-from cluster_reconciler.executors.operations.checked_provider import said
+from cluster_reconciler.executors.operations.checked_provider import describe_error
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.redaction.secret_references import mask
@@ -141,7 +141,7 @@ class PaidRun:
             return Verdict(law, "skipped", str(outcome))
         if not isinstance(outcome, BaseException):
             return Verdict(law, "held", outcome or "")
-        text = str(outcome) if isinstance(outcome, LawBroken) else said(outcome)
+        text = str(outcome) if isinstance(outcome, LawBroken) else describe_error(outcome)
         return Verdict(law, "broken", mask("\n".join((text, *heard)), keys))
 
 

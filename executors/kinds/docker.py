@@ -143,7 +143,7 @@ class _Docker(Kind):
         for path, group in usage.groups.items():
             _check_fixed_ports(findings, path, group.short, group.at_once)
         others = usage.most_at_once(lambda group: "ports" not in group.short)
-        _check_fixed_ports(findings, usage.place, usage.settings, others)
+        _check_fixed_ports(findings, usage.key_path, usage.settings, others)
 
     def check_group(
         self, findings: Findings, key_path: Path, group: GroupTable, settings: Values

@@ -18,7 +18,7 @@ from cluster_reconciler.executors.kinds.login import GROUP_KEYS, SETTINGS, provi
 from cluster_reconciler.executors.kinds.paths import full_reference
 from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
 from cluster_reconciler.executors.machines import Machines
-from cluster_reconciler.executors.operations.checked_provider import said
+from cluster_reconciler.executors.operations.checked_provider import describe_error
 from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.redaction import secret_references
@@ -134,7 +134,7 @@ def _explained(prefix: str, secrets: list[str]) -> Iterator[None]:
     try:
         yield
     except (Exception, SystemExit) as error:  # noqa: BLE001  # foreign code
-        cause = secret_references.mask(said(error), secrets)
+        cause = secret_references.mask(describe_error(error), secrets)
         raise ProviderError(f"{prefix}: {cause}{where_raised(error)}") from None
 
 

@@ -12,7 +12,7 @@ from cluster_reconciler.executors.kinds.key import Findings, Keys, Path
 from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages import Lifecycle, RunNodeGroupSpec
 from cluster_reconciler.messages.addresses import is_host
-from cluster_reconciler.messages.lifecycle import RestartPlace
+from cluster_reconciler.messages.lifecycle import RestartOn
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.provider import Provider
@@ -25,7 +25,7 @@ class GroupTable(RunNodeGroupSpec, frozen=True):
     """A group as written in a shape file, before its shorthand keys are moved into the spec."""
 
     short: dict[str, Any] = {}
-    kind_restarts_on: RestartPlace = "new-machine"
+    kind_restarts_on: RestartOn = "new-machine"
     """The default `restart_on` of the group's kind of provider."""
     ignored: dict[str, str] = {}
     """The options that the group's kind ignores because they are not enabled (`Kind.opt_in`).
@@ -54,7 +54,7 @@ class Usage(Struct, frozen=True):
     """A provider in a file, and the groups that use it."""
 
     kind: str
-    place: Path
+    key_path: Path
     settings: Values
     """The provider's settings, including the defaults that it gives its groups."""
     groups: Mapping[Path, GroupTable]
@@ -127,7 +127,7 @@ class Kind(ABC):
     """
     machines_stay = False
     """Whether this kind's machines outlive the reconciler even when `unattended` is 0."""
-    restart_on: RestartPlace = "new-machine"
+    restart_on: RestartOn = "new-machine"
     """Where a node restarts by default, if its group has no other reason to keep its machine."""
     rents = False
     """Whether this kind's machines are known to cost money."""
@@ -199,7 +199,7 @@ class Kind(ABC):
 
 def require_key(findings: Findings, usage: Usage, path: Path, key: str, example: str) -> None:
     """Report that a group lacks a required key, unless another fault is the cause."""
-    if not findings.was_tried(key, path, usage.place):
+    if not findings.was_tried(key, path, usage.key_path):
         hint = f'write one here or in its provider, such as {key} = "{example}"'
         findings.fault(path, f"an {key}", "none", hint=hint)
 

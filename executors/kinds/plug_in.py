@@ -67,7 +67,7 @@ class _PlugIn(login.MachinesKind):
         if not (top in sys.modules or find_spec(top) or PathFinder.find_spec(top, [folder])):
             cause = f"there is no module {top} here and now"
             advice = f"install it, or put {top}.py beside this file"
-            findings.caution((*usage.place, "kind"), f"{cause}; {advice}")
+            findings.caution((*usage.key_path, "kind"), f"{cause}; {advice}")
 
 
 KIND = _PlugIn()

@@ -129,7 +129,7 @@ class _Ssh(Kind):
         return {**settings, "hosts": lines}
 
     def check(self, findings: Findings, usage: Usage) -> None:
-        if findings.has_fault(usage.place) or not (hosts := _hosts(usage.settings)):
+        if findings.has_fault(usage.key_path) or not (hosts := _hosts(usage.settings)):
             return
         for path, group in usage.groups.items():
             _check_words(findings, path, group, hosts)
@@ -157,7 +157,7 @@ class _Ssh(Kind):
                     _choice_at(path, groups[path]) for path in chosen if chosen[path] == names
                 )
                 key = "hosts_file" if "hosts_file" in settings else "hosts"
-                at = next(choosy) if len(names) < len(hosts) else (*usage.place, key)
+                at = next(choosy) if len(names) < len(hosts) else (*usage.key_path, key)
                 text = f"these hosts have room for {capacity} of {nodes} nodes; {remedy}"
                 findings.caution(at, text)
 

@@ -20,7 +20,7 @@ from contextlib import suppress
 from cluster_reconciler.executors.node.files import BEGUN, own_outputs
 from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
-from cluster_reconciler.executors.node.keeper.logs import encoded, write_anew
+from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
 from cluster_reconciler.executors.node.machine import read_record
 from cluster_reconciler.executors.node.trees.listing import name_of
 
@@ -151,7 +151,7 @@ def probe(folder: str, work: str, paths: Sequence[str], number: int) -> str:
     record = {"paths": list(paths), "open": scan.mark if has_saved and scan.open_file() else ""}
     if record != read_record(folder, RECORD_FILE) and runs(folder, number):
         with suppress(OSError):  # The disk may be full or over quota.
-            write_anew(os.path.join(folder, RECORD_FILE), encoded(record))
+            write_atomically(os.path.join(folder, RECORD_FILE), encoded(record))
     return scan.mark if has_saved else ""
 
 

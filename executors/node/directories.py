@@ -7,7 +7,7 @@
     ROOT/NAME/held        locked by each agent that wants the directory
     ROOT/NAME/until.json  how long it stays taken after its last agent has left
     ROOT/NAME/busy        locked while files are unpacked or removed
-    ROOT/NAME/task-N/     a task that has its turn there; see `places.py`
+    ROOT/NAME/task-N/     a task that has its turn there; see `task_directories.py`
     ROOT/next-NODE/       a directory without a node: it keeps the slot from one attempt to the next
     ROOT/ended/NAME/      the logs of a node that has failed
     ROOT/kept/NAME/       a working folder whose outputs were not fetched; only a person removes it
@@ -38,16 +38,16 @@ from cluster_reconciler.executors.node.identity import HOST_FILE, host_folder
 from cluster_reconciler.executors.node.keeper.connections import SOCKET
 from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
-from cluster_reconciler.executors.node.keeper.logs import encoded, write_anew
+from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
 from cluster_reconciler.executors.node.machine import is_locked, marked, read_record, send_signal
-from cluster_reconciler.executors.node.places import current_task_in, end_turn, machine_of
+from cluster_reconciler.executors.node.task_directories import current_task_in, end_turn, machine_of
 from cluster_reconciler.executors.node.trees.delivery import is_folder
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Callable, Collection, Iterator
 
-    from cluster_reconciler.executors.node.protocol import Place
+    from cluster_reconciler.executors.node.protocol import NodeDirectoryInfo
 
 RECORD_FILE, START_FILE, ENDED, KEPT = "place.json", "start.json", "ended", "kept"
 UNTIL_FILE, NEXT, BUSY = "until.json", "next-", "busy"
@@ -122,9 +122,9 @@ class NodeDirectories:
 
     def write(self, name: str, file: str, record: object) -> None:
         """Replace a JSON file in the node directory atomically."""
-        write_anew(os.path.join(self.root, name, file), encoded(record))
+        write_atomically(os.path.join(self.root, name, file), encoded(record))
 
-    def listing(self) -> dict[str, Place]:
+    def listing(self) -> dict[str, NodeDirectoryInfo]:
         """Return the tags, slot and status of each node directory, by its name."""
         if not os.path.isdir(self.root):
             return {}
@@ -379,11 +379,11 @@ class NodeDirectories:
         with open(lock, "rb", 0):
             yield
 
-    def _listing(self) -> dict[str, Place]:
+    def _listing(self) -> dict[str, NodeDirectoryInfo]:
         entries = ((name, self._entry(name)) for name in os.listdir(self.root))
         return {name: entry for name, entry in entries if entry is not None}
 
-    def _entry(self, name: str) -> Place | None:
+    def _entry(self, name: str) -> NodeDirectoryInfo | None:
         record = self.read(name, RECORD_FILE)
         if not (isinstance(record.get("tags"), dict) and isinstance(record.get("slot"), int)):
             return None

@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import lru_cache
 
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
-from cluster_reconciler.executors.node.keeper.logs import write_anew
+from cluster_reconciler.executors.node.keeper.logs import write_atomically
 from cluster_reconciler.executors.node.machine import read_file, read_record, workdir_of
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
 from cluster_reconciler.executors.node.trees.delivery import brought
@@ -438,14 +438,14 @@ def note_start(
     if has_begun or not is_setup:  # Before that, all outputs in the folder are copies.
         note_unfetched(folder, outputs)
     if not is_setup and not has_begun:
-        write_anew(os.path.join(folder, BEGUN), os.fsencode("\0".join(logs)))
+        write_atomically(os.path.join(folder, BEGUN), os.fsencode("\0".join(logs)))
 
 
 def note_unfetched(folder: str, outputs: Sequence[str]) -> None:
     """Record the node's declared outputs, and mark them as not yet fetched."""
     record = json.dumps({"paths": list(outputs), "fetched": False}).encode()
     if record != _read(folder, OUTPUTS_FILE):
-        write_anew(os.path.join(folder, OUTPUTS_FILE), record, sync=bool(outputs))
+        write_atomically(os.path.join(folder, OUTPUTS_FILE), record, sync=bool(outputs))
 
 
 def note_amended(folder: str, outputs: Sequence[str]) -> bool:
@@ -465,7 +465,7 @@ def note_fetched(folder: str, outputs: Sequence[str]) -> None:
     path = os.path.join(folder, OUTPUTS_FILE)
     try:
         record = {"paths": list(outputs), "fetched": True}
-        write_anew(path, json.dumps(record).encode())
+        write_atomically(path, json.dumps(record).encode())
     except OSError:
         with suppress(FileNotFoundError):
             os.unlink(path)

@@ -285,7 +285,7 @@ class Gap(TypedDict):
     lines: int
 
 
-class Place(TypedDict):
+class NodeDirectoryInfo(TypedDict):
     """The tags, slot and status of one node directory on a machine.  See `directories.py`."""
 
     tags: dict[str, str]

@@ -26,7 +26,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Sequence
 
-    from cluster_reconciler.executors.node.protocol import End, Place
+    from cluster_reconciler.executors.node.protocol import End, NodeDirectoryInfo
 
 MACHINES = "machines"
 SKEW_S = 2.0
@@ -66,7 +66,7 @@ class SharedDirectories(NodeDirectories):
         beat(self.folder(name))
         return 0
 
-    def listing(self) -> dict[str, Place]:
+    def listing(self) -> dict[str, NodeDirectoryInfo]:
         """Return only the node directories that this agent holds, not those of other machines."""
         return {name: entry for name in self._held if (entry := self._entry(name)) is not None}
 

@@ -12,7 +12,7 @@ from binascii import b2a_base64
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.files import FOUND_FILE, list_outputs, version_of
-from cluster_reconciler.executors.node.keeper.logs import encoded, write_anew
+from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
 from cluster_reconciler.executors.node.machine import WORKDIR_FILE, names_in, workdir_of
 
 TYPE_CHECKING = False
@@ -53,8 +53,8 @@ def use_workdir(folder: str, workdir: str, in_place: InPlace) -> None:
                 if not (own_marks and mark_of(entry.path) in own_marks):
                     versions[entry.path] = version_of(full)
     record = {"versions": versions, "fetched": in_place["fetched"], "outputs": in_place["outputs"]}
-    write_anew(os.path.join(folder, FOUND_FILE), encoded(record), sync=True)
-    write_anew(os.path.join(folder, WORKDIR_FILE), os.fsencode(workdir), sync=True)
+    write_atomically(os.path.join(folder, FOUND_FILE), encoded(record), sync=True)
+    write_atomically(os.path.join(folder, WORKDIR_FILE), os.fsencode(workdir), sync=True)
 
 
 def check_workdir(workdir: str, inodes: dict[str, int]) -> None:

@@ -235,7 +235,7 @@ def checked(value: object, expected: type | UnionType) -> object:
         # Encoded and decoded: that checks each field, and that it can be written to the trace.
         return _decoder(expected).decode(msgspec.msgpack.encode(value))
     except Exception as error:  # noqa: BLE001  encoding runs foreign code
-        text = f"{named(expected)}: {said(error)}"
+        text = f"{named(expected)}: {describe_error(error)}"
     with suppress(Exception):  # A foreign class may raise wherever it is used.
         if not isinstance(value, msgspec.Struct):
             text = f"{named(expected)}: found {misfit(value, expected)}"
@@ -262,7 +262,7 @@ def writable(text: str) -> str:
     return text.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
-def said(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return an exception's type and message, truncated, even if its `__str__` fails."""
     try:
         message = str(error)
@@ -274,7 +274,7 @@ def said(error: BaseException) -> str:
 
 def cause_of(error: BaseException) -> str:
     """Describe an exception for the user: its message, after its type unless a ProviderError."""
-    text = said(error)
+    text = describe_error(error)
     is_worded = isinstance(error, ProviderError)
     return text.removeprefix(f"{type(error).__name__}: ") if is_worded else text
 
@@ -282,13 +282,13 @@ def cause_of(error: BaseException) -> str:
 def _classified(error: Exception, where: str, otherwise: Disposition) -> EffectError:
     """Convert an exception to an `EffectError`, with `otherwise` as the default disposition."""
     if not isinstance(error, ProviderError):
-        return EffectError(f"{where}: {said(error)}", otherwise)
+        return EffectError(f"{where}: {describe_error(error)}", otherwise)
     given = getattr(error, "error", None)
     if isinstance(given, EffectError) and isinstance(given.reason, str):
         given = replace(given, reason=writable(given.reason))
     try:
         meant = cast("EffectError", checked(given, EffectError))
     except WrongType as wrong:
-        return EffectError(f"{where}: {said(error)} (its error is no {wrong})", otherwise)
+        return EffectError(f"{where}: {describe_error(error)} (its error is no {wrong})", otherwise)
     reason = meant.reason[:REASON_LENGTH_MAX] or f"{where}: refused without a reason"
     return replace(meant, reason=reason, not_run=False)

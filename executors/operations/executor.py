@@ -31,7 +31,7 @@ from cluster_reconciler.executors.operations.call_counts import CallCounts
 from cluster_reconciler.executors.operations.checked_provider import (
     CallFailed,
     CheckedProvider,
-    said,
+    describe_error,
     writable,
 )
 from cluster_reconciler.executors.operations.ledger import (
@@ -158,7 +158,7 @@ class Worker(Struct, eq=False):
                 self.executors.run(self, message)
         except BaseException as error:
             # The thread was killed, or our code has a bug.
-            self.executors.worker_died(self, said(error))
+            self.executors.worker_died(self, describe_error(error))
             self.stop()
             raise
 
@@ -404,7 +404,7 @@ class Executors:
             with self._changed:
                 attempt.waiting = attempt.worker = None
                 attempt.ledger.strike(record)
-            why = f"no executor could be started: {said(error)}"
+            why = f"no executor could be started: {describe_error(error)}"
             raise SubmissionRefused.of(record.effect, why) from error
         with self._changed:
             worker.actor = actor
@@ -491,4 +491,4 @@ class Executors:
         try:
             self._reply(message)
         except Exception as error:  # noqa: BLE001  the other attempts go on
-            logger.error("{} could not be told: {}", type(message).__name__, said(error))
+            logger.error("{} could not be told: {}", type(message).__name__, describe_error(error))

@@ -18,7 +18,7 @@ from cluster_reconciler.executors.operations.checked_provider import (
     CallFailed,
     WrongType,
     checked,
-    said,
+    describe_error,
 )
 from cluster_reconciler.executors.provider import BootstrapContext, Stream, SwarmTicket
 from cluster_reconciler.executors.redaction.secret_references import (
@@ -137,7 +137,9 @@ def _ticket(
     except WrongType as wrong:
         raise CallFailed(EffectError(f"the swarm gave a bad ticket, expected {wrong}")) from None
     except Exception as error:
-        raise CallFailed(EffectError(f"the swarm gave no ticket: {said(error)}")) from error
+        raise CallFailed(
+            EffectError(f"the swarm gave no ticket: {describe_error(error)}")
+        ) from error
     address = join.orch_swactor_addr or issued.address
     return replace(issued, address=address, token=issued.token if token is None else token)
 
@@ -218,13 +220,13 @@ class _SessionReports(Struct):
         try:
             self.listener.output(self.identity, stream, sequence, mask(line, self.secrets))
         except Exception as error:  # noqa: BLE001  the host's function failed, and the provider must not get that
-            self._drop("output", f"the sink failed: {said(error)}")
+            self._drop("output", f"the sink failed: {describe_error(error)}")
 
     def _send(self, news: SessionObservation | NodeLost) -> None:
         try:
             self.listener.observed(NodeObserved(self.identity.node, self.identity.attempt, news))
         except Exception as error:  # noqa: BLE001  the provider must not get it
-            self._drop("report", f"it could not be told: {said(error)}")
+            self._drop("report", f"it could not be told: {describe_error(error)}")
 
     def _drop(self, kind: str, why: str) -> None:
         """Count a dropped report.  Warn only the 1st, 2nd, 4th, ... time, to keep the log short."""

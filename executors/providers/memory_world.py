@@ -208,12 +208,12 @@ class MemoryWorld:
             self._leases_of.setdefault(identity, {})[lease_id] = lease
             return lease
 
-    def enter(self, task: AttemptIdentity, place: Place) -> None:
+    def enter(self, task: AttemptIdentity, assignment: Place) -> None:
         """Create the task's lease on its pool's machine, unless it exists or the machine is
         gone."""
-        facts = place.lease_of(self._kind, task.attempt)
+        facts = assignment.lease_of(self._kind, task.attempt)
         with self.lock:
-            machine_id = ProviderLeaseId(place.lease_id)
+            machine_id = ProviderLeaseId(assignment.lease_id)
             machine = self._leases.get(machine_id)
             if machine is None or facts.lease_id in self._leases:
                 return

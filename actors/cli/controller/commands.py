@@ -45,7 +45,7 @@ _INTERRUPTED = exit_codes.after_signal(signal.SIGINT)
 @contextmanager
 def _link_to(run: Controlled, output: Output) -> Iterator[Link]:
     here, project = whereabouts()
-    with connected(run, output.tell) as link:
+    with connected(run, output.inform_escaped) as link:
         requests.begin(link, requests.Begin(run.host, str(here or "/"), str(project or "")))
         yield link
 
@@ -94,7 +94,9 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
             return _download_outputs(link, runs, options, output, lacks=fetch_error)
         if verb in {"status", "events"} and not options.json:
             home = "; `fetch` brings home the outputs that are named here"
-            output.tell(f"on the controller {run.host}{home * bool(run.is_open and run.outputs)}")
+            output.inform_escaped(
+                f"on the controller {run.host}{home * bool(run.is_open and run.outputs)}"
+            )
         code = forward(link, requests.Verb(words, overrides, paths), output)
         if verb in {"wait", "down"} and code != _INTERRUPTED:
             code = _download_outputs(link, runs, options, output, code, lacks=fetch_error)
@@ -276,12 +278,12 @@ def _project(file: str, earlier: Controlled | None, *, starts: bool) -> "Project
     from cluster_reconciler.actors.cli.controller.project import project_of
     from cluster_reconciler.actors.control.client.selection import hint
     from cluster_reconciler.actors.control.run_dir.folder import run_folders
-    from cluster_reconciler.actors.shapes.faults import told
+    from cluster_reconciler.actors.shapes.faults import format_faults
     from cluster_reconciler.actors.shapes.shape_file import load
 
     loading = load(file)
     if loading.loaded is None:
-        raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
+        raise RequestRefused("\n".join(format_faults(loading.faults, sources=sys.stderr.isatty())))
     path = full_name(file)
     if os.path.abspath(file) != path:
         loading = load(path)
@@ -323,7 +325,9 @@ def _hold(link: Link, project: "Project", output: Output) -> None:
     with requests.begin(link, requests.Hold([*project.code, *project.data])) as stream:
         while path := requests.reply_in(stream, str):
             cause = f"another command uses {path} on {project.run.host}"
-            output.tell(f"{cause}; this one waits until that is answered or done, or for Ctrl-C")
+            output.inform_escaped(
+                f"{cause}; this one waits until that is answered or done, or for Ctrl-C"
+            )
 
 
 def _mirror(link: Link, project: "Project") -> None:
@@ -373,7 +377,7 @@ def _download_outputs(
     is_asked = options.verb == "fetch"
     folders: list[str] = []
     errors = lacks.splitlines()
-    inform = (lambda _: None) if options.quiet else output.tell
+    inform = (lambda _: None) if options.quiet else output.inform_escaped
     for run in runs:
         with logging_to(output):
             brought = download_outputs(link, run, inform, again=is_asked)
@@ -384,7 +388,7 @@ def _download_outputs(
             errors += [*failures, f"the outputs are kept on {run.host}; `{again}` goes on"]
     if is_asked:
         return print_fetched(runs[0].name, folders, errors, options, output)
-    output.tell(*errors)
+    output.inform_escaped(*errors)
     return code or (exit_codes.LEFT_OR_DIED if errors else exit_codes.DONE)
 
 
@@ -427,7 +431,7 @@ def ps(runs: list[Controlled], options: Options, output: Output) -> int:
     all_runs.sort(key=lambda run: (-run.ended_at.timestamp() if run.ended_at else -inf, run.name))
     table = tables.history_table if options.all else tables.runs_table
     output.data(as_json(RunList(tuple(all_runs))) if options.json else table(all_runs))
-    output.tell(*notes, *(() if options.json else tables.run_notes(all_runs)))
+    output.inform_escaped(*notes, *(() if options.json else tables.run_notes(all_runs)))
     return exit_codes.DONE
 
 
@@ -439,7 +443,7 @@ def forget(runs: list[Controlled], options: Options, output: Output) -> int:
     for run in (run for run in runs if run.host in options.forget):
         run.path.unlink(missing_ok=True)
         if run.is_open:
-            output.tell(
+            output.inform_escaped(
                 f"run {run.name} on {run.host} is forgotten; if its reconciler still runs there, "
                 "its machines go on, and another `up` does its work a second time"
             )

@@ -180,7 +180,9 @@ def _attached(options: Options, output: Output) -> int:
             later.timeout = later.timeout and later.timeout / 1000
         code = command.wait(later, output)
     except KeyboardInterrupt:
-        output.tell(f"Ctrl-C only detaches; {run.hint('wait')} goes on, {run.hint('down')} ends it")
+        output.inform_escaped(
+            f"Ctrl-C only detaches; {run.hint('wait')} goes on, {run.hint('down')} ends it"
+        )
         raise
     if options.once and not run.has_ended():
         vars(later).update(timeout=None, json=False, quiet=options.quiet or options.json)

@@ -26,7 +26,7 @@ from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.control.run_dir.controlled import Controlled, controlled_runs
 from cluster_reconciler.executors import copied_files, origins
 from cluster_reconciler.executors.checkpoints import COPY_NAME
-from cluster_reconciler.executors.node.keeper.logs import write_anew
+from cluster_reconciler.executors.node.keeper.logs import write_atomically
 from cluster_reconciler.executors.node.trees.delivery import CODE, brought
 from cluster_reconciler.executors.node.trees.listing import Lister, Tree, packed, unpacked
 from cluster_reconciler.executors.node.trees.stream import (
@@ -110,7 +110,7 @@ def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None
                 raise OSError(f"{entry.path} is part of a result that differs there ({advice})")
     tree.entries[:] = [entry for entry in tree.entries if not is_in_result(f"{work}/{entry.path}")]
     kept = (path for path in brought(records, CODE) if not is_in_result(f"{work}/{path}"))
-    write_anew(f"{records}/{CODE}.list", os.fsencode("".join(f"{path}\0" for path in kept)))
+    write_atomically(f"{records}/{CODE}.list", os.fsencode("".join(f"{path}\0" for path in kept)))
 
 
 def send_folder(folder: str, stream: Stream) -> None:

@@ -59,7 +59,7 @@ def _relay(stream: Stream, output: Output) -> int:
         if number == 1:
             output.data(text, end="")
         else:
-            output.say(text, end="", fit=text.endswith("\n"))
+            output.inform(text, end="", fit=text.endswith("\n"))
             # Read stdin only for a prompt, to leave other input to the shell.
             if not text.endswith("\n"):
                 in_background(_answer, stream)

@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Iterable
 
 from cluster_reconciler.executors.node.trees.cache import Cache, locked
-from cluster_reconciler.executors.node.trees.delivery import CODE, deliver, in_place
+from cluster_reconciler.executors.node.trees.delivery import CODE, deliver, unchanged_files
 from cluster_reconciler.executors.node.trees.listing import Tree, packed, unpacked
 from cluster_reconciler.executors.node.trees.stream import (
     END,
@@ -51,7 +51,7 @@ def receive_tree(
     blocks: Iterable[bytes] = ()
     try:
         with locked(files):
-            present = in_place(records, work, CODE)
+            present = unchanged_files(records, work, CODE)
             arrived = Cache(files, entries, present, is_shared=False)
             receiver = arrived.receiver(Progress())
             write_blocks([END, *receiver.request()], write)

@@ -45,28 +45,28 @@ def exec(options: Options, output: Output) -> int:  # noqa: A001 - the name of t
         if not options.json and _is_for_one(name, members, options):
             results = [_on_one(sessions, members.nodes[0], options)]
             if error := results[0].error:
-                output.tell_lines(error)
+                output.inform_lines(error)
         else:
             print_skipped_nodes(members.idle, options, output)
             results = _on_all(sessions, members.nodes, options)
             _print_failures(results, output)
     except ControlError as error:
         is_escape = isinstance(error.__cause__, terminal.HungUp)
-        output.tell_lines("\ndisconnected" if is_escape else str(error))
+        output.inform_lines("\ndisconnected" if is_escape else str(error))
         if options.json:
             output.data(as_json(ErrorReport(str(error), NOT_RUN)))
         return NOT_RUN
     except _NotWritten as error:
         if isinstance(error.__cause__, BrokenPipeError):
             return READER_GONE
-        output.say(f"stdout takes no more data: {error}")
+        output.inform(f"stdout takes no more data: {error}")
         return NOT_RUN
     codes = [result.exit_code for result in results]
     code = NOT_RUN if None in codes else max(filter(None, codes), default=0)
     words = options.command
     if NOT_FOUND in codes and _is_a_line(words):
         line = f"{sessions.run.hint('exec', name)[:-1]} -- {shlex.join(['sh', '-c', *words])}`"
-        output.tell_lines(f"no shell reads the command, so it was taken as one name; try {line}")
+        output.inform_lines(f"no shell reads the command, so it was taken as one name; try {line}")
     if options.json:
         output.data(as_json(ExecReport(tuple(results), code, members.idle)))
     output.passes_code_on = code != 128 + signal.SIGINT or not sessions.is_interrupted
@@ -205,6 +205,6 @@ def _print_failures(results: Sequence[ExecResult], output: Output) -> None:
     lines += (f"exit code {code}: {', '.join(nodes)}" for code, nodes in sorted(by_code.items()))
     if lines:
         failed = sum(not result.ok for result in results)
-        output.tell_lines(
+        output.inform_lines(
             "\n".join([*lines, f"failed on {failed} of {counted(len(results), 'node')}"])
         )

@@ -54,4 +54,4 @@ def print_skipped_nodes(idle: Mapping[str, str], options: Options, output: Outpu
     """Print how many nodes of a group are skipped because they have no machine."""
     if idle and not options.quiet:
         states = ", ".join(f"{count} {state}" for state, count in Counter(idle.values()).items())
-        output.tell(f"left out {counted(len(idle), 'node')} without a machine: {states}")
+        output.inform_escaped(f"left out {counted(len(idle), 'node')} without a machine: {states}")

@@ -69,9 +69,9 @@ def cp(options: Options, output: Output) -> int:
             results += sessions.copy_each(nodes, work, options.parallel or PARALLEL)
     code = LEFT_OR_DIED if any(result.error for result in results) else DONE
     for error in dict.fromkeys(result.error for result in results if result.error):
-        output.tell_lines(error)
+        output.inform_lines(error)
     if code != DONE and not target.name and any({*"*?["} & {*path} for _, path in sources):
-        output.tell_lines("a path in a node is no pattern; name each file, or copy their folder")
+        output.inform_lines("a path in a node is no pattern; name each file, or copy their folder")
     if options.json:
         output.data(as_json(CopyReport(tuple(results), code, idle)))
     elif (done := [result for result in results if not result.error]) and not options.quiet:
@@ -81,7 +81,7 @@ def cp(options: Options, output: Output) -> int:
         names = [*dict.fromkeys(copy.node for copy in done)]
         unchanged = sum(copy.unchanged for copy in done)
         same = f" ({unchanged} unchanged)" if unchanged else ""
-        output.tell_lines(
+        output.inform_lines(
             f"copied {counted(files, 'file')}, {_amount(size)}, {way} {listed(names)}{same}"
         )
     return code
@@ -144,9 +144,9 @@ def _progress_line(options: Options, output: Output) -> Iterator[dict[object, in
             size = sum(sizes.copy().values())
             seconds = monotonic() - began
             text = f"{_amount(size)} in {seconds:.0f}s, {_amount(size / seconds)}/s"
-            output.say(f"\r{text:<36}", end="", fit=False)
+            output.inform(f"\r{text:<36}", end="", fit=False)
             wipe = f"\r{'':<36}\r"
-        output.say(wipe, end="", fit=False)
+        output.inform(wipe, end="", fit=False)
 
     drawing = in_background(draw) if os.isatty(STDERR) and not options.quiet else None
     try:

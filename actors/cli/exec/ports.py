@@ -29,7 +29,7 @@ def port_forward(options: Options, output: Output) -> int:
         forwards = []
         for local, port in ports:
             try:
-                forward = Forward(sessions.run, node, port, local, output.tell_lines)
+                forward = Forward(sessions.run, node, port, local, output.inform_lines)
             except PortRefused as refused:
                 words = (f"{0 if wanted == local else wanted}:{remote}" for wanted, remote in ports)
                 again = sessions.run.hint("port-forward", node, *words)
@@ -40,10 +40,10 @@ def port_forward(options: Options, output: Output) -> int:
             text = f"{listener.url} -> {printable(node)}:{listener.port}"
             output.data(as_json(report) if options.json else text)
         if not options.quiet:
-            output.say("forwarding until Ctrl-C")
+            output.inform("forwarding until Ctrl-C")
         while not sessions.run.has_ended():
             time.sleep(LOOK_S)
-    output.tell(f"run {sessions.run.name} has ended")
+    output.inform_escaped(f"run {sessions.run.name} has ended")
     return DONE
 
 

@@ -61,7 +61,7 @@ def ps(options: Options, output: Output) -> int:
     table = tables.history_table if options.all else tables.runs_table
     output.data(as_json(RunList(runs)) if options.json else table(runs))
     if not options.json:
-        output.tell(*tables.run_notes(runs))
+        output.inform_escaped(*tables.run_notes(runs))
     return DONE
 
 
@@ -104,7 +104,7 @@ def status(options: Options, output: Output) -> int:
         if current.run.state == "ended":
             way = selection.way_to_continue(run._run.readable(), background=current.run.background)
             if way and not options.json:
-                output.tell(f"raise budget.total; {way}" if is_spent(current) else way)
+                output.inform_escaped(f"raise budget.total; {way}" if is_spent(current) else way)
             return DONE
         if not options.watch:
             return LEFT_OR_DIED if current.run.pid is None else DONE
@@ -113,7 +113,7 @@ def status(options: Options, output: Output) -> int:
         try:
             current, shown = run.status(*words), news
         except RequestRefused as ended:
-            output.tell(str(ended))
+            output.inform_escaped(str(ended))
             return DONE
 
 
@@ -129,19 +129,19 @@ def logs(options: Options, output: Output) -> int:
         follow=options.follow,
         idle=partial(_check_reader, output),
     )
-    output.tell(*tables.behind_lines(run._run.readable().info(), "log"))
+    output.inform_escaped(*tables.behind_lines(run._run.readable().info(), "log"))
     values = run.node_values(*names)
     width = max(map(len, values), default=0)
     for line in lines:
         row = values.pop(line.node, None)
         if row and not options.json:
-            output.say(printable(f"{line.node}: {row_text(row)}"))
+            output.inform(printable(f"{line.node}: {row_text(row)}"))
         width = max(width, len(line.node))
         head = "" if names == [line.node] else f"{printable(line.node):<{width}} | "
         at = f"{line.at.astimezone():%F %T} " if options.timestamps else ""
         text = as_json(line) if options.json else f"{head}{at}{harmless(line.text)}"
         if is_own_note(line.text) and not options.json:
-            output.say(text, fit=False)
+            output.inform(text, fit=False)
         else:
             output.data(text)
     return DONE
@@ -180,7 +180,7 @@ def results(options: Options, output: Output) -> int:
     table = run.results(
         *names, sort=options.sort, descending=options.descending, columns=columns, mean_over=over
     )
-    output.tell(*table.warnings)
+    output.inform_escaped(*table.warnings)
     if options.json:
         output.data(as_json(table.without_nan()))
     else:
@@ -194,7 +194,7 @@ def apply(options: Options, output: Output) -> int:
     run, files = _run_and_words(options, output, most=1)
     plan = run.plan(files[0] if files else run.status(details=False).run.file)
     for warning in plan.warnings:
-        output.say(warning)
+        output.inform(warning)
     later = [f"! {text} (needs a new start of the reconciler)" for text in plan.needs_restart]
     head = f"run {printable(run.name)}: {plan.summary if plan.changed else 'no changes'}"
     keeps = options.keep and run.status(details=False).ends_with_jobs
@@ -210,8 +210,8 @@ def apply(options: Options, output: Output) -> int:
         if not sys.stdin.isatty():
             raise RequestRefused("there is no terminal to ask on, so nothing changes; add --yes")
         if options.json or not sys.stdout.isatty():
-            output.say(text)
-        output.say("apply this? [y/N] ", end="", fit=False)
+            output.inform(text)
+        output.inform("apply this? [y/N] ", end="", fit=False)
         if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
             raise RequestRefused("not applied")
     return _change(run, partial(run.apply, plan, keep=options.keep), options, output)
@@ -253,7 +253,7 @@ def restart(options: Options, output: Output) -> int:
     may_report = not options.quiet and current.run.state != "ended"  # An ended run refuses.
     among = (n for n in current.nodes if not names or {n.node, n.group} & {*names})
     if not any(node.result == "failed" for node in among) and may_report:
-        output.say("no job has failed among these" if names else "no job has failed")
+        output.inform("no job has failed among these" if names else "no job has failed")
     return _change(run, partial(run.rerun_failed, *names), options, output)
 
 
@@ -263,7 +263,9 @@ def _change(run: Run, call: Callable[..., RunStatus], options: Options, output: 
             call(wait=not options.no_wait, timeout=options.timeout), options, output
         )
     except KeyboardInterrupt:
-        output.say(f"Ctrl-C ends only the wait; {run.hint('status')} shows how far the change is")
+        output.inform(
+            f"Ctrl-C ends only the wait; {run.hint('status')} shows how far the change is"
+        )
         raise
 
 
@@ -290,7 +292,7 @@ def fetch(options: Options, output: Output) -> int:
     is_alone = current.run.pid is None and current.run.state != "ended"
     errors = [*current.unfetched, *(current.warnings if is_alone else ())]
     if not (options.quiet or is_alone):
-        output.tell(
+        output.inform_escaped(
             f"run {run.name} has no controller, so outputs arrive here when their node ends"
         )
     folders = [node.outputs for node in current.nodes if node.outputs]
@@ -302,13 +304,13 @@ def print_fetched(
 ) -> int:
     """Print the fetched folders and any errors, and return the exit code of `fetch`."""
     code = LEFT_OR_DIED if errors else DONE
-    output.tell(*errors)
+    output.inform_escaped(*errors)
     if options.json:
         output.data(as_json(FetchReport(name, tuple(folders), tuple(errors), code)))
     elif folders and not options.quiet:
         output.data("\n".join(printable(short_path(folder)) for folder in folders))
     elif not (errors or options.quiet):
-        output.say("there are no new outputs")
+        output.inform("there are no new outputs")
     return code
 
 
@@ -319,10 +321,10 @@ def _print_rate(run: Run, output: Output) -> None:
     """
     spend = run._run.folder.stored_spend()
     if spend and spend.machines:
-        output.say(cost_line(spend))
+        output.inform(cost_line(spend))
     with suppress(ControlError):
         warnings = [event.text for event in run.events() if event.step == Step.NAME_COLLISION]
-        output.tell(*warnings[-1:])
+        output.inform_escaped(*warnings[-1:])
 
 
 @reported
@@ -353,36 +355,40 @@ def _down_without_run(not_up: NotUp, options: Options, output: Output) -> DownRe
     message = "\n".join([str(not_up), *selection.still_up_here()])
     if may_be_up_here():  # A script must not conclude that its machines are gone.
         raise NotUp(message) from None
-    output.tell_lines(f"{message}\nnothing was changed; `gc FILE` looks for machines without a run")
+    output.inform_lines(
+        f"{message}\nnothing was changed; `gc FILE` looks for machines without a run"
+    )
     name = options.run or "".join(options.names[:1])
     with suppress(RequestRefused):
-        output.tell(*check_given_up(selection.find_run(name or None, ended=True)))
+        output.inform_escaped(*check_given_up(selection.find_run(name or None, ended=True)))
     return DownReport(name, drained=True)
 
 
 def _print_down(run: Run, report: DownReport, options: Options, output: Output) -> None:
     spend = report.spend if report.spend and is_priced(report.spend) else None
-    output.tell(*report.unfetched)
+    output.inform_escaped(*report.unfetched)
     if not report.drained and not report.unchecked:
-        output.tell(*str(report.error).split("\n"), *(f"  {lease}" for lease in report.left))
+        output.inform_escaped(
+            *str(report.error).split("\n"), *(f"  {lease}" for lease in report.left)
+        )
         retries = keeps_trying(run._run.folder) or f"{run.hint('down')} tries again"
-        output.tell_lines(f"machines may be left{'' if run.has_ended() else f'; {retries}'}")
+        output.inform_lines(f"machines may be left{'' if run.has_ended() else f'; {retries}'}")
         if any(map(is_kept_for_outputs, report.left)):
-            output.tell(f"{run.hint('down --abandon-outputs')} gives their outputs up")
+            output.inform_escaped(f"{run.hint('down --abandon-outputs')} gives their outputs up")
         if spend:
-            output.say(cost_line(spend))
+            output.inform(cost_line(spend))
     elif not options.json and not options.quiet:
         rest = f": {'no machine' if report.kept_outputs else 'nothing'} is left"
         if report.unchecked:
             rest = "" if report.drained else ", but machines may be left"
         spent = f"; {spent_text(spend)}" if spend else ""
         output.data(f"run {printable(report.name)} has ended{rest}{spent}")
-    output.tell(*(f"not checked: {text}" for text in report.unchecked))
-    output.tell(*kept_lines(report.kept_outputs))
+    output.inform_escaped(*(f"not checked: {text}" for text in report.unchecked))
+    output.inform_escaped(*kept_lines(report.kept_outputs))
     if run.has_ended() and not options.quiet:
-        output.tell(*filter(None, [selection.way_to_continue(run._run.readable())]))
+        output.inform_escaped(*filter(None, [selection.way_to_continue(run._run.readable())]))
     if options.run is None and not options.names:
-        output.tell(*selection.still_up_here(besides=run._run.folder))
+        output.inform_escaped(*selection.still_up_here(besides=run._run.folder))
 
 
 def _run_and_words(

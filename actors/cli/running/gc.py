@@ -18,10 +18,10 @@ _FOREIGN = ", another owner"
 def gc(options: Options, output: Output) -> int:
     """List or remove orphaned machines.  Return 1 if any could not be listed or removed."""
     if options.forget:
-        output.tell(*forget_hosts(options.forget))
+        output.inform_escaped(*forget_hosts(options.forget))
     with logging_to(output):
         report = find_orphans(options.files, removes=options.yes, named=options.machines)
-    output.tell(*report.errors)
+    output.inform_escaped(*report.errors)
     if options.json:
         output.data(as_json(report))
     elif report.machines or report.of_other_owners:
@@ -29,11 +29,11 @@ def gc(options: Options, output: Output) -> int:
         output.data(table(("PROVIDER", "RUN", "NODE", "STATE", "MACHINE"), rows))
         if report.machines and not options.yes:
             which = "those without another owner" if report.of_other_owners else "these"
-            output.say(f"no run knows {which}; add --yes to remove them")
+            output.inform(f"no run knows {which}; add --yes to remove them")
         if left := [orphan.machine for orphan in report.of_other_owners if not orphan.removed]:
             words = shlex.join(["gc", *options.files, "--machine", *left])
             cause = "a machine of another owner is a colleague's, or from a lost state directory"
-            output.tell(f"{cause}; if they are yours, `{words}` removes them")
+            output.inform_escaped(f"{cause}; if they are yours, `{words}` removes them")
     elif not report.errors:
         more = "" if options.files else "; `gc FILE` also asks the providers of a file"
         output.data(f"found no machine without a run{more}")

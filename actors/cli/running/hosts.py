@@ -55,9 +55,9 @@ def hosts(options: Options, output: Output) -> int:
             )
     finally:  # Also if the run has no hosts any more.
         if folder is not None and isinstance(request, protocol.Hosts):
-            output.tell(*check_given_up(folder, listing.hosts))
+            output.inform_escaped(*check_given_up(folder, listing.hosts))
     if isinstance(request, protocol.MarkHosts) and not options.quiet and folder is not None:
-        output.tell(*_what_is_left(folder, request))
+        output.inform_escaped(*_what_is_left(folder, request))
     return DONE
 
 

@@ -62,13 +62,13 @@ def print_error(error: Exception, options: Options, output: Output, only: int | 
     status = error.status if isinstance(error, errors.NotReady) else None
     if isinstance(error, errors.RunFailed) and not options.json:
         _print_results(error.status, output)
-    output.tell_lines(str(error))
+    output.inform_lines(str(error))
     if options.json:
         output.data(as_json(ErrorReport(str(error), code, status)))
     elif isinstance(error, errors.OutOfBudget):
         run = error.status.run
         again = rerun_command(run.file, background=run.background)
-        output.tell(budget_advice(again if run.jobs and run.file else None))
+        output.inform_escaped(budget_advice(again if run.jobs and run.file else None))
     elif isinstance(error, errors.RunFailed):
         _print_rerun(error.status, output)
     elif status is not None:
@@ -79,16 +79,18 @@ def print_error(error: Exception, options: Options, output: Output, only: int | 
 def _print_results(status: RunStatus, output: Output) -> None:
     table = [results.result_text(status)] if status.run.jobs else []
     output.data("\n".join([*table, *tables.cost_lines(status.run)]))
-    output.tell(*results.comparison_hints(status), *tables.warm_lines(status))
+    output.inform_escaped(*results.comparison_hints(status), *tables.warm_lines(status))
 
 
 def _print_rerun(status: RunStatus, output: Output) -> None:
     run = status.run
     folder = RunFolder(Path(status.run.folder))
     if run.state != "ended" and not status.is_warm:
-        output.tell(results.rerun_hint(hint(folder, "restart --failed")))
+        output.inform_escaped(results.rerun_hint(hint(folder, "restart --failed")))
     elif run.file and not is_superseded(folder):
-        output.tell(results.rerun_hint(rerun_of(folder, run.file, background=run.background)))
+        output.inform_escaped(
+            results.rerun_hint(rerun_of(folder, run.file, background=run.background))
+        )
 
 
 def _print_late(status: RunStatus, output: Output) -> None:
@@ -98,11 +100,11 @@ def _print_late(status: RunStatus, output: Output) -> None:
     output.data(tables.headline(status))
     if late:
         output.data("\n".join(tables.nodes_lines(late, status.at)))
-    output.tell(*tables.warning_lines(status))
+    output.inform_escaped(*tables.warning_lines(status))
     folder = RunFolder(Path(status.run.folder))
     more = hint(folder, "status", *(node.node for node in late[:1]))
     down = hint(folder, "down")
-    output.tell(f"the reconciler goes on: {more} tells more, {down} ends the run")
+    output.inform_escaped(f"the reconciler goes on: {more} tells more, {down} ends the run")
 
 
 def progress(options: Options, output: Output) -> Callable[[RunEvent], None]:
@@ -112,18 +114,18 @@ def progress(options: Options, output: Output) -> Callable[[RunEvent], None]:
     def tell(event: RunEvent) -> None:
         nonlocal has_shown_abandon_hint
         if event.kind in _NEWS and not options.quiet:
-            output.say(tables.event_line(event))
+            output.inform(tables.event_line(event))
             if event.step == Step.FETCH_FAILED and not has_shown_abandon_hint:
                 has_shown_abandon_hint = True
                 way_out = "`down --abandon-outputs` gives up"
-                output.say(f"it is tried again while its machine lasts; {way_out}")
+                output.inform(f"it is tried again while its machine lasts; {way_out}")
 
     return tell
 
 
 def print_summary(status: RunStatus, options: Options, output: Output) -> int:
     """Print the run's summary after a successful change or wait, and return 0."""
-    output.tell(*tables.warning_lines(status))
+    output.inform_escaped(*tables.warning_lines(status))
     if options.json:
         output.data(as_json(status))
     elif not options.quiet:
@@ -137,17 +139,17 @@ def _print_queued(status: RunStatus, output: Output) -> None:
         return
     folder = RunFolder(Path(status.run.folder))
     are, them = ("is", "it") if len(queued) == 1 else ("are", "them")
-    output.say(f"{counted(len(queued), 'node')} {are} queued:")
+    output.inform(f"{counted(len(queued), 'node')} {are} queued:")
     for node in queued[:QUEUED_MAX]:
-        output.tell(f"  {node.node}: {reason_in_queue(str(node.waits_for))}")
+        output.inform_escaped(f"  {node.node}: {reason_in_queue(str(node.waits_for))}")
     if len(queued) > QUEUED_MAX:
-        output.say(f"  and {len(queued) - QUEUED_MAX} more")
-    output.tell(f"{hint(folder, 'status')} and {hint(folder, 'wait')} follow {them}")
+        output.inform(f"  and {len(queued) - QUEUED_MAX} more")
+    output.inform_escaped(f"{hint(folder, 'status')} and {hint(folder, 'wait')} follow {them}")
 
 
 def print_success(status: RunStatus, options: Options, output: Output) -> int:
     """Print the results of a run whose jobs have all succeeded."""
-    output.tell(*status.unfetched, *remains_of(status))
+    output.inform_escaped(*status.unfetched, *remains_of(status))
     if options.json:
         output.data(as_json(status))
     elif not options.quiet:

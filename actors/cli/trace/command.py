@@ -53,7 +53,7 @@ def trace(options: Options, output: Output) -> int:
     except TraceError as error:
         text = joined_lines(str(error))
     if output.failure is None:
-        output.say(text)
+        output.inform(text)
     if options.json:
         report = document.ReplayReport if replays else document.TraceSummary
         output.data(as_json(report(str(options.log), exit_code=INVALID, error=text)))
@@ -97,14 +97,14 @@ def _trace(options: Options, output: Output, cleanup: ExitStack) -> int:
             if output.failure is not None:
                 return DONE
             if replay.torn:
-                output.say(joined_lines(replay.torn))
+                output.inform(joined_lines(replay.torn))
             if replay.difference:
-                output.say(joined_lines(f"what is told may be wrong from {replay.difference}"))
+                output.inform(joined_lines(f"what is told may be wrong from {replay.difference}"))
             goes_on = options.follow and log.exists()
     if summary:
         _show(summary.report(str(log)), options, output)
     if not found:
-        output.say("nothing matches")
+        output.inform("nothing matches")
     return DONE
 
 
@@ -191,7 +191,7 @@ def _replay(options: Options, output: Output) -> int:
             output.data("\n".join([f"after message {replay.sequence}:", *table]))
     _show(report, options, output)
     if options.node is not None and not latest:
-        output.say("nothing matches")
+        output.inform("nothing matches")
     return report.exit_code
 
 

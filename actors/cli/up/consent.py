@@ -40,9 +40,9 @@ def agree(
     if quote.repeats:
         lines.append(f"warning: {quote.repeats}")
     for line in lines:
-        output.say(line)
+        output.inform(line)
     if asks:
-        output.say(f"rent {'it' if quote.machines == 1 else 'them'}? [y/N] ", end="", fit=False)
+        output.inform(f"rent {'it' if quote.machines == 1 else 'them'}? [y/N] ", end="", fit=False)
         if not _says_yes(is_over):
             raise RequestRefused(DECLINED)
 

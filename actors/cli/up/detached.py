@@ -22,7 +22,7 @@ from cluster_reconciler.actors.service.detached import DetachedStart, launch_in
 from cluster_reconciler.actors.service.resume import idle_run, run_identity
 from cluster_reconciler.actors.service.resume.earlier_run import complete_ending, mark_reported
 from cluster_reconciler.actors.service.resume.night import offline_queue_warning, offline_warning
-from cluster_reconciler.actors.shapes.faults import told
+from cluster_reconciler.actors.shapes.faults import format_faults
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH
@@ -41,9 +41,9 @@ def up(options: Options, output: Output) -> int:
     loading = load(options.file, starts=True)
     # `run` has already printed the warnings.
     for caution in () if options.verb == "run" else loading.cautions:
-        output.say(str(caution))
+        output.inform(str(caution))
     if (loaded := loading.loaded) is None:
-        raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
+        raise RequestRefused("\n".join(format_faults(loading.faults, sources=sys.stderr.isatty())))
     began = monotonic()
     timeout = options.timeout
     caller = _Caller(loaded, options, output)
@@ -63,19 +63,19 @@ def up(options: Options, output: Output) -> int:
         code = reporting.print_summary(status, options, output)
     except KeyboardInterrupt:
         if folder.pid() is not None:  # Ctrl-C at the price prompt has cancelled the start instead.
-            output.say(f"Ctrl-C ends only the wait; {_next_steps(folder)}")
+            output.inform(f"Ctrl-C ends only the wait; {_next_steps(folder)}")
         raise
     if status.run.jobs and not options.quiet:
         record = folder.record()
         if record and (text := offline_queue_warning(loaded, record, status)):
-            output.say(printable(text))
+            output.inform(printable(text))
         # The next `run` in this folder would change what a command without the name means.
         named = partial(hint, Connection(folder, None).readable(), anywhere=options.verb == "run")
         wait, logs, down = map(named, ("wait", "logs -f", "down"))
         end = "" if status.finished and status.ends_with_jobs else f", {down} ends the run"
-        output.tell(f"{wait} gives the results, {logs} shows the output{end}")
+        output.inform_escaped(f"{wait} gives the results, {logs} shows the output{end}")
     elif status.run.state != "ended" and not options.quiet:
-        output.say(_next_steps(folder))
+        output.inform(_next_steps(folder))
     return code
 
 
@@ -120,9 +120,11 @@ def take_over_to_wait(folder: RunFolder, options: Options, output: Output) -> No
     loaded = load(file).loaded
     before = run_identity.stored_file(record, file)
     if loaded is None or before is None or not run_identity.is_same(before, loaded):
-        output.say(printable(f"{file} is not as it was at the start, so `wait` does not take over"))
+        output.inform(
+            printable(f"{file} is not as it was at the start, so `wait` does not take over")
+        )
         return
-    output.tell("no reconciler keeps the run, so a new one takes over")
+    output.inform_escaped("no reconciler keeps the run, so a new one takes over")
     last = run_identity.stored_file(record) or loaded
     words = [f"--run={folder.path.name}", *[f"--unattended={FINISH}"] * (not last.finishes_jobs)]
     words += ["--only-takes-over", "--", file]
@@ -160,7 +162,7 @@ class _Caller:
 
     def __init__(self, loaded: LoadedShape, options: Options, output: Output) -> None:
         self._loaded, self._options, self._output = loaded, options, output
-        self.say: Callable[[str], None] = output.say
+        self.inform: Callable[[str], None] = output.inform
         self.progress = reporting.progress(options, output)
         self.has_repeated = False
         """Whether the jobs of an idle run have been started again."""
@@ -169,16 +171,16 @@ class _Caller:
         """Reuse or end the file's previous run, and return its unreported results, if any."""
         loaded, options, failed = self._loaded, self._options, self._options.failed
         if idle := idle_run.idle_run(loaded, options.run):
-            inform = (lambda _: None) if options.quiet else self.say
+            inform = (lambda _: None) if options.quiet else self.inform
             given = options.watch, options.keep, options.trace, options.unattended
             why = "the options need a new reconciler" if any(given) else None
             if why := why or idle_run.repeat(idle, loaded, inform, ask, only_failed=failed):
-                idle_run.end(idle, why, self.say)
+                idle_run.end(idle, why, self.inform)
             else:
                 self.has_repeated = True
                 return None
         ended = complete_ending(
-            loaded, options.run, self.say, reruns=failed, timeout=options.timeout
+            loaded, options.run, self.inform, reruns=failed, timeout=options.timeout
         )
         if ended:
             self._output.last_step = partial(mark_reported, ended)
@@ -189,10 +191,10 @@ class _Caller:
 
     def launched(self, folder: RunFolder) -> None:
         if address := metrics_address(self._options):
-            print_address(address, None if self._options.quiet else self.say, self.say)
+            print_address(address, None if self._options.quiet else self.inform, self.inform)
         record = None if self._options.quiet else folder.record()
         if record and (text := offline_warning(self._loaded, record)):
-            self.say(printable(text))
+            self.inform(printable(text))
 
     def found(self, folder: RunFolder, run: RunInfo) -> None:
         if self.has_repeated:
@@ -201,12 +203,12 @@ class _Caller:
         record = folder.record()
         where = "" if run.background else ", in a terminal"
         where = ", a Python program" if record and record.program else where
-        self.say(printable(f"run {run.name} is up already (process {run.pid}{where})"))
+        self.inform(printable(f"run {run.name} is up already (process {run.pid}{where})"))
         last = run_identity.stored_file(record) if record else None
         if last and not run_identity.is_same(last, self._loaded):
             file = printable(options.file)
             apply = printable(hint(folder, "apply", options.file))
-            self.say(f"{file} differs from what runs, and is not used; {apply} changes the run")
+            self.inform(f"{file} differs from what runs, and is not used; {apply} changes the run")
         given = options.watch, options.trace, options.log_file, options.keep, options.metrics
         if any(given) or options.unattended is not None:
-            self.say("its options stay as they are until the reconciler is started again")
+            self.inform("its options stay as they are until the reconciler is started again")

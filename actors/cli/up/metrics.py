@@ -54,5 +54,5 @@ def serve_metrics(
         screen.warn(str(error))
         return None
     cleanup.callback(server.close)
-    print_address(MetricsAddress(address.host, server.port), screen.say, screen.warn)
+    print_address(MetricsAddress(address.host, server.port), screen.inform, screen.warn)
     return collector

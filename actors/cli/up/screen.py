@@ -36,7 +36,7 @@ from cluster_reconciler.actors.runtime.event_log import Echoes
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.service.report import Reporter, RunListener, UpReport
 from cluster_reconciler.actors.service.status_view import summary
-from cluster_reconciler.actors.shapes.faults import Caution, Fault, told
+from cluster_reconciler.actors.shapes.faults import Caution, Fault, format_faults
 from cluster_reconciler.actors.shapes.shape_file import Loading
 from cluster_reconciler.actors.system.text import counted, joined_lines, printable
 from cluster_reconciler.actors.system.writer import Writer, missing
@@ -119,7 +119,9 @@ class UpScreen(RunListener):
         self._has_shown_log_hint = self._is_command  # `run` shows the output anyway.
         self._has_shown_abandon_hint = False
         self._data = Writer(self._write_data, lost, self._note_dropped_lines)
-        self._new_prose = partial(Writer, lambda text, _: output.say(text, end="", fit=False), lost)
+        self._new_prose = partial(
+            Writer, lambda text, _: output.inform(text, end="", fit=False), lost
+        )
         self._prose = self._new_prose()
 
     def flush(self) -> None:
@@ -169,7 +171,7 @@ class UpScreen(RunListener):
         pattern = f"run-{status.run_id}-{f'{name}-' if is_plain else ''}*"
         for node in status.nodes:
             if node.node == name and (folder := node.details.get("logs_when_ended")):
-                self.say(printable(f"any output of {name} is kept in {folder}/{pattern}/"))
+                self.inform(printable(f"any output of {name} is kept in {folder}/{pattern}/"))
 
     def _print_event(self, event: ClusterEvent) -> None:
         options = self._options
@@ -205,21 +207,21 @@ class UpScreen(RunListener):
 
     def running(self, status: ClusterStatus) -> None:
         """Print that all nodes are running, and how to stop them."""
-        self.say(f"converged: {summary(status)}; {self._how_to_end()} stops them")
+        self.inform(f"converged: {summary(status)}; {self._how_to_end()} stops them")
 
     def kept(self, status: RunStatus) -> None:
         """Print the results, and how to go on."""
         self.results(status)
         if why := why_unsuccessful(status):
             self.warn(printable(f"{why}; {rerun_hint(self._hint('restart --failed'))}"))
-        self.say(f"the run is kept; {self._how_to_end()} ends it")
+        self.inform(f"the run is kept; {self._how_to_end()} ends it")
 
     def _how_to_end(self) -> str:
         return self._hint("down") if self._options.service else "Ctrl-C"
 
     def draining(self, status: ClusterStatus, left: timedelta) -> None:
         """Say what each node waits for."""
-        self.say(drain_waits(status, left))
+        self.inform(drain_waits(status, left))
 
     def line(self, report: Struct) -> None:
         """With --json, print a line that is not an event."""
@@ -239,7 +241,7 @@ class UpScreen(RunListener):
         if not options.json and not (options.quiet and not why_unsuccessful(status)):
             (self._prose if self._is_command else self._data).write(result_text(status))
             for line in comparison_hints(status):
-                self.say(line)
+                self.inform(line)
 
     def loaded(self, loading: Loading) -> None:
         """Print the file's errors and warnings, and if it is valid, the run's name and size."""
@@ -247,14 +249,14 @@ class UpScreen(RunListener):
         if (loaded := loading.loaded) is not None:
             file = "" if self._is_command else f"{printable(self._options.file)}: "
             nodes = counted(sum(group.count for group in loaded.shape.groups), "node")
-            self.say(f"{file}run {printable(loaded.name) or loaded.shape.run_id}, {nodes}")
+            self.inform(f"{file}run {printable(loaded.name) or loaded.shape.run_id}, {nodes}")
 
     def faults(self, faults: tuple[Fault, ...], cautions: tuple[Caution, ...]) -> None:
         """Print the faults and warnings of the shape file."""
-        for line in (*told(faults, sources=sys.stderr.isatty()), *cautions):
+        for line in (*format_faults(faults, sources=sys.stderr.isatty()), *cautions):
             self.warn(str(line))
 
-    def say(self, text: str) -> None:
+    def inform(self, text: str) -> None:
         """Print a message, except with --quiet."""
         if not self._options.quiet:
             self.warn(text)
@@ -274,13 +276,13 @@ class UpScreen(RunListener):
             hint = way_out or "the next `up` of this run names them and takes back what it can"
             self.warn("\n".join([head, *lines, hint]))
         elif report.drained and not report.results and not report.unchecked:
-            self.say(f"drained: {'no machine' if report.kept_outputs else 'nothing'} is left")
+            self.inform(f"drained: {'no machine' if report.kept_outputs else 'nothing'} is left")
         for text in kept_lines(report.kept_outputs):
             self.warn(joined_lines(text))
         for text in report.unchecked:
             self.warn(f"not checked: {joined_lines(text)}")
         if report.spend is not None and is_priced(report.spend):
-            self.say(cost_line(report.spend))
+            self.inform(cost_line(report.spend))
         last = [as_json(report)] if self._options.json else []
         timeout = self.timeout_s
         if not self._data.end(timeout / 5, *last):

@@ -31,7 +31,7 @@ from cluster_reconciler.executors.operations.checked_provider import (
     CheckedProvider,
     cause_of,
     checked_listing,
-    said,
+    describe_error,
 )
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, Provider
@@ -509,7 +509,7 @@ def watch_name_collisions(
                 namesake.machine for namesake in provider.list_namesakes(shape) if namesake.alive
             ]
         except Exception as error:  # noqa: BLE001 - the regular listing reports such faults
-            logger.debug("provider {}, list_namesakes: {}", provider.kind, said(error))
+            logger.debug("provider {}, list_namesakes: {}", provider.kind, describe_error(error))
             return False
         text = (
             f"provider {provider.kind} has {counted(len(machines), 'machine')} of a run like this "

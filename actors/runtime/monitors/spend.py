@@ -9,7 +9,7 @@ from cluster_reconciler.decider.account import micros
 from cluster_reconciler.decider.budget import price_share, time_left
 from cluster_reconciler.executors.capabilities import Capabilities, by_kind
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.operations.checked_provider import said
+from cluster_reconciler.executors.operations.checked_provider import describe_error
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -33,7 +33,7 @@ def ends_after(provider: object, spec: LogicalNodeSpec) -> timedelta | None:
         renting = Capabilities.of(provider).renting
         lifetime = None if renting is None else renting.ends_after(spec)
     except Exception as error:  # noqa: BLE001 - foreign code
-        logger.warning("provider {}, ends_after: {}", spec.provider, said(error))
+        logger.warning("provider {}, ends_after: {}", spec.provider, describe_error(error))
         return None
     return lifetime if isinstance(lifetime, timedelta) else None
 

@@ -17,7 +17,7 @@ from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.state import is_live, lifecycle_of
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.operations.checked_provider import checked, said
+from cluster_reconciler.executors.operations.checked_provider import checked, describe_error
 from cluster_reconciler.executors.usage import MeasuresNodes, Reading
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId
 from cluster_reconciler.messages.ids import identity_in
@@ -125,7 +125,7 @@ class Sampler:
                 key: cast("Reading", checked(reading, Reading)) for key, reading in readings.items()
             }
         except BaseException as error:  # noqa: BLE001 - foreign code; the next round may work
-            logger.debug("provider {}, measure_nodes: {}", self._kind, said(error))
+            logger.debug("provider {}, measure_nodes: {}", self._kind, describe_error(error))
             return {}
 
     def shown(self, status: NodeStatus, node: ManagedNode, heard_at: float) -> NodeStatus:

@@ -45,7 +45,7 @@ from cluster_reconciler.actors.store.first_state import (
 from cluster_reconciler.executors.capabilities import Capabilities, by_kind
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.operations.checked_provider import said
+from cluster_reconciler.executors.operations.checked_provider import describe_error
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.renting import BY_ITS_TIMER
 from cluster_reconciler.messages import (
@@ -142,7 +142,7 @@ def _read(
         except StoreTooNew:
             raise
         except StoreRefused as refused:
-            aside = store.place_aside()
+            aside = store.backup_path()
             warnings.append(
                 f"{refused}; it is kept as {aside.name}, and the machines are found without it"
             )
@@ -204,7 +204,9 @@ def _expect(
         try:
             provider.expect(identity, known, lease.lease_id if lease else None)
         except Exception as error:  # noqa: BLE001 - the other nodes must be attached
-            logger.warning("provider {}, expect({}): {}", spec.provider, identity, said(error))
+            logger.warning(
+                "provider {}, expect({}): {}", spec.provider, identity, describe_error(error)
+            )
 
 
 def _left(earlier: EarlierAttempt) -> LeftLease:

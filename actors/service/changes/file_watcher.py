@@ -141,7 +141,7 @@ class FileWatcher:
         plan = PlanSummary(**asdict(report.counts), groups=lines)
         at_once, later = settings_of(report)
         scaled = scales(new.shape, desired.shape_for(new, keeps_scales=True))
-        self._listener.say(self._message(report.summary, *lines, *at_once, *scaled))
+        self._listener.inform(self._message(report.summary, *lines, *at_once, *scaled))
         if cautions := desired.cautions(new.shape, report):
             self._listener.warn(self._message(*cautions))
         quote = self._quote(desired.shape_for(new, keeps_scales=True))
@@ -167,7 +167,7 @@ class FileWatcher:
             self._note(self._message(f"not used: {refused}"))
             raise
         if quote is not None:
-            self._listener.say(self._message(*quote.lines))
+            self._listener.inform(self._message(*quote.lines))
             if quote.warnings:
                 self._listener.warn(self._message(*quote.warnings))
             self._note(self._message("; ".join((quote.lines[0], *quote.warnings))))

@@ -42,7 +42,7 @@ def restore_results(folder: RunFolder, shape: ClusterShape, inform: Callable[[st
         stored = store.read()
         loss = store.loss if stored else f"{store.path} is missing"
     except StoreRefused as refused:
-        loss, is_refused = f"{refused}; it is kept as {store.place_aside().name}", True
+        loss, is_refused = f"{refused}; it is kept as {store.backup_path().name}", True
     if stored is not None and stored.draining:
         return
     events = EventReader(folder.path).read()
@@ -59,7 +59,7 @@ def restore_results(folder: RunFolder, shape: ClusterShape, inform: Callable[[st
         with suppress(OSError):  # The cluster reports both the loss and the disk error.
             if is_refused:
                 with suppress(FileNotFoundError):
-                    store.move_to(store.place_aside())
+                    store.move_to(store.backup_path())
             store.write(_with(base, lost, folder))
             inform(warning_of(loss))
             inform(f"the events prove the success of {counted(len(lost), 'more job')}")

@@ -110,7 +110,7 @@ class StoredRun:
         store = RunStore(self.folder.store)
         with suppress(OSError):  # The cluster reports disk errors.
             with suppress(FileNotFoundError):
-                store.move_to(store.place_aside())
+                store.move_to(store.backup_path())
             store.write(Stored(_as_shown(last.shape, self.folder.last_status())))
 
     def to_start(

@@ -22,7 +22,7 @@ from cluster_reconciler.messages import (
     SwarmJoinTemplate,
 )
 from cluster_reconciler.messages.boot import expected_signal, expected_time
-from cluster_reconciler.messages.lifecycle import RestartPlace, RestartPolicy
+from cluster_reconciler.messages.lifecycle import RestartOn, RestartPolicy
 from cluster_reconciler.messages.matrix import Rows
 
 VERIFY_TIME = timedelta(minutes=30)
@@ -217,7 +217,7 @@ class GroupKeys(TypedDict, total=False):
             '"same-machine" for a job, on a built-in cloud or scheduler, and with `setup`, '
             '`time_limit`, `together`, `inputs`, `outputs` or `after`; else "new-machine", as also '
             "for a gang with `checkpoints`.",
-            choices=get_args(RestartPlace),
+            choices=get_args(RestartOn),
             to="boot.lifecycle.restart_on",
         ),
     ]

@@ -64,8 +64,8 @@ from cluster_reconciler.executors.node.keeper.pod import enter_pod
 from cluster_reconciler.executors.node.keeper.presence import SHARED_FILE, Presence
 from cluster_reconciler.executors.node.keeper.timer import (
     find_timer,
+    hold_result,
     last_failure,
-    owe,
     renew,
     seconds_off,
 )
@@ -77,7 +77,6 @@ from cluster_reconciler.executors.node.machine import (
     read_record,
     workdir_of,
 )
-from cluster_reconciler.executors.node.places import begin_turn, machine_of
 from cluster_reconciler.executors.node.shared_directories import (
     SharedDirectories,
     last_output,
@@ -86,6 +85,7 @@ from cluster_reconciler.executors.node.shared_directories import (
     survey,
 )
 from cluster_reconciler.executors.node.sync import in_node, serve
+from cluster_reconciler.executors.node.task_directories import begin_turn, machine_of
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, delivered
 from cluster_reconciler.executors.node.trees.shared_code import drop, share
 from cluster_reconciler.executors.node.workdirs import use_workdir
@@ -203,7 +203,7 @@ class Agent:
 
     def on_release(self, request: Message) -> Message:
         """Mark the machine as holding no results, and set it to destroy itself after `seconds`."""
-        owe(None)
+        hold_result(None)
         return self.on_renew({**request, "limit": request["seconds"], "spare": 0})
 
     def on_leave(self, request: Message) -> None:
@@ -666,7 +666,7 @@ class Agent:
             if name == machine_of(name):
                 return directories.remove(name, keep=stays)
             answer = directories.remove_task_directory(name, keep=stays)
-            owe(None)
+            hold_result(None)
             return answer
         except OSError as error:
             if name != machine_of(name):

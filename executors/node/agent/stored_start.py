@@ -37,7 +37,7 @@ from cluster_reconciler.executors.node.keeper.life import (
     new_end,
     read_life,
 )
-from cluster_reconciler.executors.node.keeper.logs import replace_file, write_anew
+from cluster_reconciler.executors.node.keeper.logs import replace_file, write_atomically
 from cluster_reconciler.executors.node.keeper.main import keep
 from cluster_reconciler.executors.node.keeper.presence import (
     OF_KEEPER,
@@ -46,10 +46,10 @@ from cluster_reconciler.executors.node.keeper.presence import (
     Presence,
     machine_code,
 )
-from cluster_reconciler.executors.node.keeper.timer import owe
+from cluster_reconciler.executors.node.keeper.timer import hold_result
 from cluster_reconciler.executors.node.keeper.wall_time import last_stop, plan_stop
 from cluster_reconciler.executors.node.machine import boot_id, inherited_variables, is_locked
-from cluster_reconciler.executors.node.places import forget_setup
+from cluster_reconciler.executors.node.task_directories import forget_setup
 from cluster_reconciler.executors.node.trees.shared_code import deliver_deferred
 from cluster_reconciler.executors.node.workdirs import use_workdir
 
@@ -86,7 +86,7 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
     if is_setup:
         forget_setup(folder)
     elif request.get("result_waits"):
-        owe(request["result_waits"])
+        hold_result(request["result_waits"])
     OF_KEEPER.after_setup = note
     OF_KEEPER.has_outputs = partial(has_unfetched, folder, directories.work(name))
     return spec  # type: ignore[no-any-return]
@@ -96,7 +96,7 @@ def prepare(directories: NodeDirectories, name: str, tags: dict[str, str]) -> No
     """Create the node directory of a machine that is still queued.  Raises OSError."""
     directories.claim(name, tags, None)
     directories.release(name)
-    write_anew(os.path.join(directories.folder(name), DUE), b"")
+    write_atomically(os.path.join(directories.folder(name), DUE), b"")
 
 
 def store(folder: str, data: bytes) -> None:
@@ -105,8 +105,8 @@ def store(folder: str, data: bytes) -> None:
     Raises OSError.
     """
     if not has_begun(folder):
-        write_anew(os.path.join(folder, SHARED_FILE), b"")
-        write_anew(os.path.join(folder, STORED), data, sync=True)
+        write_atomically(os.path.join(folder, SHARED_FILE), b"")
+        write_atomically(os.path.join(folder, STORED), data, sync=True)
 
 
 def has_begun(folder: str) -> bool:

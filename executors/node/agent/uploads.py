@@ -16,7 +16,12 @@ from contextlib import suppress
 
 from cluster_reconciler.executors.node.machine import is_locked
 from cluster_reconciler.executors.node.trees.cache import Cache, empty, locked
-from cluster_reconciler.executors.node.trees.delivery import copy_file, deliver, delivered, in_place
+from cluster_reconciler.executors.node.trees.delivery import (
+    copy_file,
+    deliver,
+    delivered,
+    unchanged_files,
+)
 from cluster_reconciler.executors.node.trees.listing import BadStream, Source, unpacked
 from cluster_reconciler.executors.node.trees.shared_code import SharedCode
 from cluster_reconciler.executors.node.trees.stream import END, Progress, Reader, plain
@@ -78,7 +83,7 @@ class Upload:
         with self._directories.in_use(name), locked(cache_folder):
             run = self._request.get("shared_code")
             code = SharedCode(self._directories.root, run, entries) if run else None
-            present = in_place(folder, work, kind).union(code.present if code else ())
+            present = unchanged_files(folder, work, kind).union(code.present if code else ())
             files = Cache(cache_folder, entries, present, is_shared=bool(shared))
             self._receive(files.receiver(self._progress), reader, write)
 

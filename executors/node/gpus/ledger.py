@@ -23,7 +23,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from cluster_reconciler.executors.node.directories import awaits_takeover, lock_within
 from cluster_reconciler.executors.node.gpus.nvidia_smi import ask_here, read
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
-from cluster_reconciler.executors.node.keeper.logs import encoded, write_anew, write_file
+from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically, write_file
 from cluster_reconciler.executors.node.machine import is_locked, marked, read_file
 
 TYPE_CHECKING = False
@@ -199,7 +199,7 @@ def _ledger() -> str:
 def _note_in_folder(claim: Claim, uuids: Sequence[str]) -> None:
     home = claim["home"]
     if claim["engine"] is None and os.path.isdir(home) and uuids_in(home) != list(uuids):
-        write_anew(os.path.join(home, GPUS_FILE), encoded(list(uuids)))
+        write_atomically(os.path.join(home, GPUS_FILE), encoded(list(uuids)))
 
 
 def _claim_on(ledger: str, uuid: str) -> Claim | None:

@@ -159,7 +159,7 @@ def write_file(path: str, data: bytes, mode: int, *, sync: bool = False) -> None
             os.fsync(descriptor)
 
 
-def write_anew(path: str, data: bytes, *, sync: bool = False) -> None:
+def write_atomically(path: str, data: bytes, *, sync: bool = False) -> None:
     """Replace the file atomically.  Raises OSError."""
     write_file(f"{path}.new", data, os.O_TRUNC, sync=sync)
     os.replace(f"{path}.new", path)
@@ -168,6 +168,6 @@ def write_anew(path: str, data: bytes, *, sync: bool = False) -> None:
 def replace_file(path: str, data: bytes) -> bool:
     """Replace the file atomically.  Return False if that fails, for example on a full disk."""
     with suppress(OSError):
-        write_anew(path, data)
+        write_atomically(path, data)
         return True
     return False

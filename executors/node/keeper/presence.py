@@ -29,8 +29,8 @@ NOTICE_S = 0.3
 """How long a signalled keeper waits for the first process to confirm a shutdown.  Slurm signals all
 processes of a job, so the keeper may notice first.
 """
-PLACE = "task-"
-"""The prefix of a task directory's name on a reused machine.  See `places.py`."""
+TASK_PREFIX = "task-"
+"""The prefix of a task directory's name on a reused machine.  See `task_directories.py`."""
 SHARED_FILE = "shared"
 """The marker file that the login host creates in a node's folder.  It proves that the folder is on
 a shared disk, and so outlasts the machine.
@@ -134,7 +134,7 @@ class Presence:
             paths = [
                 os.path.join(root, member, mark) for member in terms["gang"] if end["code"] == 0
             ]
-        is_task = os.path.basename(folder).startswith(PLACE)  # A task shares its machine.
+        is_task = os.path.basename(folder).startswith(TASK_PREFIX)  # A task shares its machine.
         self.give_back(terms["seconds"], 0 if is_task else machine_code(end), paths)
 
     def give_back(self, seconds: float, code: int, awaited: Sequence[str] = ()) -> None:

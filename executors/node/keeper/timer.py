@@ -88,7 +88,7 @@ def note_job(seconds: float) -> None:
             _put(job, int(os.readlink("/proc/self")), int(_uptime() + seconds), 0)
 
 
-def owe(seconds: float | None) -> None:
+def hold_result(seconds: float | None) -> None:
     """Record that the machine holds a result, so that its timer stops it instead of destroying it.
 
     The machine first waits `seconds` for a reconciler.  None clears the record.  This does nothing

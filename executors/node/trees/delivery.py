@@ -19,7 +19,7 @@ import stat
 import sys
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.keeper.logs import write_anew
+from cluster_reconciler.executors.node.keeper.logs import write_atomically
 from cluster_reconciler.executors.node.machine import read_file
 from cluster_reconciler.executors.node.trees.listing import (
     PIECE_BYTES,
@@ -54,7 +54,7 @@ def brought(folder: str, kind: str) -> list[str]:
     return os.fsdecode(read_file(os.path.join(folder, f"{kind}.list"))).split("\0")[:-1]
 
 
-def in_place(folder: str, work: str, kind: str) -> set[Entry]:
+def unchanged_files(folder: str, work: str, kind: str) -> set[Entry]:
     """Return the entries of the latest delivery whose files in `work` are still unchanged."""
     unchanged, folders = set(), {""}
     with suppress(BadStream):
@@ -132,14 +132,14 @@ def deliver(
     """
     os.makedirs(work, 0o700, exist_ok=True)
     work, record = os.path.realpath(work), os.path.join(folder, kind)
-    earlier, same = set(brought(folder, kind)), in_place(folder, work, kind)
+    earlier, same = set(brought(folder, kind)), unchanged_files(folder, work, kind)
     folders = [entry for entry in tree.entries if stat.S_ISDIR(entry.mode)]
-    write_anew(f"{record}.name", b"")
-    write_anew(f"{record}.entries", b"")
+    write_atomically(f"{record}.name", b"")
+    write_atomically(f"{record}.entries", b"")
     _take_back(work, earlier.difference(entry.path for entry in tree.entries))
     others = _folders_of_others(folders, work, earlier)
     paths = (entry.path for entry in tree.entries if entry.path not in others)
-    write_anew(f"{record}.list", os.fsencode("\0".join([*sorted(paths), ""])))
+    write_atomically(f"{record}.list", os.fsencode("\0".join([*sorted(paths), ""])))
     for entry in tree.entries:
         full = f"{work}/{entry.path}"
         if stat.S_ISDIR(entry.mode):
@@ -155,8 +155,8 @@ def deliver(
         if entry.path not in others:
             stamp(f"{work}/{entry.path}", entry)
     with suppress(OSError):  # It only saves work.
-        write_anew(f"{record}.entries", b"".join(packed(tree.entries)))
-    write_anew(f"{record}.name", os.fsencode(name))
+        write_atomically(f"{record}.entries", b"".join(packed(tree.entries)))
+    write_atomically(f"{record}.name", os.fsencode(name))
 
 
 def _folders_of_others(folders: list[Entry], work: str, earlier: set[str]) -> set[str]:

@@ -15,7 +15,7 @@ import stat
 import time
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.keeper.logs import write_anew
+from cluster_reconciler.executors.node.keeper.logs import write_atomically
 from cluster_reconciler.executors.node.machine import names_in, opened, read_file
 from cluster_reconciler.executors.node.trees.cache import is_stored
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, brought, deliver, delivered
@@ -82,7 +82,7 @@ class SharedCode:
         for entry in (entry for entry in tree.entries if entry.size):
             self.take(entry, tree.sources[entry.key].path)
         head = os.fsencode(f"{self.folder}\0{version}\0")
-        write_anew(os.path.join(folder, DUE_FILE), b"".join([head, *packed(tree.entries)]))
+        write_atomically(os.path.join(folder, DUE_FILE), b"".join([head, *packed(tree.entries)]))
 
 
 def deliver_deferred(folder: str, work: str) -> None:

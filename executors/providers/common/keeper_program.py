@@ -55,7 +55,7 @@ _AGENTS = (
     "sync",
     "files",
     "checkpoints",
-    "places",
+    "task_directories",
     "workdirs",
     "directories",
     "shared_directories",

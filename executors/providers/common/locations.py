@@ -17,14 +17,16 @@ CONTINENTS = {
 EXPECTED = f'a country\'s ISO code, such as "DE" or "GB", or one of {", ".join(CONTINENTS)}'
 
 
-def countries(places: Iterable[str]) -> frozenset[str]:
+def countries(locations: Iterable[str]) -> frozenset[str]:
     """Expand continent names and country codes into a set of country codes.
 
     Raises ValueError with a description of the valid values.
     """
     known = " ".join(CONTINENTS.values()).split()
     codes = {
-        code for place in places for code in CONTINENTS.get(place.lower(), place.upper()).split(" ")
+        code
+        for location in locations
+        for code in CONTINENTS.get(location.lower(), location.upper()).split(" ")
     }
     if not codes.issubset(known):
         raise ValueError(EXPECTED)

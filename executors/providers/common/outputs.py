@@ -155,7 +155,7 @@ class Transfer:
 
         Its files are copied and not linked, because a user may edit them.
         """
-        previous = next(self._stamp.own(self.folder), None) if self._stamp else None
+        previous = next(self._stamp.folders_of_this_job(self.folder), None) if self._stamp else None
         return Base(previous) if previous else None
 
     def as_base(self, *, links: bool) -> Base:
@@ -659,7 +659,7 @@ def _clear_incomplete(stamp: origins.Stamp, result: str) -> None:
     """
     above, name = os.path.split(result)
     parts = os.path.join(above, INCOMPLETE)
-    for part in [*stamp.own(os.path.join(parts, name))]:
+    for part in [*stamp.folders_of_this_job(os.path.join(parts, name))]:
         if os.path.islink(part) or os.path.samefile(part, result):
             continue
         origin = origins.read(part)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.named_inputs import link_in, no_code
+from cluster_reconciler.executors.named_inputs import excluded_from_copy, link_in
 from cluster_reconciler.executors.node import files
 from cluster_reconciler.executors.node.keeper.logs import write_file
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, deliver, delivered
@@ -81,7 +81,7 @@ class WorkingFolder:
         life = session.life
         lifecycle = session.boot.lifecycle or Lifecycle()
         if life is None:
-            self._copy_as_it_is(self._copy, no_code(session.boot))
+            self._copy_as_it_is(self._copy, excluded_from_copy(session.boot))
             with suppress(OSError):  # It serves only a warning.
                 write_file(f"{self._lease}/{files.BEGUN}", b"", os.O_EXCL)
             return
@@ -92,7 +92,9 @@ class WorkingFolder:
                 deliver(code.saved_tree(life.code), self._lease, self.path, name)
         elif not delivered(self._lease):
             left_out = (*lifecycle.outputs, *filter(None, [lifecycle.outputs_to]))
-            self._copy_as_it_is(life.copy or self._copy, (*left_out, *no_code(session.boot)))
+            self._copy_as_it_is(
+                life.copy or self._copy, (*left_out, *excluded_from_copy(session.boot))
+            )
         if self.workdir:  # It still has the files of `resumes`.
             life = replace(life, resumes="", shared=())
         if life.has_inputs and not delivered(self._lease, INPUTS):

@@ -199,7 +199,7 @@ class MachinesProvider:
         self.unattended = timedelta(seconds=runner.links.settings.unattended)
         self._runner, self._source = runner, source
         self._links, self._ownership = runner.links, runner.ownership
-        self._places = runner.places
+        self._task_machines = runner.task_machines
 
     @property
     def finishes_jobs(self) -> bool:
@@ -256,17 +256,17 @@ class MachinesProvider:
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """Return the attempt's lease, or None if it has no machine."""
-        created = self._source.find_lease(self._places.machine(identity))
-        is_task = created is not None and identity in self._places
-        return LeaseCreated(self._places.lease_of(identity)) if is_task else created
+        created = self._source.find_lease(self._task_machines.machine(identity))
+        is_task = created is not None and identity in self._task_machines
+        return LeaseCreated(self._task_machines.lease_of(identity)) if is_task else created
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
         """Return the leases of the run's machines, and of the tasks that borrow them."""
-        return [*self._places.with_tasks(self._source.list_leases(run_id))]
+        return [*self._task_machines.with_tasks(self._source.list_leases(run_id))]
 
     def lookup_endpoint(self, identity: AttemptIdentity, lease: LeaseFacts) -> Lookup:
         """Return the machine's endpoint once it answers.  For a task, also create its directory."""
-        machine, lease_id = self._places.of(identity, lease.lease_id)
+        machine, lease_id = self._task_machines.of(identity, lease.lease_id)
         answer = self._source.lookup_endpoint(machine, lease_id)
         if machine == identity or type(answer) is not EndpointLookup:
             return answer
@@ -278,12 +278,12 @@ class MachinesProvider:
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
         """Destroy the machine, or end a task's turn on it.  Return whether that is complete."""
-        machine, lease_id = self._places.of(identity, handle.lease_id)
+        machine, lease_id = self._task_machines.of(identity, handle.lease_id)
         if machine == identity:
             return self._source.destroy(identity, lease_id)
         is_gone = machine not in self._source.records or self._source.take_back(machine, lease_id)
         if is_gone:
-            self._places.remove(identity)
+            self._task_machines.remove(identity)
         return is_gone
 
     # -- commands ---------------------------------------------------------------------------------
@@ -292,7 +292,7 @@ class MachinesProvider:
         """Start the node, or attach to it if an earlier process has started it."""
         if session.boot.env_file and self._account_keys is not None:
             context = _without_keys(session, context, self._account_keys())
-        machine, lease_id = self._places.of(context.identity, session.lease_id)
+        machine, lease_id = self._task_machines.of(context.identity, session.lease_id)
         session = replace(session, lease_id=ProviderLeaseId(lease_id))
         self._source.start(session, replace(context, identity=machine))
 
@@ -301,7 +301,7 @@ class MachinesProvider:
 
         `start_bootstrap` attaches to the sessions of earlier reconcilers.
         """
-        if (session := self._runner.session(self._places.machine(identity))) is None:
+        if (session := self._runner.session(self._task_machines.machine(identity))) is None:
             return None
         session.repeat()
         return session.context.session_id
@@ -321,18 +321,18 @@ class MachinesProvider:
         self, identity: AttemptIdentity, lease: LeaseFacts, life: int
     ) -> LifeEnd | None:
         """Stop this life of the command, and return how it ended, if that is known."""
-        return self._source.stop(*self._places.of(identity, lease.lease_id), life)
+        return self._source.stop(*self._task_machines.of(identity, lease.lease_id), life)
 
     def amend_lifecycle(self, identity: AttemptIdentity, lifecycle: Lifecycle) -> None:
         """Pass changed lifecycle settings on to the attempt's machine."""
-        if (machine := self._places.machine(identity)) in self._source.records:
+        if (machine := self._task_machines.machine(identity)) in self._source.records:
             self._runner.amend(machine, lifecycle)
 
     def fetch_outputs(
         self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
         """Start or continue downloading outputs to `folder`, and return the progress or result."""
-        return self._source.fetch(*self._places.of(identity, lease.lease_id), paths, folder)
+        return self._source.fetch(*self._task_machines.of(identity, lease.lease_id), paths, folder)
 
     def limit_rescues(self, seconds: float) -> None:
         """Make all downloads of undeclared files end within this many seconds."""
@@ -347,7 +347,7 @@ class MachinesProvider:
         return self._open_exec(identity, request)
 
     def _node(self, identity: AttemptIdentity) -> Node | None:
-        return self._runner.nodes.get(self._places.machine(identity))
+        return self._runner.nodes.get(self._task_machines.machine(identity))
 
     def _open_exec(self, identity: AttemptIdentity, request: Request | Sync) -> socket.socket:
         if (node := self._node(identity)) is None:
@@ -463,7 +463,7 @@ class MachinesProvider:
         """Return the node's host, address, directory, code and remaining wall time, as far as
         known.
         """
-        machine = self._places.machine(identity)
+        machine = self._task_machines.machine(identity)
         details = self._runner.describe(machine)
         left = self._leases.expiry.wall_times.left(machine) if details else None
         if left is not None:

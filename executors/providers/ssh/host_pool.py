@@ -14,7 +14,7 @@ from typing import NamedTuple
 from cluster_reconciler.executors.fleet import Cordon, SshHost
 from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.node.directories import NEXT
-from cluster_reconciler.executors.node.protocol import Place
+from cluster_reconciler.executors.node.protocol import NodeDirectoryInfo
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.reporter import end_in
 from cluster_reconciler.executors.providers.remote.agent.link import Link
@@ -45,7 +45,7 @@ class Host:
 
     def __init__(self, link: Link) -> None:
         self.link, self.name = link, link.name
-        self.directories: dict[str, Place] = {}
+        self.directories: dict[str, NodeDirectoryInfo] = {}
         """The host's node directories from all runs, by name."""
         self.claimed: set[str] = set()
         """The directories that this process has claimed or inherited."""
@@ -71,7 +71,7 @@ class Host:
         """Return whether the host's directories have ever been listed."""
         return self.seen_at > -math.inf
 
-    def taken(self) -> Iterator[tuple[str, Place]]:
+    def taken(self) -> Iterator[tuple[str, NodeDirectoryInfo]]:
         """Yield the name and details of each directory that occupies a slot."""
         for name, directory in self.directories.items():
             if directory["taken"] and name not in self.link.abandoned:
@@ -96,7 +96,9 @@ class Host:
 
     def add(self, name: str, tags: dict[str, str], slot: int, *, counts: bool) -> None:
         """Record a node directory that no listing has shown yet."""
-        self.directories[name] = Place(tags=tags, slot=slot, alive=True, taken=True, counts=counts)
+        self.directories[name] = NodeDirectoryInfo(
+            tags=tags, slot=slot, alive=True, taken=True, counts=counts
+        )
         self._load = None
 
     def forget(self, name: str) -> None:

@@ -15,7 +15,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.fleet import Avoided, Demand, SshHost
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.node.directories import NEXT, next_of
-from cluster_reconciler.executors.node.protocol import Place
+from cluster_reconciler.executors.node.protocol import NodeDirectoryInfo
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.options import OF_SSH, Options
 from cluster_reconciler.executors.providers.common.ownership import NODE, OWNER, RUN
@@ -402,7 +402,7 @@ class Placement:
         has_left = is_elsewhere or host.name in {*self._unfit.get(node, ()), *self.avoided(node)}
         return self._pool.is_in_use(host) and not has_left and self._needs_slot(node)
 
-    async def _keep(self, host: Host, name: str, like: Place, takes: str = "") -> None:
+    async def _keep(self, host: Host, name: str, like: NodeDirectoryInfo, takes: str = "") -> None:
         tags = {key: like["tags"][key] for key in (OWNER, RUN, NODE)}
         slots = self._pool.slots_of(host.name) if like["counts"] else None
         self._holders[host.name, name] = host.link.machine

@@ -155,7 +155,7 @@ class SshProvider(MachinesProvider):
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
         """Return the node's host, address, directory, code and GPUs, as far as they are known."""
-        machine = self._places.machine(identity)
+        machine = self._task_machines.machine(identity)
         return self._runner.describe(machine) | self._gpus.describe(machine)
 
     def close(self) -> None:
@@ -244,9 +244,9 @@ class SshProvider(MachinesProvider):
         folders = await asyncio.gather(*map(kept_on, links))
         return {link.name: kept for link, kept in zip(links, folders, strict=True)}
 
-    def owns(self, place: GivenUp) -> bool:
+    def owns(self, directory: GivenUp) -> bool:
         """Return whether a node that was given up belongs to this provider's owner."""
-        return place.tags.get(OWNER) == self._ownership.owner
+        return directory.tags.get(OWNER) == self._ownership.owner
 
     def tries(self, login: Login) -> bool:
         """Return whether this provider keeps a link with this login, and so cleans up on

@@ -141,7 +141,7 @@ def requirements_of(shape: DesiredNodeShape, *, finishes_jobs: bool = False) -> 
         model = "" if model_in(models[0]).is_memory_alone else ",".join(models)
         conditions = (
             *_conditions(shape, options, count, disk, len(ports), price),
-            *_places(options),
+            *_location_requirements(options),
             *_memory_in(models[0]),
             *_floors(shape, options, model),
             *(() if model else _USUAL),
@@ -208,7 +208,7 @@ def _memory_in(model: str) -> tuple[Requirement, ...]:
     return Requirement(key, "gpu_ram", "gte", least), Requirement(key, "gpu_ram", "lte", most)
 
 
-def _places(options: VastOptions) -> Iterator[Requirement]:
+def _location_requirements(options: VastOptions) -> Iterator[Requirement]:
     if options.rent_location:
         written = " ".join(options.rent_location)
         try:

@@ -23,7 +23,7 @@ def no_sinks():
 def configure(file=None, *, verbose=0, quiet=False):
     options = SimpleNamespace(verbose=verbose, quiet=quiet, log_file=file and str(file))
     output = Output(colour=False)
-    configure_log(options, output, output.say)
+    configure_log(options, output, output.inform)
 
 
 def test_a_log_file_at_the_size_limit_keeps_its_content_and_is_reported_once(tmp_path, capsys):

@@ -19,7 +19,7 @@ from threading import Event
 from typing import TypeVar
 
 from cluster_reconciler.executors import code
-from cluster_reconciler.executors.named_inputs import no_code
+from cluster_reconciler.executors.named_inputs import excluded_from_copy
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree, name_of
 from cluster_reconciler.executors.node.trees.stream import Progress
 from cluster_reconciler.executors.provider import ProviderError, Wait
@@ -56,7 +56,7 @@ class Uploader:
         """The saved snapshot of the code, if any, which is uploaded instead of the live folder."""
         self._life = life or LifeSpec(0)
         results = (*lifecycle.outputs, lifecycle.outputs_to) if lifecycle.outputs else ()
-        self._left_out = (*results, *no_code(start.boot))
+        self._left_out = (*results, *excluded_from_copy(start.boot))
         self.is_wanted = bool(self._folder or self._snapshot or self._life.has_inputs)
         self.is_cancelled = False
         """Whether the upload must stop.  Any thread may set this."""

@@ -19,12 +19,12 @@ from cluster_reconciler.executors.code import (
     tree_in,
 )
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.named_inputs import no_code
+from cluster_reconciler.executors.named_inputs import excluded_from_copy
 from cluster_reconciler.executors.node.directories import KEPT
 from cluster_reconciler.executors.node.loop import FOREVER
-from cluster_reconciler.executors.node.places import PLACE, machine_of
 from cluster_reconciler.executors.node.protocol import VERSION, Hello, Spec, State
 from cluster_reconciler.executors.node.reasons import ANOTHER_BOOT, keeper_gone
+from cluster_reconciler.executors.node.task_directories import TASK_PREFIX, machine_of
 from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS
 from cluster_reconciler.executors.outages import Silence
 from cluster_reconciler.executors.provider import (
@@ -88,7 +88,9 @@ STARTS_MAX = 3
 
 def directory_of(machine_directory: str, machine: AttemptIdentity, user: AttemptIdentity) -> str:
     """Return the directory in which `user` works: the machine's, or a task directory inside it."""
-    return machine_directory if user == machine else f"{machine_directory}/{PLACE}{user.attempt}"
+    return (
+        machine_directory if user == machine else f"{machine_directory}/{TASK_PREFIX}{user.attempt}"
+    )
 
 
 class Session(KeeperReports):
@@ -268,9 +270,8 @@ class Node:
         """
         self._silence_warning: str | None = None
         self.result_waits = 0.0
-        """The seconds that the machine stays on after its job (see `timer.owe`), or 0 if the
-        machine does not keep its disk.
-        """
+        """The seconds that the machine stays on after its job (see `timer.hold_result`), or 0 if
+        the machine does not keep its disk."""
         self._amended: Lifecycle | None = None
         self._unsent_amendment: Lifecycle | None = None
         self._amending: asyncio.Task[None] | None = None
@@ -812,7 +813,7 @@ class Node:
                 name = fingerprint_in(saved)
                 tree = saved_tree(saved)
             else:
-                excluded = (*left_out, *no_code(session.asked.boot))
+                excluded = (*left_out, *excluded_from_copy(session.asked.boot))
                 name, tree = read(session.copy, excluded, stop=stop)
             # Files that are put back must come after the code, which may have the same paths.
             may_defer = is_queued and not (life and life.resumes)

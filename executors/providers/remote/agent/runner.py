@@ -48,9 +48,9 @@ from cluster_reconciler.executors.providers.remote.agent.link import (
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node, Session
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import RECONNECT_S
-from cluster_reconciler.executors.providers.remote.agent.places import Places
+from cluster_reconciler.executors.providers.remote.agent.task_machines import TaskMachines
 from cluster_reconciler.executors.providers.remote.agent.withheld_keys import WithheldKeys
-from cluster_reconciler.executors.providers.remote.agent.workdir import in_place
+from cluster_reconciler.executors.providers.remote.agent.workdir import workdir_spec
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.usage import Reading
 from cluster_reconciler.messages import (
@@ -103,7 +103,7 @@ class Runner:
         self.ownership = Ownership(kind, owner)
         self.links = Links(settings)
         self.nodes: dict[AttemptIdentity, Node] = {}
-        self.places = Places(self.kind, self.ownership)
+        self.task_machines = TaskMachines(self.kind, self.ownership)
         self.fetches = Fetches()
         self.lost_files = LostFiles()
         self._copy = full_path(copy) if copy else ""
@@ -167,7 +167,7 @@ class Runner:
             if earlier_orphan_after is not None:
                 node.timeout.inherit(spec, earlier_orphan_after)
             configure(node)
-            node.turn_to(self.places.tasks.get(identity, identity))
+            node.turn_to(self.task_machines.tasks.get(identity, identity))
             self.nodes[identity] = node  # First, so that no amendment is missed.
             if (lifecycle := self.amended.get(identity)) is not None:
                 node.amend(lifecycle)
@@ -231,14 +231,14 @@ class Runner:
         task = turn.task
 
         async def begin() -> None:
-            self.places.add(task, turn.place)
-            machine = self.places.machine(task)
+            self.task_machines.add(task, turn.place)
+            machine = self.task_machines.machine(task)
             self.amended.pop(machine, None)
             if (node := self.nodes.get(machine)) is not None:
                 node.turn_to(task)
 
-        if task not in self.places:
-            self.places.note(turn)
+        if task not in self.task_machines:
+            self.task_machines.note(turn)
             self.links.run(begin())
 
     def enter(self, machine: AttemptIdentity) -> bool:
@@ -280,7 +280,7 @@ class Runner:
         """Drop the remaining state of an attempt that no longer has a machine."""
         self.amended.pop(identity, None)
         self._rescued.pop(identity, None)
-        self.places.drop_note(identity)
+        self.task_machines.drop_note(identity)
 
     def describe(self, identity: AttemptIdentity) -> dict[str, str]:
         """Return the node's host, address, directory and code fingerprint, if they are known."""
@@ -325,7 +325,7 @@ class Runner:
         for_keeper = node_spec(session, context, run_name=self.run_name, join_after=join_after)
         if options.workdir:
             for_keeper["workdir"] = os.path.normpath(options.workdir)
-            for_keeper["in_place"] = in_place(options.workdir, session, context.identity)
+            for_keeper["in_place"] = workdir_spec(options.workdir, session, context.identity)
         folder = (session.life and session.life.copy) or options.copy
         return Session(context, host, session, for_keeper, full_path(folder) if folder else "")
 

@@ -11,7 +11,7 @@ from cluster_reconciler.executors.providers.common.outputs import fetched_in
 from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionSpec, Lifecycle, LifeSpec
 
 
-def in_place(workdir: str, session: BootstrapSessionSpec, identity: AttemptIdentity) -> InPlace:
+def workdir_spec(workdir: str, session: BootstrapSessionSpec, identity: AttemptIdentity) -> InPlace:
     """Build `Spec.in_place`, with which a machine verifies a workdir and finds the job's files in
     it.
     """

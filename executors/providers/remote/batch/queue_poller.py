@@ -29,7 +29,7 @@ from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.batch.pending_exits import HeldEnd, PendingExit
 from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_event, wait_with
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed, QueueListing
-from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, Records
+from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, LeaseRecords
 from cluster_reconciler.executors.providers.remote.pacing import in_background
 from cluster_reconciler.executors.text import printable, some
 from cluster_reconciler.messages import AttemptIdentity, RunId, WaitKind
@@ -161,7 +161,7 @@ class QueueNews:
 class QueuePoller:
     """Lists a scheduler's machines in the background, and reports those that end.  Thread-safe."""
 
-    def __init__(self, records: Records[QueueRecord]) -> None:
+    def __init__(self, records: LeaseRecords[QueueRecord]) -> None:
         runner = records.runner
         self._records, self._machines, self._links = records, records.machines, runner.links
         self.listing = QueueListing(self._machines, runner.ownership, self._take)
@@ -291,7 +291,7 @@ class QueuePoller:
             with self.listed:
                 wait_with(self.listed.wait, MEET_S)
 
-    def news_in(self, record: QueueRecord) -> float:
+    def seconds_to_next_lookup(self, record: QueueRecord) -> float:
         """Return the seconds to wait before the next look-up of this machine."""
         now = monotonic()
         run_id = record.identity.run_id

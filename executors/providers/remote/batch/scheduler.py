@@ -33,7 +33,7 @@ from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.machines.expiry import listed_end
 from cluster_reconciler.executors.providers.remote.machines.leases import Leases
-from cluster_reconciler.executors.providers.remote.machines.records import Records
+from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecords
 from cluster_reconciler.executors.providers.remote.transport.channel import PYTHON_S
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -65,7 +65,7 @@ class Scheduler:
 
     def __init__(self, machines: CheckedMachines, runner: Runner) -> None:
         self._machines, self._runner = machines, runner
-        self.records = Records(QueueRecord, machines, runner)
+        self.records = LeaseRecords(QueueRecord, machines, runner)
         self._poller = poller = QueuePoller(self.records)
         self._listing = poller.listing
         self.leases = leases = Leases(self.records, poller.listing)
@@ -209,7 +209,7 @@ class Scheduler:
         was_queued, record.was_queued = record.was_queued, answer.is_queued
         if was_queued and not answer.is_queued:  # The time since the last look-up does not count.
             answer = EndpointLookup(is_queued=True, is_placed=True)
-        return replace(answer, wait=timedelta(seconds=self._poller.news_in(record)))
+        return replace(answer, wait=timedelta(seconds=self._poller.seconds_to_next_lookup(record)))
 
     def _without_login(self, record: QueueRecord) -> Lookup:
         """Answer a look-up for a machine that this process has neither ordered nor taken over.
@@ -282,7 +282,9 @@ class Scheduler:
 
     def _exit_code(self, identity: AttemptIdentity, end: LifeEnd | None) -> int | None:
         """Return the exit code that the scheduler should record for the machine, if any."""
-        if identity in self._runner.places.tasks:  # A pool's machine has done its work anyway.
+        if (
+            identity in self._runner.task_machines.tasks
+        ):  # A pool's machine has done its work anyway.
             return 0
         session = self._runner.session(identity)
         is_setup = session is not None and session.spec.get("is_setup", False)

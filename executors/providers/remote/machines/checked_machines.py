@@ -22,7 +22,7 @@ from cluster_reconciler.executors.machines import (
     Traits,
     traits_of,
 )
-from cluster_reconciler.executors.operations.checked_provider import said
+from cluster_reconciler.executors.operations.checked_provider import describe_error
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_event
 from cluster_reconciler.executors.providers.remote.pacing import Pacer
@@ -228,7 +228,7 @@ class CheckedMachines:
         except ProviderError:
             raise
         except (Exception, SystemExit) as error:
-            reason = f"{self.name}.{method} raised {said(error)}{where_raised(error)}"
+            reason = f"{self.name}.{method} raised {describe_error(error)}{where_raised(error)}"
             raise ProviderError(reason, Disposition.AMBIGUOUS) from error
 
     def _checked_list(self, method: str, kind: type[T], result: object) -> Sequence[T]:

@@ -17,7 +17,7 @@ from cluster_reconciler.executors.providers.remote.machines.checked_machines imp
 from cluster_reconciler.executors.providers.remote.machines.expiry import listed_end
 from cluster_reconciler.executors.providers.remote.machines.leases import Leases
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed, Listing
-from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, Records
+from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, LeaseRecords
 from cluster_reconciler.executors.providers.remote.machines.timers import job_time
 from cluster_reconciler.executors.providers.remote.pacing import in_background
 from cluster_reconciler.messages import (
@@ -83,7 +83,7 @@ class Cloud:
 
     def __init__(self, machines: CheckedMachines, runner: Runner) -> None:
         self._machines, self._runner = machines, runner
-        self.records = Records(CloudRecord, machines, runner)
+        self.records = LeaseRecords(CloudRecord, machines, runner)
         self._listing = Listing(machines, runner.ownership, self._take)
         self.leases = leases = Leases(self.records, self._listing)
         leases.excuse = self._excuse

@@ -15,14 +15,14 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.node.keeper.presence import machine_code
 from cluster_reconciler.executors.node.keeper.wall_time import REASON
-from cluster_reconciler.executors.node.places import PLACE
+from cluster_reconciler.executors.node.task_directories import TASK_PREFIX
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.first_process import end_in
 from cluster_reconciler.executors.providers.common.reporter import life_end
 from cluster_reconciler.executors.providers.remote.agent.link import Message
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed, Listing
-from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, Records
+from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, LeaseRecords
 from cluster_reconciler.executors.providers.remote.machines.shared_disk import POLL_S, SharedDisk
 from cluster_reconciler.executors.providers.remote.machines.wall_times import WallTimes
 from cluster_reconciler.messages import EndCause, LifeEnd, NotFetched, RunId
@@ -38,7 +38,9 @@ class Expiry:
     links' thread.
     """
 
-    def __init__(self, records: Records[Any], listing: Listing, disk: SharedDisk | None) -> None:
+    def __init__(
+        self, records: LeaseRecords[Any], listing: Listing, disk: SharedDisk | None
+    ) -> None:
         self._records, self._disk, self._links = records, disk, records.runner.links
         self.wall_times = WallTimes(records, listing)
         self._has_limits = False
@@ -112,7 +114,9 @@ class Expiry:
             why = ", and moves to a new machine"
         elif lifecycle.restart == "never":
             cause, why = EndCause.TIME_LIMIT, '; raise that limit, or set restart = "on-failure"'
-        elif record.runner.places.was_used(record.identity):  # Earlier tasks used some of the time.
+        elif record.runner.task_machines.was_used(
+            record.identity
+        ):  # Earlier tasks used some of the time.
             why = ", and starts again on a new machine"
         elif await self._has_gang_progress(record, end.life) or outcome["has_progress"]:
             why = ", and resumes from its outputs on a new machine"
@@ -177,8 +181,8 @@ def _last_words(record: LeaseRecord) -> tuple[LifeEnd, bool] | None:
 
     On a machine that runs a task, a message about an earlier task or the setup is ignored.
     """
-    task = record.runner.places.tasks.get(record.identity)
-    task_directory = None if task is None else f"{PLACE}{task.attempt}"
+    task = record.runner.task_machines.tasks.get(record.identity)
+    task_directory = None if task is None else f"{TASK_PREFIX}{task.attempt}"
     return end_in(record.listed.last_words, task_directory) if record.listed else None
 
 

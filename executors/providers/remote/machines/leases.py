@@ -36,7 +36,11 @@ from cluster_reconciler.executors.providers.remote.machines.expiry import Expiry
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed, Listing
 from cluster_reconciler.executors.providers.remote.machines.logins import Boots, Resumptions
 from cluster_reconciler.executors.providers.remote.machines.orders import Orders
-from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, R, Records
+from cluster_reconciler.executors.providers.remote.machines.records import (
+    LeaseRecord,
+    LeaseRecords,
+    R,
+)
 from cluster_reconciler.executors.providers.remote.machines.shared_disk import SharedDisk
 from cluster_reconciler.executors.providers.remote.machines.timers import Timers
 from cluster_reconciler.executors.providers.remote.pacing import in_background
@@ -69,7 +73,7 @@ class Leases(Generic[R]):
     of the methods.
     """
 
-    def __init__(self, records: Records[R], listing: Listing) -> None:
+    def __init__(self, records: LeaseRecords[R], listing: Listing) -> None:
         machines, runner = records.machines, records.runner
         self.records, self.listing = records, listing
         self.believes: Callable[[R, Listed], bool] = lambda _record, _listed: True

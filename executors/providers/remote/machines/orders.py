@@ -22,8 +22,8 @@ from cluster_reconciler.executors.providers.remote.machines.market import (
 from cluster_reconciler.executors.providers.remote.machines.records import (
     Bill,
     LeaseRecord,
+    LeaseRecords,
     R,
-    Records,
 )
 from cluster_reconciler.executors.providers.remote.machines.timers import Timers, job_time
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED, NoTurn, Pacer
@@ -208,7 +208,7 @@ class Orders:
     Any thread may call it, but calls for one attempt must not overlap.
     """
 
-    def __init__(self, records: Records[R], timers: Timers) -> None:
+    def __init__(self, records: LeaseRecords[R], timers: Timers) -> None:
         machines, links, self._held = records.machines, records.runner.links, records.held
         self.avoided: Avoided = lambda _node: frozenset()
         self.starter: Callable[[AttemptIdentity, LogicalNodeSpec], Starter | None] | None = None

@@ -192,7 +192,7 @@ class LeaseRecord(Struct):
 R = TypeVar("R", bound=LeaseRecord)
 
 
-class Records(dict[AttemptIdentity, R]):
+class LeaseRecords(dict[AttemptIdentity, R]):
     """The machine records by attempt.  Several threads use them, so iterate over a copy."""
 
     def __init__(self, new: type[R], machines: CheckedMachines, runner: Runner) -> None:

@@ -19,7 +19,7 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Address, Machine
 from cluster_reconciler.executors.node.agent.uploads import run_of
 from cluster_reconciler.executors.node.keeper.wall_time import BEAT_S
-from cluster_reconciler.executors.node.places import machine_of
+from cluster_reconciler.executors.node.task_directories import machine_of
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, ProviderError, Stream
 from cluster_reconciler.executors.providers.common.ownership import DIGEST
 from cluster_reconciler.executors.providers.common.reporter import life_end
@@ -35,7 +35,7 @@ from cluster_reconciler.executors.providers.remote.agent.node import Node, direc
 from cluster_reconciler.executors.providers.remote.agent.upload import SharedCode
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.listing import Listing
-from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, Records
+from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, LeaseRecords
 from cluster_reconciler.messages import (
     AttemptIdentity,
     FetchAnswer,
@@ -135,7 +135,7 @@ class SharedDisk:
     links' thread.
     """
 
-    def __init__(self, address: Address, records: Records[Any], listing: Listing) -> None:
+    def __init__(self, address: Address, records: LeaseRecords[Any], listing: Listing) -> None:
         self._records, self._listing, self._runner = records, listing, records.runner
         self._links, self._nodes = records.runner.links, records.runner.nodes
         self._host = DiskLink(self._links, address)
@@ -150,7 +150,7 @@ class SharedDisk:
         """
         machine_directory = f"{self._runner.ownership.name(identity)}.{quote(machine, safe='')}"
         return directory_of(
-            machine_directory, identity, self._runner.places.tasks.get(identity, identity)
+            machine_directory, identity, self._runner.task_machines.tasks.get(identity, identity)
         )
 
     async def ask(self, what: str, record: LeaseRecord, machine: str, **fields: object) -> Message:
@@ -293,7 +293,7 @@ class SharedDisk:
                             session.context.output(Stream(stream), number, line)
                         elif self._links.unread is not None:
                             self._links.unread(
-                                self._runner.places.tasks.get(identity, identity),
+                                self._runner.task_machines.tasks.get(identity, identity),
                                 stream,
                                 number,
                                 line,

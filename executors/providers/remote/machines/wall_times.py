@@ -12,7 +12,7 @@ from cluster_reconciler.executors.node.keeper.wall_time import last_stop
 from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed, Listing
-from cluster_reconciler.executors.providers.remote.machines.records import Records
+from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecords
 from cluster_reconciler.messages import AttemptIdentity, Lifecycle, RunId
 from cluster_reconciler.messages.addresses import group_of
 
@@ -66,7 +66,7 @@ class WallTimes:
     All methods except `left` run on the links' thread.
     """
 
-    def __init__(self, records: Records[Any], listing: Listing) -> None:
+    def __init__(self, records: LeaseRecords[Any], listing: Listing) -> None:
         self._records, self._nodes, self._listing = records, records.runner.nodes, listing
         self._ends: dict[AttemptIdentity, float] = {}
         """The wall time of each machine that was listed as alive.  Infinite if it has no limit."""

@@ -32,7 +32,7 @@ class Recorded(Output):
         assert self.flows.wait(DEADLINE_S)
         self.out += text + end
 
-    def say(self, text, end="\n", fit=True):
+    def inform(self, text, end="\n", fit=True):
         self.errors += text.splitlines()
 
 

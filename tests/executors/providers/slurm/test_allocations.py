@@ -8,7 +8,7 @@ import pytest
 from cluster_reconciler import CommandAddress
 from cluster_reconciler.executors.providers.common.ownership import ATTEMPT, DIGEST, NODE
 from cluster_reconciler.executors.providers.remote.batch.queue_poller import QueueRecord
-from cluster_reconciler.executors.providers.remote.machines.records import Records
+from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecords
 from cluster_reconciler.executors.providers.slurm.allocations import Allocations, TooLarge
 from cluster_reconciler.executors.providers.slurm.gangs import Gangs
 from cluster_reconciler.executors.providers.slurm.jobs import Job
@@ -57,7 +57,7 @@ def test_gang_members_get_no_address_while_the_slurm_host_list_is_incomplete():
 def test_a_gangs_slurm_job_is_cancelled_only_if_a_member_does_not_exit_by_itself(
     first_exits, is_cancelled
 ):
-    records = Records(QueueRecord, None, None)
+    records = LeaseRecords(QueueRecord, None, None)
     orders = SimpleNamespace(starter=None)
     gangs = Gangs(SimpleNamespace(records=records, listing=None, expiry=None, orders=orders))
     for index in range(2):

@@ -24,7 +24,7 @@ from cluster_reconciler.decider.invariants.lives import (
     check_put_back,
 )
 from cluster_reconciler.decider.invariants.plan import check_actions
-from cluster_reconciler.decider.invariants.pools import check_places
+from cluster_reconciler.decider.invariants.pools import check_assignments
 from cluster_reconciler.decider.steps import destroy, dispatch, start
 from cluster_reconciler.messages import CreateLease, EndCause, Fetched, NodeIntent, PlannedEffect
 from cluster_reconciler.messages.pools import Place
@@ -113,7 +113,7 @@ def in_a_pool(action):
     def run():
         world = World(job(count=2, reuse=True))
         world.exit("g.pool-0")
-        check_places(world.cluster.state, ReconcilePlan((action(world),), 1))
+        check_assignments(world.cluster.state, ReconcilePlan((action(world),), 1))
 
     return run
 

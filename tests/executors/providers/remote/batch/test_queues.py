@@ -127,7 +127,7 @@ def test_a_machine_that_can_never_start_fails_up_and_is_not_resubmitted(
 def test_scaling_down_cancels_a_queued_node_without_waiting_for_the_next_poll(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(queue_poller.QueuePoller, "news_in", lambda *_: 3600)
+    monkeypatch.setattr(queue_poller.QueuePoller, "seconds_to_next_lookup", lambda *_: 3600)
     scheduler = Scheduler(tmp_path, is_full=True)
     with running(scheduler, workers(2)) as cluster:
         until(lambda: wait_kinds(cluster) <= AT_SCHEDULER, "they are looked up")

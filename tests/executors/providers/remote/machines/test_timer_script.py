@@ -87,7 +87,7 @@ def test_an_unfetched_result_shortens_the_timer_only_on_a_machine_that_can_stop_
 
     def end_after(seconds):
         timer.renew(HOUR, None, 2)
-        timer.owe(seconds)
+        timer.hold_result(seconds)
         timer.extend(HOUR)
         return int(orders.read_text().split()[0]) - 1000
 

@@ -1,7 +1,7 @@
 """Tracks which task has its turn on which machine of a pool.  See `LendsMachines`.
 
 A source knows only machines.  A task's calls reach it under the identity of the machine, whose node
-meanwhile works in the task's directory.  `node/places.py` is the other end.
+meanwhile works in the task's directory.  `node/task_directories.py` is the other end.
 
 Each turn is also noted in a file beside the run's lock, for a takeover without the state file.  The
 machine could not tell then: it may be stopped or silent.
@@ -23,7 +23,7 @@ from cluster_reconciler.messages.ids import POOL
 from cluster_reconciler.messages.pools import Place, Turn
 
 
-class Places:
+class TaskMachines:
     """Maps the tasks of a pool to the machines that they borrow.
 
     Any thread may call it, but calls for one task must not overlap.
@@ -31,16 +31,16 @@ class Places:
 
     def __init__(self, kind: ProviderKind, ownership: Ownership) -> None:
         self._kind, self._ownership = kind, ownership
-        self._places: dict[AttemptIdentity, Place] = {}
+        self._assignments: dict[AttemptIdentity, Place] = {}
         self.tasks: dict[AttemptIdentity, AttemptIdentity] = {}
         """The current task of each machine."""
 
     def __contains__(self, identity: AttemptIdentity) -> bool:
-        return identity in self._places
+        return identity in self._assignments
 
     def add(self, task: AttemptIdentity, assignment: Place) -> None:
         """Record that the task now runs on a pool's machine."""
-        self._places[task] = assignment
+        self._assignments[task] = assignment
         self.tasks[self.machine(task)] = task
 
     def remove(self, task: AttemptIdentity) -> None:
@@ -48,7 +48,7 @@ class Places:
         machine = self.machine(task)
         self.drop_note(machine)
         self.tasks.pop(machine, None)
-        del self._places[task]
+        del self._assignments[task]
 
     def note(self, turn: Turn) -> None:
         """Record a turn in a file, before the task's directory is created.
@@ -85,7 +85,7 @@ class Places:
     def machine(self, identity: AttemptIdentity) -> AttemptIdentity:
         """Return the attempt that owns a task's machine.  Any other attempt is returned
         unchanged."""
-        assignment = self._places.get(identity)
+        assignment = self._assignments.get(identity)
         return (
             identity
             if assignment is None
@@ -96,28 +96,28 @@ class Places:
         """Return the attempt that owns the machine on which `identity` runs, and that machine's
         lease id.
         """
-        assignment = self._places.get(identity)
+        assignment = self._assignments.get(identity)
         return self.machine(identity), lease_id if assignment is None else assignment.lease_id
 
     def was_used(self, machine: AttemptIdentity) -> bool:
         """Return whether other tasks have run on this machine before its current task."""
-        assignment = self._places.get(self.tasks.get(machine, machine))
+        assignment = self._assignments.get(self.tasks.get(machine, machine))
         return assignment is not None and assignment.is_later
 
     def lease_of(self, task: AttemptIdentity) -> LeaseFacts:
         """Return the task's lease.  Raises KeyError if the task has no machine."""
-        return self._places[task].lease_of(self._kind, task.attempt)
+        return self._assignments[task].lease_of(self._kind, task.attempt)
 
     def with_tasks(self, machines: Iterable[ListedLease]) -> Iterator[ListedLease]:
         """Yield each machine's lease with its recorded turn, followed by its current task's
         lease."""
-        places = self._places.copy()
+        assignments = self._assignments.copy()
         tasks = self.tasks.copy()
         for machine in machines:
             turn = self._noted(machine)
             yield replace(machine, turn=turn) if turn else machine
             task = tasks.get(machine.identity, machine.identity)
-            assignment = places.get(task)
+            assignment = assignments.get(task)
             if assignment and assignment.lease_id == machine.lease.lease_id:
                 lease = assignment.lease_of(self._kind, task.attempt)
                 yield ListedLease(task, lease, machine.state, machine.detail)

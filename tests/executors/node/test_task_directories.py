@@ -9,7 +9,7 @@ import pytest
 from cluster_reconciler.executors.code import tree_in
 from cluster_reconciler.executors.node.directories import NodeDirectories
 from cluster_reconciler.executors.node.files import note_start
-from cluster_reconciler.executors.node.places import begin_turn
+from cluster_reconciler.executors.node.task_directories import begin_turn
 from cluster_reconciler.executors.node.trees.delivery import deliver, delivered
 
 pytestmark = pytest.mark.process

@@ -15,8 +15,8 @@ import os
 import stat
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.keeper.logs import encoded, write_anew
-from cluster_reconciler.executors.node.keeper.presence import PLACE as PLACE  # noqa: PLC0414
+from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
+from cluster_reconciler.executors.node.keeper.presence import TASK_PREFIX as TASK_PREFIX  # noqa: PLC0414
 from cluster_reconciler.executors.node.machine import names_in, read_file, read_record
 from cluster_reconciler.executors.node.trees.delivery import CODE
 from cluster_reconciler.executors.node.trees.listing import BadStream, unpacked
@@ -43,7 +43,7 @@ def machine_of(name: str) -> str:
 
 def current_task_in(folder: str) -> str | None:
     """Return the name of the task directory that is currently using this node directory, if any."""
-    tasks = (name for name in names_in(folder) if name.startswith(PLACE))
+    tasks = (name for name in names_in(folder) if name.startswith(TASK_PREFIX))
     return next((name for name in tasks if os.path.islink(f"{folder}/{name}/work")), None)
 
 
@@ -58,7 +58,7 @@ def begin_turn(folder: str) -> None:
             raise OSError(f"another task has its files in {machine}")
         return
     if not read_record(machine, SETUP_FILE):
-        write_anew(f"{machine}/{SETUP_FILE}", encoded(_left_by_setup(machine)))
+        write_atomically(f"{machine}/{SETUP_FILE}", encoded(_left_by_setup(machine)))
     with suppress(FileExistsError):
         os.mkdir(folder, 0o700)
     _copy_records(machine, folder)
@@ -103,7 +103,7 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
         # A delivery would undo what the setup has done to the code.
         if any(listed.get(path, _FOLDER) != _FOLDER for path in code):
             raise OSError(f"the task has changed {lacking[0]}, and the setup other files of `copy`")
-        write_anew(f"{folder}/{CODE}.name", b"")
+        write_atomically(f"{folder}/{CODE}.name", b"")
     # Python would run the bytecode for the next task's module of the same size and second.
     caches = {
         os.path.join(os.path.dirname(path), _BYTECODE)
@@ -186,4 +186,4 @@ def _code_in(folder: str) -> dict[str, Entry]:
 def _copy_records(source: str, target: str) -> None:
     for name in _CODE_RECORDS:
         if os.path.exists(f"{source}/{name}"):
-            write_anew(f"{target}/{name}", read_file(f"{source}/{name}"))
+            write_atomically(f"{target}/{name}", read_file(f"{source}/{name}"))
