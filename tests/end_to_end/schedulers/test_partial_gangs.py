@@ -1,5 +1,7 @@
 """Gangs that get only a part of their machines.  Each cluster has GPUs for two members."""
 
+import re
+
 import pytest
 
 from tests.kits.schedulers.alice import alice_on
@@ -25,9 +27,9 @@ command = '''echo $WORLD_SIZE >> checkpoint; echo saved
 """
 
 
-def gangs(**counts):
+def gangs(keys="", **counts):
     texts = (GANG.replace("NAME", name).replace("COUNT", str(n)) for name, n in counts.items())
-    return 'unattended = "5m"\n' + "".join(texts)
+    return 'unattended = "5m"\n' + "".join(text + keys for text in texts)
 
 
 def until_logged(alice, words, times=1):
@@ -35,20 +37,23 @@ def until_logged(alice, words, times=1):
 
 
 def test_two_gangs_that_block_each_other_finish_with_their_checkpoints(kind, tmp_path):
+    # A gang that is a single Slurm job never holds only a part of its machines.
+    keys = 'sbatch = "--nodes=1"\n' if kind == "slurm" else ""
     with alice_on(kind, tmp_path) as alice:
         # given two gangs that run on half of the GPUs each
-        alice.write(gangs(a=1, b=1))
+        alice.write(gangs(keys, a=1, b=1))
         up = alice.up("--logs")
         until_logged(alice, "| saved", 2)
 
         # when each needs all of them
-        alice.write(gangs(a=2, b=2))
+        alice.write(gangs(keys, a=2, b=2))
         alice("apply --no-wait --yes")
 
         # then both get their turn, and go on from what they had saved, although it is no output
         assert up.outer.wait(400) == 0 and not alice.left()
         assert "so it gives back those of" in (log := alice.log.read_text())
-        assert "were removed with" not in log.partition("succeeded")[0]
+        # Only the first members had files on the machines that were given back.
+        assert not re.search("[ab]-0: .* were removed with", log)
         for name in "ab":
             assert (alice.folder / f"outputs/{name}-0/result").read_text() == "1\n2\n"
 
