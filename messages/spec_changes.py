@@ -114,7 +114,7 @@ def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:
     boot = spec.boot
     assert boot.lifecycle is not None, f"{spec.logical_node_id}: its machine keeps the whole spec"
     lifecycle = Lifecycle(restart_on=boot.lifecycle.restart_on, inputs=boot.lifecycle.inputs)
-    if boot.lifecycle.reuse:  # A task cannot run another setup on its place.
+    if boot.lifecycle.reuse:  # A task cannot run another setup on a reused machine.
         setup = boot.lifecycle.setup if is_pooled(spec) else ""
         lifecycle = replace(lifecycle, reuse=True, setup=setup)
     kept = BootSpec(boot.ssh_user, mounts=boot.mounts, lifecycle=lifecycle)

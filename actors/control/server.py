@@ -1,7 +1,7 @@
 """Answers on a run's socket.  Each client has a thread of its own, so none holds up another.
 
-An exec session is handed to its client as a descriptor.  It then needs no thread here, and no
-place among the clients.
+An exec session is handed to its client as a descriptor.  It then needs no thread here, and does
+not count as a client.
 """
 
 import os

@@ -189,7 +189,7 @@ class Machines:
             if is_active
             else f"provider {kind} answered with machine {machine}, which {other} still has"
         )
-        # Another attempt asks the provider anew; this one would be told the same for ever.
+        # Another attempt asks the provider anew; this one would always get the same answer.
         error = EffectError(reason, Disposition.ATTEMPT_ENDING)
         return OperationFailed(observation.operation, error)
 

@@ -1,1 +1,1 @@
-"""Status and events: turns the driver's state into what people and programs are told."""
+"""Status and events: turns the driver's state into reports for people and programs."""

@@ -353,7 +353,7 @@ class Assembly:
             identity = identity_in(record.run_id, record.logical_node_id, node.attempt)
             try:
                 provider.amend_lifecycle(identity, lifecycle)
-            except Exception as error:  # noqa: BLE001 - the other nodes must be told
+            except Exception as error:  # noqa: BLE001 - the other nodes must be updated
                 logger.warning("provider {}, amend_lifecycle: {}", kind, describe_error(error))
 
     def _reply(self, message: ExecutorResult | NodeObserved) -> None:

@@ -99,7 +99,7 @@ class SwarmListener:
         reconnect_grace: a member is lost after this time without a connection.
         clock: a monotonic clock, see `SystemClock`.
         allow_remote: whether it may listen on an address that other machines can reach.
-        advertise: the host that nodes are told, if it is not the one in `listen`.
+        advertise: the host that nodes connect to, if it is not the one in `listen`.
         hello_timeout: a connection without a valid hello is closed after this time.
         strangers_max: how many connections without a valid hello may be open.
 

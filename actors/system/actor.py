@@ -2,11 +2,11 @@
 
 pykka provides the actor and its mailbox.  But with pykka alone (4.5, `_actor.py`), an exception in
 handling a message ends the actor, a BaseException in one actor stops all actors, and messages that
-are told after a stop are lost.  Here:
+are sent after a stop are lost.  Here:
 
 - An exception in handling a message is logged with the message and given to `on_contained`, and
   the actor goes on.
-- A BaseException ends this actor only, and its watchers are told why.
+- A BaseException ends this actor only, and its watchers receive the reason.
 - A message that will not be handled is logged and counted.  Its sender sees no error.
 - With and without a thread, `_handle_envelope` handles each message.
 

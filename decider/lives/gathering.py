@@ -5,6 +5,11 @@
 
 Before each pass the driver stores what `advance` returns, and `rules.py` only reads
 `Gathering.released`.  See "Lives and jobs" in docs/design.md.
+
+The pause begins at a third of `gather_timeout` and doubles each time, up to a limit.  Jitter
+shortens it by up to half.  A machine that arrives in the second half of the pause ends it.  A
+machine that arrives earlier is given back, so that one of two gangs that block each other can go
+first.
 """
 
 from datetime import datetime, timedelta

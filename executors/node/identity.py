@@ -3,6 +3,10 @@
 No single fact tells a host from the others.  It may be renamed, copies of one image have one name
 and one machine id, and a reboot changes all that the kernel has drawn.  So each folder records the
 facts of its host, and a host takes the folder that agrees with it best.
+
+A folder matches by the boot and the network namespace (after a rename), else by the MAC address
+with the machine id or the name (after a reboot), else by the machine id, the name and the entry in
+`hosts` (after a change of the network card).
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 A directory with a `cluster.toml`, or the same in YAML or JSON, is a project.  Inside it, a run of
 another project is chosen only by its name, unless it was started there.  A directory that has never
 had a run gets the only one.
+
+A project's run is skipped if it was started outside the project from a file other than its
+`cluster.toml`.  A run that was started here from a file elsewhere is skipped if it was already up
+when this folder's own run ended, so that a second `down` does not end it.
 """
 
 import os

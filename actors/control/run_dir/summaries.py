@@ -1,4 +1,9 @@
-"""Makes the table of results from a status and the summaries that were fetched."""
+"""Makes the table of results from a status and the summaries that were fetched.
+
+A summary is ignored, with a note, if it is not a regular file inside the fetched folder, or if it
+comes from a `workdir` and is older than the job's last start.  A number that only repeats its
+setting in every row gets no column.
+"""
 
 import json
 import os

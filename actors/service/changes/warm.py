@@ -1,4 +1,9 @@
-"""Reruns jobs on the machines that `idle_timeout` has kept, repeating `setup` only if needed."""
+"""Reruns jobs on the machines that `idle_timeout` has kept, repeating `setup` only if needed.
+
+`setup` is repeated after a change of `setup`, `env` or an `env_file`.  After an edit in `copy`, it
+is skipped only if the edited files are scripts or configuration that no package manager reads, and
+each command of `setup` only installs or downloads without naming an edited file or its folder.
+"""
 
 import os
 import re

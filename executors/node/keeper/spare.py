@@ -3,6 +3,9 @@
 A fork of Python, with its namespaces and the pages that it copies, costs several times as much as
 a trivial task.  Only process 1 of a namespace stays, because only it knows that no process of the
 earlier task is left.  `providers/process/spares.py` decides which task it gets, or ends it.
+
+A keeper is not used again after an `exec`, or if its task has changed its mounts, limits, priority
+or cgroup.
 """
 
 from __future__ import annotations

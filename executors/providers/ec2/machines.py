@@ -1,4 +1,8 @@
-"""Implements `Machines` for EC2, with offers and prices."""
+"""Implements `Machines` for EC2, with offers and prices.
+
+An instance counts as gone at `shutting-down`, where billing ends, and as running in any unknown
+state.
+"""
 
 import math
 import secrets

@@ -1,6 +1,10 @@
 """The pod of a node: the user's template, with the group's keys and our own parts merged in.
 
 A node's `env` is not here.  It reaches the pod later, through the input of `kubectl exec`.
+
+`restartPolicy` is `OnFailure` for a group with `outputs`, so that they survive a killed container.
+The pods of a Kueue pod group are marked as not retriable, so that Kueue frees their quota once all
+have ended.
 """
 
 # ruff: noqa: S108  # the paths are those of a container

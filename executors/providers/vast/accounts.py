@@ -1,4 +1,9 @@
-"""Remembers which account rented each machine, because to other accounts it looks destroyed."""
+"""Remembers which account rented each machine, because to other accounts it looks destroyed.
+
+If a new API key does not find a machine, the machine counts as gone only if both keys belong to the
+same account.  Proving that takes `user_read` on both keys, or another machine of the old key that
+the new key finds.
+"""
 
 import hashlib
 import os
