@@ -387,9 +387,6 @@ def _conditions(
     concluded = life.result is not None and not outdated
     rests = concluded and is_gone
     has_machine = node.pending is not None or not holds_nothing(node)
-    # A member whose machine has stopped by itself may just have finished before the others.
-    is_on = life.runs or life.has_succeeded or is_unread(node)
-    in_step = not outdated and not life.is_setup and is_on
     done = life.has_succeeded and not life.may_run
     is_removed = node_id in desired.removed
     if spec is None:
@@ -423,27 +420,45 @@ def _conditions(
     if is_pooled(node.record.desired):
         facts[Condition.POOLED] = not is_gone
     if spec is not None and life.result is None and lifecycle_of(node).together:
-        count = desired.lives[spec.group_id].count if spec.group_id in desired.lives else 0
-        facts |= {
-            Condition.IN_STEP: in_step,
-            Condition.DONE: done and life.size == count,
-            Condition.MAY_BE_DONE: lifecycle_of(node).is_job
-            and not (outdated or life.is_setup)
-            and (life.may_run or life.has_succeeded),
-            Condition.EXHAUSTED: not outdated and is_exhausted(node, life),
-            Condition.OVERDRAWN: not outdated
-            and is_exhausted(node, life)
-            and life.tries > lifecycle_of(node).tries,
-            Condition.HAS_PROGRESS: life.has_progress and lifecycle_of(node).restart != "never",
-            Condition.WAS_PREEMPTED: life.may_be_excused,
-            Condition.PREPARED: _is_prepared(node, life, spec, now)
-            and not (outdated or must_leave(node, life, desired))
-            and not awaited(node, observed, desired),
-        }
+        facts |= _of_a_gang_member(node, spec, observed, desired, now, outdated=outdated)
     conditions = [condition for condition, holds in facts.items() if holds]
     return (
         conditions + _holding(node, has_machine) if lifecycle and lifecycle.together else conditions
     )
+
+
+def _of_a_gang_member(
+    node: ManagedNode,
+    spec: LogicalNodeSpec,
+    observed: ClusterState,
+    desired: ExpandedShape,
+    now: datetime,
+    *,
+    outdated: bool,
+) -> dict[Condition, bool]:
+    """Evaluate the conditions that apply only to a gang's member that has no result yet."""
+    life = node.life or Life()
+    # A member whose machine has stopped by itself may just have finished before the others.
+    is_on = life.runs or life.has_succeeded or is_unread(node)
+    in_step = not outdated and not life.is_setup and is_on
+    done = life.has_succeeded and not life.may_run
+    count = desired.lives[spec.group_id].count if spec.group_id in desired.lives else 0
+    return {
+        Condition.IN_STEP: in_step,
+        Condition.DONE: done and life.size == count,
+        Condition.MAY_BE_DONE: lifecycle_of(node).is_job
+        and not (outdated or life.is_setup)
+        and (life.may_run or life.has_succeeded),
+        Condition.EXHAUSTED: not outdated and is_exhausted(node, life),
+        Condition.OVERDRAWN: not outdated
+        and is_exhausted(node, life)
+        and life.tries > lifecycle_of(node).tries,
+        Condition.HAS_PROGRESS: life.has_progress and lifecycle_of(node).restart != "never",
+        Condition.WAS_PREEMPTED: life.may_be_excused,
+        Condition.PREPARED: _is_prepared(node, life, spec, now)
+        and not (outdated or must_leave(node, life, desired))
+        and not awaited(node, observed, desired),
+    }
 
 
 def _of_a_pool(

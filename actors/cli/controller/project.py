@@ -7,7 +7,7 @@ laptop whatever their path, and are left out of the mirror, as are the files of 
 import os
 import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from glob import escape
 from importlib.machinery import PathFinder
@@ -33,6 +33,7 @@ from cluster_reconciler.executors.node.trees.listing import Entry, Lister, Tree
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.secret_references import FILE_BYTES_MAX, is_read
+from cluster_reconciler.messages import RunNodeGroupSpec
 
 _ACCOUNT_KEYS = ("ssh_key", "kubeconfig")
 _ACCOUNTS = (".ssh", ".aws", ".kube", ".docker", ".config/vastai", ".vast_api_key", ".netrc")
@@ -133,13 +134,7 @@ def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> 
     plug_ins = set[str]()
     for group in loaded.shape.groups:
         code.add(group.shape.options.get("copy", ""))
-        for mount in (mount for mount in group.boot.mounts if mount.host_path[:1] == "/"):
-            data.add(mount.host_path)
-            if not (mount.readonly or full(mount.host_path) in of_host):
-                raise RequestRefused(
-                    f"what {group.group_id} writes in the mount {mount.container_path} would never "
-                    f"come home; add :ro and use outputs, or name an absolute path on {run.host}"
-                )
+        data |= _mounted_paths(group, run.host, lambda path: full(path) in of_host)
         secret_files |= {*group.boot.env_file}
         if lifecycle := group.boot.lifecycle:
             data |= {*lifecycle.inputs.values()}
@@ -184,6 +179,24 @@ def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> 
         clouds=_joined(sorted(used & {"vast", "ec2"}), run.clouds),
     )
     return Project(needs, ours(code), ours(data), frozenset(accounts))
+
+
+def _mounted_paths(
+    group: RunNodeGroupSpec, controller: str, is_on_controller: Callable[[str], bool]
+) -> set[str]:
+    """Return the host paths that the group mounts.
+
+    Raises RequestRefused for a writable mount of a path on the laptop.
+    """
+    paths = set[str]()
+    for mount in (mount for mount in group.boot.mounts if mount.host_path[:1] == "/"):
+        paths.add(mount.host_path)
+        if not (mount.readonly or is_on_controller(mount.host_path)):
+            raise RequestRefused(
+                f"what {group.group_id} writes in the mount {mount.container_path} would never "
+                f"come home; add :ro and use outputs, or name an absolute path on {controller}"
+            )
+    return paths
 
 
 def _runs_a_command(loaded: LoadedShape) -> bool:

@@ -127,7 +127,7 @@ class StoredRun:
         Raises RequestRefused.
         """
         typed = projects.typed_name(given.file)
-        start = file = given = run_identity.settled(given)
+        given = run_identity.settled(given)
         record = self._earlier
         stored = stored_in(self.folder)
         if record is None and not self._is_new:
@@ -136,24 +136,7 @@ class StoredRun:
             # The run returns to this file, so what was applied elsewhere does not hold.
             others = {name: content for name, content in record.files.items() if name != given.file}
             record = replace(record, files=others)
-        has_nodes = record is not None and (record.leaves_nodes or record.background)
-        if record is not None and not has_nodes and run_identity.is_foreign(given, record):
-            inform(
-                f"run {record.run_id} was last started from {record.file}; its rest is cleaned up"
-            )
-        elif not self._is_new and not (stored and stored.draining):
-            file, start = _resumed(given, record, stored or self.folder.last_status(), inform)
-            if stored is not None and (record is None or record.leaves_nodes):
-                _refuse_without_secrets(start, stored)
-            last = run_identity.stored_file(record) if record else None
-            restore_results(self.folder, (last or file).shape, inform)
-        if record is not None:
-            start = _with_earlier_providers(start, record, stored)
-        start = replace(
-            start, providers={k: entry.pinning() for k, entry in start.providers.items()}
-        )
-        for name in sorted(start.providers.keys() - file.providers.keys()):
-            inform(f"provider {name} is not in the file, and is still needed to end its machines")
+        file, start = self._merge_with_earlier_run(given, record, stored, inform)
         default = _background_unattended(start) if background else timedelta(0)
         times = unattended, file.unattended, default
         limit = next(span for span in times if isinstance(span, timedelta))
@@ -192,6 +175,38 @@ class StoredRun:
         if self.fault and background and self._is_new:
             raise RequestRefused(f"{self.fault}; make room, or set XDG_STATE_HOME")
         return file, replace(start, unattended=limit, finishes_jobs=finishes)
+
+    def _merge_with_earlier_run(
+        self,
+        given: LoadedShape,
+        record: RunRecord | None,
+        stored: Stored | None,
+        inform: Callable[[str], None],
+    ) -> tuple[LoadedShape, LoadedShape]:
+        """Return the shape file that is in effect, and the version of it to start the cluster with.
+
+        A resumed run also gets its lost results restored.  Raises RequestRefused.
+        """
+        start = file = given
+        has_nodes = record is not None and (record.leaves_nodes or record.background)
+        if record is not None and not has_nodes and run_identity.is_foreign(given, record):
+            inform(
+                f"run {record.run_id} was last started from {record.file}; its rest is cleaned up"
+            )
+        elif not self._is_new and not (stored and stored.draining):
+            file, start = _resumed(given, record, stored or self.folder.last_status(), inform)
+            if stored is not None and (record is None or record.leaves_nodes):
+                _refuse_without_secrets(start, stored)
+            last = run_identity.stored_file(record) if record else None
+            restore_results(self.folder, (last or file).shape, inform)
+        if record is not None:
+            start = _with_earlier_providers(start, record, stored)
+        start = replace(
+            start, providers={k: entry.pinning() for k, entry in start.providers.items()}
+        )
+        for name in sorted(start.providers.keys() - file.providers.keys()):
+            inform(f"provider {name} is not in the file, and is still needed to end its machines")
+        return file, start
 
     def _directory(self, file: str) -> str:
         """Return the start directory to record: the current one, or the original after a takeover.
