@@ -20,7 +20,7 @@ class Measure(StrEnum):
 
 
 class Figure(Struct, frozen=True):
-    """The definition of a figure, which is one line of the table."""
+    """The name, description and unit of one benchmark metric, shown as a row of `bench`'s table."""
 
     name: str
     measure: Measure
@@ -29,10 +29,10 @@ class Figure(Struct, frozen=True):
 
 
 class Value(Struct, frozen=True):
-    """The measured value of a figure."""
+    """The value measured for one benchmark metric at one cluster size."""
 
     figure: str
-    """The name of the figure."""
+    """The name of the benchmark metric that was measured, such as `full_pass`."""
     measure: Measure
     words: str
     unit: str
@@ -41,7 +41,9 @@ class Value(Struct, frozen=True):
     aim: float | None = None
     aim_is: str | None = None
     met: bool | None = None
-    """Always None, like `aim` and `aim_is`.  They remain because they are released JSON keys."""
+    """An obsolete field that is always None, as are `aim` and `aim_is`.  All three stay in the JSON
+    output for backward compatibility.
+    """
 
 
 FIGURES = (
@@ -99,6 +101,6 @@ FIGURES = (
 
 
 def value_of(name: str, nodes: int, value: float) -> Value:
-    """Return the measured value together with the description of its figure."""
+    """Build the result for the benchmark metric `name`, adding the metric's description and unit."""
     figure = next(figure for figure in FIGURES if figure.name == name)
     return Value(name, figure.measure, figure.words, figure.unit, nodes, value)

@@ -41,7 +41,9 @@ MB = 1e6
 
 
 def start_cost(nodes: int = NODES) -> dict[str, float]:
-    """Start this many idle local nodes, and return the time in seconds and the memory in MB."""
+    """Start `nodes` idle local nodes, and return the startup time (wall and CPU seconds) and the
+    memory per node (MB).
+    """
     with TemporaryDirectory(prefix="bench-") as folder:
         others = set(family([os.getpid()]))
         began, cpu = time.perf_counter(), time.process_time()
@@ -100,7 +102,9 @@ def _start(folder: Path, nodes: int, command: str, trace: Path | None = None) ->
 
 
 def _await_rest(done: Path, keeper: int) -> None:
-    """Wait until all is printed, and neither the keeper nor this process still works on it."""
+    """Wait until the node has finished printing, which it signals by creating the file `done`, and
+    both its keeper process and this process have stopped using CPU.
+    """
     deadline = time.monotonic() + LIMIT_S
     while time.monotonic() < deadline:
         is_printed, used = done.exists(), time.process_time() + _cpu(keeper)
@@ -131,7 +135,7 @@ def family(roots: Iterable[int]) -> Iterator[int]:
 
 
 def memory_of(pid: int) -> int:
-    """Return the process's PSS in bytes, which divides shared memory among its users."""
+    """Return the process's memory use in bytes, measured as proportional set size (PSS)."""
     return _bytes(pid, "smaps_rollup", "Pss")
 
 

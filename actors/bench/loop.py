@@ -22,25 +22,30 @@ _NOT_CONVERGED = "every effect was replied to, and the cluster is not converged"
 
 
 class Ready(Struct, frozen=True):
-    """The state and the desired shape of a converged cluster."""
+    """A snapshot of a benchmark cluster whose nodes are all ready: its actual and desired state."""
 
     state: ClusterState
     desired: ExpandedShape
 
 
 class Work(Struct, frozen=True):
-    """The cost of bringing a cluster to ready."""
+    """The number of messages and the time that it took to start all nodes of a benchmark cluster."""
 
     messages: int
     driver_seconds: float
-    """CPU time without the time to create the replies."""
+    """The driver's CPU time, excluding the time spent on simulating the provider's replies."""
     wall_seconds: float
-    """Wall time, including the time to create the replies.  `converge_reply_by_reply` creates them
-    twice."""
+    """The elapsed time, including the time spent on simulating the provider's replies.
+
+    `converge_reply_by_reply` builds each reply twice, and both times are included.
+    """
 
 
 class Loop:
-    """A driver with its message queue; `executors` stores its effects until they are answered."""
+    """Runs a driver on a plain message queue, without threads, for benchmarks.
+
+    The provider calls that the driver requests are collected in `executors` instead of being made.
+    """
 
     def __init__(self, shape: ClusterShape) -> None:
         self.executors = StubExecutors()
@@ -69,9 +74,10 @@ class Loop:
         return thread_time() - begun
 
     def converge_in_batches(self, first: object) -> float:
-        """Bring a new cluster to ready, and answer all waiting effects together.
+        """Send the driver the message `first`, then answer its provider calls in batches until all
+        nodes are ready.
 
-        Return seconds of CPU time, without the time to create the replies.
+        Return the CPU seconds used, excluding the time spent on building the answers.
         """
         spent = self.timed(first)
         while effects := self.executors.take():
@@ -80,9 +86,10 @@ class Loop:
         return spent
 
     def converge_reply_by_reply(self, first: object) -> float:
-        """Bring a new cluster to ready, and handle each reply before sending the next.
+        """Send the driver the message `first`, then answer its provider calls one at a time until
+        all nodes are ready.
 
-        Return seconds of CPU time, without the time to create the replies.
+        Return the CPU seconds used, excluding the time spent on building the answers.
         """
         replied: list[PlannedEffect] = []
         begun = thread_time()
@@ -106,17 +113,19 @@ class Loop:
     # What the driver wants done: this class is its host.
 
     def retire(self, _identity: AttemptIdentity) -> None:
-        """Do nothing: no data is kept for an attempt."""
+        """Do nothing, because the benchmark keeps no per-attempt data that would need cleaning up."""
 
     def tell_driver(self, message: object) -> None:
         """Add a message to the queue."""
         self.mailbox.append(message)
 
     def wake_at(self, _moment: datetime | None) -> None:
-        """Do nothing: every reply comes at once, so no timer is needed."""
+        """Ignore the request for a timer, because the benchmark answers every provider call at
+        once.
+        """
 
     def happened(self, _event: ClusterEvent) -> None:
-        """Do nothing: there are no subscribers."""
+        """Ignore the event, because nothing subscribes to events in the benchmark."""
 
     def pass_done(self, _generation: int, converged: bool) -> None:
         """Record whether the cluster has converged."""
@@ -124,7 +133,10 @@ class Loop:
 
 
 def converge(shape: ClusterShape, *, one_at_a_time: bool) -> tuple[Ready, Work]:
-    """Bring a new cluster to ready, with replies one at a time or in batches; return its cost."""
+    """Start all nodes of a simulated cluster, and return its final state and the time that took.
+
+    `one_at_a_time` delivers the simulated provider's replies singly instead of in batches.
+    """
     loop = Loop(shape)
     begun = perf_counter()
     how = loop.converge_reply_by_reply if one_at_a_time else loop.converge_in_batches

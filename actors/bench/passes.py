@@ -27,10 +27,11 @@ _NO_VALUES = (type, FunctionType, MethodType, ModuleType)
 
 
 def pass_cost(ready: Ready, *, turns: int, planned: int) -> dict[str, float]:
-    """Measure a full pass, a bare loop over the nodes and incremental planning, in microseconds.
+    """Time three things in microseconds: a reconcile pass over all nodes, a plain loop over the
+    nodes as a baseline, and replanning after one node is lost.
 
-    Other programs can only make a turn slower, so the minimum of all turns counts.  For planning, a
-    turn takes the median wall time of `planned` nodes, or of all if there are fewer.
+    Each is measured `turns` times and the fastest result counts, because other programs can only
+    add time.  One replanning result is the median wall time over up to `planned` different nodes.
     """
     state, desired = ready.state.copied(), ready.desired
     latest = max(node.ready_at for node in state.nodes.values() if node.ready_at is not None)
@@ -65,9 +66,9 @@ def pass_cost(ready: Ready, *, turns: int, planned: int) -> dict[str, float]:
 
 
 def bare_walk(state: ClusterState, wanted: Iterable[LogicalNodeId]) -> int:
-    """Look up each wanted node, and return how many have nothing pending.
+    """Look up each wanted node, and return how many have no operation pending.
 
-    Every pass that checks all nodes has to do at least this work.
+    This is the benchmark's baseline: the least work that a reconcile pass over all nodes must do.
     """
     nodes = state.nodes
     idle = 0
@@ -84,7 +85,10 @@ def _after_loss(
     now: datetime,
     node_id: LogicalNodeId,
 ) -> float:
-    """Return microseconds to plan after the loss of one node, then restore the state."""
+    """Mark one node as lost, and return how many microseconds the planner takes to react.
+
+    The node's state is restored afterwards.
+    """
     before = state.nodes[node_id]
     state.nodes[node_id] = observe(before, NodeLost("its power failed"), now, POLICY)
     planner.touch(node_id)
@@ -100,9 +104,9 @@ def _after_loss(
 
 
 def memory_cost(ready: Ready) -> dict[str, float]:
-    """Measure the bytes per node of the state, the desired shape and the incremental planner.
+    """Measure how many bytes per node the desired shape, the cluster state and the planner use.
 
-    A shared object is counted once: for the shape, or else for the state.
+    An object that several of them share is counted only for the first in that order.
     """
     nodes = len(ready.state.nodes)
     seen: set[int] = set()

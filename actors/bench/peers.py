@@ -31,15 +31,18 @@ from cluster_reconciler.actors.bench.stopwatch import quiet
 from cluster_reconciler.messages import SafetyTick, Trigger
 
 TURNS = 3
-"""Number of turns for the peer and for ours.  Each turn starts a new cluster."""
+"""How many times each tool in the benchmark comparison is measured, each time on a new cluster."""
 STEADY_PASSES = 5
-"""Number of passes to time in each turn after the cluster has converged."""
+"""How many idle reconcile passes are timed on each benchmark cluster once all its nodes run."""
 TRIAL_NODES = 3
 
 
 class OurCluster:
-    """Our driver on a plain queue.  Only it is timed, not the making of replies; each node takes
-    all steps: lease, bootstrap, swarm join and hand-over."""
+    """A simulated cluster managed by this project's driver, for benchmarking against other tools.
+
+    Only the driver is timed, not the simulated provider.  Each node goes through every startup
+    step: lease, bootstrap, swarm join and hand-over.
+    """
 
     def __init__(self, nodes: int) -> None:
         self.loop = Loop(shape_of(nodes, in_flight=nodes))
@@ -49,11 +52,11 @@ class OurCluster:
         return self.loop.converge_in_batches(Trigger())
 
     def steady(self) -> float:
-        """Return seconds of CPU time for a trigger and its pass; call `converge` first."""
+        """Return the CPU seconds of one reconcile pass with nothing to do.  Call `converge` first."""
         return self.loop.timed(Trigger())
 
     def full_pass(self) -> float:
-        """Return seconds of CPU time for a safety tick and its pass over every node."""
+        """Return the CPU seconds of one periodic reconcile pass, which checks every node."""
         return self.loop.timed(SafetyTick())
 
     def close(self) -> None:
@@ -61,27 +64,27 @@ class OurCluster:
 
 
 class Side(Protocol):
-    """A cluster of another tool that the benchmark measures.  It starts without nodes."""
+    """The interface through which the benchmark measures a tool's cluster, which starts empty."""
 
     def converge(self) -> float:
         """Start all nodes and return seconds of CPU time; call this only once."""
 
     def steady(self) -> float:
-        """Return seconds of CPU time for one pass with nothing to do; call `converge` first."""
+        """Return the CPU seconds of one reconcile pass with nothing to do.  Call `converge` first."""
 
     def close(self) -> None:
         """Release all resources."""
 
 
 class Peer(Struct, frozen=True):
-    """The reconciler of another tool."""
+    """Another tool, such as Ray or Dask, that the benchmark compares this project with."""
 
     name: str
-    """The name of the other tool's Python package."""
+    """The Python package name of the tool to compare with, such as `ray`."""
     install: str
-    """The requirement to install with pip."""
+    """The pip requirement that installs the tool to compare with, such as `ray>=2.60`."""
     begin: Callable[[int], Side]
-    """Create a cluster for a number of nodes."""
+    """A function that creates the compared tool's benchmark cluster, given the number of nodes."""
 
 
 PEERS = (
@@ -91,15 +94,17 @@ PEERS = (
 
 
 class Times(Struct):
-    """The times of all turns of the peer or of ours, in seconds of CPU time."""
+    """The CPU times, in seconds, collected for one tool over all repetitions of the benchmark."""
 
     converge: list[float] = []
     steady: list[float] = []
     full_pass: list[float] = []
-    """The times of our passes over every node.  The list is empty for another tool."""
+    """The CPU seconds of each reconcile pass that checked every node.  These are measured only for
+    this project, not for the tools that it is compared with.
+    """
 
     def add(self, cluster: Side) -> None:
-        """Measure one turn of a new cluster."""
+        """Time the startup of this new cluster and several idle passes, and record the results."""
         self.converge.append(cluster.converge())
         self.steady += [cluster.steady() for _ in range(STEADY_PASSES)]
 
@@ -107,7 +112,7 @@ class Times(Struct):
 def measure_peer(
     peer: Peer, nodes: int, progress: Callable[[str], None], ours: type[OurCluster] = OurCluster
 ) -> Compared | Missing:
-    """Benchmark another tool against ours, calling `progress` before each turn.
+    """Benchmark another tool against this project, calling `progress` before each repetition.
 
     Return `Missing` if the tool is not installed or does not work.
     """
@@ -136,7 +141,7 @@ def measure_peer(
 
 
 def compared(peer: str, version: str, nodes: int, theirs: Times, ours: Times) -> Compared:
-    """Return the medians and ratios of the peer's times and ours."""
+    """Summarize the benchmark times of another tool and of this project as medians and ratios."""
     converge, steady = median(theirs.converge), median(theirs.steady)
     ours_converge, ours_steady = median(ours.converge), median(ours.steady)
     full_pass = median(ours.full_pass)

@@ -21,7 +21,7 @@ from typing import Any
 
 
 class _NoScheduler:
-    """Replaces the connection to the scheduler."""
+    """A stub for the connection to Dask's scheduler, which the benchmark does not start."""
 
     async def retire_workers(self, workers: list[Any]) -> None:
         """Do nothing: the workers run no tasks."""
@@ -55,7 +55,7 @@ class DaskCluster:
         return self._measured(self._scale())
 
     def steady(self) -> float:
-        """Return seconds of CPU time for one pass with nothing to do; call `converge` first."""
+        """Return the CPU seconds of one reconcile pass with nothing to do.  Call `converge` first."""
         return self._measured(self._correct())
 
     def close(self) -> None:

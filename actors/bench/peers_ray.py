@@ -26,7 +26,7 @@ from typing import Any
 WORKER = "worker"
 HEAD = "head"
 PASSES_MAX = 10
-"""Limit for `converge`, which normally needs three passes."""
+"""The most reconcile passes that Ray may take to start all instances.  It normally needs three."""
 
 _MODULES = {
     "manager": "ray.autoscaler.v2.instance_manager.instance_manager",
@@ -44,7 +44,7 @@ _MODULES = {
 
 
 class _World:
-    """Replaces the scheduler, cloud provider, installer and cluster around Ray's reconciler."""
+    """Simulates the scheduler, cloud provider, installer and cluster that Ray's reconciler uses."""
 
     def __init__(self, ray: SimpleNamespace, nodes: int) -> None:
         self._ray = ray
@@ -52,7 +52,8 @@ class _World:
         self._status = ray.instance.Instance
         self._requested: list[tuple[str, int]] = []
         self._names: dict[str, str] = {}
-        """Cloud names of the instances, by the reconciler's ids."""
+        """Maps the id that Ray's reconciler gives each instance to its name in the simulated cloud.
+        """
         self._installing: list[str] = []
         self.running = 0
         """Number of instances that the reconciler reports as running."""
@@ -62,7 +63,7 @@ class _World:
         self._join(HEAD, "instance-0", {"node:__internal_head__": 1.0})
 
     def schedule(self, request: Any) -> object:  # noqa: ANN401 - a type of Ray
-        """Replace the scheduler: request the missing workers."""
+        """Act as Ray's scheduler: return a reply that asks to launch the missing workers."""
         reply = self._ray.scheduler.SchedulingReply()
         missing = self._nodes + 1 - len(request.current_instances)
         if missing > 0:
@@ -71,11 +72,13 @@ class _World:
         return reply
 
     def launch(self, shape: dict[str, int], request_id: str) -> None:
-        """Replace the cloud provider: store the request for `do_as_asked`."""
+        """Act as Ray's cloud provider: queue a launch request, which `do_as_asked` later fulfils."""
         self._requested.append((request_id, shape[WORKER]))
 
     def notify(self, events: Iterable[Any]) -> None:
-        """Replace the installer: store instances for `do_as_asked`, and count the running ones."""
+        """Handle Ray's instance status events: remember the names of new instances, queue those
+        that await installation, and count those that are running.
+        """
         for event in events:
             if event.new_instance_status == self._status.ALLOCATED:
                 self._names[event.instance_id] = event.cloud_instance_id
@@ -116,7 +119,7 @@ class _World:
 
 
 class RayCluster:
-    """Ray's reconciler with its storage in memory, connected to a `_World`."""
+    """Runs the reconciler of Ray's autoscaler against a simulated cloud, for benchmarking."""
 
     def __init__(self, nodes: int) -> None:
         # Imported by name, because the type checker runs without the peers installed.
@@ -146,7 +149,7 @@ class RayCluster:
         return spent
 
     def steady(self) -> float:
-        """Return seconds of CPU time for one pass, which has nothing to do after `converge`."""
+        """Run one pass of Ray's reconciler, and return the CPU seconds that it took."""
         begin = time.thread_time()
         self._reconcile(
             instance_manager=self._manager,

@@ -32,13 +32,15 @@ from cluster_reconciler.messages import (
 
 STOP = timedelta(seconds=10)
 RESTED = timedelta(hours=1)
-"""Longer than any backoff, and than the time after which a ready node counts as stable."""
+"""How far the benchmark advances the clock so that every retry backoff has expired and every ready
+node counts as stable.
+"""
 SECONDS_MAX = 600
 """Time limit for every wait, so that the bench cannot hang."""
 
 
 class ShiftedClock(SystemClock):
-    """The clock of production, which can also be moved forward."""
+    """A real-time clock that a benchmark can also move forward, to skip delays."""
 
     def __init__(self) -> None:
         self._ahead = 0.0
@@ -50,9 +52,11 @@ class ShiftedClock(SystemClock):
 
 
 class Production:
-    """A driver with its actor, host, timers and optional trace file.
+    """A benchmark harness that runs the driver with the same actor, timers and tracing as a real
+    run, but with simulated providers.
 
-    With `ManualTimers` it has no threads: the caller runs it with `actor.pump_one` and `skip`.
+    With `ManualTimers` no threads are used: the caller advances it with `actor.pump_one` and
+    `skip`.
     """
 
     def __init__(
@@ -64,7 +68,11 @@ class Production:
         ready: Ready | None = None,
         trace: Path | None = None,
     ) -> None:
-        """Start with the cluster `ready`, which must have the same shape, or with no nodes."""
+        """Create a driver for `shape`, starting from the cluster snapshot `ready` or else with no
+        nodes.
+
+        The snapshot must have been made from the same shape.
+        """
         self.clock = ShiftedClock()
         self.timers = timers(self.clock)
         self.system = ActorSystem("bench", self.clock)
@@ -87,7 +95,7 @@ class Production:
         self.host.connect(self.actor, self.driver, cast(Executors, self.executors), self.writer)
 
     def reply(self, effect: PlannedEffect) -> None:
-        """Send the replies to this effect."""
+        """Send the driver simulated replies which say that this provider call has succeeded."""
         for reply in replies_to(effect):
             self.actor.tell(reply)
 
@@ -97,7 +105,7 @@ class Production:
         self.actor.tell(NodeObserved(node, attempt, NodeLost("its power failed")))
 
     def skip(self, span: timedelta) -> None:
-        """Move the clock forward and fire the timers that are due; only without threads."""
+        """Move the clock forward and fire the timers that are due.  This requires `ManualTimers`."""
         assert isinstance(self.timers, ManualTimers), "the time of threads passes by itself"
         self.clock.skip(span)
         self.timers.fire_due()
@@ -129,7 +137,9 @@ class Production:
 
 
 class _Replier(ContainedActor):
-    """An actor that replies to effects in its own thread."""
+    """An actor that answers the driver's provider calls with simulated successes, on its own
+    thread.
+    """
 
     def __init__(self, production: Production) -> None:
         super().__init__(production.system, "replies")
@@ -141,9 +151,9 @@ class _Replier(ContainedActor):
 
 
 def converge_with_actors(shape: ClusterShape) -> float:
-    """Return seconds of wall time until all nodes are ready.
+    """Start a simulated cluster, and return the elapsed seconds until all its nodes are ready.
 
-    The driver, the actor that replies to it and the timers each have their own thread.
+    The driver, the simulated provider and the timers each run on their own thread.
     """
     production = Production(shape, ThreadTimers)
     replier = _Replier(production)

@@ -34,25 +34,31 @@ T = TypeVar("T")
 LINES = 25
 PACKAGE = Path(__file__).resolve().parents[2]
 RATE = 1_000
-"""The requested number of repairs a second."""
+"""How many node failures per second the repair benchmark simulates."""
 _SHORT = timedelta(milliseconds=1)
 POLICY = RetryPolicy(initial_delay=_SHORT, max_delay=_SHORT, least_delay=_SHORT, jitter=0.0, seed=1)
 
 
 class _Losses:
-    """Loses nodes, and measures the time until the request to destroy each one's lease."""
+    """Simulates node failures, and measures how soon the driver asks to destroy each failed node's
+    machine.
+    """
 
     def __init__(self, production: Production) -> None:
         self._production = production
         self.lost_at: dict[LogicalNodeId, int] = {}
-        """When each node was reported lost, in nanoseconds.  `submit` removes it at the destroy."""
+        """The time, in nanoseconds, at which each node was reported lost.  An entry is removed when
+        the driver asks to destroy that node's machine.
+        """
         self.waited: list[int] = []
-        """Nanoseconds from each loss to its destroy."""
+        """For each lost node, the nanoseconds until the driver asked to destroy its machine."""
         self.handed_over = 0
-        """Number of attempts that were handed over."""
+        """The number of replacement nodes that have completed their startup."""
         self.driver_seconds = 0.0
-        """CPU time of the driver's thread at the latest hand-over.  Read in `submit`, because on
-        macOS no other thread can read it."""
+        """The CPU time that the driver's thread had used when a node last completed its startup.
+
+        The driver's thread records this itself, because on macOS no other thread can read it.
+        """
 
     def submit(self, effect: PlannedEffect) -> None:
         if isinstance(effect.command, DestroyLease):
@@ -63,14 +69,16 @@ class _Losses:
         self._production.reply(effect)
 
     def lose(self, node: LogicalNodeId) -> None:
-        """Report the node lost, once its previous repair is complete."""
+        """Wait until the node has recovered from any earlier failure, then report it as lost."""
         self._production.wait_ready(node, lambda: node not in self.lost_at)
         self.lost_at[node] = perf_counter_ns()
         self._production.lose(node)
 
 
 def repair_cost(ready: Ready, *, rate: int = RATE, seconds: float) -> dict[str, float]:
-    """Repair `rate` nodes a second for `seconds` seconds.  The delays are wall time."""
+    """Simulate `rate` node failures per second for `seconds` seconds, and return the driver's
+    repair rate, CPU use and reaction times (wall time).
+    """
     production = Production(ready.desired.shape, ThreadTimers, policy=POLICY, ready=ready)
     losses = _Losses(production)
     production.connect(losses.submit)
@@ -115,9 +123,10 @@ def far_apart(names: Sequence[T]) -> Iterator[T]:
 
 
 def event_cost(ready: Ready, *, events: int) -> dict[str, float]:
-    """Lose and repair `events` nodes in turn, and return the CPU times in microseconds.
+    """Simulate `events` node failures one after another, and return the CPU microseconds that the
+    driver needs to react to a failure and to replace the node.
 
-    The time of a whole repair includes creating the replies.
+    The time to replace the node includes simulating the provider's replies.
     """
     production = at_rest(ready)
     dispatched, repaired = [], []
@@ -136,7 +145,7 @@ def event_cost(ready: Ready, *, events: int) -> dict[str, float]:
 
 
 def at_rest(ready: Ready) -> Production:
-    """Return a driver for this cluster that has nothing left to do."""
+    """Build a driver from this cluster snapshot, run it until it is idle, and return it."""
     production = Production(ready.desired.shape, ready=ready)
     production.connect()
     production.actor.tell(SafetyTick())
@@ -147,7 +156,7 @@ def at_rest(ready: Ready) -> Production:
 
 
 def lose(production: Production, node: LogicalNodeId) -> None:
-    """Report that the node is lost, and handle messages until the driver requests the destroy."""
+    """Report the node as lost, and run the driver until it asks to destroy the node's machine."""
     pump, effects = production.actor.pump_one, production.executors.effects
     production.lose(node)
     while not effects:
@@ -157,7 +166,7 @@ def lose(production: Production, node: LogicalNodeId) -> None:
 
 
 def repair(production: Production) -> None:
-    """Answer the driver until the lost node is ready again and stable."""
+    """Run the driver with simulated provider replies until a lost node is ready and stable again."""
     _rest(production)
     production.skip(RESTED)
     _rest(production)
@@ -165,14 +174,15 @@ def repair(production: Production) -> None:
 
 
 def _rest(production: Production) -> None:
-    """Handle messages and answer effects until none are left."""
+    """Run the driver, simulating replies to its provider calls, until it has nothing left to do."""
     while production.actor.pump_one() or production.executors.effects:
         for effect in production.executors.take():
             production.reply(effect)
 
 
 def event_profile(ready: Ready, *, events: int, lines: int = LINES) -> list[ProfileLine]:
-    """Return the functions that take the most time themselves, slowest first.
+    """Profile the driver's reaction to node failures, and return the functions with the highest
+    self time, slowest first.
 
     The profiler reads the CPU clock at each call and return.  This makes functions with many calls
     look slower than they are.

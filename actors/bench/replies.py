@@ -66,12 +66,15 @@ def shape_of(nodes: int, *, in_flight: int | None = None) -> ClusterShape:
 
 
 def session_of(start: PlannedEffect) -> BootstrapSessionId:
-    """Return the id of the bootstrap session, which is different for each attempt."""
+    """Make up a session id for this simulated node startup, unique to the node's attempt."""
     return BootstrapSessionId(start.operation.attempt * 100)
 
 
 def outcome_of(effect: PlannedEffect) -> OperationOutcome:
-    """Return a successful outcome; a search for an existing lease finds none."""
+    """Return a simulated successful outcome for this provider call.
+
+    A call that only looks for an existing machine reports that there is none.
+    """
     match effect.command:
         case CreateLease(adopt_only=True):
             return LeaseAbsent()
@@ -95,7 +98,10 @@ def outcome_of(effect: PlannedEffect) -> OperationOutcome:
 
 
 def replies_to(effect: PlannedEffect) -> tuple[ExecutorResult | NodeObserved, ...]:
-    """Return the result of an effect, and for a started node also the message that it joined."""
+    """Return the messages that simulate the success of this provider call.
+
+    A call that starts a node also gets the message that the node has joined the cluster.
+    """
     result = ExecutorResult(effect.node, effect.operation, outcome_of(effect))
     if not isinstance(effect.command, StartBootstrap):
         return (result,)
@@ -104,7 +110,11 @@ def replies_to(effect: PlannedEffect) -> tuple[ExecutorResult | NodeObserved, ..
 
 
 class StubExecutors:
-    """Hands each effect to `submit`.  Without one it stores them, for the caller to reply."""
+    """Replaces the executors in benchmarks, so that no provider is called.
+
+    Each requested call goes to the `submit` callback if one is given, and is otherwise stored for
+    `take`.
+    """
 
     def __init__(self, submit: Callable[[PlannedEffect], None] | None = None) -> None:
         self.effects: list[PlannedEffect] = []
@@ -117,12 +127,12 @@ class StubExecutors:
         return effects
 
     def withdraw(self, _operation: OperationId) -> bool:
-        """Return False: the operation has already begun."""
+        """Refuse to withdraw the operation: this stub treats every operation as already started."""
         return False
 
     def expire(self, _operation: OperationId) -> bool:
-        """Return False: the operation has already begun."""
+        """Return False, which tells the driver that the timed-out operation had already started."""
         return False
 
     def retire(self, _attempt: NodeAttemptId) -> None:
-        """Do nothing: no data is kept for an attempt."""
+        """Do nothing, because this stub keeps no per-attempt data that would need cleaning up."""

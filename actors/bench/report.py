@@ -13,10 +13,10 @@ from cluster_reconciler.actors.bench.figures import Value
 
 
 class Machine(Struct, frozen=True):
-    """The machine on which the figures were measured."""
+    """A description of the machine on which the benchmark ran."""
 
     processor: str
-    """The model name; empty if unknown."""
+    """The CPU's model name, or an empty string if it is unknown."""
     cores: int
     """The number of cores that this process may use."""
     python: str
@@ -46,53 +46,62 @@ def _processor() -> str:
 
 
 class Compared(Struct, frozen=True):
-    """The benchmark comparison with one other tool, called the peer.
+    """The result of benchmarking this project against one other tool, such as Ray.
 
-    Times are medians in seconds of CPU time.  Ratios are the peer's time divided by ours.
+    Times are median CPU seconds.  Each ratio is the other tool's time divided by this project's.
     """
 
     peer: str
-    """The name of the other tool's Python package."""
+    """The Python package name of the tool that this project was compared with, such as `ray`."""
     version: str
     nodes: int
     converge_seconds: float
-    """The peer's time until all nodes of a new cluster run."""
+    """The CPU time that the compared tool, such as Ray, takes to start all nodes of a new cluster.
+    """
     ours_converge_seconds: float
-    """Our time until all nodes of a new cluster are ready."""
+    """The CPU time that this project takes to start all nodes of a new cluster."""
     converge_ratio: float
     steady_seconds: float
-    """The peer's time for one pass that finds nothing to do."""
+    """The CPU time that the compared tool takes for a reconcile pass that finds nothing to do."""
     ours_steady_seconds: float
-    """Our time for one pass after a trigger, which checks only nodes that have changed."""
+    """The CPU time that this project takes for an idle reconcile pass of the incremental kind,
+    which checks only changed nodes.
+    """
     steady_ratio: float
     ours_full_pass_seconds: float
-    """Our time for one pass after a safety tick, which checks every node.
+    """The CPU time that this project takes for a reconcile pass that checks every node.
 
-    Comparing this with `steady_seconds` is fairer, because the peer's pass also covers all nodes.
+    This is the fair counterpart of `steady_seconds`, because the compared tool also checks every
+    node.
     """
     full_pass_ratio: float
     aim: float | None = None
     met: bool | None = None
-    """Always None, like `aim`.  Both remain because they are released JSON keys."""
+    """An obsolete field that is always None, as is `aim`.  Both stay in the JSON output for
+    backward compatibility.
+    """
 
 
 class Missing(Struct, frozen=True):
-    """A peer that could not be measured here."""
+    """A tool that was left out of the benchmark comparison, because it is not installed or failed."""
 
     peer: str
-    """The name of the other tool's Python package."""
+    """The Python package name of the tool that could not be benchmarked."""
     install: str
-    """The requirement to install with pip."""
+    """The pip requirement that installs the missing tool, such as `ray>=2.60`."""
     reason: str
-    """Why it was not measured: it is not installed, or it failed."""
+    """The reason why the tool could not be benchmarked: it is not installed, or it failed."""
 
 
 class ProfileLine(Struct, frozen=True):
-    """The cost of one function in one event, from reporting a loss to requesting the destroy."""
+    """One row of the benchmark's profile: a function's calls and CPU time per node failure.
+
+    The profile covers the time from reporting the failure to the request to destroy the machine.
+    """
 
     function: str
     place: str
-    """File within the package and line number; empty for functions written in C."""
+    """The function's source location as `file:line`, or empty for a function written in C."""
     calls: float
     own_microseconds: float
     """Time in the function itself."""
@@ -107,11 +116,15 @@ class BenchReport(Struct, frozen=True, tag_field="type", tag="bench"):
     quick: bool
     """True if measured with few repeats (`--quick`)."""
     values: tuple[Value, ...]
-    """The measured figures, smallest cluster first.  Those of tracing and `local` come last."""
+    """The benchmark's measurements, smallest cluster first, followed by the measurements of tracing
+    and of real local nodes.
+    """
     peers: tuple[Compared, ...] = ()
     """The comparisons with other tools, which are made only with `--peers`."""
     missing_peers: tuple[Missing, ...] = ()
-    """Peers that `--peers` could not measure."""
+    """The tools that `--peers` could not compare with, because they are not installed or failed."""
     profile: tuple[ProfileLine, ...] = ()
-    """The profile of one event in the largest cluster; empty without `--profile`."""
+    """The CPU profile of handling a node failure in the largest cluster.  It is empty without
+    `--profile`.
+    """
     exit_code: int = 0

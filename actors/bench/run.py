@@ -20,8 +20,9 @@ from cluster_reconciler.messages import ClusterShape
 
 NODES = (1_000, 10_000, 100_000)
 TRACED_MAX = 1_000
-"""The largest cluster for the trace measurement.  The cost of tracing a message does not depend on
-the number of nodes, so it is measured with one size only."""
+"""The maximum number of nodes in the benchmark of tracing overhead.  One cluster size is enough,
+because the overhead per message does not depend on the number of nodes.
+"""
 GROWTH_FROM = 1_000
 
 Progress = Callable[[str], None]
@@ -29,20 +30,21 @@ Figures = Iterator[tuple[str, float]]
 
 
 class Wanted(Struct, frozen=True):
-    """The requested measurements."""
+    """The user's choice of which benchmarks to run, and at which cluster sizes."""
 
     nodes: tuple[int, ...] = NODES
     measures: frozenset[Measure] = frozenset(Measure) - {Measure.LOCAL}
     quick: bool = False
-    """Use fewer repeats, for rough figures."""
+    """Whether to repeat each benchmark fewer times, which is faster but less precise."""
     profile: bool = False
-    """Whether to profile one event in the largest cluster."""
+    """Whether to also profile the handling of a node failure, at the largest cluster size."""
 
 
 def measure(wanted: Wanted, progress: Progress) -> Iterator[Value | ProfileLine]:
-    """Yield each result as soon as it is measured.
+    """Run the requested benchmarks, and yield each result as soon as it is measured.
 
-    Figures come first, smallest cluster first, then the profile, tracing, and real nodes last.
+    The order is: simulated clusters from smallest to largest, the CPU profile, tracing overhead,
+    and real local nodes.
     """
     sizes = sorted(set(wanted.nodes))
     plan_with_few: float | None = None
@@ -79,7 +81,7 @@ def _values(nodes: int, figures: dict[str, float]) -> list[Value]:
 
 
 class _Size:
-    """Runs the measurements for one number of nodes, which share a ready cluster."""
+    """Runs the benchmarks for one cluster size, reusing one simulated cluster between them."""
 
     def __init__(self, nodes: int, wanted: Wanted, progress: Progress) -> None:
         self._nodes = nodes
@@ -89,7 +91,7 @@ class _Size:
         self._unlimited = shape_of(nodes, in_flight=nodes)
 
     def figures(self) -> Figures:
-        """Run the requested measurements and yield their figures."""
+        """Run the requested benchmarks, and yield the name and value of each metric."""
         wanted, repeats = self._measures, self.repeats
         if wanted & {Measure.PASS, Measure.PLAN}:  # Together, because their ratio is a figure too.
             ready = self.ready_for("full pass, planning after one event")
@@ -108,7 +110,9 @@ class _Size:
             yield from memory_cost(self.ready_for("memory of a node")).items()
 
     def ready_for(self, measurement: str) -> Ready:
-        """Return the ready cluster, and announce what is measured with it."""
+        """Report `measurement` as the current step, and return a fully started cluster to run it
+        on.
+        """
         ready = self._in_batches[0]
         self._report(measurement)
         return ready
@@ -118,7 +122,9 @@ class _Size:
 
     @cached_property
     def _in_batches(self) -> tuple[Ready, Work]:
-        """Return a converged cluster for the other measurements, and the cost of converging it."""
+        """Start a simulated cluster, answering provider calls in batches, and return its snapshot
+        and the time taken.  The result is cached, so that several benchmarks can share the cluster.
+        """
         self._report("converges in batches, no limit")
         return self._least(self._unlimited, one_at_a_time=False)
 
@@ -164,26 +170,27 @@ class _Size:
 
 
 LARGE_FROM = 10_001
-"""From this number of nodes on, slow measurements are repeated less."""
+"""The cluster size, in nodes, at or above which slow benchmarks are repeated fewer times."""
 
 
 class Repeats(Struct, frozen=True):
-    """The numbers of repeats for one cluster size."""
+    """The settings for how many times each benchmark is repeated at one cluster size."""
 
     converged: int
-    """How often a new cluster is brought to ready, for each way to do it."""
+    """How many times each variant of the cluster startup benchmark is repeated."""
     turns: int
-    """How often a full pass, a bare walk and planning after one event are measured."""
+    """How many times the benchmarks of a reconcile pass and of replanning are repeated."""
     planned: int
-    """Number of nodes for which planning is measured in each turn."""
+    """How many node failures are timed in each repetition of the replanning benchmark."""
     lost: int
-    """Number of nodes that are lost to measure or profile one event."""
+    """How many node failures are simulated to time or profile the driver's reaction to a failure.
+    """
     repair_seconds: float
-    """How long nodes are lost at a constant rate."""
+    """The duration of the repair benchmark, which simulates node failures at a constant rate."""
     traced_pairs: int
-    """Number of pairs of a run with a trace and a run without."""
+    """How many times the tracing benchmark compares a traced run with an untraced run."""
     traced_repairs: int
-    """Number of nodes that are lost in each of these runs."""
+    """How many node failures are simulated in each run of the tracing benchmark."""
 
 
 THOROUGH = Repeats(3, 101, 27, 300, 3.0, 5, 60)
@@ -192,7 +199,7 @@ QUICK = Repeats(1, 11, 27, 100, 1.0, 2, 10)
 
 
 def repeats_with(nodes: int, *, quick: bool) -> Repeats:
-    """Return the numbers of repeats for a cluster of `nodes` nodes."""
+    """Return how many times to repeat each benchmark for a cluster of `nodes` nodes."""
     if quick:
         return QUICK
     return LARGE if nodes >= LARGE_FROM else THOROUGH

@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 def took(work: Callable[[], object]) -> float:
-    """Return microseconds of CPU time for one call, in this thread."""
+    """Call `work` once, and return the microseconds of CPU time that this thread spent on it."""
     begun = thread_time_ns()
     work()
     return (thread_time_ns() - begun) / 1000
@@ -18,7 +18,10 @@ def took(work: Callable[[], object]) -> float:
 
 @contextmanager
 def quiet() -> Iterator[None]:
-    """Collect garbage before and after, not during the measurement."""
+    """Disable garbage collection during the block, so that it does not distort timings.
+
+    Garbage is collected before and after the block instead.
+    """
     gc.collect()
     was_on = gc.isenabled()
     gc.disable()

@@ -29,19 +29,23 @@ from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.messages import SafetyTick
 
 STRETCH = 10
-"""Number of messages that are timed together."""
+"""How many consecutive messages the tracing benchmark times as one batch."""
 
 
 class Stretch(NamedTuple):
-    """The cost of handling a few consecutive messages."""
+    """The CPU time that the driver took to handle one small batch of messages."""
 
     spent: int
-    """Nanoseconds of CPU time."""
+    """The nanoseconds of CPU time spent on handling this batch of messages."""
     messages: int
 
 
 def trace_cost(nodes: int, *, pairs: int, repairs: int) -> dict[str, float]:
-    """Measure tracing with a cluster of `nodes` nodes, of which `repairs` are lost and repaired."""
+    """Measure the overhead of writing a trace, and the speed of replaying it.
+
+    The workload starts `nodes` nodes and then replaces `repairs` of them.  It runs `pairs` times
+    with tracing and as often without.
+    """
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "trace.jsonl"
         runs = [_pair(nodes, repairs, path) for _ in range(pairs)]
@@ -61,15 +65,21 @@ def trace_cost(nodes: int, *, pairs: int, repairs: int) -> dict[str, float]:
 
 
 def of_a_message(runs: Sequence[Sequence[Stretch]]) -> float:
-    """Return nanoseconds per message, with the minimum of each stretch over all runs."""
+    """Return the average CPU nanoseconds per message.
+
+    All runs time the same batches of messages, and the fastest time of each batch is used.
+    """
     stretches = list(zip(*runs, strict=True))
     least: int = sum(min(stretch.spent for stretch in same) for same in stretches)
     return least / sum(stretch.messages for stretch in runs[0])
 
 
 def _pair(nodes: int, repairs: int, path: Path) -> tuple[list[Stretch], list[Stretch], float]:
-    """Alternate between an untraced run and a traced one.  Return the costs of both in the driver's
-    thread, and their ratio over all threads."""
+    """Run the same workload without and with tracing, interleaved.
+
+    Return the driver's CPU times without tracing, those with tracing, and the factor by which
+    tracing raises the CPU time of all threads together.
+    """
     path.unlink(missing_ok=True)  # Each run writes a new file, so that their costs are equal.
     plain: list[Stretch] = []
     traced: list[Stretch] = []
@@ -86,7 +96,11 @@ def _pair(nodes: int, repairs: int, path: Path) -> tuple[list[Stretch], list[Str
 
 
 def _run(nodes: int, repairs: int, trace: Path | None, stretches: list[Stretch]) -> Iterator[None]:
-    """Converge, then lose and repair nodes; yield after each stretch.  The last one closes."""
+    """Start a simulated cluster, then fail and replace `repairs` of its nodes.
+
+    After each batch of messages, append its CPU time to `stretches` and yield.  The final entry is
+    the time taken to shut down.
+    """
     production = Production(shape_of(nodes), trace=trace)
     production.connect(production.reply)
     production.actor.tell(SafetyTick())

@@ -79,12 +79,18 @@ class Options(argparse.Namespace):
     failed: bool
     unattended: Unattended | None
     report_to: int | None
-    """The pipe on which the reconciler of `up -d` reports its start."""
+    """The file descriptor of the pipe on which a background reconciler tells the `up -d` command
+    that launched it whether it has started.
+    """
     only_takes_over: bool
     handed_over: bool
-    """Whether this background reconciler reads a laptop's secrets from standard input."""
+    """Whether this background reconciler reads its secrets from standard input.  That is how a
+    reconciler on a controller host gets the secrets from the user's machine.
+    """
     finish: Path | None
-    """The folder of a run that `down` has found without a reconciler."""
+    """The state folder of a run to shut down.  `down` passes this hidden option to a new reconciler
+    when the run's own reconciler has died.
+    """
 
     run: str | None  # the subcommands for a running cluster
     names: list[str]
@@ -93,7 +99,9 @@ class Options(argparse.Namespace):
     all: bool
     timestamps: bool
     yes: bool
-    """Whether to rent without asking.  For `apply` and `gc`, it confirms the whole change."""
+    """Whether to skip the confirmation prompt before renting machines, applying a change (`apply`)
+    or removing machines (`gc`).
+    """
     dry_run: bool
     no_wait: bool
     abandon_outputs: bool
@@ -109,7 +117,9 @@ class Options(argparse.Namespace):
     open: bool
 
     tty: bool | None  # exec
-    """Whether `exec` allocates a terminal.  None means only if it is run from one."""
+    """Whether `exec` allocates a terminal for the command.  If None, it does so only when `exec`
+    itself runs in a terminal.
+    """
     stdin: bool
 
     files: list[str]  # validate and origin
@@ -258,7 +268,7 @@ def _add_trace_verbs(verb: _AddVerb, data: Parser) -> None:
 
 
 def _add_questions(verb: _AddVerb, data: Parser) -> None:
-    """Add the `offers` and `doctor` subcommands, which query the providers of a file."""
+    """Add the `offers` and `doctor` subcommands, which query the providers named in a shape file."""
     asks = Parser(add_help=False)
     waits = "how long a provider may take to answer; default: 1m"
     asks.add_argument("--timeout", type=duration, metavar="TIME", help=waits)
@@ -374,7 +384,7 @@ def _add_gc(parser: Parser) -> None:
 
 
 def _add_run(parser: Parser) -> None:
-    """Add the options of `run`.  Most correspond to the group keys with the same names."""
+    """Add the options of the `run` subcommand.  Most mirror a group setting of the shape file."""
     add = parser.add_argument
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="a program and its arguments")
     add("-n", "--count", type=count, default=1, metavar="N", help="how many nodes; default: 1")
@@ -508,7 +518,7 @@ def unattended(text: str) -> Unattended:
 
 
 def operation(text: str) -> str:
-    """Parse `op(3,1)` or `3,1`, and return the first form.  Raises ValueError."""
+    """Normalize an operation id, typed as `3,1` or `op(3,1)`, to `op(3,1)`.  Raises ValueError."""
     match = re.fullmatch(r"(?:op)?\(?(\d{1,20}),\s*(\d{1,20})\)?", text.strip())
     if match is None:
         raise ValueError
@@ -516,7 +526,7 @@ def operation(text: str) -> str:
 
 
 def host(text: str) -> str:
-    """Check an SSH host.  Raises ValueError."""
+    """Return the text unchanged if it is a valid SSH host name, or else raise ValueError."""
     from cluster_reconciler.executors.providers.remote.transport import host_names  # noqa: PLC0415
 
     host_names.parse_host(text)

@@ -30,7 +30,7 @@ from cluster_reconciler.actors.system.text import counted, joined_lines
 from cluster_reconciler.executors.provider import ProviderError
 
 PEER_NODES_MAX = 10_000
-"""The largest cluster on which other tools are measured, since they take minutes beyond that."""
+"""The maximum cluster size for benchmarking Ray and Dask, which take minutes on larger clusters."""
 
 Found: TypeAlias = Value | ProfileLine | Compared | Missing
 
@@ -45,7 +45,10 @@ PROFILE_COLUMNS = ("FUNCTION", "PLACE", "CALLS", "OWN", "WITH CALLED")
 
 
 def bench(options: Options, output: Output) -> int:
-    """Measure and print the report; return 0, 2 if real nodes fail, or the exit code for Ctrl-C."""
+    """Run the benchmarks, print the report, and return the exit code.
+
+    The code is 0 on success, 2 if the benchmark with real local nodes fails, and 130 after Ctrl-C.
+    """
     logger.remove()  # Writing a log would add to the measured times.
     machine = this_machine()
     measurements: list[Found] = []
@@ -85,7 +88,7 @@ def bench(options: Options, output: Output) -> int:
 
 
 def compare(nodes: int, progress: Progress) -> Iterator[Compared | Missing]:
-    """Benchmark each of the other tools against this one, on a cluster of `nodes` nodes."""
+    """Benchmark Ray and Dask against this project, on a cluster of `nodes` nodes."""
     from cluster_reconciler.actors.bench import peers  # noqa: PLC0415  # slow to import
 
     return (peers.measure_peer(peer, nodes, progress) for peer in peers.PEERS)

@@ -34,10 +34,10 @@ from cluster_reconciler.messages.money import dollars, expected_dollars
 
 
 def conformance(options: Options, output: Output) -> int:
-    """Run `doctor --conformance`.
+    """Run `doctor --conformance`, which tests a provider on real machines.
 
-    Returns 1 for a broken law or a leftover machine, and 6 if the spending limit stopped the
-    checks.
+    Return exit code 1 if a check fails or a machine is left behind, and 6 if the spending limit
+    stopped the checks.
     """
     with logging_to(output), ExitStack() as lasting:
         report = _report(options, output, lasting)
@@ -74,10 +74,11 @@ def _report(options: Options, output: Output, lasting: ExitStack) -> Conformance
 def _run(
     prepared: Prepared, laws: Sequence[str], options: Options, output: Output, lasting: ExitStack
 ) -> ConformanceReport:
-    """Check the laws, print each verdict, and return the report.
+    """Run the provider conformance checks named in `laws`, print each result, and return the
+    report.
 
-    Signals stay handled until `lasting` closes, so that the list of leftover machines is always
-    printed.
+    The signal handlers stay installed until `lasting` closes, so that Ctrl-C cannot keep the caller
+    from listing leftover machines.
     """
     run = prepared.run
     file = ReportFile(f"kind {prepared.kind}", *prepared.quote.lines[:2])

@@ -21,7 +21,9 @@ _PRIVATE = {
     "path": r"(?<![\w\]])~?/[^\s'\":,;)]+/[^\s'\":,;)]+",
     "key": r"(?=[A-Za-z+/]*\d)[A-Za-z0-9+/]{32,}=*",
 }
-"""The patterns to redact, by label.  They are broad, since a service's errors may hold anything."""
+"""The regular expressions for private data to redact from a report, keyed by the label that
+replaces each match.  They are broad, because a cloud's error messages may contain anything.
+"""
 _PATTERN = re.compile("|".join(f"(?P<{name}>{form})" for name, form in _PRIVATE.items()))
 
 
@@ -39,7 +41,11 @@ def _without_ipv6(match: re.Match[str]) -> str:
 
 
 class ReportFile:
-    """Appends each verdict to the report file at once, so that a kill loses no paid result."""
+    """The shareable report file of `doctor --conformance`.
+
+    The checks cost money, so each result is written immediately and survives if the process is
+    killed.
+    """
 
     def __init__(self, *about: str) -> None:
         """Create the file with a header.  Write errors are stored in `fault`, not raised."""
@@ -50,7 +56,7 @@ class ReportFile:
         self.add(f"doctor --conformance, {now:%Y-%m-%d %H:%M} UTC", versions, *about, "")
 
     def add(self, *lines: str) -> None:
-        """Append the lines."""
+        """Append the lines to the report file, with secrets and addresses redacted."""
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             with self.path.open("a", encoding="utf-8") as file:

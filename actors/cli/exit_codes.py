@@ -3,12 +3,15 @@
 DONE = 0
 """Success.  All jobs have succeeded, or after `down`, no known machine remains."""
 LEFT_OR_DIED = 1
-"""Machines are or may be left, outputs were not fetched, the reconciler does not answer, or there
-was an unexpected error.  `up` uses it whenever a machine remains.  Also: a copy has failed
-(`cp`), the results differ (`replay`), or a group would be refused (`offers`, `doctor`)."""
+"""The command has failed: machines may be left behind, outputs were not fetched, the reconciler
+does not answer, or there was an unexpected error.  `up` exits with this code whenever a machine
+remains.  So do `cp` if a copy fails, `replay` if the results differ, and `offers` and `doctor` if a
+group would be refused.
+"""
 INVALID = 2
-"""Wrong usage, an invalid file, an unknown run or node, a refused change, a declined price, or a
-run that could not be started."""
+"""The request was rejected: wrong usage, an invalid file, an unknown run or node, a refused change,
+a price that you declined, or a run that could not be started.
+"""
 HAS_CHANGES = 3
 """`plan --exit-code` has found changes."""
 NOT_CONVERGED = 4
@@ -16,13 +19,17 @@ NOT_CONVERGED = 4
 JOBS_FAILED = 5
 """A job has failed, or the run was ended before all had succeeded."""
 BUDGET_SPENT = 6
-"""The budget has stopped the run, or a start would spend the same total again."""
+"""The run was stopped because its budget is used up, or was not started because it would spend that
+budget a second time.
+"""
 NOT_RUN = 125
-"""`exec` itself has failed.  Its other codes are those of the command."""
+"""`exec` itself has failed.  In all other cases, `exec` exits with the code of the command that it
+ran.
+"""
 READER_GONE = 141
 """The reader of stdout has closed it.  Shells report the same code for SIGPIPE."""
 
 
 def after_signal(number: int) -> int:
-    """Return the code that shells report for a program that a signal ended, such as 130."""
+    """Return the shell's exit code for a process killed by this signal, such as 130 for SIGINT."""
     return 128 + number

@@ -38,7 +38,9 @@ if TYPE_CHECKING:
 
 _SESSIONS = {"exec": "commands", "cp": "files", "port-forward": "ports"}
 _READS_FILE = {"apply", "restart", "start", "scale"}
-"""The subcommands for which the reconciler reads the project, so the mirror must be current."""
+"""The subcommands that make the reconciler read the project's files.  The files are therefore
+uploaded to the controller host before these subcommands run.
+"""
 _INTERRUPTED = exit_codes.after_signal(signal.SIGINT)
 
 
@@ -104,11 +106,11 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
 
 
 def _applied_since(file: str, run: Controlled, options: Options) -> "Project | None":
-    """Load the shape file that the controller reports as the run's current one.
+    """Load the local shape file `file`, which the controller host says that the run now uses.
 
-    The controller must not choose which local files are read, so the file is loaded only if the
-    user has applied it from this machine.  Otherwise `apply` is refused, and other subcommands get
-    None.
+    A controller must not be able to make this machine read arbitrary files.  So if the user never
+    applied `file` from here, raise RequestRefused for `apply`, and return None for other
+    subcommands.
     """
     if file not in run.applied and options.verb == "apply":
         raise RequestRefused(f"the run now has the file {file!r}; name that or another to apply")
@@ -145,10 +147,10 @@ def _without_record(
 
 
 def _to_change(file: str, run: Controlled, options: Options) -> "Project | None":
-    """Load the project for a subcommand that changes the run.
+    """Load the project's shape file for a subcommand that changes the run, such as `scale`.
 
-    If the shape file is refused, `apply` raises RequestRefused.  Other subcommands get None, and
-    use the version that was applied last.
+    If the file cannot be used, raise RequestRefused for `apply`.  For other subcommands return
+    None, so that they use the last applied version.
     """
     try:
         return _project(file, run, starts=False)
@@ -224,7 +226,11 @@ def run(words: list[str], options: Options, output: Output) -> int:
 
 
 def _start(project: "Project", verb: requests.Verb, options: Options, output: Output) -> int:
-    """Mirror the project, forward the subcommand, and download the outputs of a finished run."""
+    """Upload the project to the controller host, run the subcommand there, and return its exit
+    code.
+
+    If the subcommand started a run that has now finished, also download the outputs.
+    """
     from cluster_reconciler.actors.cli.controller.outputs import awaits_fetch, look
 
     starts = options.verb in {"up", "run"}
@@ -254,9 +260,11 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
 
 
 def _refuse_unless_own(run: Controlled) -> None:
-    """Raise RequestRefused unless this machine started the controller's run of this file.
+    """Raise RequestRefused unless the run that is active on the controller host was started from
+    this machine.
 
-    Two machines may have different projects at the same path, which would then share a mirror.
+    The controller stores projects by path, so another machine's project at the same path would be
+    overwritten.
     """
     if not any(
         record.is_open and run.file in {record.file, *record.applied}
@@ -272,8 +280,8 @@ def _refuse_unless_own(run: Controlled) -> None:
 def _project(file: str, earlier: Controlled | None, *, starts: bool) -> "Project":
     """Load the shape file, and work out which files and secrets the controller needs for it.
 
-    An invalid file is refused before anything is mirrored: with a misspelt `env_file` key, the
-    secrets would be uploaded with the code.
+    An invalid file is rejected before any upload.  Otherwise a typo in the `env_file` key could
+    cause the secrets file to be uploaded as ordinary code.
     """
     from cluster_reconciler.actors.cli.controller.project import project_of
     from cluster_reconciler.actors.control.client.selection import hint
@@ -436,7 +444,9 @@ def ps(runs: list[Controlled], options: Options, output: Output) -> int:
 
 
 def forget(runs: list[Controlled], options: Options, output: Output) -> int:
-    """Carry out `gc --forget`, first deleting the local records of runs on those controllers."""
+    """Carry out `gc --forget HOST...`, after deleting this machine's records of the runs that use
+    one of those hosts as their controller.
+    """
     from cluster_reconciler.actors.cli.running.gc import gc
     from cluster_reconciler.executors.providers.common import abandoned
 

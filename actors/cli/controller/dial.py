@@ -72,10 +72,10 @@ def own_files(plug_ins: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 
 def _release(run: Controlled) -> str:
-    """Return the name of the release's installation folder on the controller.
+    """Return the name of the folder in which this program is installed on the controller host.
 
-    The name changes with the code, the installed libraries, and the run's Python, extras and
-    plug-ins.
+    The name is a checksum that changes with the program's code, its libraries, and the run's
+    Python, extras and plug-ins.
     """
     files = [full for _, full in own_files(run.plug_ins)]
     versions = [(stat.st_size, stat.st_mtime_ns) for stat in map(os.stat, sorted(files))]
@@ -85,9 +85,11 @@ def _release(run: Controlled) -> str:
 
 
 def _script(run: Controlled) -> bytes:
-    """Return the shell script that starts this release on the controller, or its installer.
+    """Return a shell script that starts this program on the controller host, or starts the
+    installer if this version is not installed there.
 
-    The script tries this machine's Python version first, because that needs no downloads.
+    The installer prefers the same Python version as on this machine, so that libraries can be
+    copied instead of downloaded.
     """
     versions = dict.fromkeys([f"3.{sys.version_info[1]}", "3", *(f"3.{n}" for n in range(11, 20))])
     pythons = " ".join(
@@ -102,7 +104,8 @@ def _script(run: Controlled) -> bytes:
 
 @contextmanager
 def connected(run: Controlled, inform: Callable[[str], None]) -> Iterator[Link]:
-    """Connect to the run's controller, install this release there if needed, and yield the link.
+    """Connect to the run's controller host, install this version of the program there if needed,
+    and yield the connection.
 
     Raises ControlError if connecting fails, or if the connection breaks during the block.
     """
@@ -131,10 +134,10 @@ def connected(run: Controlled, inform: Callable[[str], None]) -> Iterator[Link]:
 
 
 def _refuse_other_host(host: str, host_id: str) -> None:
-    """Raise NoAnswer if the host name now leads to another controller than when a run started.
+    """Raise NoAnswer if `host_id` differs from the id recorded when a run was started on `host`.
 
-    That controller would not know the run, so `down` would succeed and `up` would start a second
-    one.
+    The host name then points to a different controller, which does not know the run.  There, `down`
+    would falsely succeed and `up` would start a duplicate run.
     """
     for run in controlled_runs():
         if run.is_open and run.host == host and run.host_id not in {"", host_id}:
@@ -189,7 +192,10 @@ def _log_in(
 
 
 def _read_greeting(peer: socket.socket, seconds: float, login_output: list[str]) -> str:
-    """Read up to the controller's greeting and return it, adding earlier lines to the list."""
+    """Read lines from the socket until the controller's greeting arrives, and return the greeting.
+
+    Earlier lines, such as a login banner, are appended to `login_output`.
+    """
     deadline = time.monotonic() + seconds
     while MARK not in (line := _line_from(peer, deadline)):
         login_output += filter(None, [line])
@@ -208,7 +214,11 @@ def _line_from(peer: socket.socket, deadline: float) -> str:
 
 
 def _through_transport(run: Controlled, opened: ExitStack) -> socket.socket:
-    """Log in with the full ssh transport, and save its command line for faster logins later."""
+    """Log in to the controller host with the regular SSH transport, and return a connected socket.
+
+    The transport is slow to import, so its `ssh` command line is saved for later logins to run
+    directly.
+    """
     import asyncio
     from concurrent.futures import Future
 

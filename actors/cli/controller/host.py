@@ -93,7 +93,9 @@ class _Host:
                 stream.join(socket.create_connection(("127.0.0.1", self._dashboard)))
 
     def _shown(self, value: object) -> object:
-        """Convert the value to JSON data, with mirror paths turned back into the laptop's paths."""
+        """Convert the value to JSON data, replacing the paths of uploaded files on this controller
+        host with their original paths on the user's machine.
+        """
         text = json.dumps(msgspec.to_builtins(value))
         return json.loads(text.replace(json.dumps(self.mirror.root)[1:-1], ""))
 
@@ -103,7 +105,7 @@ class _Host:
         return f"{self._folder}/{kind}/{sha256(os.fsencode(path)).hexdigest()[:16]}"
 
     def _hold(self, paths: list[str], stream: Stream) -> None:
-        """Lock these mirror paths exclusively, and their parent folders in shared mode.
+        """Lock these uploaded project paths exclusively, and their parent folders in shared mode.
 
         The parents are locked because projects may be nested.  All commands lock in sorted order,
         so they cannot deadlock.
@@ -208,10 +210,10 @@ def _own_id() -> str:
 
 
 def main() -> None:
-    """Serve the laptop's requests over standard input and output until the connection closes.
+    """Serve requests from the user's machine over standard input and output until it disconnects.
 
-    Subcommands run on the main thread.  The link moves to other descriptors, so that child
-    processes cannot read or write it.
+    Subcommands run on the main thread.  The connection is moved to other file descriptors, so that
+    child processes cannot read or write it.
     """
     source = os.dup(0)
     sink = os.dup(1)

@@ -28,26 +28,30 @@ from cluster_reconciler.actors.control.run_dir.controlled import LAPTOP_RUN_IDS,
 
 
 class Mirror(Struct, frozen=True):
-    """Translates between the laptop's paths and their copies on the controller."""
+    """Translates between paths on the user's machine and their copies on the controller host."""
 
     host: str
     root: str
     directory: str
-    """The current directory on the laptop."""
+    """The current directory on the user's machine, where the command was typed."""
 
     def of(self, path: str) -> str:
-        """Return the controller's path for this absolute path of the laptop."""
+        """Return where the controller host keeps its copy of this absolute path of the user's
+        machine.
+        """
         return self.root + path.rstrip("/")
 
     def shown(self, text: str) -> str:
-        """Turn the mirror paths in this text or JSON back into the laptop's paths."""
+        """Replace the paths of the controller's copies in this text or JSON with the original paths
+        on the user's machine.
+        """
         for form in self.root, json.dumps(self.root)[1:-1]:
             text = text.replace(form, "")
         return text
 
 
 class _Standard(io.TextIOBase):
-    """Replaces a standard stream on the controller, and sends what is written to the laptop."""
+    """Replaces stdin, stdout or stderr on the controller host, and relays it to the user's machine."""
 
     encoding = ""
 
@@ -57,7 +61,9 @@ class _Standard(io.TextIOBase):
         self._descriptor = None if number else 0
 
     def lose_reader(self) -> None:
-        """Make `fileno` return a broken pipe, so that the subcommand sees its reader has gone."""
+        """Make `fileno` return a broken pipe, so that the running subcommand notices that nobody
+        reads its output any more.
+        """
         reader, writer = os.pipe()
         os.close(reader)
         self._descriptor = writer
@@ -125,7 +131,9 @@ def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
 
 
 def _run(shape: dict[str, Any], mirror: Mirror, options: Options, output: Output) -> int:
-    """Carry out a forwarded `run`, with the paths in its shape translated to the mirror."""
+    """Carry out the `run` subcommand on the controller host, after pointing the paths in `shape` at
+    the uploaded copies of the user's files.
+    """
     from cluster_reconciler.actors.cli.run import GROUP, in_folder
     from cluster_reconciler.actors.cli.running.reporting import reported
     from cluster_reconciler.actors.cli.up import detached

@@ -37,8 +37,8 @@ def facts() -> dict[str, str]:
 
 
 def main() -> None:
-    """Receive a release on standard input, and install it in the folder named by the last
-    argument.
+    """Receive this program's files on standard input, and install them in the folder named by the
+    last command-line argument.
     """
     folder = sys.argv[-1]
     threads = "t" * bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
@@ -49,7 +49,10 @@ def main() -> None:
         sys.stdout.buffer.flush()
 
     def read() -> bytes:
-        """Read input with a timeout, so that a vanished laptop does not leave the lock held."""
+        """Read a chunk of standard input, or return no bytes after a timeout.
+
+        The timeout keeps the installer from holding its lock forever if the sender disappears.
+        """
         return os.read(0, 2**18) if select.select([0], [], [], SILENCE_S)[0] else b""
 
     os.umask(0o077)
@@ -79,9 +82,10 @@ def _finish(folder: str, site: str, tree: Tree) -> None:
 
 
 def _remove_unused(folder: str) -> None:
-    """Delete the releases that are over a week old, unless any run is stored on this host.
+    """Delete the installed versions of this program that are over a week old.
 
-    A run's reconciler may import from its release at any time.
+    Nothing is deleted while this host has any run, because its reconciler may still import modules
+    from an old version.
     """
     releases = os.path.dirname(folder)
     with suppress(OSError):

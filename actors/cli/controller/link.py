@@ -39,7 +39,7 @@ def in_background(work: Callable[..., object], *arguments: object) -> threading.
 
 
 class Stream:
-    """A two-way stream of messages on a link.
+    """One of the two-way message streams that share a connection to or from a controller host.
 
     One thread may read, and any number may write.  Methods raise Broken once the stream is closed.
     """
@@ -133,7 +133,9 @@ class Link:
         self.accepted = SimpleQueue[Stream]()
         self.is_broken = threading.Event()
         self.host_id = ""
-        """The id of the controller's state directory, as sent in its greeting."""
+        """The random id that the controller sent on connecting, which identifies its state
+        directory.
+        """
         self._source, self._sink, self._is_host, self._broken = source, sink, is_host, broken
         self._numbers, self._writing = count(1), threading.Lock()
         self.reader = in_background(self._read)

@@ -15,7 +15,9 @@ from cluster_reconciler.actors.control.run_dir.projects import project_file
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 COMMAND = "exec sh -c 'read -r line; eval \"$line\"'"
-"""The remote command, which reads a script from standard input.  It works in any login shell."""
+"""The command that `ssh` runs on the controller host: it reads a one-line script from standard
+input and executes it.  The syntax works in any login shell.
+"""
 _BEGUN: dict[str, tuple[socket.socket, int]] = {}
 
 
@@ -25,9 +27,10 @@ def login_file(host: str) -> Path:
 
 
 def begin_early() -> None:
-    """Start logging in ahead of time if the current project has a run on a controller.
+    """Start `ssh` in the background if the current project has a run on a controller host, so that
+    the login overlaps with this program's startup.
 
-    An unused login exits when its input closes.
+    If the connection is never used, `ssh` exits when its input closes.
     """
     with suppress(Exception):  # The subcommand hits the same error, and reports it.
         for path in (default_state_dir() / "controllers").glob("*.json"):
@@ -37,9 +40,10 @@ def begin_early() -> None:
 
 
 def repeated(host: str, opened: ExitStack) -> socket.socket:
-    """Return a socket to the host, using the early login or the saved `ssh` command.
+    """Return a socket to the host, by running the `ssh` command that worked last time.
 
-    Closing `opened` kills the `ssh` process.  Raises OSError, ValueError or NotImplementedError.
+    If `begin_early` has already started that command, its process is reused.  Closing `opened`
+    kills the process.  Raises OSError, ValueError or NotImplementedError.
     """
     peer, pid = _BEGUN.pop(host) if host in _BEGUN else _spawned(host)
     opened.enter_context(peer)
@@ -49,7 +53,7 @@ def repeated(host: str, opened: ExitStack) -> socket.socket:
 
 
 def _spawned(host: str) -> tuple[socket.socket, int]:
-    """Start the saved `ssh` command, and return its socket and pid.
+    """Start the `ssh` command that last worked for this host, and return its socket and pid.
 
     The process has its own session, so it gets no Ctrl-C and cannot prompt on the terminal.
     """

@@ -77,22 +77,26 @@ def _names_in(folder: str) -> list[str]:
 def _copies_in(folder: str) -> list[str]:
     """Return the names of the checkpoint copies in the folder, oldest first.
 
-    Copies that were set aside or renamed are left out.
+    Only subfolders that still have their generated name are listed.
     """
     return [name for name in _names_in(folder) if re.fullmatch(COPY_NAME, name)]
 
 
 def _is_hidden(name: str) -> bool:
-    """Return whether the folder is hidden, as opposed to a node whose name starts with a dot."""
+    """Return whether this is the name of a hidden or temporary folder.
+
+    A node's output folder, such as `.train-0`, does not count as hidden even if it starts with a
+    dot.
+    """
     return name.startswith(".fetching-") or (name[0] == "." and not re.search(r"-\d+$", name))
 
 
 def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None:
-    """Keep an upload from overwriting or deleting results that the controller has fetched.
+    """Keep an upload from overwriting or deleting job results that are stored on the controller.
 
-    The uploaded tree may hold an older copy of a result, as when another shape file names it.
-    Those entries are dropped from `tree`.  Raises OSError, also if the tree is input data that
-    differs from the result.
+    Entries that lie inside a result folder are removed from `tree`, because they may be outdated
+    copies.  If `is_data` is set and such a file differs from the stored result, raise OSError.
+    Disk errors raise OSError too.
     """
 
     @cache
@@ -114,7 +118,7 @@ def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None
 
 
 def send_folder(folder: str, stream: Stream) -> None:
-    """Send the laptop the files that it lacks from this folder on the controller.
+    """Send a folder from the controller to the user's machine, skipping files that it already has.
 
     Raises OSError, BadStream and Broken.
     """
@@ -131,7 +135,9 @@ def send_folder(folder: str, stream: Stream) -> None:
 
 
 def key_of(folder: str) -> str:
-    """Return an id for an output folder that survives its move to `earlier/`.  Raises OSError."""
+    """Return an id for an output folder.  The id stays the same when the folder is moved, as when
+    it is archived under `earlier/`.  Raises OSError.
+    """
     origin = origins.read(folder)
     about = os.stat(folder)
     return origin.ids[0] if origin else f"{about.st_ino}-{about.st_mtime_ns}"
@@ -140,8 +146,8 @@ def key_of(folder: str) -> str:
 def look(link: Link, run: Controlled) -> Found:
     """Ask the controller whether the run is up, and which output folders it has.
 
-    A folder that has no origin record and also exists locally is left out: it was uploaded from
-    here, as an input or with the code.  Raises ControlError and Broken.
+    A folder that exists locally and has no record of the job that produced it is left out, because
+    it is an upload from this machine.  Raises ControlError and Broken.
     """
     remote = requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
     results = [
@@ -157,11 +163,11 @@ def is_over(link: Link, run: Controlled) -> bool:
 
 
 def awaits_fetch(link: Link, run: Controlled) -> bool:
-    """Return whether the run has ended with successful jobs that the user has not collected.
+    """Return whether the run has ended with successful jobs whose results are not downloaded yet.
 
-    A new start would repeat those jobs unnoticed.  An open record alone proves nothing, because an
-    interrupted start leaves one too.  The output folders are also checked, because the controller
-    forgets a run after a week but keeps its outputs.
+    Starting the run again would silently repeat those jobs.  The controller is asked, because the
+    local record looks the same after an interrupted start.  Its output folders count as evidence
+    too, because it forgets a run after a week but keeps the outputs.
     """
     for last in controlled_runs():
         if last.is_open and (last.path, last.name) == (run.path, run.name):
@@ -179,8 +185,8 @@ def _is_success(result: Result) -> bool:
 def _download_marker(result: Result) -> Path:
     """Return the path of the marker file which records that this result was downloaded.
 
-    The name includes the fetch time, because folders of the same fetch (as in `incomplete` and
-    `rescued`) differ only in that.
+    The name is a hash of the result's key and fetch time.  The key alone is not unique: a partial
+    copy and a rescued copy of the same outputs share it.
     """
     text = ascii((result.key, result.origin and result.origin["fetched_at"]))
     return default_state_dir() / "controllers/home" / sha256(text.encode()).hexdigest()
@@ -223,7 +229,8 @@ def download_outputs(
 
 
 def _remove_older_copies(result: Result, kept: set[str]) -> None:
-    """Delete the local checkpoints that this successful result or newer checkpoint supersedes.
+    """Delete a job's older local checkpoints, if the downloaded `result` is a newer checkpoint or
+    the job's successful output.
 
     Checkpoints whose keys are in `kept` stay, because the controller still has them.
     """
@@ -248,7 +255,7 @@ def _is_gone(result: Result) -> bool:
 
 
 class _Sender(Struct):
-    """Implements `base_folder.Sender` for a download from the controller."""
+    """Represents the controller during a download, so that the receiver can ask for file checksums."""
 
     stream: Stream
     reader: Reader
@@ -258,7 +265,7 @@ class _Sender(Struct):
         return self.reader.section()
 
     def keep_waiting(self) -> None:
-        """Do nothing, because the controller waits without a timeout."""
+        """Send no keep-alive message, because the controller never times out during a download."""
 
 
 def _bring(link: Link, result: Result, transfers: list[Transfer]) -> str:

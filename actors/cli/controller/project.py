@@ -47,7 +47,7 @@ class Project(Struct, frozen=True):
 
     run: Controlled
     code: frozenset[str]
-    """The folders that are uploaded with the ignore rules of `copy`."""
+    """The source folders to upload.  Ignored files, such as those in `.gitignore`, are skipped."""
     data: frozenset[str]
     """The files and folders that are uploaded in full, without ignore rules."""
     accounts: frozenset[str]
@@ -55,7 +55,7 @@ class Project(Struct, frozen=True):
     def trees(self, scratch: str) -> Iterator[tuple[str, Tree]]:
         """Yield each path to upload with its file listing, outer folders first.
 
-        Secrets and account files are left out.  Raises OSError and ProviderError.
+        Secrets and credentials such as `~/.ssh` are left out.  Raises OSError and ProviderError.
         """
         barred = set()
         secrets = (path for run in (self.run, *controlled_runs()) for path in run.secret_files)
@@ -80,10 +80,10 @@ class Project(Struct, frozen=True):
             yield top, lister.tree
 
     def _code_in(self, top: str) -> list[str]:
-        """List the files to upload from a code folder, without its data, outputs and secrets.
+        """List the files to upload from the source folder `top`, without data, outputs and secrets.
 
-        Symbolic links on the way to other parts of the project are left out too, because those
-        parts would be written through them.
+        A symbolic link is also skipped if a separately handled path of the project passes through
+        it, because the controller would otherwise write through the link.
         """
         others = {*self.data, *self.run.outputs, *self.run.secret_files}
         below = [os.path.relpath(path, top) for path in others if path.startswith(f"{top}/")]
@@ -94,9 +94,10 @@ class Project(Struct, frozen=True):
 
 
 def _add_what_git_knows(lister: Lister, top: str, paths: list[str], scratch: str) -> None:
-    """Add the list of copied files and the current Git commit to the upload.
+    """Add two metadata files to the upload of the folder `top`: its file list and its Git commit.
 
-    The mirror has no repository, so it would otherwise skip tracked files that match `.gitignore`.
+    The uploaded copy has no Git repository.  Without the list, the controller would skip tracked
+    files that match `.gitignore`.
     """
     name = os.path.basename(top)
     lister.tree.entries.append(Entry(f"{name}/.git", stat.S_IFDIR | 0o700))
@@ -110,10 +111,11 @@ def _add_what_git_knows(lister: Lister, top: str, paths: list[str], scratch: str
 
 
 def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> Project:
-    """Work out which files, secrets and libraries the shape needs on the controller.
+    """Work out which files, secrets and libraries the shape needs on the controller host.
 
-    `files` is `Loading.files`.  If `run.file` is empty, as for the `run` subcommand, all paths
-    refer to the laptop.  Raises RequestRefused.
+    `files` lists the files that were read to load the shape.  Absolute paths in a shape file refer
+    to the controller, but if `run.file` is empty, as for the `run` subcommand, all paths are local.
+    Raises RequestRefused.
     """
     file = full_name(loaded.file)
     tree = read_document(file).tree
@@ -204,7 +206,10 @@ def _runs_a_command(loaded: LoadedShape) -> bool:
 
 
 def _joined(new: list[str], old: tuple[str, ...]) -> tuple[str, ...]:
-    """Merge new and old values without duplicates.  Nodes that still run may need the old ones."""
+    """Return the values of `new` followed by those of `old`, without duplicates.
+
+    A run's old settings are kept because nodes that were started earlier may still need them.
+    """
     return tuple(dict.fromkeys([*new, *old]))
 
 

@@ -14,7 +14,9 @@ from cluster_reconciler.actors.control import errors
 
 T = TypeVar("T")
 MARK = "cluster-reconciler-controller:"
-"""The prefix of the controller's greeting.  Any output before it comes from a login script."""
+"""The prefix of the first line that this program prints on a controller host.  It separates the
+program's output from anything that login scripts print.
+"""
 EXIT, INTERRUPT, READER_GONE = 0, b"\x03", b"\x04"
 """The control codes on the stream of a forwarded subcommand.
 
@@ -28,12 +30,14 @@ class _Request(Struct, frozen=True, tag=True):
 
 
 class Begin(_Request, frozen=True):
-    """The first request on a connection, which gives the user's directory.  It gets no reply."""
+    """The first request to a controller, which gives the user's working directory and gets no
+    reply.
+    """
 
     host: str
     directory: str
     project: str
-    """The shape file of the project that contains the directory, or empty if there is none."""
+    """The path of the shape file for the user's working directory, or empty if there is none."""
 
 
 class Secrets(_Request, frozen=True):
@@ -42,17 +46,18 @@ class Secrets(_Request, frozen=True):
     variables: dict[str, str]
     files: dict[str, bytes]
     written: dict[str, str]
-    """Maps each secret file to its path as written in the shape file (empty if that is relative).
+    """Maps the local path of each secret file to the path as the shape file spells it, such as
+    `~/key`.  The value is empty if the shape file uses a relative path.
     """
     keys: dict[str, str]
     """The environment variables that hold the API keys of cloud providers."""
 
 
 class Hold(_Request, frozen=True):
-    """Asks the controller to lock these paths of the mirror.
+    """Asks the controller to lock its copies of these project paths against other commands.
 
-    Each reply names a path whose lock is being waited for.  An empty reply means that all are
-    locked.
+    The controller replies with each path that it has to wait for, and with an empty string once it
+    holds all locks.
     """
 
     paths: list[str]
@@ -72,18 +77,23 @@ class Verb(_Request, frozen=True):
     options: dict[str, Any] = {}
     """Option values that override those parsed from `words`."""
     paths: dict[str, str | list[str]] = {}
-    """Overrides for options that hold paths, which the controller translates to its mirror."""
+    """Option values that are paths on the user's machine, by option name.  The controller replaces
+    each with the path of its uploaded copy.
+    """
     command: dict[str, Any] | None = None
     """The shape that the `run` subcommand has built, or None for other subcommands."""
     terminals: list[bool] = []
-    """Whether the laptop's stdin, stdout and stderr are terminals.
+    """Whether each of the user's stdin, stdout and stderr is a terminal.
 
-    `forward` fills in this field and the following ones.
+    `relay.forward` fills this in when it sends the request, along with `environment`, `encoding`
+    and `local_runs`.
     """
     environment: dict[str, str] = {}
     encoding: str = ""
     local_runs: list[int] = []
-    """The ids of the laptop's own runs, whose machines `gc` must leave alone."""
+    """The ids of the runs that are managed on the user's own computer.  `gc` on the controller must
+    not remove their machines.
+    """
 
 
 class Runs(_Request, frozen=True):
@@ -93,9 +103,10 @@ class Runs(_Request, frozen=True):
 
 
 class Look(_Request, frozen=True):
-    """Asks whether a run is up and which output folders exist.  The reply is a `Found`.
+    """Asks the controller whether a run is up and which output folders exist.
 
-    If `names` is empty, only a run that is known to belong to `file` counts.
+    The run is identified by one of `names` or by its shape file, `file`.  A run whose identity
+    cannot be read yet matches only if `names` is not empty.  The reply is a `Found`.
     """
 
     file: str
@@ -133,7 +144,7 @@ Request = Begin | Secrets | Hold | Mirror | Verb | Runs | Look | Send | Ask | Se
 
 
 class Result(Struct, frozen=True):
-    """A folder of outputs on the host."""
+    """A folder of job outputs that is available for download from the controller host."""
 
     folder: str
     key: str
@@ -143,7 +154,8 @@ class Result(Struct, frozen=True):
 class Found(Struct, frozen=True):
     """The controller's report of whether a run is up, and of its output folders.
 
-    `is_up` is read first, so if it is false, `results` is complete.
+    The controller checks `is_up` before it lists the folders, so the list is complete for a run
+    that has ended.
     """
 
     is_up: bool

@@ -49,7 +49,10 @@ def _report(error: ControlError, options: Options, output: Output) -> int:
 
 
 def _later(name: str, *arguments: object) -> Verb:
-    """Return a wrapper for a function of `commands` that imports that module only when called."""
+    """Return a subcommand handler that calls the function `name` of the `commands` module.
+
+    The module is imported only when the handler runs, to keep startup fast.
+    """
 
     def run(options: Options, output: Output) -> int:
         from cluster_reconciler.actors.cli.controller import commands
@@ -93,7 +96,10 @@ def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | 
 
 
 def _lacks_nodes_on(hosts: list[str]) -> bool:
-    """Return whether `hosts` is not empty and this machine has abandoned no node on them."""
+    """Return whether the local list of abandoned nodes has no entry for any of these SSH hosts.
+
+    Return False if `hosts` is empty.
+    """
     from cluster_reconciler.executors.providers.common.abandoned import given_up
 
     return bool(hosts) and not any(node.login.host in hosts for node in given_up())
@@ -157,10 +163,10 @@ def whereabouts() -> tuple[Path | None, Path | None]:
 
 
 def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
-    """Return the records of the controller runs that the subcommand may refer to.
+    """Return the runs on a controller host that the command line may refer to.
 
-    All are on the same controller, which makes the final choice.  An empty list means that the
-    subcommand runs locally.
+    All returned runs are on the same controller, which picks one of them.  An empty list means that
+    the subcommand runs locally.
     """
     words = options.names if options.verb not in {"cp", "dashboard"} else []
     name = options.run or next((w for w in words[:1] if any(r.is_called(w) for r in runs)), None)
@@ -186,7 +192,9 @@ def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
 
 
 def _is_of_local_group(word: str, options: Options) -> bool:
-    """Return whether the first argument means a node or group, although a run has that name too."""
+    """Return whether the argument `word`, which matches the name of a run on a controller, should
+    instead be read as the name of a node or group.
+    """
     if options.verb in {"exec", "port-forward"} and not options.names[1:]:
         return True
     if options.verb in {"wait", "down", "fetch"} or not _has_local("runs"):
@@ -205,7 +213,10 @@ def _has_local(*kinds: str) -> bool:
 
 
 def _of_folder(runs: list[Controlled], here: Path | None, project: Path | None) -> list[Controlled]:
-    """Return the controller runs that belong to this directory, by the rules for local runs."""
+    """Return those of `runs` that a command typed in the directory `here` refers to by default.
+
+    Runs on a controller are matched by the same rules as local runs.
+    """
     folders = {here, project and project.parent}
     rules: list[Callable[[Controlled], bool]] = [
         lambda run: run.is_of(str(project)) and run.is_open,

@@ -19,7 +19,8 @@ Write = Callable[[bytes], object]
 
 
 def send_tree(tree: Tree, reader: Reader, write: Write) -> str:
-    """Upload the files that the controller lacks.  Return its error, or "" on success.
+    """Upload the files of `tree` that the controller lacks, and return the controller's error
+    message, or an empty string on success.
 
     Raises BadStream and OSError.
     """

@@ -25,7 +25,9 @@ from cluster_reconciler.actors.control.run_dir.folder import run_folders
 from cluster_reconciler.actors.system.text import counted, printable
 
 LINE_BYTES_MAX = 1024 * 1024
-"""The length at which a line of output is split when a command runs on a group."""
+"""The most bytes of an unfinished output line that `exec` buffers for each node of a group.  Longer
+lines are split.
+"""
 NAMED_MAX = 20
 NOT_FOUND = 127
 _OF_A_SHELL = re.compile(r"[\s|&;<>$*`]")
@@ -74,8 +76,8 @@ def exec(options: Options, output: Output) -> int:  # noqa: A001 - the name of t
 
 
 def _is_a_line(command: Sequence[str]) -> bool:
-    """Return whether the command is a single string that needs a shell, as one would give
-    to ssh.
+    """Return whether the command is a single string with spaces or shell syntax, such as `"ls |
+    wc"`.
     """
     return len(command) == 1 and bool(_OF_A_SHELL.search(command[0]))
 
@@ -182,7 +184,9 @@ def _write(is_error: bool, data: bytes) -> None:
 
 @contextmanager
 def _passing_interrupts(sessions: ExecSessions) -> Iterator[None]:
-    """During the block, forward the first Ctrl-C to the commands, and disconnect on the second."""
+    """During the block, forward the first Ctrl-C to the commands that run in the nodes, and
+    disconnect from them on the second.
+    """
 
     def handle(_: int) -> None:
         if sessions.is_interrupted or not sessions.interrupt():

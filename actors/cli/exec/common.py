@@ -17,7 +17,9 @@ from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.system.text import counted
 
 CONNECT_TO_RUN: ContextVar[Callable[[str | None], Connection]] = ContextVar("way")
-"""Overrides the function that connects to a run by name, for runs on a controller."""
+"""The function with which `exec`, `cp` and `port-forward` connect to a run, given its name.  It is
+set only when the run is on a controller host.
+"""
 
 
 class _Signalled(BaseException):
@@ -45,7 +47,10 @@ def tidy(verb: Verb) -> Verb:
 
 
 def exec_sessions_of(run: str | None, timeout: timedelta | None = None) -> ExecSessions:
-    """Prepare exec sessions for the named run, or this directory's.  Raises RequestRefused."""
+    """Return a client for running commands in the nodes of the named run.
+
+    If `run` is None, use the current directory's run.  Raises RequestRefused.
+    """
     way = CONNECT_TO_RUN.get(lambda name: Connection(find_run(name, results=True), None))
     return ExecSessions(way(run), timeout)
 

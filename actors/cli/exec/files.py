@@ -105,7 +105,10 @@ def _parse_paths(words: Sequence[str]) -> tuple[list[_CopyPath], _CopyPath]:
 
 
 def _run_advice(words: Sequence[str]) -> str:
-    """Suggest `--run` if the first argument is a run's name, because `cp` ignores `-r`."""
+    """Return a hint to use `--run` if the first argument of `cp` is a run's name, or else "".
+
+    The user probably typed `-r NAME`, which selects a run in other subcommands but not in `cp`.
+    """
     if words[2:] and any(is_called(folder, words[0]) for folder in run_folders()):
         return f"; to name a run, write {shlex.quote(f'--run={words[0]}')}"
     return ""
@@ -133,7 +136,11 @@ def _copy(
 
 @contextmanager
 def _progress_line(options: Options, output: Output) -> Iterator[dict[object, int]]:
-    """Show the total progress on a terminal, and yield a dict for each copy's bytes so far."""
+    """Show a progress line for file copies during the block, if stderr is a terminal.
+
+    Yield a dict in which each copy stores how many bytes it has transferred.  The line shows their
+    sum.
+    """
     sizes = dict[object, int]()
     ended = threading.Event()
     began = monotonic()

@@ -23,7 +23,7 @@ class HungUp(Exception):
 
 
 def is_interactive() -> bool:
-    """Return whether stdin, stdout and stderr are all a terminal with us in the foreground."""
+    """Return whether stdin, stdout and stderr are terminals and this process is in the foreground."""
     return all(map(os.isatty, (STDIN, STDOUT, STDERR))) and not is_in_background(STDIN)
 
 
@@ -96,8 +96,10 @@ def with_escape(keys: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class SharedInput:
-    """Gives each node all of standard input.  It reads only as far as the fastest node has come,
-    so a pipe that stays open delays nobody."""
+    """Buffers standard input so that several nodes can each read all of it.
+
+    Input is read on demand, so no node has to wait for the end of a pipe that stays open.
+    """
 
     def __init__(self) -> None:
         self._spool: IO[bytes] | None = None
