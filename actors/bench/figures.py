@@ -101,6 +101,8 @@ FIGURES = (
 
 
 def value_of(name: str, nodes: int, value: float) -> Value:
-    """Build the result for the benchmark metric `name`, adding the metric's description and unit."""
+    """Build the result for the benchmark metric `name`, adding the metric's description
+    and unit.
+    """
     figure = next(figure for figure in FIGURES if figure.name == name)
     return Value(name, figure.measure, figure.words, figure.unit, nodes, value)

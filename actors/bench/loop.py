@@ -29,7 +29,9 @@ class Ready(Struct, frozen=True):
 
 
 class Work(Struct, frozen=True):
-    """The number of messages and the time that it took to start all nodes of a benchmark cluster."""
+    """The number of messages and the time that it took to start all nodes of a benchmark
+    cluster.
+    """
 
     messages: int
     driver_seconds: float
@@ -113,7 +115,9 @@ class Loop:
     # What the driver wants done: this class is its host.
 
     def retire(self, _identity: AttemptIdentity) -> None:
-        """Do nothing, because the benchmark keeps no per-attempt data that would need cleaning up."""
+        """Do nothing, because the benchmark keeps no per-attempt data that would need
+        cleaning up.
+        """
 
     def tell_driver(self, message: object) -> None:
         """Add a message to the queue."""

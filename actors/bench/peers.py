@@ -52,7 +52,9 @@ class OurCluster:
         return self.loop.converge_in_batches(Trigger())
 
     def steady(self) -> float:
-        """Return the CPU seconds of one reconcile pass with nothing to do.  Call `converge` first."""
+        """Return the CPU seconds of one reconcile pass with nothing to do.  Call
+        `converge` first.
+        """
         return self.loop.timed(Trigger())
 
     def full_pass(self) -> float:
@@ -70,7 +72,9 @@ class Side(Protocol):
         """Start all nodes and return seconds of CPU time; call this only once."""
 
     def steady(self) -> float:
-        """Return the CPU seconds of one reconcile pass with nothing to do.  Call `converge` first."""
+        """Return the CPU seconds of one reconcile pass with nothing to do.  Call
+        `converge` first.
+        """
 
     def close(self) -> None:
         """Release all resources."""

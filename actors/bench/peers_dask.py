@@ -55,7 +55,9 @@ class DaskCluster:
         return self._measured(self._scale())
 
     def steady(self) -> float:
-        """Return the CPU seconds of one reconcile pass with nothing to do.  Call `converge` first."""
+        """Return the CPU seconds of one reconcile pass with nothing to do.  Call
+        `converge` first.
+        """
         return self._measured(self._correct())
 
     def close(self) -> None:

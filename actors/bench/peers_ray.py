@@ -72,7 +72,9 @@ class _World:
         return reply
 
     def launch(self, shape: dict[str, int], request_id: str) -> None:
-        """Act as Ray's cloud provider: queue a launch request, which `do_as_asked` later fulfils."""
+        """Act as Ray's cloud provider: queue a launch request, which `do_as_asked` later
+        fulfils.
+        """
         self._requested.append((request_id, shape[WORKER]))
 
     def notify(self, events: Iterable[Any]) -> None:

@@ -105,7 +105,9 @@ class Production:
         self.actor.tell(NodeObserved(node, attempt, NodeLost("its power failed")))
 
     def skip(self, span: timedelta) -> None:
-        """Move the clock forward and fire the timers that are due.  This requires `ManualTimers`."""
+        """Move the clock forward and fire the timers that are due.  This requires
+        `ManualTimers`.
+        """
         assert isinstance(self.timers, ManualTimers), "the time of threads passes by itself"
         self.clock.skip(span)
         self.timers.fire_due()

@@ -166,7 +166,9 @@ def lose(production: Production, node: LogicalNodeId) -> None:
 
 
 def repair(production: Production) -> None:
-    """Run the driver with simulated provider replies until a lost node is ready and stable again."""
+    """Run the driver with simulated provider replies until a lost node is ready and
+    stable again.
+    """
     _rest(production)
     production.skip(RESTED)
     _rest(production)

@@ -83,7 +83,9 @@ class Compared(Struct, frozen=True):
 
 
 class Missing(Struct, frozen=True):
-    """A tool that was left out of the benchmark comparison, because it is not installed or failed."""
+    """A tool that was left out of the benchmark comparison, because it is not installed
+    or failed.
+    """
 
     peer: str
     """The Python package name of the tool that could not be benchmarked."""

@@ -268,7 +268,9 @@ def _add_trace_verbs(verb: _AddVerb, data: Parser) -> None:
 
 
 def _add_questions(verb: _AddVerb, data: Parser) -> None:
-    """Add the `offers` and `doctor` subcommands, which query the providers named in a shape file."""
+    """Add the `offers` and `doctor` subcommands, which query the providers named in a
+    shape file.
+    """
     asks = Parser(add_help=False)
     waits = "how long a provider may take to answer; default: 1m"
     asks.add_argument("--timeout", type=duration, metavar="TIME", help=waits)

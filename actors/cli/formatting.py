@@ -20,14 +20,20 @@ STYLES |= dict.fromkeys(("stopped", "queued", "skipped"), "dim")
 
 
 def event_line(event: events.ClusterEvent, *, verbose: bool = False) -> str:
-    """Return `HH:MM:SS node message`, in local time.  `verbose` adds the command and its output."""
+    """Format an event as `HH:MM:SS node message`, in local time.
+
+    With `verbose`, a failure also shows the failed command and its last output.
+    """
     who = event.node if event.node is not None else "cluster"
     text = event.text if verbose else event.summary
     return f"{event.at.astimezone():%H:%M:%S} {joined_lines(who)} {joined_lines(text)}"
 
 
 def drain_waits(status: ClusterStatus, left: timedelta) -> str:
-    """Return a line for each thing that nodes wait for, in a drain that has this time left."""
+    """Describe what the nodes are waiting for while the run shuts down, one line per reason.
+
+    `left` is the time until the shutdown times out.
+    """
     alike: dict[str, list[NodeStatus]] = {}
     for node in status.nodes:
         alike.setdefault(events.waits_for(node) or "its turn", []).append(node)

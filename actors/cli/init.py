@@ -61,7 +61,7 @@ workdir = "."                # runs in this folder, so its results stay here
 
 
 def init(options: Options, output: Output) -> int:
-    """Write a first shape file.  Returns 2 if the file exists already."""
+    """Write a starter `cluster.toml` in the current directory.  Return exit code 2 if it exists."""
     words = options.command[1:] if options.command[:1] == ["--"] else options.command
     # A single word may be a whole shell command, so it must not be quoted.
     typed = words[0] if len(words) == 1 else shlex.join(words)

@@ -29,9 +29,10 @@ _FILE_FORMAT = "{time:YYYY-MM-DDTHH:mm:ss.SSSZ} {level: <8} {name}: {message}"
 
 
 def configure_log(options: Options, output: Output, inform: Callable[[str], None]) -> None:
-    """Replace all log sinks.
+    """Set up logging to stderr and to the `--log` file, replacing any earlier log handlers.
 
-    `inform` prints on stderr.  Raises OSError if the file does not open.
+    `inform` is the function that prints on stderr.  Raises OSError if the log file cannot be
+    opened.
     """
     verbose = min(options.verbose, 3)
 
@@ -82,9 +83,10 @@ def keep_log(path: Path, options: Options) -> None:
 
 
 def note_provider_warnings(note: Callable[[str], None]) -> None:
-    """Pass the warnings that providers log to `note` as well.
+    """Add a log handler that calls `note` with each warning that a provider logs.
 
-    They say which files were kept or deleted, and nobody reads the stderr of a background run.
+    Such warnings say which files were kept or deleted, and would go unseen on a background run's
+    stderr.
     """
     logger.add(
         lambda message: note(message.record["message"]),

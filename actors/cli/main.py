@@ -24,7 +24,7 @@ _MODULES = {
     "cp": "exec.files",
     "port-forward": "exec.ports",
 }
-"""Maps subcommands to their modules, where the names differ.
+"""Maps each subcommand to the module that implements it, unless the module has the same name.
 
 Only the chosen subcommand's module is imported, so that the program starts quickly.
 """
@@ -39,9 +39,10 @@ def main(
 ) -> int:
     """Run the command line, and return the exit code.
 
-    `exit_now` is called with that code if a kill during Python's slow shutdown would do harm.
-    `imported` is called once the subcommand's module is loaded.  `choose` may return a function to
-    run in place of the subcommand; the default forwards it to a controller where one applies.
+    `exit_now`, such as `os._exit`, is called with the code when the process must exit immediately,
+    without Python's slow shutdown.  `imported` is called once the subcommand's module is loaded.
+    `choose` may return a function to run instead of the subcommand; by default, subcommands for a
+    run on a controller host are forwarded there.
     """
     words = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()

@@ -15,7 +15,10 @@ from cluster_reconciler.messages.matrix import row_text
 
 
 def origin(options: Options, output: Output) -> int:
-    """Print the origin record of each output folder.  The run need not exist any more."""
+    """Print which run, command and code produced each given output folder.
+
+    This works even if the run no longer exists.
+    """
     code, gap = DONE, ""
     for folder in options.files:
         if (record := origins.read(os.path.realpath(folder))) is None:

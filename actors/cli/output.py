@@ -23,7 +23,7 @@ _SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\
 
 
 class Output:
-    """Writes to stdout and stderr, without a buffer.  Each stream belongs to one thread."""
+    """Writes unbuffered text to stdout and stderr.  Only one thread may write to each stream."""
 
     def __init__(self, *, colour: bool) -> None:
         self.failure: OSError | None = None
@@ -33,12 +33,13 @@ class Output:
         self.last_step: Callable[[], None] | None = None
         """A callback that a subcommand sets to run just before the process exits."""
         self.passes_code_on = False
-        """Whether the exit code comes from a remote command, so that 130 does not mean Ctrl-C here.
+        """Whether the exit code is that of a command which `exec` ran in a node.  If so, code 130
+        is passed on as it is, instead of being treated as Ctrl-C in this process.
         """
 
     @property
     def stdout_is_terminal(self) -> bool:
-        """Return whether stdout is a terminal that can show more than plain lines."""
+        """Return whether stdout is a terminal that supports colours and cursor movement."""
         return _is_terminal(sys.stdout)
 
     @property
@@ -78,7 +79,10 @@ class Output:
         self.inform_escaped(*text.split("\n"))
 
     def look_for_reader(self) -> None:
-        """Set `failure` if the reader of stdout has gone, without writing anything."""
+        """Check whether stdout's pipe has been closed, as by `head`, and if so set `failure`.
+
+        Nothing is written.
+        """
         if not hasattr(select, "poll"):  # Some builds for macOS.  The next write finds it out.
             return
         watch = select.poll()
@@ -105,7 +109,9 @@ def is_in_background(descriptor: int) -> bool:
 
 
 def fitted(text: str, stream: TextIO) -> str:
-    """Break the lines between words if the stream is a terminal."""
+    """Word-wrap the text to the terminal's width, or return it unchanged if `stream` is no
+    terminal.
+    """
     try:
         width = os.get_terminal_size(stream.fileno()).columns or 80
     except (OSError, ValueError):
@@ -117,7 +123,9 @@ def fitted(text: str, stream: TextIO) -> str:
 
 
 def as_json(report: msgspec.Struct) -> str:
-    """Return one line of JSON.  Control characters, and what stdout cannot encode, are escaped."""
+    """Encode the report as one line of JSON, escaping control characters and any characters that
+    stdout's encoding may lack.
+    """
     value = msgspec.to_builtins(report)
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
     encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
@@ -127,8 +135,10 @@ def as_json(report: msgspec.Struct) -> str:
 
 
 def prepare_streams() -> None:
-    """Open /dev/null for closed streams.  Otherwise the next opened file would take the stream's
-    descriptor and receive its output."""
+    """Open /dev/null in place of any of stdin, stdout and stderr that is closed.
+
+    Otherwise the next file opened would take that descriptor and receive the stream's output.
+    """
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
             nowhere = os.open(os.devnull, os.O_RDWR)
@@ -139,7 +149,8 @@ def prepare_streams() -> None:
 def write_all(stream: TextIO, text: str) -> None:
     """Write the whole text unbuffered, escaping characters that the stream cannot encode.
 
-    A thread that is stuck in the stream's buffer would make Python abort at exit.
+    The buffer is bypassed because Python aborts at exit if a blocked thread still holds the
+    buffer's lock.
     """
     try:
         descriptor = stream.fileno()

@@ -19,7 +19,10 @@ _COLOURS = {"+": "\x1b[32m", "-": "\x1b[31m", "~": "\x1b[33m"}
 
 
 def plan(options: Options, output: Output) -> int:
-    """Print the plan.  Returns 2 for faults in either file, and 3 for changes with --exit-code."""
+    """Print what would change between the old and the new shape file, and return the exit code.
+
+    The code is 2 if either file is invalid, and 3 if `--exit-code` was given and there are changes.
+    """
     old = shape_file.load(options.old) if options.old else None
     new = shape_file.load(options.new)
     report = plan_report(old, new)
@@ -48,7 +51,9 @@ def plan(options: Options, output: Output) -> int:
 
 
 def _hint_if_up(loaded: shape_file.LoadedShape, output: Output) -> None:
-    """Suggest `apply --dry-run` if the file's run is up, since this plan assumes that none is."""
+    """Suggest `apply --dry-run` if this shape file already has an active run, because `plan`
+    ignores running nodes.
+    """
     from cluster_reconciler.actors.control.client.selection import hint
     from cluster_reconciler.actors.control.run_dir.folder import folders_with_id
     from cluster_reconciler.actors.control.run_dir.projects import full_name

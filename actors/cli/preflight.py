@@ -39,7 +39,9 @@ _LEFT_OUT = (
 
 
 def doctor(options: Options, output: Output) -> int:
-    """Check the file's providers.  Return 1 if a check fails, and 2 if the file is invalid."""
+    """Check that the providers in a shape file are ready for use, and return the exit code: 1 if a
+    check fails, and 2 if the file is invalid.
+    """
     if options.conformance or options.spend or options.group or options.laws or options.first_law:
         from cluster_reconciler.actors.cli.conformance import conformance  # noqa: PLC0415  # slow
 
@@ -62,7 +64,10 @@ def doctor(options: Options, output: Output) -> int:
 
 @contextmanager
 def _asking(output: Output) -> Iterator[None]:
-    """Print a notice if the block takes long, and hide provider warnings, which the report has."""
+    """Wrap a block that queries providers: print a "waiting" notice if it takes long.
+
+    Warnings that providers log are hidden meanwhile, because the final report includes them.
+    """
     note = Timer(_QUIET_S, output.inform, ["waiting for the providers to answer; Ctrl-C is safe"])
     try:
         with logging_to(output):
@@ -102,9 +107,9 @@ def _doctor_lines(report: DoctorReport, *, colours: bool) -> Iterator[str]:
 
 
 def offers(options: Options, output: Output) -> int:
-    """List the matching offers.
+    """List the rentable machines that fit each group of a shape file, with their prices.
 
-    Return 1 if a group cannot be rented, and 2 for an invalid file.
+    Return exit code 1 if a group cannot be rented, and 2 if the file is invalid.
     """
     first = options.names[0] if options.names else ""
     is_file = first.lower().endswith(SUFFIXES) or os.sep in first

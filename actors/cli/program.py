@@ -23,7 +23,10 @@ _PASSED_ON = {*_KEYS, signal.SIGTERM, signal.SIGHUP}
 
 
 def run() -> int:
-    """Run `main` and return its exit code, or end by SIGINT."""
+    """Run the command line and return its exit code.
+
+    After Ctrl-C, the process kills itself with SIGINT instead, as shells expect.
+    """
     _leave_process_one()  # Before the slow imports: until then, process 1 hears no signal.
     gc.disable()  # Imports make little garbage.
     if sys.argv[1:2] == ["status"] and sys.stdin and sys.stdout and sys.stderr:  # `prepare_streams`

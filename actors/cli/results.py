@@ -19,9 +19,13 @@ from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.matrix import row_text
 
 ROWS_MAX = 20
-"""The number of jobs above which those with the same group and state share a table row."""
+"""The most jobs that the results table lists individually.  With more, jobs of the same group and
+state are merged into one row.
+"""
 FAILED_MAX = 10
-"""The number of failed jobs that keep their own row in a condensed table."""
+"""The most failed jobs that are still listed individually when a long results table merges its
+rows.
+"""
 
 NAMED_MAX = 10
 
@@ -91,7 +95,9 @@ def duration_text(seconds: float) -> str:
 
 
 def comparison_hints(status: RunStatus) -> list[str]:
-    """Return a hint about the `results` subcommand if the jobs have something to compare."""
+    """Return a hint to use the `results` subcommand, if any job has succeeded and the jobs have
+    metrics or matrix values to compare.  Otherwise return an empty list.
+    """
     has_numbers = any(group.summary for group in status.groups)
     if not (status.run.succeeded and (has_numbers or any(node.values for node in status.nodes))):
         return []
@@ -105,7 +111,7 @@ def rerun_hint(command: str) -> str:
 
 
 def exit_code_of(status: RunStatus) -> int:
-    """Return the exit code for a run that has ended, or whose jobs have."""
+    """Return the exit code that reflects the outcome of a finished run and its jobs."""
     if status.refusal is not None:
         return exit_codes.INVALID
     if why_out_of_budget(status):

@@ -87,7 +87,10 @@ def in_folder(here: Path) -> str:
 
 
 def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
-    """Build the shape file's content, with absolute paths because the file is stored elsewhere."""
+    """Build the content of a shape file from the options of the `run` subcommand.
+
+    Paths are made absolute, because the file is stored outside the user's directory.
+    """
     words = options.command[1:] if options.command[:1] == ["--"] else options.command
     if not words:
         raise RequestRefused("a command is missing, as in `run -n 4 -- python train.py`")
@@ -143,7 +146,9 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
 
 
 def _tasks(options: Options, words: list[str]) -> dict[str, object]:
-    """Return the group keys for the command and its `count` or `matrix`."""
+    """Return the shape file's group settings for the command `words`, with its `count` or
+    `matrix`.
+    """
     if not options.matrix:
         return {
             "count": options.count,
@@ -224,7 +229,9 @@ def _variables(options: Options) -> dict[str, str]:
 
 
 def _of_option(problem: Fault | Caution) -> str:
-    """Reword an error or warning about the generated file in terms of the option that caused it."""
+    """Reword an error or warning about the shape file that `run` generated, so that it names the
+    command-line option that caused it.
+    """
     key = problem.path.removeprefix(f"groups.{GROUP}").removeprefix("providers.hosts").lstrip(".")
     key = key.partition("[")[0].partition(".")[0].replace("_", "-")
     option = f"--{key}" if key else "run"

@@ -8,16 +8,20 @@ from contextlib import contextmanager
 from types import FrameType
 
 SAME_S = 0.25
-"""Seconds within which several signals count as one.  `timeout` and service managers signal first
-the process, then its group."""
+"""The time window, in seconds, within which several signals count as one.  It is needed because
+`timeout` and service managers signal both a process and its group.
+"""
 
 HANDLED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 @contextmanager
 def on_signals(came: Callable[[signal.Signals, int], object]) -> Iterator[None]:
-    """Call `came(number, count)` for each signal during the `with` block, which must be on the main
-    thread.  The call interrupts whatever that thread does, so it must not need its locks."""
+    """Call `came(signal, count)` on each SIGINT, SIGTERM or SIGHUP during the block.
+
+    Use it on the main thread only.  The callback interrupts that thread, so it must not take any
+    lock that the thread might hold.
+    """
     count, last = 0, -SAME_S
 
     def handle(number: int, _: FrameType | None) -> None:

@@ -24,7 +24,7 @@ VERBS_BY_TASK = {
     "clean up": ("gc",),
     "debug and measure": ("trace", "replay", "bench"),
 }
-"""The sections of the program's help."""
+"""Maps each section heading of `--help` to the subcommands listed under it."""
 
 FIRST_STEPS = f"""\
 first steps:
@@ -104,7 +104,9 @@ complete -o bashdefault -o default -F _cluster_reconciler_names cluster-reconcil
 
 
 class UsageFault(Struct, frozen=True, tag_field="type", tag="usage"):
-    """The report that `--json` prints for a usage error.  Programs rely on the existing fields."""
+    """The report that `--json` prints for a usage error.  Its fields are a stable interface for
+    scripts.
+    """
 
     error: str
     help: str
@@ -119,7 +121,9 @@ class UsageFault(Struct, frozen=True, tag_field="type", tag="usage"):
 
 
 class WrongUsage(Exception):
-    """The command line is wrong, as its UsageFault says.  Nothing was done."""
+    """Raised for an invalid command line, with a `UsageFault` as its argument.  Nothing
+    was done.
+    """
 
 
 class Parser(argparse.ArgumentParser):
@@ -136,9 +140,8 @@ class Parser(argparse.ArgumentParser):
     """Whether everything after the first `--` goes into `command`, including any further `--`."""
 
     def list_verbs_by_task(self) -> None:
-        """Put the subcommands into sections of the help.
-
-        argparse can only make one list of them.
+        """Group the subcommands under headings in `--help`, instead of argparse's single
+        flat list.
         """
         sections = [
             f"{task}:" + "".join(f"\n    {name:14}{self.verbs[name].description}" for name in names)
@@ -151,7 +154,11 @@ class Parser(argparse.ArgumentParser):
     def parse_known_args(  # type: ignore[override]  # what is unknown is refused here
         self, args: Sequence[str] | None = None, namespace: argparse.Namespace | None = None
     ) -> tuple[argparse.Namespace, list[str]]:
-        """Refuse unknown arguments here, so that a subcommand's parser suggests its own options."""
+        """Parse the arguments, but unlike argparse, reject unknown ones.
+
+        Rejecting them in the subcommand's own parser lets the error suggest that subcommand's
+        options.
+        """
         command: Sequence[str] = ()
         if self.takes_command and args and "--" in args:
             args, command = args[: args.index("--")], args[args.index("--") + 1 :]
@@ -167,7 +174,7 @@ class Parser(argparse.ArgumentParser):
         return options, unknown
 
     def error(self, message: str) -> NoReturn:
-        """Raise WrongUsage, with the most similar option or choice."""
+        """Raise WrongUsage with this message, adding a "did you mean" hint for a mistyped word."""
         wrong = re.search(r"(?:invalid choice: '|arguments: )([^\s'=]+)", message)
         choices = (choice for action in self._actions for choice in action.choices or ())
         near = nearest(wrong[1], [*self._option_string_actions, *choices]) if wrong else None

@@ -26,7 +26,7 @@ class FileReport(Struct, frozen=True, kw_only=True):
 
 
 class ValidateReport(Struct, frozen=True):
-    """The report that `validate --json` prints.  Programs rely on the existing fields."""
+    """The report that `validate --json` prints.  Its fields are a stable interface for scripts."""
 
     valid: bool
     exit_code: int
@@ -35,7 +35,9 @@ class ValidateReport(Struct, frozen=True):
 
 
 def validate(options: Options, output: Output) -> int:
-    """Check the files.  Returns 2 if one has faults or, with --strict, warnings."""
+    """Check the given shape files.  Return exit code 2 if any has errors, or warnings with
+    `--strict`.
+    """
     old = load(options.against) if options.against else None
     against = _report(old) if old else None
     files = tuple(_report(load(file), old, strict=options.strict) for file in options.files)
@@ -57,7 +59,11 @@ def validate(options: Options, output: Output) -> int:
 
 
 def _report(new: Loading, old: Loading | None = None, *, strict: bool = False) -> FileReport:
-    """Validate one file, also as a successor of `old`.  With `strict`, warnings make it invalid."""
+    """Validate the shape file `new`, and check that it can be applied to a run of `old` if that is
+    given.
+
+    With `strict`, warnings count as errors.
+    """
     loaded, faults = new.loaded, new.faults
     if loaded and old and old.loaded:
         from cluster_reconciler.actors.shapes import comparison  # noqa: PLC0415  # slow

@@ -51,7 +51,9 @@ class Mirror(Struct, frozen=True):
 
 
 class _Standard(io.TextIOBase):
-    """Replaces stdin, stdout or stderr on the controller host, and relays it to the user's machine."""
+    """Replaces stdin, stdout or stderr on the controller host, and relays it to the
+    user's machine.
+    """
 
     encoding = ""
 

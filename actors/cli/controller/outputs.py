@@ -255,7 +255,9 @@ def _is_gone(result: Result) -> bool:
 
 
 class _Sender(Struct):
-    """Represents the controller during a download, so that the receiver can ask for file checksums."""
+    """Represents the controller during a download, so that the receiver can ask for file
+    checksums.
+    """
 
     stream: Stream
     reader: Reader

@@ -113,9 +113,8 @@ def _add_what_git_knows(lister: Lister, top: str, paths: list[str], scratch: str
 def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> Project:
     """Work out which files, secrets and libraries the shape needs on the controller host.
 
-    `files` lists the files that were read to load the shape.  Absolute paths in a shape file refer
-    to the controller, but if `run.file` is empty, as for the `run` subcommand, all paths are local.
-    Raises RequestRefused.
+    `files` lists the files that were read to load the shape.  If `run.file` is empty, as for the
+    `run` subcommand, even absolute paths refer to this machine.  Raises RequestRefused.
     """
     file = full_name(loaded.file)
     tree = read_document(file).tree

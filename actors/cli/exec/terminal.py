@@ -23,7 +23,9 @@ class HungUp(Exception):
 
 
 def is_interactive() -> bool:
-    """Return whether stdin, stdout and stderr are terminals and this process is in the foreground."""
+    """Return whether stdin, stdout and stderr are terminals and this process is in the
+    foreground.
+    """
     return all(map(os.isatty, (STDIN, STDOUT, STDERR))) and not is_in_background(STDIN)
 
 

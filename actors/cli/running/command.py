@@ -190,7 +190,7 @@ def results(options: Options, output: Output) -> int:
 
 @reported
 def apply(options: Options, output: Output) -> int:
-    """Show the plan, ask, and change the run."""
+    """Show what a shape file would change in the run, ask for confirmation, and apply it."""
     run, files = _run_and_words(options, output, most=1)
     plan = run.plan(files[0] if files else run.status(details=False).run.file)
     for warning in plan.warnings:
@@ -219,7 +219,7 @@ def apply(options: Options, output: Output) -> int:
 
 @reported
 def scale(options: Options, output: Output) -> int:
-    """Set the counts of groups."""
+    """Change the number of nodes in the given groups of a run."""
     run, words = _run_and_words(options, output, least=1)
     counts = {}
     for word in words:
@@ -286,7 +286,10 @@ def wait(options: Options, output: Output) -> int:
 
 @reported
 def fetch(options: Options, output: Output) -> int:
-    """List the output folders of a local run, whose reconciler fetches them by itself."""
+    """Carry out `fetch` for a run that is managed on this machine, by listing its output folders.
+
+    Nothing needs downloading, because the reconciler fetches outputs automatically.
+    """
     run, _ = _run_and_words(options, output, most=0, ended=True, kind=RunWithEnds)
     current = run._run.readable().last_status() if run.has_ended() else run.status(details=False)
     is_alone = current.run.pid is None and current.run.state != "ended"
@@ -315,7 +318,7 @@ def print_fetched(
 
 
 def _print_rate(run: Run, output: Output) -> None:
-    """Print the run's costs and any warning about a name collision.
+    """Print the run's hourly rate and spend, and any warning that another run shares its name.
 
     Both are read from the run's files, so an unresponsive reconciler causes no delay.
     """
@@ -401,10 +404,11 @@ def _run_and_words(
     results: bool = False,
     kind: type[Run] = Run,
 ) -> tuple[Run, list[str]]:
-    """Return the run that the arguments select, and the remaining positional arguments.
+    """Return the run that the command line selects, and the remaining positional arguments.
 
-    The first argument names the run if there are more than `most`, or if a run has that name and
-    the current project has no such node or group.  See `find_run` for `ended` and `results`.
+    Between `least` and `most` arguments must remain.  The first argument is taken as the run's name
+    if there would otherwise be too many, or if it names a run but no node or group of the current
+    project.  `ended` and `results` are passed to `find_run`.
     """
     name = options.run
     words = list(options.names)

@@ -27,7 +27,9 @@ _ELSEWHERE = {
     **dict.fromkeys(("uncordon", "undrain", "enable", "up"), "resume"),
     **dict.fromkeys(("down", "dead", "rm", "remove"), "gone"),
 }
-"""Maps the action names of other tools to the `hosts` action to suggest."""
+"""Maps words that other tools use, such as `cordon`, to the equivalent action of the `hosts`
+subcommand, for "did you mean" hints.
+"""
 
 Request = protocol.Hosts | protocol.MarkHosts
 
@@ -141,9 +143,11 @@ def _outcome(host: HostView, folder: RunFolder | None) -> str:
 
 
 def _what_is_left(folder: RunFolder, request: protocol.MarkHosts) -> Iterator[str]:
-    """Yield a warning if the run has no reconciler, or if services now lack a host.
+    """Yield a warning after a host's state was changed, if the run has no reconciler or if some
+    services now have no host with free capacity.
 
-    The latter is skipped after `resume`, because waiting nodes have not retried yet.
+    The capacity warning is skipped after `hosts resume`, because the waiting nodes have not tried
+    that host yet.
     """
     run = Connection(folder, None)
     if run.has_ended():
@@ -179,7 +183,9 @@ def host_lines(views: Sequence[HostView]) -> Iterator[str]:
 
 
 def _slots(host: HostView) -> str:
-    """Format the used and total slots, counting nodes limited only by GPUs separately."""
+    """Format a host's slots as `used/total`, adding `+N on GPUs` for nodes that hold GPUs but no
+    slot.
+    """
     if host.cause:
         return f"?/{host.slots}"
     beside = len({*host.nodes, *host.kept_for}) + host.others - host.slots_taken

@@ -13,7 +13,9 @@ _FORMULA_STARTS = ("=", "+", "-", "@")
 
 
 def as_text(table: ResultTable) -> str:
-    """Format the table for a terminal, with rounded numbers and no empty cost or note column."""
+    """Format the table for a terminal.  Numbers are rounded, and the `cost` and `note` columns are
+    omitted if they are empty.
+    """
     unused = {name for name in ("cost", "note") if all(row.get(name) is None for row in table.rows)}
     columns = [name for name in table.columns if name not in unused]
     cells = [[_shown(name, row[name]) for name in columns] for row in table.rows]

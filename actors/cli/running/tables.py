@@ -66,9 +66,9 @@ def runs_table(runs: Sequence[RunInfo]) -> str:
 
 
 def history_table(runs: Sequence[RunInfo]) -> str:
-    """Format the table of `ps --all`.
+    """Format the table of current and ended runs that `ps --all` prints.
 
-    Other subcommands accept its first column as a run's name.
+    The first column identifies each run uniquely, so the user can pass it to other subcommands.
     """
     names = [run.name for run in runs if not run.ended_at]
     is_priced = any(run.spend and costs.is_priced(run.spend) for run in runs)
@@ -98,7 +98,9 @@ def run_notes(runs: Sequence[RunInfo]) -> Iterator[str]:
 
 
 def behind_lines(run: RunInfo, subject: str) -> Iterator[str]:
-    """Yield a warning that the named data may be outdated, if jobs run without a reconciler."""
+    """Yield a warning that the run's `subject`, such as "log", may be out of date because its jobs
+    are running without a reconciler.  Yield nothing in other cases.
+    """
     if run.state == "unattended" and run.finishes_jobs and run.file:
         folder = RunFolder(Path(run.folder))
         way = hint(folder, "down" if folder.is_ending() else "wait")
@@ -117,12 +119,16 @@ def _money(spend: SpendView | None) -> tuple[str | None, str | None]:
 
 
 def cost_lines(run: RunInfo) -> list[str]:
-    """Return the run's cost line in a list, which is empty if the run has no prices."""
+    """Return a list with one line about the run's spending, or an empty list if it has no
+    prices.
+    """
     return [costs.cost_line(run.spend)] if run.spend and costs.is_priced(run.spend) else []
 
 
 def warm_lines(status: RunStatus) -> list[str]:
-    """Return a line about the idle machines that keep the run up, if there are any."""
+    """Return a line about any idle machines that are kept for reuse after the run's jobs have
+    ended.
+    """
     down = hint(RunFolder(Path(status.run.folder)), "down") if status.is_warm else ""
     text = costs.warm_text(status, down)
     return [printable(text)] if text else []
@@ -274,9 +280,10 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
 
 
 def _output_lines(output: Sequence[LogLine], attempt: int | None) -> Iterator[str]:
-    """Yield a node's last output under a heading for each start, merging identical starts.
+    """Yield a node's recent output, with a heading for each time that its command was started.
 
-    The first start may lack its beginning, so only its end is compared.
+    Consecutive starts with identical output are shown once.  The oldest output may be truncated, so
+    it only has to match the end of the next.
     """
     by_start = groupby(output, lambda line: (line.attempt, line.life))
     starts = [(start, [line.text for line in lines]) for start, lines in by_start]

@@ -10,7 +10,7 @@ from cluster_reconciler.messages import WaitKind
 class RunWithEnds(Run):
     """A `Run` whose status also shows the jobs that have ended while no reconciler ran.
 
-    Finding them may need a login, which is why `Run` itself does not.
+    The base class skips this check, because it may have to log in to remote hosts.
     """
 
     def _status_alone(self) -> RunStatus:

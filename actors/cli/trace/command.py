@@ -35,13 +35,17 @@ from cluster_reconciler.messages import ShapeRefused
 DIFFERS = 1
 POLL_S = 0.1
 BEFORE, REMEMBERED = 10, 10_000
-"""How many messages to show before a difference, and how many to search for the node that
-differs."""
+"""The limits on the context that `replay` prints when it diverges from the trace: how many
+preceding messages to show, and how many to search for the affected node's history.
+"""
 ADVICE = "replay the file as it was written, with version {}; if it differs then, please report it"
 
 
 def trace(options: Options, output: Output) -> int:
-    """Run `trace` or `replay`.  Returns 1 if a replay differs, and 2 if the log is not readable."""
+    """Run the `trace` or `replay` subcommand, and return the exit code.
+
+    The code is 1 if the replay diverges from the recorded trace, and 2 if the trace cannot be read.
+    """
     replays = options.verb == "replay"
     try:
         if replays:
@@ -70,7 +74,11 @@ def _show(item: Struct, options: Options, output: Output) -> None:
 
 
 def _trace(options: Options, output: Output, cleanup: ExitStack) -> int:
-    """Print the matching entries of a trace, or their summary, which `cleanup` closes."""
+    """Print the trace entries that match the command line's filters, or with `--summary` their
+    summary.
+
+    The summary's database is registered with `cleanup` for closing.
+    """
     wanted = {name: getattr(options, name) for name in ("node", "attempt", "operation")}
     log = options.log
     found = not any(wanted.values())
@@ -126,7 +134,9 @@ def _follow_lines(log: Path, output: Output) -> Iterator[bytes]:
 def _start_replay(
     items: Iterator[TraceItem], *, quick: bool
 ) -> tuple[document.HeaderEntry, Replay]:
-    """Read the trace's header, and create the replay that takes the remaining items."""
+    """Consume the trace's header from `items`, and return it with a `Replay` for the rest of the
+    trace.
+    """
     first = next(items)
     if not isinstance(first, TraceHeader):
         raise TraceError(getattr(first, "reason", "its first line is no header"))
@@ -138,7 +148,11 @@ def _start_replay(
 
 
 def _filter_entry(entry: Entry, wanted: Mapping[str, object]) -> Entry | None:
-    """Return the entry if it matches, else the entry with only its matching changes, or None."""
+    """Filter a trace entry by the field values in `wanted`.
+
+    Return the whole entry if its own fields match, or else a copy with only its matching changes,
+    or None if nothing matches.
+    """
 
     def matches(change: Change) -> bool:
         return all(value in (None, getattr(change, name)) for name, value in wanted.items())

@@ -30,7 +30,10 @@ Row = dict[str, object]
 
 
 class HeaderEntry(Struct, frozen=True, tag="header", tag_field="type"):
-    """The start of a run.  It is printed first, and again when --follow finds a new run."""
+    """The heading that `trace` prints first, which describes the recorded run.
+
+    It is printed again when `--follow` finds a new run in the file.
+    """
 
     run_id: int
     generation: int
@@ -49,7 +52,9 @@ class HeaderEntry(Struct, frozen=True, tag="header", tag_field="type"):
 
 
 class Change(Struct, frozen=True, gc=False):
-    """One change that a message caused, such as an event, or an operation that was `dispatched`."""
+    """One consequence of a message in a trace, such as a node event or the start of a provider
+    call.
+    """
 
     what: str
     node: str | None = None
@@ -103,7 +108,7 @@ class Entry(Change, frozen=True, gc=False, kw_only=True, tag="message", tag_fiel
 
 
 def entry_of(replayed: Replayed) -> Entry:
-    """Return a message together with the changes that it caused."""
+    """Build the entry that `trace` prints for a replayed message and the changes that it caused."""
     line, about = replayed.line, correlate(replayed.line.message)
     operation = None if about.operation is None else str(about.operation)
     changes = list(_changes(replayed))
@@ -131,7 +136,9 @@ def entry_of(replayed: Replayed) -> Entry:
 
 
 def _changes(replayed: Replayed) -> Iterator[Change]:
-    """Yield the changes that a message caused: first to operations, then as events."""
+    """Yield the consequences of a replayed message: first the provider calls that it started or
+    ended, then the events that it caused.
+    """
     for step in replayed.steps:
         effect, operation, kind = step.effect, step.effect.operation, kind_of(step.effect.command)
         looks = ", only if it exists already" if is_adopt_only(effect.command) else ""
@@ -149,9 +156,10 @@ def _changes(replayed: Replayed) -> Iterator[Change]:
 
 
 class TraceSummary(Struct, frozen=True, tag="summary", tag_field="type"):
-    """The output of `trace --summary`, and of `trace --json` for a file that cannot be read.
+    """The statistics that `trace --summary` prints.
 
-    The keys of the rows are the columns of the queries in `summary`.
+    `trace --json` also uses this type to report an unreadable file.  The keys in each table's rows
+    come from the SQL queries in `summary.py`.
     """
 
     file: str
@@ -171,7 +179,7 @@ class TraceSummary(Struct, frozen=True, tag="summary", tag_field="type"):
     slowest: tuple[Row, ...] = ()
 
     def __str__(self) -> str:
-        """Format all tables of the summary, except the tables by group."""
+        """Format the summary's tables as text, leaving out the per-group tables."""
         parts = []
         for title in ("nodes", "reasons", "phases", "operations", "slowest"):
             if rows := getattr(self, title):
@@ -181,9 +189,10 @@ class TraceSummary(Struct, frozen=True, tag="summary", tag_field="type"):
 
 
 class ReplayReport(Struct, frozen=True, tag="replay", tag_field="type"):
-    """The output of `replay`.
+    """The report of `replay`, which says whether rerunning a trace gave the recorded decisions.
 
-    `story` has the messages about the node named by --node, or else about the node that differs.
+    `story` lists the messages about one node: the node given with `--node`, or else the one at
+    which the replay diverged.
     """
 
     file: str
@@ -215,7 +224,10 @@ class ReplayReport(Struct, frozen=True, tag="replay", tag_field="type"):
     story: tuple[Entry, ...] = ()
 
     def __str__(self) -> str:
-        """Format the verdict.  The caller prints `state`, `before` and `story` above it."""
+        """Format the lines that say whether the replay matched the trace.
+
+        The fields `state`, `before` and `story` are left for the caller to print.
+        """
         verdict = "EQUAL: every message led to the same"
         if self.difference is not None:
             verdict = f"DIFFERS at {self.difference}"

@@ -19,7 +19,8 @@ _HINT = "name the file that the running `up --trace` writes, or leave --trace ou
 
 
 def with_waiting(report: PlanReport, log: Path) -> PlanReport:
-    """Add to a plan the lost nodes that wait for a restart at the end of the trace.
+    """Return the plan with a list of the failed nodes that are still waiting to restart, according
+    to the trace file `log`.
 
     If the trace cannot be used, return a failed plan that says why.
     """

@@ -102,7 +102,12 @@ class Summary:
 
 
 def _node(change: NodeChange) -> tuple[object, ...]:
-    """Return a row's columns about the node.  `ready`, `deleting` and `gone` replace its stage."""
+    """Return the node's name, group, provider, attempt and phase, for a row of the summary
+    database.
+
+    The phase is `ready`, `deleting` or `gone` where one of those applies, and otherwise the node's
+    lifecycle stage.
+    """
     node = change.after or change.before
     assert node is not None, "nothing became nothing"
     phase = "ready" if node.record.ready else str(node.record.stage)

@@ -62,7 +62,12 @@ def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
 
 
 def _with_idle_timeout(options: Options) -> Loading | None:
-    """Return the loaded file if its `idle_timeout` needs a background reconciler, or else None."""
+    """Return the loaded shape file if a foreground `up` needs a background reconciler, or else
+    None.
+
+    It needs one when a group sets `idle_timeout`, because the idle machines outlive the `up`
+    command.
+    """
     # `run` sets `once` only to get its style of output.
     is_once = options.once and options.verb == "up"
     if options.service or is_once or options.watch or options.keep or options.finish:
@@ -110,7 +115,9 @@ def _check_options(options: Options) -> None:
 
 
 class UpSession:
-    """Runs a supervisor in this process for `up`, and implements its `Caller` callbacks."""
+    """Runs the `up` subcommand: manages the run in this process through a `Supervisor`, and handles
+    the terminal, signals and metrics for it.
+    """
 
     def __init__(self, options: Options, output: Output, rerun: str | None = None) -> None:
         self._options, self._output = options, output
@@ -173,7 +180,10 @@ class UpSession:
             self._metrics = serve_metrics(address, self._screen, self._port, is_ending=is_ending)
 
     def agree(self, quote: Quote, is_over: Callable[[], bool]) -> None:
-        """Show the price, and ask the user, or the `up -d` that has started this process."""
+        """Show the price quote and ask for confirmation.  Raises RequestRefused if it is declined.
+
+        A background reconciler passes the question to the `up -d` command that launched it.
+        """
         if not self._options.once:
             self._screen.line(quote)
         self._screen.flush()
@@ -207,7 +217,7 @@ class UpSession:
             self._screen.warn("stopping, because the reader of stdout is gone")
 
     def signal_came(self, number: signal.Signals, count: int) -> None:
-        """End the run after the first signal, and the process after the second."""
+        """Begin a graceful shutdown on the first signal, and exit immediately on the second."""
         name = "Ctrl-C" if number is signal.SIGINT else number.name
         if count == 1:
             self._signal = number
@@ -223,7 +233,9 @@ class UpSession:
             self._exit_now(name, exit_codes.after_signal(self._signal or number))
 
     def _exit_now(self, name: str, code: int) -> None:
-        """End within two seconds, whatever is blocked, and report what may be left."""
+        """Report which machines may be left behind, and exit the process within two seconds even if
+        a thread is blocked.
+        """
         code = code if self._supervisor.left() == () else exit_codes.LEFT_OR_DIED
         signal.signal(signal.SIGALRM, lambda *_: os._exit(code))
         signal.setitimer(signal.ITIMER_REAL, 1.5)

@@ -32,8 +32,9 @@ from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH
 def up(options: Options, output: Output) -> int:
     """Start the run in the background, and wait until its nodes run and its jobs have begun.
 
-    Returns 0 on success, 4 on a timeout, and 2 if nothing was started.  If it only finishes the
-    teardown of an earlier run, it returns what `wait` would.
+    Return exit code 0 on success, 4 on a timeout, and 2 if nothing was started.  If the previous
+    run has results that were never shown, print those instead of starting, and return the same code
+    as `wait`.
     """
     if options.logs and options.verb == "up":
         raise RequestRefused("--logs with -d: expected one of the two; `logs -f` shows the output")
@@ -88,8 +89,8 @@ def launch(
 ) -> Connection | RunStatus:
     """Start the jobs under a background reconciler, and return a connection without waiting.
 
-    If an earlier run has unreported results, return those instead.  Raises ControlError, also if
-    the run's jobs are still running.
+    If the previous run has results that were never shown, return those instead.  Raises
+    ControlError if the start fails or the run is already active.
     """
     caller = _Caller(loaded, options, output)
     if ended := caller.settle_last_run(ask):
@@ -108,10 +109,10 @@ def launch(
 
 
 def take_over_to_wait(folder: RunFolder, options: Options, output: Output) -> None:
-    """Start a reconciler to collect the results of an unattended run, for `wait`.
+    """Start a new reconciler for a run that has none, so that `wait` can collect the jobs' results.
 
-    None is started if the shape file was edited, because that could replace the jobs.  Raises
-    ControlError.
+    Nothing is started if the shape file was edited, because the new reconciler could then replace
+    the jobs.  Raises ControlError.
     """
     record = folder.record()
     if record is None or not record.file:
@@ -158,17 +159,25 @@ def _arguments(options: Options) -> list[str]:
 
 
 class _Caller:
-    """Prints the steps of the start.  See `DetachedCaller`."""
+    """Implements the `DetachedCaller` callbacks for `up -d`, by printing progress and asking the
+    user.
+    """
 
     def __init__(self, loaded: LoadedShape, options: Options, output: Output) -> None:
         self._loaded, self._options, self._output = loaded, options, output
         self.inform: Callable[[str], None] = output.inform
         self.progress = reporting.progress(options, output)
         self.has_repeated = False
-        """Whether the jobs of an idle run have been started again."""
+        """Whether this `up` has rerun the jobs on the previous run's idle machines, instead of
+        starting a new run.
+        """
 
     def settle_last_run(self, ask: Callable[[Quote], None]) -> RunStatus | None:
-        """Reuse or end the file's previous run, and return its unreported results, if any."""
+        """Deal with the shape file's previous run before a new one starts.
+
+        If that run has kept idle machines, rerun the jobs on them, or end it if that is not
+        possible.  Return its results if they were never shown to the user, or else None.
+        """
         loaded, options, failed = self._loaded, self._options, self._options.failed
         if idle := idle_run.idle_run(loaded, options.run):
             inform = (lambda _: None) if options.quiet else self.inform

@@ -27,8 +27,9 @@ class LiveView:
     """
 
     def __init__(self, output: Output, ask: Callable[[], ClusterStatus]) -> None:
-        """Start polling `ask` for the status on a separate thread, because a busy driver is
-        slow.
+        """Start polling `ask` for the cluster's status.
+
+        The polling has its own thread, so that a slow answer does not block the display.
         """
         self._output = output
         self._ask = ask

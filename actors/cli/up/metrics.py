@@ -40,8 +40,9 @@ def serve_metrics(
 ) -> MetricsCollector | None:
     """Start the metrics server, and return its collector.
 
-    Call it with the run locked, when an earlier reconciler has released the port.  Raises
-    ClusterError, but only warns if the run `is_ending`, because removing the machines matters more.
+    Call it only while holding the run's lock, so that no earlier reconciler still has the port.  If
+    the server cannot start, raise ClusterError; with `is_ending`, warn and return None instead, so
+    that the machines are still removed.
     """
     from cluster_reconciler.actors.metrics.server import MetricsServer  # noqa: PLC0415
 

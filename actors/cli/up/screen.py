@@ -58,7 +58,7 @@ _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 
 
 class EventLine(Struct, frozen=True, tag_field="type", tag="event"):
-    """A line of `up --json`."""
+    """A cluster event, wrapped for printing as one line of `up --json`."""
 
     event: ClusterEvent
 
@@ -78,7 +78,9 @@ class NodeOutput:
             self._width = max(self._width, cell_len(printable(node)))
 
     def line(self, event: ClusterEvent) -> str:
-        """Return `web-0    | text` for an event of output."""
+        """Format a line that a node printed with the node's name in front, as in `web-0
+        | text`.
+        """
         node = str(event.node)
         self.meet(node)
         name = printable(node)
@@ -92,7 +94,7 @@ class UpScreen(RunListener):
     """Prints the output of `up`.  It is thread-safe, and only `flush`, `follow` and `end` block."""
 
     timeout_s = 10.0
-    """How long `end` waits for a reader of stdout that does not read."""
+    """The seconds that `end` waits for the remaining output to be written if stdout is blocked."""
 
     def __init__(self, options: Options, output: Output, lost: Callable[[OSError], None]) -> None:
         """Start the writers for both streams.  `lost` is called when stdout becomes unwritable."""
@@ -154,7 +156,10 @@ class UpScreen(RunListener):
         return kind in self._shown_kinds
 
     def event(self, event: ClusterEvent) -> None:
-        """Print an event if its kind is shown, with advice after the first failed node or fetch."""
+        """Print the event, unless the verbosity settings hide its kind.
+
+        The first node failure and the first failed download of outputs are each followed by a hint.
+        """
         self._print_event(event)
         if event.kind is EventKind.FAILED and self._status and not self._has_shown_log_hint:
             self._has_shown_log_hint = True
@@ -198,7 +203,10 @@ class UpScreen(RunListener):
         writer.write(text, is_bulk=is_bulk)
 
     def converged(self, event: ClusterEvent) -> None:
-        """Print the line that scripts wait for.  A terminal has the table instead."""
+        """Print "generation N is converged", which scripts wait for.
+
+        The line is skipped on a terminal, where the live table shows the same.
+        """
         options = self._options
         writer, stream = (self._prose, sys.stderr) if options.once else (self._data, sys.stdout)
         if not (options.quiet or (options.json and not options.once) or stream.isatty()):
@@ -210,7 +218,9 @@ class UpScreen(RunListener):
         self.inform(f"converged: {summary(status)}; {self._how_to_end()} stops them")
 
     def kept(self, status: RunStatus) -> None:
-        """Print the results, and how to go on."""
+        """Print the jobs' results for a run that stays up afterwards, and how to retry jobs or end
+        the run.
+        """
         self.results(status)
         if why := why_unsuccessful(status):
             self.warn(printable(f"{why}; {rerun_hint(self._hint('restart --failed'))}"))
@@ -220,11 +230,11 @@ class UpScreen(RunListener):
         return self._hint("down") if self._options.service else "Ctrl-C"
 
     def draining(self, status: ClusterStatus, left: timedelta) -> None:
-        """Say what each node waits for."""
+        """Print what each node is still waiting for while the run shuts down."""
         self.inform(drain_waits(status, left))
 
     def line(self, report: Struct) -> None:
-        """With --json, print a line that is not an event."""
+        """Print the report as one line of JSON if `--json` was given, and otherwise do nothing."""
         if self._options.json:
             self._data.write(as_json(report))
 
@@ -266,7 +276,8 @@ class UpScreen(RunListener):
         self._prose.write(fitted(text, sys.stderr))
 
     def end(self, report: UpReport, way_out: str | None = None) -> bool:
-        """Print the final report and close the output.  Return whether stdout took it all in time.
+        """Print the final report, close the output, and return whether all of stdout was written in
+        time.
 
         `way_out` is advice on what to do about leftover machines.
         """
@@ -292,7 +303,10 @@ class UpScreen(RunListener):
         return is_read
 
     def _note_dropped_lines(self, count: int) -> str | None:
-        """Return the line that marks a gap in stdout.  `run` prints it on stderr instead."""
+        """Return a notice for stdout that `count` lines of output were dropped.
+
+        For the `run` subcommand without `--json`, print the notice on stderr and return None.
+        """
         if self._options.json:
             return _missing_event(count)
         if self._is_command:

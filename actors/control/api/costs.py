@@ -33,10 +33,11 @@ def view_of(spend: Spend | None) -> SpendView | None:
 
 
 def stored_spend(store: Path, lasts: float | None, alone: float) -> SpendView | None:
-    """Estimate the spend from the store of a run that has had no reconciler for `alone` seconds.
+    """Estimate a run's spending from its state file, when it has had no reconciler for `alone`
+    seconds.
 
-    `lasts` is how many seconds its machines last without a reconciler.  Returns None if the store
-    cannot be read or has no costs.
+    `lasts` is how many seconds its machines keep running without a reconciler.  Return None if the
+    file cannot be read or records no costs.
     """
     from cluster_reconciler.actors.store import file  # noqa: PLC0415  # slow
 
@@ -59,10 +60,10 @@ def stored_spend(store: Path, lasts: float | None, alone: float) -> SpendView | 
 
 
 def unattended(spend: SpendView, left: float | None) -> SpendView:
-    """Adapt the spend to a run without a reconciler, by setting when its machines will end.
+    """Return a copy of the cost estimate for a run without a reconciler, with `ends_in` set to the
+    seconds until its machines shut themselves down.
 
-    `left` is the seconds remaining on the machines' timers.  The timers fire earlier if the budget
-    runs out first.
+    That is `left`, or the time until the budget runs out if that is shorter.
     """
     if left is not None and spend.budget_total is not None and spend.per_hour:
         left = min(left, (spend.budget_total - spend.total) / spend.per_hour * 3600)

@@ -26,9 +26,13 @@ class HostView(Struct, frozen=True):
     kept_outputs: tuple[str, ...] = ()
     """The host's working folders whose outputs were never fetched.  Only the user removes them."""
     slots_taken: int = 0
-    """The number of slots that all runs hold.  A node limited only by its GPUs takes no slot."""
+    """The number of the host's slots in use, across all runs.  Nodes that are scheduled by free
+    GPUs alone do not use a slot.
+    """
     staying: tuple[str, ...] = ()
-    """The services that stay on this drained host because no other host has capacity."""
+    """The service nodes that remain on this host although it is being drained, because no other
+    host has capacity for them.
+    """
 
 
 class HostList(Struct, frozen=True, tag_field="type", tag="hosts"):
@@ -39,5 +43,5 @@ class HostList(Struct, frozen=True, tag_field="type", tag="hosts"):
     """The hosts that the request drained, resumed or declared gone."""
 
     def of_marked(self) -> list[HostView]:
-        """Return the entries of `hosts` that are named in `marked`."""
+        """Return the hosts that the request drained, resumed or declared gone."""
         return [host for host in self.hosts if host.name in self.marked]

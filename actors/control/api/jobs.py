@@ -27,7 +27,7 @@ def jobs_of(status: RunStatus) -> list[NodeView]:
 
 
 def warm_machines(status: RunStatus) -> list[NodeView]:
-    """Return the idle pool nodes that keep the run up after its jobs have ended."""
+    """Return the nodes that hold idle machines for reuse after all of the run's jobs have ended."""
     is_kept = status.is_warm and status.finished and status.run.state == "running"
     return [node for node in status.nodes if is_kept and _is_spare(node)]
 
@@ -37,7 +37,9 @@ def _is_spare(node: NodeView) -> bool:
 
 
 def with_rows_of(status: RunStatus, shape: ClusterShape) -> ClusterShape:
-    """Return the shape with its matrix rows numbered so that existing tasks keep their names."""
+    """Return the shape with its `matrix` rows renumbered to match `status`, so that each existing
+    combination of values keeps its node name.
+    """
     known: dict[NodeGroupId, dict[int, Row]] = {}
     for task in (node for node in (*status.removed, *status.nodes) if node.values):
         if (index := task.node.rpartition("-")[2]).isdecimal():
@@ -60,7 +62,9 @@ def ends_for_lack_of_jobs(status: RunStatus) -> bool:
 
 
 def is_of_jobs(results: RunStatus) -> bool:
-    """Return whether this ended run has an outcome for `status` and `wait` to report."""
+    """Return whether this ended run has an outcome for `status` and `wait` to report: it was a run
+    of jobs, or it was stopped for lack of money or machines.
+    """
     return bool(results.run.jobs) or ends_for_lack_of_jobs(results) or is_cut_short(results)
 
 
@@ -108,9 +112,9 @@ def awaited_at_start(
 ) -> list[NodeView]:
     """Return the nodes that must still start before the run counts as started.
 
-    Every service must run, but one started job is enough for its group: the tasks of a sweep keep
-    coming and going, and a setup may take an hour.  Only the reconciler knows which nodes are
-    `unwanted`, and on which a start was `launched`.
+    Every service must be running, but a job group needs only one job that has begun, because the
+    others may wait for hours.  `unwanted` names the nodes that are being removed, and `launched`
+    those whose command is being started; only the reconciler can supply these.
     """
     jobs = [node for node in nodes if node.is_job and node.node not in unwanted]
     is_crowded = any(job.machine and job.wait_kind != WaitKind.QUEUE for job in jobs)
@@ -168,9 +172,11 @@ class FetchProgress:
         self._last_shown: dict[str | None, datetime] = {}
 
     def is_too_soon(self, node: str | None, step: Step, at: datetime) -> bool:
-        """Return whether to skip this event because it is fetch progress that comes too soon.
+        """Return whether to hide this event, to limit how often a node's download progress is
+        printed.
 
-        The first interval is skipped too, so a quick fetch shows only its result.
+        Progress is also hidden for the first `PROGRESS_EVERY` of a download, so a quick one shows
+        only its result.
         """
         if step is not Step.FETCHING:
             self._last_shown.pop(node, None)

@@ -28,7 +28,7 @@ VERSION = 1
 need a new version.
 """
 NOT_UNDERSTOOD = "the reconciler does not understand the request"
-"""The start of the error with which every release answers a request that it does not know."""
+"""The prefix of the error message for an unknown request.  It is the same in every release."""
 
 
 class Hello(Struct, frozen=True):
@@ -93,14 +93,14 @@ class Rerun(_Message, frozen=True):
 
 
 class Again(_Message, frozen=True):
-    """Asks a run that has kept its idle machines to rerun its jobs, with the current file
-    and code.
+    """Asks a finished run that still holds idle machines to run its jobs again, using the current
+    shape file and source code.
     """
 
     file: str
     only_failed: bool
     variables: str
-    """A digest of the caller's values for the environment variables that the file refers to."""
+    """A hash of the client's values for the environment variables that the shape file refers to."""
 
 
 class Stop(_Message, frozen=True):
@@ -120,8 +120,8 @@ class Down(_Message, frozen=True):
 
     abandon_outputs: bool = False
     replaces: bool = False
-    """Whether a reconciler whose drain is stuck may exit without answering, so that the caller can
-    start a new one.
+    """Whether the reconciler may exit without answering if it is stuck removing machines, so that
+    the client can start a new reconciler to finish the shutdown.
     """
     only_idle: bool = False
     """Whether to refuse the request unless the run's jobs have ended and its machines are idle."""
@@ -159,15 +159,16 @@ class MarkHosts(_Message, frozen=True):
 
 
 class HandOver(_Message, frozen=True):
-    """Passes the secrets that the laptop has read to a reconciler on a controller."""
+    """Passes secrets from the user's machine to a reconciler that runs on a controller host."""
 
     secrets: handed_over.Secrets
 
 
 class Members(_Message, frozen=True):
-    """The nodes that a name refers to.
+    """The answer that lists the nodes which a node or group name refers to.
 
-    Nodes that are not meant to have a machine now are listed in `idle` instead, with their states.
+    Nodes that are not meant to have a machine now, such as stopped ones, are listed in `idle`
+    instead, with their states.
     """
 
     nodes: tuple[str, ...]

@@ -27,29 +27,35 @@ class SpendView(Struct, frozen=True):
     """The estimated costs of a run, in US dollars."""
 
     total: float
-    """The amount spent so far, including under earlier reconcilers."""
+    """The US dollars that the run has spent so far, including before any restart of its reconciler.
+    """
     per_hour: float
     machines: int
     unpriced: int = 0
-    """The number of additional rented machines whose price is unknown."""
+    """The number of rented machines whose price is unknown.  They are not counted in `machines`."""
     budget_per_hour: float | None = None
     budget_total: float | None = None
     stops_in: float | None = None
     """The seconds until the budget stops the run, at the current rate."""
     ends_in: float | None = None
-    """The seconds until the last machine destroys itself or stops, or None for never.  Set only
-    while no reconciler runs.
+    """The seconds until the last rented machine shuts itself down, in a run without a reconciler.
+
+    It is None if a reconciler is running, or if the machines never shut themselves down.
     """
     is_spent: bool = False
     """Whether the budget has stopped the run."""
     keep_disks: int = 0
-    """The number of machines that stop and keep their disks when no reconciler runs."""
+    """The number of rented machines that, if left without a reconciler, power off and keep their
+    disks instead of destroying themselves.
+    """
     disks_per_day: float = 0.0
-    """The daily cost of the disks of those machines that stop, as far as it is known."""
+    """The US dollars per day for the disks that rented machines keep after powering off.  Disks of
+    unknown price are not included.
+    """
 
 
 class Quote(Struct, frozen=True, tag_field="type", tag="quote"):
-    """The estimated cost of a start or a change, in US dollars, at current offers."""
+    """The estimated cost of starting or changing a run, in US dollars at current prices."""
 
     machines: int
     """The number of machines to rent, not counting those that replace an ended job's machine."""
@@ -58,7 +64,9 @@ class Quote(Struct, frozen=True, tag_field="type", tag="quote"):
     lines: tuple[str, ...]
     warnings: tuple[str, ...] = ()
     repeats: str | None = None
-    """A warning that the last run used up this same budget, so the start needs an explicit yes."""
+    """A warning that the previous run already spent this same budget, or None.  If it is set, the
+    user must confirm the start explicitly.
+    """
 
 
 class RunInfo(Struct, frozen=True):
@@ -78,7 +86,9 @@ class RunInfo(Struct, frozen=True):
     started_at: datetime | None = None
     unattended: float = 0.0
     unattended_left: float | None = None
-    """The most seconds that the nodes will keep running, or None while a reconciler runs."""
+    """The seconds until the nodes stop by themselves because the run has no reconciler, as an upper
+    bound.  It is None while a reconciler runs.
+    """
     wanted: int | None = None
     running: int | None = None
     """The number of running nodes, or None if unknown."""
@@ -89,10 +99,11 @@ class RunInfo(Struct, frozen=True):
     spend: SpendView | None = None
     """The estimated costs, or None if the run has no budget and has rented nothing."""
     left: int = 0
-    """The number of machines that the drain failed to remove.  A running reconciler keeps trying.
+    """The number of machines that could not be removed when the run was shut down.  The reconciler
+    keeps retrying for as long as it runs.
     """
     other_host: str | None = None
-    """The reconciler's host, if that is a controller or another host with this state directory."""
+    """The host on which the run's reconciler runs, or None if that is this machine."""
     finishes_jobs: bool = False
     """Whether jobs run to their end without a reconciler.  If so, `unattended` and
     `unattended_left` apply only to services.
@@ -102,9 +113,11 @@ class RunInfo(Struct, frozen=True):
     ended_at: datetime | None = None
     """The time at which the run ended.  Only `ps --all` sets it."""
     outputs: tuple[str, ...] = ()
-    """The current path of each group's first folder of outputs.  Only `ps --all` sets it."""
+    """One output folder for each group: that of the group's first node with outputs.  Only `ps
+    --all` fills this in.
+    """
     spare: int = 0
-    """The number of pool machines that have no task and wait for their `idle_timeout`."""
+    """The number of idle machines that are kept for reuse until their `idle_timeout` expires."""
 
 
 class GroupView(Struct, frozen=True):
@@ -123,11 +136,14 @@ class GroupView(Struct, frozen=True):
     """The folder that outputs are fetched to, or None if the group has no `outputs`."""
     outputs: tuple[str, ...] = ()
     restart_on: str | None = None
-    """Where nodes restart: same-machine or new-machine.  None if the reconciler is too old."""
+    """Where the group's nodes restart: `same-machine` or `new-machine`.  It is None if the
+    reconciler's version is too old to report it.
+    """
     workdir: str | None = None
     """The user's folder in which the nodes work, or None if each has a temporary folder."""
     summary: str | None = None
-    """The output file whose numbers `results` shows."""
+    """The path of the JSON file in which each job writes its metrics, for the `results` subcommand.
+    """
 
 
 class UsageView(Struct, frozen=True, gc=False):
@@ -144,7 +160,9 @@ class UsageView(Struct, frozen=True, gc=False):
     idle_for: float | None = None
     """The seconds for which the node has been idle, or None if it is busy or not measured."""
     silent_for: float | None = None
-    """The seconds since the command of a job or gang last printed anything."""
+    """The seconds since the node's command last printed anything.  This is tracked only for jobs,
+    and for nodes that run together as a gang.
+    """
 
 
 class NodeView(Struct, frozen=True, gc=False):
@@ -171,7 +189,9 @@ class NodeView(Struct, frozen=True, gc=False):
     address: str | None = None
     ports: tuple[str, ...] = ()
     exit_code: int | None = None
-    """The exit code of the last command that ended by itself.  It stays after a restart."""
+    """The exit code from the last time that the node's command exited without being stopped.  It is
+    kept when the node restarts.
+    """
     is_job: bool = False
     result: str | None = None
     """A job's result: succeeded, failed or skipped.  For the last two, `error` says why."""
@@ -181,40 +201,52 @@ class NodeView(Struct, frozen=True, gc=False):
     """The folder that the node's outputs were fetched to."""
     missing_outputs: tuple[str, ...] = ()
     has_old_code: bool = False
-    """Whether the `copy` folder has changed since the node received it."""
+    """Whether the source folder (the group's `copy` setting) has changed since it was copied to the
+    node.
+    """
     price: float | None = None
     """The price of the node's machine, in US dollars per hour."""
     usage: UsageView | None = None
     is_idle: bool = False
-    """Whether the node has been idle for minutes while it costs money, holds GPUs, or is a job or
-    gang that prints nothing.
+    """Whether to warn that the node has been idle for several minutes.
+
+    The warning applies to nodes that cost money or hold GPUs, and to jobs and gang members that
+    also print nothing.
     """
     wait_kind: str | None = None
     """The machine-readable form of `waits_for`: a value of `WaitKind`, or None without a wait."""
     origin: str | None = None
-    """The id of the fetch that has filled `outputs`."""
+    """The unique id of the download that produced the node's output folder."""
     code: str | None = None
-    """The fingerprint of the snapshot of `copy` that the node received."""
+    """A hash of the source files that were copied to the node (the group's `copy` folder)."""
     command_digest: str | None = None
     """A digest of the job's command, set once that command has succeeded."""
     has_old_command: bool = False
     """Whether the job succeeded with another command, setup, image or `env` than it has now."""
     checkpoint: str | None = None
-    """The folder with the newest copy of `checkpoints`, unless fetched outputs are newer."""
+    """The folder with the node's latest downloaded checkpoint.  It is None if there is none, or if
+    the node's fetched outputs are newer.
+    """
     checkpoint_at: datetime | None = None
-    """The time at which the command wrote the files in `checkpoint`."""
+    """The time at which the node's command wrote its latest downloaded checkpoint."""
     is_torn: bool = False
-    """Whether the checkpoints in `outputs` may be incomplete.  If so, they are not restored."""
+    """Whether the checkpoint files in the node's fetched outputs may be only partly written.  If
+    so, they are not used to resume the job.
+    """
     values: dict[str, str] = {}
-    """The task's row of the group's `matrix`."""
+    """The task's parameter values by name, from its row of the group's `matrix`."""
     cost: float | None = None
-    """The estimated cost of all machines of a finished job, or None if unknown."""
+    """The estimated US dollars spent on all machines that this finished job used, or None if
+    unknown.
+    """
     is_pool: bool = False
-    """Whether the node only holds a machine for the tasks of a group with `reuse`.  Such a node is
-    neither a job nor a service.
+    """Whether the node is a placeholder that holds a machine which several tasks use in turn (the
+    `reuse` setting).  Such a node is neither a job nor a service.
     """
     runs_on: str | None = None
-    """The pool node whose machine this task uses now, in a group with `reuse`."""
+    """The name of the pool node that holds the shared machine on which this task now runs.  It is
+    set only in groups with `reuse`.
+    """
     starts_alone: bool = False
     """Whether the node is in a scheduler's queue and will start even without a reconciler."""
 
@@ -235,7 +267,9 @@ class NodeView(Struct, frozen=True, gc=False):
 
 
 class LogLine(Struct, frozen=True, gc=False, tag_field="type", tag="log"):
-    """A line of a node's output.  `number` counts within its attempt and stream."""
+    """One line of a node's output.  Lines are numbered separately for stdout and stderr, and for
+    each attempt (a node's time on one machine).
+    """
 
     at: datetime
     node: str
@@ -244,9 +278,13 @@ class LogLine(Struct, frozen=True, gc=False, tag_field="type", tag="log"):
     number: int
     text: str
     life: int = 0
-    """The number of times that the command had been restarted on this attempt's machine."""
+    """How many times the node's command had been restarted on the same machine when it printed this
+    line.
+    """
     missing: int = 0
-    """The number of lines lost here.  If it is not 0, `text` is a note rather than output."""
+    """The number of output lines that were lost at this point of the log.  If it is not 0, `text`
+    is a message about the gap.
+    """
 
 
 class RunEvent(Struct, frozen=True, gc=False, tag_field="type", tag="run_event"):
@@ -262,13 +300,19 @@ class RunEvent(Struct, frozen=True, gc=False, tag_field="type", tag="run_event")
     exit_code: int | None = None
     host: str | None = None
     same_machine: bool = False
-    """Whether a restart keeps the node's machine and attempt."""
+    """Whether the restart that this event reports happens on the same machine, rather than on a new
+    one.
+    """
     nodes: tuple[str, ...] = ()
-    """The jobs that start or stop waiting for their turn, in an event without a `node`."""
+    """The names of the jobs that have entered or left the run's queue.  An event with this field
+    has no single `node`.
+    """
     step: str = ""
     """The machine-readable code for what happened: a value of `Step`."""
     cause: str = ""
-    """A failure's `text` without the time of the next try."""
+    """The error message of a failure event: its `text` without the part that says when it is
+    retried.
+    """
 
     def __post_init__(self) -> None:
         if not self.step:  # It is from an older reconciler.
@@ -290,13 +334,16 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     """The ways in which the run differs from its shape file."""
     warnings: tuple[str, ...] = ()
     stalled: str | None = None
-    """The reason why the current change makes no progress, if it is stuck."""
+    """The reason why a rolling update or restart of the nodes is stuck, or None if it is not."""
     found: str | None = None
-    """A description of what the reconciler found left over from an earlier reconciler."""
+    """A message about the nodes that this reconciler found when it took over from an earlier one.
+    """
     output: tuple[LogLine, ...] = ()
     """The last lines of output, if the status of a single node was requested."""
     started: bool = False
-    """Whether the run has jobs, all services run, and each job group that can start has begun."""
+    """Whether a run with jobs has finished starting: all its services are running, and a job has
+    begun in each group that is able to start.  It is False for a run without jobs.
+    """
     finished: bool = False
     """Whether the run has jobs and all of them have a result."""
     failure: str | None = None
@@ -304,21 +351,35 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     ends_with_jobs: bool = False
     """Whether the run ends by itself once its jobs have finished."""
     unfetched: tuple[str, ...] = ()
-    """The outputs that were given up at the run's end, each with its node and the cause."""
+    """A message for each node whose outputs could not be downloaded before the run ended, with the
+    cause.
+    """
     refusal: str | None = None
-    """The provider's refusal to supply machines, if that ends the run before any node has run."""
+    """The error message if the run ends before any node has run, because a provider refused to
+    supply machines.
+    """
     silent_hosts: tuple[str, ...] | None = None
-    """The `warnings` about unreachable hosts that nodes wait for.  None if not reported."""
+    """Those of the run's `warnings` that are about unreachable hosts which hold up nodes, or None
+    if the reconciler does not report them separately.
+    """
     outdated: tuple[str, ...] = ()
-    """The jobs that were due to rerun after a change or restart when the run began to end."""
+    """The names of the jobs whose rerun, requested by `apply` or `restart`, was still pending when
+    the run began to shut down.
+    """
     removed: tuple[NodeView, ...] = ()
-    """The tasks that were removed from a `matrix` after they had begun, listed once the run is
-    ending.  `up --failed` continues them if their rows come back.
+    """The tasks whose rows were deleted from the group's `matrix` after they had started.
+
+    They are listed only once the run is ending, so that `up --failed` can resume them if the rows
+    are added again.
     """
     is_warm: bool = False
-    """Whether the jobs have ended and only `idle_timeout` keeps the run up.  `up` reruns them."""
+    """Whether all jobs have ended and the run only keeps idle machines until their `idle_timeout`.
+    Another `up` reruns the jobs on those machines.
+    """
     results_wait: tuple[str, ...] = ()
-    """Lines that say where and how long results are kept, with `unattended = "finish"`."""
+    """Messages that say where, and for how long, the results of jobs are kept if the jobs finish
+    without a reconciler (`unattended = "finish"`).
+    """
 
 
 class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):
@@ -326,7 +387,9 @@ class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):
 
     file: str
     token: str
-    """A fingerprint of the compared file and run, by which `apply` detects an outdated plan."""
+    """A hash of the shape file and the run's state at planning time.  `apply` uses it to reject a
+    plan that is out of date.
+    """
     changed: bool
     summary: str
     kept: int
@@ -339,11 +402,13 @@ class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):
     restarted: int = 0
     """The number of kept nodes whose command restarts on the same machine."""
     edited_code: tuple[str, ...] = ()
-    """The groups whose `copy` folder was edited."""
+    """The names of the groups whose source folder (the `copy` setting) has changed."""
     repeated: tuple[str, ...] = ()
     """The jobs that have succeeded, and would run again."""
     quote: Quote | None = None
-    """The cost of the change, or None if it rents nothing priced and keeps the budget."""
+    """The price estimate for applying the plan.  It is None if the plan neither rents machines with
+    a price nor changes the budget.
+    """
 
 
 class DownReport(Struct, frozen=True, tag_field="type", tag="down"):
@@ -354,10 +419,14 @@ class DownReport(Struct, frozen=True, tag_field="type", tag="down"):
     left: tuple[str, ...] = ()
     error: str | None = None
     unfetched: tuple[str, ...] = ()
-    """The outputs that were given up at the run's end, each with its node and the cause."""
+    """A message for each node whose outputs could not be downloaded before the run ended, with the
+    cause.
+    """
     spend: SpendView | None = None
     unchecked: tuple[str, ...] = ()
-    """The hosts and services that could not be asked at the end, each with what to do."""
+    """A message with advice for each host or provider that could not be checked for leftover
+    machines.
+    """
     kept_outputs: tuple[str, ...] = ()
     """The run's working folders whose outputs were never fetched, each as HOST:PATH."""
 
@@ -367,7 +436,9 @@ class FetchReport(Struct, frozen=True, tag_field="type", tag="fetch"):
 
     name: str
     folders: tuple[str, ...]
-    """The folders downloaded from the controller, or without a controller all fetched folders."""
+    """The output folders that were downloaded from the controller host.  For a run without a
+    controller, these are all output folders fetched so far.
+    """
     errors: tuple[str, ...]
     exit_code: int
 
@@ -389,8 +460,8 @@ class GcReport(Struct, frozen=True, tag_field="type", tag="gc"):
     machines: tuple[Orphan, ...]
     errors: tuple[str, ...]
     of_other_owners: tuple[Orphan, ...] = ()
-    """Other owners' machines whose run has the same name as in a given shape file.  They are
-    removed only if named explicitly.
+    """The machines that carry the run name of a shape file given to `gc`, but another owner's tag.
+    `gc` removes them only if `--machine` names them.
     """
 
 

@@ -28,9 +28,10 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
     `note`.
     """
     settings: tuple[str, ...]
-    """The columns that come from a matrix.  Their cells are text."""
+    """The names of the columns that hold the jobs' `matrix` parameters.  Their cells are strings.
+    """
     numbers: tuple[str, ...]
-    """The columns that come from the jobs' summary files."""
+    """The names of the columns that hold metrics read from the jobs' summary files."""
     rows: tuple[dict[str, Cell], ...]
     """The rows, each with every column.  A missing or unknown value is None."""
     warnings: tuple[str, ...] = ()
@@ -116,7 +117,7 @@ def is_same(setting: str, cell: Cell) -> bool:
 def _mean(cells: list[Cell]) -> Cell:
     """Return the mean of the non-empty cells.
 
-    Text is kept if all agree, and otherwise gives None.
+    If they are not all numbers, return their common value, or None if they differ.
     """
     given = [cell for cell in cells if cell is not None]
     if len({*given}) < 2:

@@ -28,7 +28,7 @@ from cluster_reconciler.messages.uncoded import is_not_understood
 HELLO_S, ANSWER_S = 5.0, 75.0
 """The timeouts for the reconciler's greeting and for its answer, in seconds.
 
-The greeting is immediate, but an answer may have to wait for the startup and for the driver.
+The second is longer, because a reconciler that is starting or busy greets at once but answers late.
 """
 POLL_S = 0.1
 
@@ -46,11 +46,11 @@ class Connection:
     def __init__(
         self, folder: RunFolder, progress: Callable[[RunEvent], None] | None, *, polls: bool = False
     ) -> None:
-        """Prepare to talk to the run, and offer it this process's ssh-agent and handed-over
-        secrets.
+        """Prepare to talk to the run's reconciler, and share this process's ssh-agent with it.
 
-        A client that `polls` offers no ssh-agent, because it would keep displacing the agent of the
-        user's shell.
+        On a controller host, also pass on the secrets received from the user's machine.  Set
+        `polls` for a client that connects repeatedly: it shares no ssh-agent, so that it does not
+        keep replacing that of the user's shell.
         """
         self.folder, self._polls = folder, polls
         self.name = self.readable().info().name
@@ -78,8 +78,8 @@ class Connection:
         return next((f for f in ended_runs() if id_of(f) == id_of(self.folder)), self.folder)
 
     def status(self, *, details: bool = False) -> RunStatus:
-        """Ask the reconciler for the status, or return the stored results of an ended run
-        of jobs.
+        """Ask the reconciler for the run's status.  If the run had jobs and has ended, return its
+        stored final status instead.
         """
         if is_archived(self.folder):
             return self.folder.last_status()

@@ -28,9 +28,9 @@ from cluster_reconciler.executors.inside import Visit, VisitFailed
 PIECE_BYTES = 64 * 1024
 COMMAND_BYTES_MAX = 128 * 1024
 OPENING_MAX = 8
-"""The most sessions that are being opened at once.
+"""The maximum number of exec sessions that a client opens concurrently.
 
-This is far below the reconciler's client limit, so that a burst disconnects no other client.
+This is far below the reconciler's connection limit, so that other clients are not disconnected.
 """
 TIDY_S = 2.0
 """The seconds that an interrupted copy gets to clean up."""
@@ -42,7 +42,7 @@ Progress = Callable[[int], object]
 
 
 class TimeIsUp(NodeError):
-    """A session was ended at its timeout."""
+    """Raised when a command or file copy on a node is stopped because it exceeded its timeout."""
 
 
 class ExecSessions:
@@ -305,7 +305,9 @@ def _encoded(text: str) -> bytes:
 def _limited(
     session: Visit, node: str, request: object, timeout: timedelta | None, spent: float
 ) -> Iterator[None]:
-    """End the session and raise TimeIsUp if the block outlasts the rest of the timeout."""
+    """End the session and raise TimeIsUp if the block takes longer than `timeout` minus `spent`
+    seconds.
+    """
     if timeout is None:
         yield
         return

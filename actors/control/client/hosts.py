@@ -25,7 +25,9 @@ from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.codes import FOR_CAPACITY
 
 ACTIONS: dict[str, Cordon | None] = {"drain": "drained", "gone": "gone", "resume": None}
-"""Maps each action of the `hosts` subcommand to the mark that it sets on a host."""
+"""Maps each action of the `hosts` subcommand to the state that it gives a host.  None puts the host
+back into use.
+"""
 LOOK_S = 0.5
 NO_ROOM_S = 3.0
 """The seconds after which a service that finds no free slot counts as stuck."""
@@ -73,17 +75,19 @@ def set_cordon(
 
 
 class _Moves:
-    """Follows the nodes that leave the marked hosts."""
+    """Waits for nodes to move off the hosts that were just drained or declared gone."""
 
     def __init__(self, run: Connection, news: Cursor[RunEvent], answer: HostList) -> None:
         self._run, self._news, self._answer = run, news, answer
         self._began = self._had_room_at = time.monotonic()
         self._failures = Failures(only_waits=True)
         self._hopeless: dict[str | None, str] = {}
-        """Maps each node that keeps failing to the reason for no longer waiting for it."""
+        """Maps each node that keeps failing to a message that explains why the client stops waiting
+        for it.
+        """
 
     def await_empty(self, limit: timedelta | None) -> HostList:
-        """Wait until the marked hosts have no nodes.
+        """Wait until no nodes are left on the hosts that are being drained.
 
         There is no default time limit, because a job may run for days.
         """
@@ -119,7 +123,9 @@ class _Moves:
         return self._answer
 
     def await_services(self, names: Collection[str], limit: timedelta | None) -> None:
-        """Wait until these services, which have left the marked hosts, run again elsewhere."""
+        """Wait until these service nodes, which have left the drained hosts, are running on other
+        hosts.
+        """
         until = time.monotonic() + min(self._time_left(limit), inf if limit else _START_S)
         while names and (status := status_of(self._run)) and status.run.state == "running":
             self._report()
@@ -180,7 +186,7 @@ def waiting_for_capacity(status: RunStatus) -> list[str]:
 
 
 def not_empty(answer: HostList) -> str:
-    """Describe which nodes are still on the marked hosts, or return "" if there are none."""
+    """Describe which nodes are still on the hosts being drained, or return "" if there are none."""
     full = (host for host in answer.of_marked() if host.nodes)
     return "; ".join(f"{host.name} still has {some(host.nodes)}" for host in full)
 

@@ -22,7 +22,9 @@ PROGRAM = (sys.executable, "-P", "-m", "cluster_reconciler")
 STARTED = "started"
 """The message with which a new reconciler reports a successful start."""
 _ASKS, _YES = b"\0", b"y"
-"""The byte that starts a reconciler's line with a price quote, and the byte that accepts it."""
+"""The protocol bytes for confirming a price: the prefix with which a new reconciler sends a quote
+to the process that launched it, and the reply that accepts the quote.
+"""
 
 T = TypeVar("T")
 
