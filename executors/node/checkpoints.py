@@ -30,14 +30,19 @@ if TYPE_CHECKING:
 
 QUIET_S, POLL_S = 5.0, 0.02
 SAVES_MIN, SHARE_OF_PAUSE = 3, 0.6
-"""The tuning for commands that save often.  After `SAVES_MIN` versions of a file, the longest pause
-so far is taken as the time between saves.  A save then counts as complete after `SHARE_OF_PAUSE` of
-that time without changes.
+"""The parameters for detecting a complete checkpoint when a command saves very often.
+
+After `SAVES_MIN` versions of a file, the longest pause so far is taken as the time between saves.
+A checkpoint is then complete once it is unchanged for `SHARE_OF_PAUSE` of that time.
 """
 HANDLER_S = 0.25
-"""The seconds after a stop signal in which a write may be just the flush of an interrupted save."""
+"""The seconds after a stop signal during which a write does not count as a new checkpoint, because
+the program may only be flushing a half-written file.
+"""
 START_S = 120.0
-"""The seconds after a command's start in which a new file may be settings, not a checkpoint."""
+"""The length of a command's startup phase, in seconds.  Files written in this phase may be mere
+configuration files, so they do not prove that a new checkpoint was saved.
+"""
 FULL_BYTES, FULL_FOR_ROOT_BYTES = 2**20, 2**25
 RECORD_FILE = "checkpoints.json"
 _LOG = r"tfevents|\.(log|wandb)$|(^|_)(logs?|metrics)\.(txt|csv|jsonl)$"
@@ -77,9 +82,10 @@ class CheckpointScan:
                 self._times.append(at)
 
     def empty_save(self) -> str:
-        """Return a numbered checkpoint folder that is newer than all files but still empty, or "".
+        """Return the path of a checkpoint folder, such as `step-500`, that was just created and is
+        still empty, or "" if there is none.
 
-        A resuming program would try to load such a folder.
+        Such a folder must not be copied, because a resuming program would try to load it.
         """
         entries = self.outputs.entries
         latest = max((entry.mtime_ns for entry in self.entries), default=0)
@@ -93,10 +99,10 @@ class CheckpointScan:
         return ""
 
     def has_save_since(self, folder: str, begun: float) -> bool:
-        """Return whether the command that started at `begun` has saved a checkpoint.
+        """Return whether the command that started at time `begun` has saved a checkpoint.
 
-        An earlier life may have left a partial checkpoint.  A settings file written at startup must
-        not make that look new, so the first `START_S` seconds are then ignored.
+        If an earlier start of the command left files, which may be incomplete, writes in the first
+        `START_S` seconds do not count.  They may be only configuration files.
         """
         with suppress(FileNotFoundError):
             first = _time_of(folder, BEGUN)
@@ -104,8 +110,9 @@ class CheckpointScan:
         return self.written > begun
 
     def is_disk_full(self) -> bool:
-        """Return whether the checkpoints' disk is full, in which case a failed save looks
-        complete."""
+        """Return whether the disk with the checkpoints is full.  If so, a checkpoint that has
+        stopped growing may be truncated rather than complete.
+        """
         disk = os.statvfs(os.path.join(self.outputs.work, os.path.dirname(self.newest)))
         has_reserve = os.getuid() == 0 and disk.f_bfree * disk.f_frsize > FULL_FOR_ROOT_BYTES
         return disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < FULL_BYTES and not has_reserve
@@ -134,15 +141,16 @@ def _time_of(folder: str, name: str) -> float:
 
 
 def runs(folder: str, number: int) -> bool:
-    """Return whether the life with this number has begun and not yet ended."""
+    """Return whether the node's command is recorded as running under this start number (`life`)."""
     life = read_life(folder)
     return life is not None and life["number"] == number and life["end"] is None
 
 
 def probe(folder: str, work: str, paths: Sequence[str], number: int) -> str:
-    """Return a fingerprint of the checkpoints, and record whether any is open for writing.
+    """Return a fingerprint of the checkpoint files, and record whether any is open for writing.
 
-    The result is empty unless life `number` is running and has saved a checkpoint.
+    The result is empty unless the command is running under the start number `number` and has saved
+    a checkpoint.
     """
     if not runs(folder, number):
         return ""
@@ -195,7 +203,8 @@ def at_rest(
 
 
 def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
-    """Return whether an ended command's checkpoints may be incomplete, or older than the command.
+    """Return whether the checkpoints of a command that has ended may be incomplete.  Checkpoints
+    from before the command's start count as possibly incomplete.
 
     Returns None if the command has no checkpoints.
     """

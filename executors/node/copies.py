@@ -50,7 +50,7 @@ class Packed:
         self._entries = listed(path, self._name).entries
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yield the tar stream in pieces that each fill one frame."""
+        """Yield the tar stream in pieces of at most `PIECE_BYTES` bytes."""
         buffer = bytearray()
         for piece in self._pieces():
             buffer += piece

@@ -52,20 +52,27 @@ if TYPE_CHECKING:
 RECORD_FILE, START_FILE, ENDED, KEPT = "place.json", "start.json", "ended", "kept"
 UNTIL_FILE, NEXT, BUSY = "until.json", "next-", "busy"
 HANDOVER_S = 15.0
-"""The seconds that a restarting node has to claim its GPUs again after a takeover."""
+"""The seconds for which a restarting node's GPUs stay reserved after a new reconciler has taken
+over the run, so that the node can claim them again.
+"""
 ENDED_MAX = 20
 LOCK_S = 2.0
-"""The timeout for ROOT/lock.  It is short, because the agent answers nothing while it waits."""
+"""The timeout in seconds for the lock that guards a host's node directories.  It is short, because
+no other request is served during the wait.
+"""
 KEPT_S = 7 * 24 * 3600
-"""The age in seconds at which the logs and dead node directories of any run are removed."""
+"""The age in seconds at which the directories and saved logs of ended nodes are deleted."""
 
 
 class NodeDirectories:
     """All node directories of this user on this machine.  Methods raise OSError."""
 
     def __init__(self, state_dir: str | None, alias: str = "", known: Collection[str] = ()) -> None:
-        """Set up access to `state_dir`.  `alias` and `known` help `host_folder` to identify this
-        host.
+        """Set up access to the node directories under `state_dir`.
+
+        Several hosts may share that directory.  This host's part is recognized with the help of
+        `alias`, the name used to connect to it, and `known`, the node directories known to be on
+        it.
         """
         self._find_root = partial(host_folder, state_folder(state_dir), alias, known)
         self._held: dict[str, int] = {}
@@ -73,8 +80,9 @@ class NodeDirectories:
 
     @cached_property
     def root(self) -> str:
-        """Return this host's folder in the state directory, which hosts with a common home
-        share."""
+        """Return this host's own subfolder of the state directory.  Each host needs its own,
+        because several hosts may share a home directory.
+        """
         return self._find_root()
 
     def aliases(self) -> list[str]:
@@ -90,14 +98,14 @@ class NodeDirectories:
         return os.path.join(self.root, name, "work")
 
     def user_of(self, name: str) -> str:
-        """Return the name of the current task's directory on a reused machine, or else `name`
-        itself.
+        """Return the directory name of the task that currently uses the machine `name`.  If the
+        machine has no task subdirectory, return `name` itself.
         """
         task_directory = current_task_in(self.folder(name))
         return name if task_directory is None else f"{name}/{task_directory}"
 
     def has_lived(self, name: str) -> bool:
-        """Return whether a life has ever begun in the node directory."""
+        """Return whether the node directory has the record of a started command or setup script."""
         return os.path.lexists(os.path.join(self.root, name, LIFE_FILE))
 
     def age(self, name: str) -> float:
@@ -108,9 +116,10 @@ class NodeDirectories:
         return 0.0
 
     def has_keeper(self, name: str) -> bool:
-        """Return whether a keeper holds the node directory's lock.
+        """Return whether a supervisor process (keeper) is running for the node directory.
 
-        A keeper takes the lock before it listens on its socket, and holds it until it exits.
+        This tests the keeper's lock, which it holds from before it listens on its socket until it
+        exits.
         """
         return is_locked(os.path.join(self.root, name, "lock"), even_shared=True)
 
@@ -136,8 +145,8 @@ class NodeDirectories:
     def claim(
         self, name: str, tags: dict[str, str], slots: int | None, takes: str | None = None
     ) -> int | None:
-        """Create the node directory if necessary, and hold it.  Return its slot, or None if all
-        slots are taken.
+        """Create and lock a node's directory.  Return the number of the slot that the node occupies
+        on this host, or None if all `slots` are taken.
 
         `takes` names an earlier directory of the same node, whose slot passes to this one.  It is
         removed if it was only a placeholder for the slot.  If `slots` is None, there is no limit,
@@ -165,15 +174,17 @@ class NodeDirectories:
             return slot
 
     def held_slot(self, name: str) -> int | None:
-        """Return the node directory's slot if this process already holds it, and otherwise None."""
+        """Return the node's slot number on this host, or None unless this process has locked the
+        node's directory.
+        """
         entry = self._entry(name) if name in self._held else None
         return entry["slot"] if entry else None
 
     def _free_slot(self, slots: int | None, earlier: str) -> int | None:
-        """Choose a free slot, or return None if the host is full.
+        """Choose a free slot number for a node on this host, or return None if the host is full.
 
-        The slot of the directory `earlier` is preferred, even if runs with a higher `slots` limit
-        have filled the host since.
+        `earlier` is the node's previous directory.  Its slot is preferred, even if runs with a
+        higher `slots` limit have filled the host since.
         """
         entries = self._listing()
         before = entries.pop(earlier, None)
@@ -197,14 +208,17 @@ class NodeDirectories:
                 os.unlink(os.path.join(self.root, name, UNTIL_FILE))
 
     def drop(self, name: str) -> None:
-        """Remove the directory if it is a placeholder that only reserved a slot."""
+        """Remove the directory if it is only a placeholder that reserves room for a restarting
+        node.
+        """
         if name.startswith(NEXT):
             self.release(name)
             _remove_tree(self.folder(name))
 
     def leave(self, seconds: float) -> None:
-        """Reserve all held directories for `seconds` from now, so that they outlast this
-        process."""
+        """Keep the node directories that this process has locked reserved for another `seconds`,
+        even after it exits.
+        """
         if not seconds:
             return
         for name in self._held:
@@ -317,9 +331,10 @@ class NodeDirectories:
                 os.replace(os.path.join(folder, log), os.path.join(ended, log))
 
     def _keep(self, name: str, make: Callable[[str], None]) -> str:
-        """Create a uniquely named folder under `kept/` by calling `make`, and return its path.
+        """Create a uniquely named folder under `kept/` for a node's unfetched files by calling
+        `make`, and return its path.
 
-        Kept files cannot stay where they are, because a later run may reuse the directory's name.
+        The files cannot stay in the node's directory, because a later run may reuse its name.
         """
         os.makedirs(self.folder(KEPT), 0o700, exist_ok=True)
         stem = os.path.join(self.root, KEPT, name.replace("/", "."))
@@ -332,7 +347,9 @@ class NodeDirectories:
         return path
 
     def kept(self) -> dict[str, dict[str, str]]:
-        """Return the path of each kept working folder, mapped to the tags of its node."""
+        """Return the working folders that were preserved because they may hold unfetched results.
+        Each folder's path maps to the tags of its former node.
+        """
         folder = self.folder(KEPT)
         names = sorted(os.listdir(folder)) if os.path.isdir(folder) else []
         return {
@@ -419,22 +436,24 @@ def state_folder(state_dir: str | None) -> str:
 
 
 def next_of(name: str) -> str:
-    """Return the name of the placeholder directory that reserves the node's slot between attempts.
+    """Return the name of the placeholder directory that reserves room on the host while the node
+    restarts.
 
-    The directory names of all attempts of a node end with the same hash.
+    The name is built from the hash at the end of `name`, which is the same after each restart.
     """
     return NEXT + name.rpartition("-")[2]
 
 
 def awaits_takeover(folder: str) -> bool:
-    """Return whether the node directory, or its placeholder, is reserved for the next
-    reconciler."""
+    """Return whether the node in `folder` still has its room on the host reserved, so that a new
+    reconciler can continue the run.
+    """
     root, name = os.path.split(folder)
     return _lingers(folder) or _lingers(os.path.join(root, next_of(name)))
 
 
 def _lingers(folder: str) -> bool:
-    """Return whether the reservation that the last agent left in the folder is still valid."""
+    """Return whether the node directory has a timed reservation that has not yet expired."""
     until = read_record(folder, UNTIL_FILE).get("at")
     return isinstance(until, float) and time.time() < until
 
@@ -472,9 +491,10 @@ def _signal(keeper: socket.socket, number: int) -> None:
 
 
 def _end_marked(folder: str, kill_at: float, *, has_term: bool) -> None:
-    """Stop the processes that have the node's marker variable, with SIGKILL from `kill_at` on.
+    """Stop all processes whose environment marks them as belonging to the node in `folder`.
+    SIGKILL is used from the time `kill_at` on.
 
-    This is needed if the keeper was killed, or its socket was deleted along with the folder.
+    This is needed if the node's supervisor (keeper) was killed, or its socket was deleted.
     """
     deadline = max(kill_at, time.monotonic()) + KILL_S
     while pids := marked([folder]).get(folder):

@@ -42,16 +42,21 @@ if TYPE_CHECKING:
 PIECE_BYTES = 256 * 1024
 NAMED_MAX, STRAYS_MAX = 5, 1000
 KEPT_MAX, KEPT_BYTES_MAX = 100, 10 * 10**9
-"""The limits on a machine's kept folders, above which the files of jobs without `outputs` are
-deleted.  The folder that crosses the limit is kept, so a single result may have any size.
+"""The maximum number and total size of the working folders that a machine preserves after their
+jobs end.
+
+Beyond either limit, the folders of further jobs without `outputs` are deleted.  The folder that
+crosses the limit is still preserved, so a single result may have any size.
 """
 BEGUN, OUTPUTS_FILE, FOUND_FILE = "begun", "outputs.json", "found.json"
 ALL_MADE, CARRIED_MAX = ".cluster-reconciler-made*", 2 * 10**9
-"""The special output pattern for all files that the command created, and the maximum total size of
-those files.  See `messages.lifecycle.ALL_MADE`.
+"""`ALL_MADE` is a special output pattern that stands for all files that a command created.  At most
+`CARRIED_MAX` bytes of them are fetched.  See `messages.lifecycle.ALL_MADE`.
 """
 LARGE_BYTES = 100 * 10**6
-"""The size from which a symbolic link to data outside the outputs causes a warning."""
+"""The threshold for warning that a symbolic link in a job's outputs pulls in a lot of outside data,
+in bytes.
+"""
 _ABSENT = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG
 
 
@@ -155,7 +160,8 @@ class Outputs(NamedTuple):
     unreadable: dict[str, str]
     """The error message for each path that could not be listed."""
     large_links: dict[str, int]
-    """The size in bytes of the target of each link that points to large data outside the outputs.
+    """The symbolic links that point to a lot of data outside the outputs.  Each link's path maps to
+    the size of that data in bytes.
     """
     unchanged: Sequence[str] = ()
     """The files of a `workdir` that are left out because they have not changed since the node
@@ -181,10 +187,10 @@ class Outputs(NamedTuple):
 
 
 def match_outputs(work: str, patterns: Sequence[str]) -> Outputs:
-    """List the files in `work` that match the patterns, for use by plug-ins.
+    """List the files in `work` that match the patterns, for use by provider plug-ins.
 
-    Plug-ins may send any entry in their own way.  So unlike `list_outputs`, this lists a hard link
-    as a separate file, and raises OSError for a path that cannot be listed.
+    A plug-in may transfer each file on its own.  So unlike `list_outputs`, this lists a hard link
+    as a separate file.  It raises OSError for a path that cannot be listed.
     """
     outputs = list_outputs(work, patterns)
     for path, why in outputs.unreadable.items():
@@ -331,10 +337,10 @@ def outputs_to_fetch(
     paths: Sequence[str],
     left_out: Callable[[str], object] = lambda _path: False,
 ) -> Outputs:
-    """List the node's outputs for a fetch, and record that they are not fetched yet.
+    """List the node's output files for a download, and record that they are not fetched yet.
 
-    The list is empty if no command has started.  Matching files were then only uploaded, perhaps in
-    part, and must not replace the complete checkpoint that they were copied from.
+    The list is empty if no command has started.  Any matching files are then uploaded copies of a
+    checkpoint, perhaps incomplete, and fetching them would overwrite the original.
     """
     if not any(_is_there(os.path.join(folder, name)) for name in (BEGUN, LIFE_FILE)):
         return Outputs(
@@ -429,10 +435,10 @@ def tar_of(outputs: Outputs, skip: int = 0) -> Iterator[bytes]:
 def note_start(
     folder: str, outputs: Sequence[str], *, is_setup: bool = False, logs: Sequence[str] = ()
 ) -> None:
-    """Record that a command is about to start, and that its outputs are not fetched.
+    """Record that a command is about to start, and that its output files are not yet fetched.
 
-    Call this before each start, after the code is delivered.  `logs` lists files that are streamed
-    as the command's output, and so are not lost with the folder.
+    Call this before each start, after the code is delivered.  `logs` lists log files whose lines
+    are forwarded anyway, so they are never reported as lost with the folder.
     """
     has_begun = os.path.exists(os.path.join(folder, BEGUN))
     if has_begun or not is_setup:  # Before that, all outputs in the folder are copies.
@@ -472,8 +478,9 @@ def note_fetched(folder: str, outputs: Sequence[str]) -> None:
 
 
 def owes_outputs(folder: str) -> bool:
-    """Return whether the node has declared outputs that are not fetched, even if none
-    exists yet."""
+    """Return whether the node declares output files and they have not been fetched yet.  The files
+    need not exist.
+    """
     record = _declared(folder)
     return bool(record["paths"]) and not record["fetched"]
 
@@ -497,10 +504,11 @@ def has_unfetched(folder: str, work: str) -> bool:
 
 
 def is_worth_keeping(folder: str, work: str, kept: str) -> bool:
-    """Return whether `work` should be moved into the folder `kept` instead of being deleted.
+    """Return whether the working folder `work` may hold results, and so should be moved into the
+    folder `kept` instead of being deleted.
 
-    Unlike `has_unfetched`, this also counts undeclared files, so it must never be a reason to keep
-    a machine.
+    Files that are not declared as outputs count too.  To decide whether a machine must keep
+    running, use the stricter `has_unfetched`.
     """
     if has_unfetched(folder, work):
         return True
@@ -510,8 +518,8 @@ def is_worth_keeping(folder: str, work: str, kept: str) -> bool:
 
 
 def has_room(kept: str) -> bool:
-    """Return whether the folder `kept` is below its limits, and so can take the files of another
-    job that declares no outputs.
+    """Return whether the folder `kept`, which preserves the files of ended jobs, is below its
+    limits on count and size.
     """
     names = os.listdir(kept) if os.path.isdir(kept) else ()
     paths = [os.path.join(kept, name) for name in names if not name.startswith(".")]
@@ -533,10 +541,11 @@ def _size_of(folder: str, _changed: int) -> int:
 
 
 def _declares_nothing(folder: str) -> bool:
-    """Return whether a job without `outputs` has succeeded, so that any file may be its result.
+    """Return whether the node is a successful job without `outputs`, so that any of its files may
+    be a result.
 
-    A single recorded path is assumed to be the job's summary file, unless it was an output when the
-    job started.  Both settings may have been edited since.
+    The recorded paths to fetch also include the job's summary file.  So a single path does not
+    count as an output, unless it was one when the job started.
     """
     paths = read_record(folder, OUTPUTS_FILE).get("paths")
     if paths is None or len(paths) > 1 or not _has_succeeded(folder):
@@ -600,8 +609,8 @@ def left_behind(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:
 
 
 def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
-    """Return `paths` with the pattern `ALL_MADE` replaced by the command's other files, newest
-    first.
+    """Return `paths` with the special pattern `ALL_MADE` expanded to the files that the command
+    created outside its declared outputs, newest first.
 
     Files restored from an earlier attempt count too, since they may be checkpoints.
     """

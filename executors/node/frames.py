@@ -18,7 +18,7 @@ DATA_BYTES_MAX = 256 * 1024
 HOLD = "to look around after a failure, add `|| { sleep 3600; exit 1; }` to its command"
 NODE_ENDED = f"the node's command has ended or restarts, and this with it; see `status`; {HOLD}"
 LOOK_S = 0.2
-"""The seconds between checks that the client is still connected, during a wait."""
+"""The seconds between checks that the client of an idle `exec` session is still connected."""
 
 
 class Kind(IntEnum):
@@ -27,7 +27,9 @@ class Kind(IntEnum):
     DATA = 0
     """Carries standard input or output, port traffic, or files, in either direction."""
     END = 1
-    """Tells the node that no more DATA follows.  In a `Sync`, it ends only the client's turn."""
+    """Tells the node that the client's DATA has ended.  In a file copy (`Sync`), where the two
+    sides alternate, it ends only the client's current message.
+    """
     RESIZE = 2
     """Tells the node the new size of the terminal, packed as `SIZE`."""
     SIGNAL = 3

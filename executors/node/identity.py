@@ -106,9 +106,9 @@ def _runs_here(folder: str, facts: Facts) -> bool:
 
 
 def _was_here(folder: str, named: str, facts: Facts, names: Collection[str]) -> bool:
-    """Return whether a folder without a host record belongs to this host.
+    """Return whether a state folder from an earlier release belongs to this host.
 
-    Earlier releases wrote no record, and only named the folder after the host.
+    Those releases wrote no file that identifies the host, and only named the folder after it.
     """
     if any(os.path.isdir(os.path.join(folder, name)) for name in names):
         return True
@@ -126,7 +126,9 @@ def _started_in(folder: str, facts: Facts) -> list[str]:
 
 
 def _take(folder: str, facts: Facts) -> bool:
-    """Claim the folder for this host, and return False if another host has it.  Hosts may race."""
+    """Claim a state folder on a shared disk for this host, and return False if another host owns
+    it.  Several hosts may call this at the same time.
+    """
     with suppress(OSError):
         os.makedirs(folder, 0o700, exist_ok=True)
         path = os.path.join(folder, HOST_FILE)

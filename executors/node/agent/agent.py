@@ -98,8 +98,8 @@ if TYPE_CHECKING:
 
 LINE_BYTES_MAX = 16 * 1024 * 1024
 UNSENT_BYTES_MAX = 256 * 1024
-"""The size of the send buffer above which the agent stops reading from keepers, so that they buffer
-their own output.
+"""The limit on bytes that wait to be sent to the reconciler.  Above it, the agent stops reading
+from the nodes' supervisors (keepers), which then buffer their output themselves.
 """
 
 
@@ -127,14 +127,15 @@ class Agent:
         self._gpus, self._presence = Ledger(), Presence()
         self._keepers: dict[str, Connection] = {}
         self._finishing: set[str] = set()
-        """The nodes that may run to their end without a reconciler (their `hold` is `FOREVER`).
+        """The names of the nodes whose commands may run to completion with no reconciler connected.
 
-        Keepers of earlier releases obey `hold` only if there is a time limit.  These nodes
-        therefore also get `FOREVER` as their `orphan_after`, and keep it after a disconnect.
+        Supervisors (keepers) of earlier releases honour that only for commands with a time limit.
+        So these nodes also get an infinite disconnect timeout (`orphan_after`), which is not
+        shortened when the reconciler hangs up.
         """
         self._awaited: dict[Connection, Message] = {}
-        """The pending requests, by the connection of the keeper or child whose next message
-        completes them.
+        """The requests that wait for a message from another process (a keeper or a child of the
+        agent), keyed by the connection to that process.
         """
         self._idle_worker: Connection | None = None
         self._caches = Caches()
@@ -207,10 +208,10 @@ class Agent:
         return self.on_renew({**request, "limit": request["seconds"], "spare": 0})
 
     def on_leave(self, request: Message) -> None:
-        """Close the connection, which makes the agent exit.
+        """Close the connection to the reconciler, which makes this agent exit.
 
-        The keepers wait `seconds` for the next agent.  If that is None, their current timeout
-        applies.
+        The nodes keep running for the request's `seconds`, so that a new reconciler can take them
+        over.  If `seconds` is None, their current timeout applies.
         """
         self._after_hang_up = request["seconds"]
         if self._after_hang_up is not None:
@@ -226,8 +227,9 @@ class Agent:
                 self._presence.wait_for_next(request["patience"])
 
     def on_list(self, _request: Message) -> Message:
-        """Return all node directories, and the last keeper state of those that are no
-        longer alive."""
+        """Return the directories of all nodes on this machine, and the last recorded state of each
+        node that is no longer alive.
+        """
         directories = self._directories.listing()
         dead = (name for name, entry in directories.items() if not entry["alive"])
         ends = {name: self._directories.read(name, STATE_FILE) for name in dead}
@@ -238,22 +240,24 @@ class Agent:
         return {"folders": self._directories.kept()}
 
     def on_claim(self, request: Message) -> Message:
-        """Claim a node directory and return its slot.  See `NodeDirectories.claim`."""
+        """Reserve a directory for a node, and return the number of the slot that the node occupies
+        on this host.  The slot is None if the host is full.
+        """
         asked = request["name"], request["tags"], request["slots"], request.get("takes")
         return {"slot": self._directories.claim(*asked)}
 
     def on_enter(self, request: Message) -> None:
-        """Run `do_enter` in a worker process."""
+        """Create the directory of the next task on a reused machine, in a worker process."""
         self._in_worker(request)
 
     def do_enter(self, request: Message) -> Message:
-        """Create the directory of a task that begins its turn on a reused machine."""
+        """Create the directory of the task that runs next on a reused machine."""
         with self._directories.in_use(request["name"]):
             begin_turn(self._directories.folder(request["name"]))
         return {}
 
     def on_drop(self, request: Message) -> Message:
-        """Remove a placeholder directory that only reserved a slot."""
+        """Remove the placeholder directory that reserved room on this host for a restarting node."""
         self._directories.drop(request["name"])
         return {}
 
@@ -273,8 +277,10 @@ class Agent:
         self._in_child(request, in_child)
 
     def on_take_gpus(self, request: Message) -> Message:
-        """Try to claim the GPUs for a node.  The claim's `home` is the name of its node
-        directory."""
+        """Try to claim the requested GPUs for a node, and answer whether that succeeded.
+
+        The claim identifies the node by its directory name, in the field `home`.
+        """
         claim = request["claim"]
         claim["home"] = self._directories.folder(claim["home"])
         return {"is_taken": self._gpus.take(claim, request["uuids"])}
@@ -285,7 +291,9 @@ class Agent:
         return {}
 
     def on_queue_for_gpus(self, request: Message) -> Message:
-        """Reserve the next turn on the GPUs for a waiting group."""
+        """Reserve the requested GPUs for a waiting group of nodes, so that the group gets them as
+        soon as they are free.
+        """
         self._gpus.queue(request["turn"], request["uuids"])
         return {}
 
@@ -295,11 +303,11 @@ class Agent:
         return {}
 
     def on_attach(self, request: Message) -> Message | None:
-        """Attach to the node's keeper if it is running, and report the records in the node's
-        folder.
+        """Connect to the node's supervisor (keeper) if one runs, and report the node's stored
+        state.
 
-        If the request names a life, the answer's `verdict` is the result of `life.decide`, or
-        "wait" while a keeper is starting or exiting.
+        If the request asks for a start of the command (`life`), the answer's `verdict` says how to
+        proceed: as `life.decide` returns, or "wait" while a keeper is starting or exiting.
         """
         name = request["name"]
         directories = self._directories
@@ -354,21 +362,26 @@ class Agent:
         return None
 
     def on_start(self, request: Message) -> None:
-        """Start a keeper.  The answer is sent once the keeper is reachable, and so can be
-        stopped."""
+        """Start the process that supervises a node's command (its keeper).
+
+        The request is answered only once that process is reachable, so a later stop cannot miss it.
+        """
         name, spec = request["name"], prepare_keeper(self._directories, request)
         keeper = self._relay(name, fork(keeper_main)[1], request["start"]["key"])
         self._awaited[keeper] = request
         keeper.send(encoded(spec) + encoded(request["hello"]))
 
     def on_prepare_start(self, request: Message) -> None:
-        """Run `do_prepare_start` in a worker process."""
+        """Create the directory of a node that still waits in a scheduler's queue, in a worker
+        process.
+        """
         self._in_worker(request)
 
     def do_prepare_start(self, request: Message) -> Message:
-        """Create the node directory of a queued machine, and report which code and inputs it has.
+        """Create the directory of a node that still waits in a scheduler's queue, and return which
+        versions of the code and inputs are already there.
 
-        This runs on a login host.
+        This runs on the cluster's login host.
         """
         name, folder = request["name"], self._directories.folder(request["name"])
         if has_begun(folder):
@@ -377,7 +390,7 @@ class Agent:
         return {"has_begun": False, "code": delivered(folder), "inputs": delivered(folder, INPUTS)}
 
     def on_store_start(self, request: Message) -> None:
-        """Run `do_store_start` in a worker process."""
+        """Store a queued node's start request on the shared disk, in a worker process."""
         self._in_worker(request)
 
     def do_store_start(self, request: Message) -> Message:
@@ -389,19 +402,26 @@ class Agent:
         return {}
 
     def on_withdraw(self, request: Message) -> None:
-        """Cancel a stored start request, from the login host.  See `stored_start.withdraw`."""
+        """Cancel the start request that was stored on the shared disk for a queued node.
+
+        This runs on the cluster's login host.  See `stored_start.withdraw`.
+        """
         folder = self._directories.folder(request["name"])
         self._in_child(request, lambda: withdraw(folder, request["life"]))
 
     def on_bypass(self, request: Message) -> None:
-        """Record on the login host that the reconciler has reached the machine directly, and report
-        whether its stored start request was still unused.
+        """Discard the start request that was stored for a queued node, because the reconciler has
+        now connected to the node's machine.  Answer whether that request was still unused.
+
+        This runs on the cluster's login host.
         """
         folder = self._directories.folder(request["name"])
         self._in_child(request, lambda: {"was_stored": bypass(folder)})
 
     def on_all_at_start(self, request: Message) -> Message:
-        """Write the marker file that tells a keeper that its whole gang is ready to start."""
+        """Tell a node, through a marker file, that all nodes that must start together with it (its
+        gang) are ready.
+        """
         folder = self._directories.folder(request["name"])
         return {"is_told": replace_file(f"{folder}/{ALL_AT_START}.{request['life']}", b"")}
 
@@ -429,7 +449,9 @@ class Agent:
         self._in_child(request, lambda: {"ends": recorded_ends(self._directories, names)})
 
     def on_mark_shared(self, request: Message) -> None:
-        """Mark the node's folder as visible from the login host, on which this agent runs."""
+        """Write a marker file to show that the node's folder is on a disk shared with the cluster's
+        login host.  This runs on the login host.
+        """
         path = os.path.join(self._directories.folder(request["name"]), SHARED_FILE)
         self._in_child(request, lambda: {"is_marked": replace_file(path, b"")})
 
@@ -443,7 +465,7 @@ class Agent:
         self._in_child(request, lambda: {"places": survey(self._directories)})
 
     def on_use_workdir(self, request: Message) -> None:
-        """Run `do_use_workdir` in a worker process."""
+        """Prepare the node to run in the user's existing folder (`workdir`), in a worker process."""
         self._in_worker(request)
 
     def do_use_workdir(self, request: Message) -> Message:
@@ -478,8 +500,8 @@ class Agent:
     def on_receive(self, request: Message) -> NoReturn:
         """Use this connection to receive one upload, then exit.
 
-        The timeout is short, because after a broken connection the next upload waits for this
-        process.
+        The idle timeout is short: if the connection breaks, a retry of the upload is blocked until
+        this process has exited.
         """
         self._directories.root = request["root"]
         serve_bulk(
@@ -489,9 +511,9 @@ class Agent:
     def on_stop(self, request: Message) -> None:
         """Stop all processes of the node.
 
-        If the request has `fence`, no life up to that number can start afterwards, unless the
-        answer's `fault` says why the fence could not be written.  The answer then also says how the
-        latest life ended.
+        The starts of a node's command are numbered.  If the request has a number as `fence`, starts
+        up to that number are refused from now on, and the answer says how the command last ended.
+        If the number cannot be saved, the answer's `fault` says why.
         """
         folder = self._directories.folder(request["name"])
         if "fence" in request:
@@ -513,8 +535,9 @@ class Agent:
         return {"end": end_of(folder), "fault": request.get("fault")} if "fence" in request else {}
 
     def on_remove(self, request: Message) -> None:
-        """Stop the node and remove its directory.  If removal fails, the answer's `left`
-        says why."""
+        """Stop the node and remove its directory.  If the removal fails, the answer has the error
+        message under the key `left`.
+        """
         request = self._begin_stop(request)
         self._directories.release(request["name"])
         self._directories.release(self._directories.user_of(request["name"]))
@@ -540,9 +563,11 @@ class Agent:
         return {}
 
     def on_amend(self, request: Message) -> Message:
-        """Apply changes to `outputs` and `fetch_timeout` that were made after the command started.
+        """Apply changes to the settings `outputs` and `fetch_timeout` that were made after the
+        node's command started.
 
-        If a keeper is running, it decides when it exits whether the machine must wait for a fetch.
+        While the command's supervisor (keeper) runs, outputs are assumed to need fetching.  The
+        keeper checks that before it exits.
         """
         name = request["name"]
         outputs = request["outputs"]
@@ -561,7 +586,9 @@ class Agent:
         self._answer_behind_unread(request, 0, {})
 
     def on_strays(self, request: Message) -> None:
-        """Run `do_strays` in a worker process."""
+        """List the files that the command created but that `outputs` does not cover, in a worker
+        process.
+        """
         self._in_worker(request)
 
     def do_strays(self, request: Message) -> Message:
@@ -584,7 +611,9 @@ class Agent:
         self._in_child(request, in_child)
 
     def on_tunnel(self, request: Message) -> None:
-        """Open, read, write or close a tunnel to an exec process.  See `exec/tunnels.py`."""
+        """Open, read, write or close the data channel of an `exec`, `cp` or `port-forward` session.
+        See `exec/tunnels.py`.
+        """
         self._tunnels.take(request)
 
     def on_send(self, request: Message) -> NoReturn:
@@ -594,7 +623,7 @@ class Agent:
         serve_bulk(request, partial(send_outputs, folder, work, request))
 
     def on_small_outputs(self, request: Message) -> None:
-        """Run `do_small_outputs` in a worker process."""
+        """Send the node's output files inside the answer if they are small, from a worker process."""
         self._in_worker(request)
 
     def do_small_outputs(self, request: Message) -> Message:
@@ -622,8 +651,8 @@ class Agent:
     def on_sync(self, request: Message) -> NoReturn:
         """Use this connection for one `cp` to or from the node, then exit.
 
-        A copy to the node has a short timeout, because after a broken connection the next copy
-        waits for this process.
+        A copy to the node has a short idle timeout: if the connection breaks, a retry is blocked
+        until this process has exited.
         """
 
         def work(peer: Peer) -> None:
@@ -675,10 +704,11 @@ class Agent:
             return {"left": f"{directories.folder(name)} cannot be removed: {cause}"}
 
     def _begin_stop(self, request: Message) -> Message:
-        """Ask the node's keeper to stop, and return the request with which a worker finishes the
-        stop.
+        """Ask the node's supervisor (keeper) to stop the node, without waiting.  Return `request`,
+        extended by the details that `_finish_stop` needs.
 
-        An attached keeper is reached through its open connection, even if its folder is gone.
+        The message uses the keeper's open connection, which works even if the node's folder is
+        gone.
         """
         name, seconds = self._directories.user_of(request["name"]), request.get("stop_time", 0)
         if (keeper := self._keepers.get(name)) is not None:
@@ -719,10 +749,10 @@ class Agent:
         return connection
 
     def _relay(self, name: str, descriptor: int, key: str) -> Connection:
-        """Forward the reports of the keeper on `descriptor` to the reconciler.
+        """Forward the messages of a node's supervisor (keeper) from `descriptor` to the reconciler.
 
-        Each report is tagged with the session's `key`, so that late reports of one life do not
-        count for the next.
+        Each message is tagged with `key`, which identifies this start of the command, so that a
+        late message is not attributed to the next start.
         """
 
         def pass_on(keeper: Connection, report: Message) -> None:
@@ -747,9 +777,7 @@ class Agent:
         self._awaited[self._connect(fork(child)[1], done)] = request
 
     def _in_worker(self, request: Message) -> None:
-        """Hand the request to the idle worker process, or to a new one, so that it never has to
-        wait.
-        """
+        """Hand the request to a worker process.  If no worker is idle, a new one is started."""
 
         def work() -> None:
             close_inherited()

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from typing import Any, Callable, Iterable, Iterator, NoReturn
 
 BEGIN, FAILED = b"\nthe transfer begins\n", "the transfer has failed: "
-"""Markers for the other end: `BEGIN` precedes the stream, and `FAILED` starts an error message on
-standard error.
+"""The markers that the reconciler looks for in a large file transfer: `BEGIN` precedes the data,
+and `FAILED` precedes an error message on standard error.
 """
 
 
@@ -54,8 +54,9 @@ class Peer:
                 yield os.read(0, PIECE_BYTES) or os._exit(0)
 
     def write(self, block: bytes) -> None:
-        """Send `block` to the other end.  It must be complete, because a heartbeat may
-        follow it."""
+        """Send `block` to the other end of the transfer.  Pass only whole protocol blocks, because
+        another thread may insert a heartbeat between two calls.
+        """
         rest = memoryview(block)
         with self._writing:
             while rest:
@@ -64,8 +65,9 @@ class Peer:
                     rest = rest[os.write(1, rest) :]
 
     def send_section(self, blocks: Iterable[bytes]) -> None:
-        """Send the blocks as one section, so that a relay can find their end without
-        parsing them."""
+        """Send each block with a length prefix, and then an end marker.  A process that only
+        forwards the blocks can thus find their end without understanding them.
+        """
         for block in blocks:
             self.write(plain(block))
         self.write(END)

@@ -43,8 +43,8 @@ if TYPE_CHECKING:
 COARSE_NS = 2 * 10**9
 """The coarsest resolution of file timestamps.  Changes this close may get the same timestamp."""
 SMALL_BYTES_MAX, SMALL_PATHS_MAX = 128 * 1024, 200
-"""The limits for outputs that are sent over the agent's main connection.  At 1 Mbit/s such outputs
-occupy it for less than two seconds.
+"""The maximum size and file count of outputs that are sent without opening a separate connection.
+At 1 Mbit/s, they block the main connection for less than two seconds.
 """
 
 
@@ -137,7 +137,9 @@ def send_tree(
 
 
 def _recent(tree: Tree, listed_ns: int) -> Iterator[int]:
-    """Yield the indexes of files so new that another write might not change their timestamps."""
+    """Yield the indexes of the files that changed just before the tree was listed.  Timestamps are
+    coarse, so a further write to such a file might go unnoticed.
+    """
     for index, entry in enumerate(tree.entries):
         if entry.size and tree.sources[entry.key].version[-1] > listed_ns - COARSE_NS:
             yield index

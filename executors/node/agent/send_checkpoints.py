@@ -96,8 +96,8 @@ class _OpenCheckpoints:
         self.tree.sources[key] = Source(f"/proc/self/fd/{descriptor}", source.version)
 
     def make_way(self) -> None:
-        """Raise OSError if deleted files that this process keeps open use the disk space that the
-        command needs for its next checkpoint.
+        """Abort the transfer with OSError if it ties up disk space that the command needs for its
+        next checkpoint.  Deleted files occupy space as long as the transfer keeps them open.
         """
         if (now := time.monotonic()) < self._look_at:
             return
@@ -108,8 +108,8 @@ class _OpenCheckpoints:
         self._look_at = now + max(ROOM_S, 10 * (time.monotonic() - now))
 
     def freeze(self, indexes: Iterable[int]) -> None:
-        """Copy the requested files to unnamed temporary files, so that the command may overwrite
-        them.
+        """Make temporary copies of the checkpoint files with these indexes, so that the command may
+        overwrite the originals during the transfer.
 
         Nothing is copied if that would leave too little disk space for two more checkpoints.
         """

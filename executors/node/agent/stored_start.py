@@ -62,15 +62,16 @@ if TYPE_CHECKING:
 STORED = "stored-start"
 DUE, TAKEN, BYPASSED = (f"{STORED}.{word}" for word in ("due", "taken", "bypassed"))
 STARTING_S = 60.0
-"""The seconds after which a stored start counts as failed if the machine has picked it up but has
-not started the command.
+"""The seconds that a machine has to launch its command after it has picked up the start request
+from the shared disk.  After that, the start counts as failed.
 """
 
 
 def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spec:
-    """Write the records that must exist before a keeper starts, and return its completed spec.
+    """Write the files that must exist before a node's supervisor (keeper) starts, and return the
+    keeper's configuration.
 
-    Both direct and stored starts use this function.
+    The request may come from the reconciler directly, or from a file on a shared disk.
     """
     name = request["name"]
     spec = request["spec"]
@@ -93,7 +94,7 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
 
 
 def prepare(directories: NodeDirectories, name: str, tags: dict[str, str]) -> None:
-    """Create the node directory of a machine that is still queued.  Raises OSError."""
+    """Create the directory of a node that still waits in a scheduler's queue.  Raises OSError."""
     directories.claim(name, tags, None)
     directories.release(name)
     write_atomically(os.path.join(directories.folder(name), DUE), b"")
@@ -122,10 +123,11 @@ def _unlink(folder: str) -> bool:
 
 
 def withdraw(folder: str, life: int) -> dict[str, Any]:
-    """Delete the stored start request, and prevent all lives up to number `life` from starting.
+    """Delete the start request stored in the node's folder, and forbid all starts of its command up
+    to start number `life`.
 
     In the result, `fault` describes a disk error that prevented this, and `is_unused` is true if no
-    life has ever begun in the folder.  `life` and `digest` identify the latest life, if any.
+    machine has used the folder.  `life` and `digest` identify the latest start, if any.
     """
     fault = ""
     try:
@@ -140,9 +142,10 @@ def withdraw(folder: str, life: int) -> dict[str, Any]:
 
 
 def bypass(folder: str) -> bool:
-    """Record that a reconciler has reached the machine directly, and delete the stored start.
+    """Delete the start request stored for a queued node, and record that a reconciler has connected
+    to the node's machine instead.
 
-    This runs on the login host.  Returns True if the start was still stored, which shows that the
+    This runs on the login host.  Returns True if the request was still there, which shows that the
     machine cannot see this folder.
     """
     replace_file(os.path.join(folder, BYPASSED), b"")
@@ -150,10 +153,10 @@ def bypass(folder: str) -> bool:
 
 
 def corrected(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
-    """Adjust a result of `shared_directories.outcome` for a folder that holds a stored start.
+    """Correct the report on how a node ended, in case its folder was created while it was queued.
 
-    Such a folder is created before its machine, so its existence does not prove that the machine
-    used it.
+    Such a folder holds a start request and is older than the machine, so its existence does not
+    prove that the machine used it.  `outcome` comes from `shared_directories.outcome`.
     """
 
     def has(name: str) -> bool:
@@ -169,10 +172,11 @@ def corrected(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
 
 
 def is_starting(folder: str) -> bool:
-    """Return whether the machine is in the middle of running its stored start request.
+    """Return whether this machine is already launching the node's command from the start request
+    stored in `folder`.
 
-    This runs on the machine when a reconciler is about to start the life itself, so a request that
-    has not been picked up yet is deleted.
+    Call this when a reconciler is about to start the command itself.  A request that has not been
+    picked up yet is deleted, so that the command does not start twice.
     """
     if _unlink(folder):
         _begin_allocation(folder)
@@ -184,13 +188,16 @@ def is_starting(folder: str) -> bool:
 
 
 def _begin_allocation(folder: str) -> None:
-    """Touch the record that gives the machine's age, so that the age excludes time in the queue."""
+    """Reset the file timestamp from which the machine's age is computed, so that the age excludes
+    the time in the scheduler's queue.
+    """
     with suppress(OSError):
         os.utime(os.path.join(folder, RECORD_FILE))
 
 
 def main() -> NoReturn:
-    """Run a stored start request, and become the node's keeper.
+    """Start a node's command from a request that was stored while the node was queued, and
+    supervise the command.
 
     Standard input has three lines: the request, its `env` and `secrets`, and the end of the
     machine's wall time in seconds since 1970.

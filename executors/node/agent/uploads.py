@@ -103,9 +103,10 @@ class Upload:
                 empty(cache_folder)
 
     def _receive(self, receiver: Receiver, reader: Reader, write: Callable[[bytes], None]) -> None:
-        """Request the missing files and receive them.
+        """Ask the sender for the files that are not yet on this machine, and receive them.
 
-        This is a separate method so that the receiver's memory is freed before the delivery.
+        This is a separate method so that `receiver` is freed before the files are copied to the
+        working folder.
         """
         for block in receiver.request():
             write(block)
@@ -138,9 +139,9 @@ def cache_of(directories: NodeDirectories, run: str) -> str:
 
 
 class Caches:
-    """Tracks the shared upload caches that an agent uses.
+    """Tracks the caches of uploaded files that this process uses.  Each run has one on a host.
 
-    A cache is kept while an agent holds it or its run has a node on this host.  It therefore
+    A cache is kept while a process locks it or its run has a node on this host.  It therefore
     survives the pause between two tasks, and a restart of the reconciler.
     """
 
@@ -148,7 +149,9 @@ class Caches:
         self._held: dict[str, int] = {}
 
     def hold(self, directories: NodeDirectories, run: str) -> None:
-        """Create the run's cache if necessary, and lock it against removal.  Raises OSError."""
+        """Create the run's cache of uploaded files if necessary, and lock it against removal.
+        Raises OSError.
+        """
         if run and run not in self._held:
             folder = cache_of(directories, run)
             os.makedirs(folder, 0o700, exist_ok=True)
@@ -156,8 +159,8 @@ class Caches:
             fcntl.flock(self._held[run], fcntl.LOCK_SH)
 
     def leave(self, directories: NodeDirectories) -> None:
-        """Release this agent's caches, and remove all unused ones, even those of killed
-        reconcilers.
+        """Unlock the upload caches that this process uses, and delete every unused cache on the
+        host, including those that killed reconcilers left behind.
         """
         for descriptor in self._held.values():
             os.close(descriptor)
@@ -178,5 +181,5 @@ class Caches:
 
 
 def run_of(tags: dict[str, str]) -> str:
-    """Return "OWNER-RUN" from a node's tags, which is the name of its run's cache."""
+    """Return the name of a run's upload cache, "OWNER-RUN", from the tags of one of its nodes."""
     return "-".join(str(tags.get(f"cluster-reconciler-{key}")) for key in ("owner", "run"))

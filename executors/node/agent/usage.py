@@ -25,8 +25,8 @@ WALKED_BYTES_MAX = 2 * 1024**3
 page, which is slow.
 """
 SMALL_BYTES = 16 * 1024**2
-"""The memory size below which a node's shared pages are not examined.  Hundreds of small shells
-would double the cost of a measurement.
+"""The memory size below which a node's usage is summed without correcting for shared pages.
+Correcting it for hundreds of small shells would double the time of a measurement.
 """
 _PSS = rb"(?m)^Pss:\s+(\d+) kB"
 _DRIVERS = "/dev/nvidiactl", "/dev/kfd"
@@ -85,10 +85,10 @@ def _is_within(limit: str | None, uuid: str, index: str) -> bool:
 
 
 def _of_processes(keepers: Mapping[str, int | None]) -> dict[str, Message]:
-    """Return the CPU time and memory of each node, by its folder.
+    """Return the CPU time and memory of each node, keyed by the node's folder.
 
-    A node's processes are its keeper's descendants and all processes that have its marker variable,
-    such as commands of `exec`.
+    A node's processes are the descendants of its supervisor (keeper), and all processes whose
+    environment names its folder, such as commands of `exec`.
     """
     processes = _all_processes()
     children: dict[int, list[int]] = {}
@@ -167,8 +167,8 @@ def _with_descendants(pids: Iterable[int], children: Mapping[int, list[int]]) ->
 def _memory(resident: Mapping[int, int]) -> int:
     """Return the total memory of the processes in bytes, counting shared pages once.
 
-    Processes beyond `WALKED_BYTES_MAX` are assumed to share the same fraction as the last one
-    examined, because they are usually identical workers.
+    Only about `WALKED_BYTES_MAX` bytes are examined.  The remaining processes are usually identical
+    workers, so they are assumed to have the same fraction of shared pages as the last one examined.
     """
     if len(resident) < 2 or sum(resident.values()) < SMALL_BYTES:
         return sum(resident.values())

@@ -33,11 +33,11 @@ import time
 
 PREFIX, VARIABLE = "cluster-reconciler", "CLUSTER_RECONCILER_FIRST_PROCESS"
 GIVEN_BACK, UNATTENDED, TERMINATED = 0, 75, 143
-"""The exit codes of the first process: the node's command had ended, no reconciler connected in
-time, or the process received SIGTERM.
+"""The exit codes of a pod's or Slurm job's main process: `GIVEN_BACK` after the node's command has
+ended, `UNATTENDED` if no reconciler connected in time, and `TERMINATED` after SIGTERM.
 """
 ALONE = "no reconciler was there"
-"""The text in the termination message of a first process that timed out."""
+"""The phrase in a pod's or job's exit message that shows it gave up waiting for a reconciler."""
 
 
 class FirstProcess:
@@ -164,8 +164,8 @@ class FirstProcess:
                 os.close(stream)
 
     def note_wait(self) -> None:
-        """Save the current timeout, for the process that replaces this one if the container
-        restarts.
+        """Save to a file how long this process waits for a reconciler, so that the timeout survives
+        a restart of the container.
 
         The file is overwritten in place, so that neither a kill nor a full disk leaves it empty.
         """
@@ -192,8 +192,8 @@ class FirstProcess:
             os._exit(127)
 
     def reap(self) -> None:
-        """Reap exited children, including adopted orphans, and send commands' exit codes to their
-        peers.
+        """Reap exited children, including adopted orphans.  Send each command's exit code to the
+        peer that asked for the command.
         """
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             pid, status = ended

@@ -10,11 +10,13 @@ import sys
 import time
 
 WAIT_S = 20.0
-"""How long to wait for the first process.  A Slurm step can start before the batch script."""
+"""The seconds to wait for the job's or pod's main process to listen on its socket.  The wait is
+needed because a Slurm step can start before the job's batch script.
+"""
 
 
 def connect(name: str) -> "_socket.socket | None":
-    """Connect to the first process called `name`, or return None if it is not listening.
+    """Connect to the main process of the job or pod `name`, or return None if it is not listening.
 
     The socket's owner is checked, because any user can create a socket with a matching name.
     """
@@ -35,7 +37,9 @@ def connect(name: str) -> "_socket.socket | None":
 
 
 def hand_over(name: str, words: "list[str]") -> "int | str":
-    """Run the command through the first process, and return its exit code or an error message."""
+    """Ask the main process of the job or pod `name` to run the command `words`.  Return the
+    command's exit code, or an error message.
+    """
     began = time.monotonic()
     while (first := connect(name)) is None:
         if (waited := time.monotonic() - began) > WAIT_S:

@@ -21,15 +21,21 @@ from enum import IntEnum
 from typing import IO, Callable, Iterator, NoReturn
 
 GREETING = b"\ncluster-reconciler relays\n"
-"""The marker that separates the output of login scripts from the relay's first frame."""
+"""The marker that the relay prints when it starts, so that the client can skip any earlier output
+of login scripts.
+"""
 HEADER = struct.Struct("!IBI")
-"""The header of a frame: the program's number, the `Frame` type, and the length of the data."""
+"""The header of a relay frame: the id of the relayed program that the frame belongs to, the `Frame`
+type, and the length of the data.
+"""
 PIECE_BYTES = 64 * 1024
 TURN_BYTES = 16 * 1024
-"""The number of bytes that each program may send per turn while the connection is congested."""
+"""The bytes of one program's output that are forwarded before the next program is served, while
+their shared connection is congested.
+"""
 GATHER_S = 0.002
-"""The pause after a small read, to let output accumulate.  `srun` writes 1 kB at a time, and each
-frame costs CPU time.
+"""The pause in seconds after a small read of a program's output, to let more accumulate.  `srun`
+writes 1 kB at a time, and forwarding each piece separately wastes CPU time.
 """
 SILENCE_S, END_S = 60.0, 1.0
 
@@ -41,12 +47,15 @@ class Frame(IntEnum):
     PING = 0
     """A liveness check, which the relay echoes."""
     START = 1
-    """Starts a program.  The data is JSON with `words`, `unset` and `room`.  The answer is empty on
+    """Starts a program.  The data is JSON with the command line (`words`), a pattern of variables
+    to remove (`unset`), and the bytes of output allowed at first (`room`).  The answer is empty on
     success, and otherwise has the errno.
     """
     INPUT = 2
     SAME_INPUT = 3
-    """Input that many programs receive.  An empty frame repeats the data of the previous one."""
+    """Carries standard input that several programs need.  An empty frame of this type stands for
+    the data of the previous one, so the data is sent only once.
+    """
     ROOM = 4
     """Allows the relay to send the given number of further bytes of standard output."""
     KILL = 5

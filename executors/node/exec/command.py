@@ -38,9 +38,13 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.exec.main import Client, Order
 
 KILL_AFTER_S = 1.0
-"""The seconds from SIGTERM to SIGKILL.  The node's stop time applies only to its own command."""
+"""The seconds between SIGTERM and SIGKILL for a command started with `exec`.  The node's configured
+grace period does not apply to such commands.
+"""
 REST_BYTES_MAX = 2 * 1024 * 1024
-"""The limit on output forwarded after a command has exited.  It exceeds what the pipes can hold."""
+"""The maximum bytes of output that are still forwarded after a command has exited.  This is more
+than its pipes can hold, so only background processes are cut off.
+"""
 END_OF_FILE = b"\x04"
 
 
@@ -145,10 +149,10 @@ def _pass_on_output(client: Client, outputs: dict[int, Kind], reaper: socket.soc
 
 
 def _enter_namespaces(keeper: int) -> None:
-    """Join the user, pid and mount namespaces of the keeper with this pid.
+    """Join the user, pid and mount namespaces of the node's supervisor, whose pid is `keeper`.
 
-    This is skipped unless the keeper has its own /proc, where the reaper looks for processes.  If
-    the keeper has just exited, the command runs outside, as it does between two lives.
+    This is skipped unless the supervisor has its own /proc, which is needed to find the command's
+    processes later.  If the supervisor has just exited, the command runs outside the namespaces.
     """
     with suppress(OSError, ImportError):
         namespaces = {
@@ -215,10 +219,9 @@ class _Reaper:
                 os.killpg(self._pid, number)
 
     def _discard(self, pipe: int) -> None:
-        """Read and discard output after the client has disconnected.
+        """Read and discard the command's output after the client has disconnected.
 
-        `nohup` does not redirect a pipe, so without a reader the command would die at its next
-        write.
+        Without a reader, even a command under `nohup` would die of SIGPIPE at its next write.
         """
         with suppress(BlockingIOError):
             os.set_blocking(pipe, False)

@@ -29,11 +29,15 @@ from cluster_reconciler.executors.node.frames import (
 
 CONNECT_S = 10.0
 FRAME_S = 0.5
-"""The seconds that the client has after SIGTERM to read the rest of a partly sent frame."""
+"""The seconds for which this process delays its exit after SIGTERM, to finish sending the current
+frame to the client.
+"""
 
 
 class Order(TypedDict, total=False):
-    """The request that an exec process serves.  It has secrets, so it is never written to disk."""
+    """A request to run a command, copy files or connect to a port on a node.  It contains secrets,
+    so it is never written to disk.
+    """
 
     t: Literal["run", "connect", "read", "write", "sync"]
     folder: str
@@ -42,21 +46,20 @@ class Order(TypedDict, total=False):
     port: int
     path: bytes
     name: str
-    """The name of the file or folder that a sync receives, in hex.  See `inside.Sync`, which also
-    explains `is_lenient`.
-    """
+    """The hex-encoded name of the file or folder that is copied to the node.  See `inside.Sync`."""
     is_lenient: bool
     words: list[bytes]
     terminal: bytes | None
     """The terminal's size, packed as `frames.SIZE`, or None to run without a terminal."""
     env: dict[str, str]
     is_remote: bool
-    """Whether the exec process is a child of the agent.  The command then inherits the login's
-    environment, with `env` on top.
+    """Whether the command runs on a remote machine.  If so, it inherits the environment of the
+    login session there, and `env` overrides that.
     """
     open_files: int | None
     keeper: int | None
-    """The pid of a keeper whose namespaces a command enters."""
+    """The pid of the node's supervisor (keeper), if the command should join its Linux namespaces.
+    """
     note: str
     """A message to print on the client's standard error before the command starts."""
 
@@ -66,8 +69,8 @@ class Ended(BaseException):
 
 
 class Client:
-    """The exec process's connection to its client.  One thread reads `frames`, and the main thread
-    sends.
+    """The node's connection to the client of an `exec`, `cp` or `port-forward` session.  One thread
+    reads `frames`, and only the main thread sends.
     """
 
     def __init__(self, connection: socket.socket) -> None:
@@ -100,8 +103,8 @@ class Client:
     def end(self, number: int, _frame: object) -> None:
         """Handle SIGTERM by raising Ended.
 
-        During `send`, an unknown part of the frame has been written, so the exception is delayed
-        until the frame is complete or `FRAME_S` has passed.
+        If a frame is just being sent, the exception is delayed until the frame is complete or
+        `FRAME_S` has passed, so that the client does not get half a frame.
         """
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The clean-up must not be cut short.
         if self._is_between_frames or number == signal.SIGALRM:

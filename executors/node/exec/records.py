@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 EXEC_VARIABLE = "CLUSTER_RECONCILER_VISIT"
 END_S = 3.0
-"""How long a stop waits for exec sessions."""
+"""The seconds to wait for a node's `exec` sessions to exit when the node is stopped."""
 _RECORDS, _STATE_FILE = "visits", "state.json"
-"""The names of the folder of lock files, and of the keeper's state file.  The latter is repeated
-here because the keeper's module is not shipped with an exec process.
+"""Two names in a node's folder: the subfolder with the lock files of `exec` commands, and the
+node's state file.  The second is not imported from `keeper.py`, which `exec` does not ship.
 """
 
 
@@ -45,7 +45,7 @@ class ExecLock:
     def is_over(self) -> bool:
         """Return whether the `exec` command must end, because its node was stopped or removed.
 
-        That includes a keeper that stopped because no reconciler returned.
+        That includes a node that stopped itself after waiting in vain for a reconciler.
         """
         try:
             os.lstat(self._watched)
@@ -63,8 +63,8 @@ class ExecLock:
 def end_commands(*folders: str, is_removed: bool) -> None:
     """Stop the `exec` commands of the nodes in these folders, and wait for them to exit.
 
-    If a node's own command ended by itself and the machine is kept, they are left running, because
-    users want to investigate after a crash.
+    If a node's own command ended by itself and `is_removed` is false, its `exec` commands keep
+    running, so that the user can investigate a crash.
     """
     locks = {}
     with ExitStack() as stack:
@@ -100,8 +100,8 @@ def _is_free(lock: int, deadline: float) -> bool:
 
 
 def _last_state(folder: str) -> dict[str, Any] | None:
-    """Return the last state of the node's keeper if it has exited or was killed, and otherwise
-    None.
+    """Return the last state that the node's supervisor (keeper) saved, or None if the supervisor
+    has not ended.
     """
     state = read_record(folder, _STATE_FILE)
     try:
@@ -114,7 +114,6 @@ def _last_state(folder: str) -> dict[str, Any] | None:
 
 
 def _ends_by_itself(state: dict[str, Any]) -> bool:
-    """Return whether the keeper's state shows a life that ended without being stopped from
-    outside."""
+    """Return whether the node's saved state shows that its command ended without a request to stop."""
     end = state.get("end")
     return isinstance(end, dict) and end.get("cause") in ("exit", "check", "start", "time_limit")

@@ -37,9 +37,11 @@ PIECE_BYTES = 48 * 1024
 
 
 def _become_exec_process() -> None:
-    """Read the program of an exec process from standard input, and run it in this new child.
+    """Read the Python code that serves an `exec` session from standard input, and run it in this
+    newly forked process.
 
-    The program is sent with each session, because otherwise every keeper would hold it in memory.
+    The code is sent for each session.  If the parent held it, every process that it forks would
+    carry it in memory.
     """
     close_inherited()
     with open(0, "rb", 0, closefd=False) as stdin:
@@ -101,7 +103,9 @@ class Tunnels:
         return pids
 
     def _has_room(self) -> bool:
-        """Return whether more tunnel data can be sent without delaying the reports of keepers."""
+        """Return whether the send buffer to the reconciler is empty enough for more tunnel data.
+        The nodes' status reports use the same connection, and must not be delayed.
+        """
         return len(self._reconciler.unsent) < PIECE_BYTES
 
     def _tick(self, _now: float) -> float:

@@ -43,8 +43,8 @@ VISIBLE, GPUS_FILE, LABEL = "CUDA_VISIBLE_DEVICES", "gpus.json", "cluster-reconc
 comma-separated UUIDs.
 """
 LOCK_S, ENGINE_S = 2.0, 1.0
-"""The timeouts for the ledger's locks and for the container engine.  They are short, because an
-agent answers nothing while it waits.
+"""The timeouts in seconds for locking a GPU's claim file and for querying the container engine.
+They are short, because no other request is served during the wait.
 """
 
 
@@ -72,8 +72,8 @@ class Ledger:
         return survey
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
-        """Claim all these GPUs or none, and return whether it succeeded.  A node may reclaim its
-        own.
+        """Claim all these GPUs for a node, or none, and return whether that succeeded.  GPUs that
+        the same node already holds count as free.
         """
         ledger = _ledger()
 
@@ -93,7 +93,7 @@ class Ledger:
         return True
 
     def queue(self, reservation: Reservation, uuids: Sequence[str]) -> None:
-        """Reserve the next turn on exactly these GPUs, until `let_go` is called.
+        """Make a waiting group the next in line for exactly these GPUs, until `let_go` is called.
 
         An older reservation of another group is not replaced.
         """
@@ -106,9 +106,10 @@ class Ledger:
             self._hold(reservation, [os.path.join(ledger, f"{uuid}.next") for uuid in later])
 
     def _hold(self, entry: Claim | Reservation, paths: Sequence[str]) -> None:
-        """Write the entry to each of the files, and keep them locked.
+        """Write the GPU claim or reservation to each of the files, and keep them locked.
 
-        A file that already has the entry is not rewritten, so that case works on a full disk.
+        A file that already has this content is not rewritten, so renewing a claim works on a full
+        disk.
         """
         deadline, locks = time.monotonic() + LOCK_S, []
         self.let_go(entry["key"])
@@ -136,21 +137,24 @@ class Ledger:
                     os.unlink(os.path.join(ledger, uuid))
 
     def forget(self, key: str) -> None:
-        """Withdraw all claims of a node that is gone."""
+        """Withdraw all GPU claims of the node `key`, which no longer exists."""
         ledger = _ledger()
         claims = {name: _claim_on(ledger, name) for name in os.listdir(ledger) if "." not in name}
         self.lend(key, [uuid for uuid, claim in claims.items() if claim and claim["key"] == key])
 
     def let_go(self, key: str) -> None:
-        """Release this process's locks for `key`.  A claim then counts only while its node
-        exists."""
+        """Unlock the files of the GPU claim or reservation `key`.  A reservation ends with that,
+        whereas a claim stays valid as long as its node exists.
+        """
         for descriptor in self._held.pop(key, ()):
             os.close(descriptor)
 
 
 def is_open_to(holder: Holder | None, claim: Claim) -> bool:
-    """Return whether `claim` may take a GPU: it is free, or held by the same attempt, or by an
-    earlier attempt of the same node that is gone.
+    """Return whether `claim` may take a GPU that has this `holder`.
+
+    It may if the GPU is free, if the holder is the claimant itself, or if the holder is an earlier
+    instance of the same node that no longer exists.
     """
     if holder is None:
         return True
@@ -160,7 +164,9 @@ def is_open_to(holder: Holder | None, claim: Claim) -> bool:
 
 
 def is_before(reservation: Reservation, other: Reservation) -> bool:
-    """Return whether the first reservation belongs to another group and is older than `other`."""
+    """Return whether `reservation` has priority over `other`: it is older, and the two belong to
+    different groups.
+    """
     is_earlier = (reservation["since"], reservation["key"]) < (other["since"], other["key"])
     return is_earlier and reservation["key"] != other["key"]
 
@@ -185,7 +191,7 @@ def _is_name(text: object) -> bool:
 
 
 def _ledger() -> str:
-    """Return the path of the ledger's folder.
+    """Return the path of the folder that records which node holds which GPU.
 
     XDG_STATE_HOME often differs between interactive and non-interactive logins, so it is used only
     if the home folder is not writable.
@@ -216,8 +222,9 @@ def _reservation(ledger: str, uuid: str) -> Reservation | None:
 
 
 def _holder(ledger: str, uuid: str, asking: Claim | None = None) -> Holder | None:
-    """Return the GPU's current holder, or None if the GPU is free or the claim is that of
-    `asking`."""
+    """Return the node that currently holds the GPU.  Return None if the GPU is free, or if its
+    holder is the node that makes the claim `asking`.
+    """
     path = os.path.join(ledger, uuid)
     # In this order: a process lets go only when its node is there, or never will be.
     is_held, claim = is_locked(path), _claim_on(ledger, uuid)
@@ -268,8 +275,8 @@ def _is_there(claim: Claim, uuid: str, *, is_held: bool = False) -> bool | None:
 
 
 def _is_over(claim: Claim) -> bool:
-    """Return whether the node's final life has ended, so that a takeover would only fetch its
-    result.
+    """Return whether the claiming node's command has ended and will not run again, so that the node
+    no longer needs its GPUs.
     """
     with suppress(OSError, LookupError, TypeError):
         life = read_life(claim["home"]) if "last" in claim else None

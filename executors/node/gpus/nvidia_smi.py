@@ -22,8 +22,8 @@ IDLE_MIB, DESKTOP_SHARE = 1024, 0.25
 fraction of the total if a display is attached.
 """
 DESKTOP_MIB = 512
-"""The GPU memory up to which a program other than Python counts as a desktop application, on a GPU
-with a display.
+"""The GPU memory in MiB that a desktop application is assumed to use at most.  On a GPU with a
+display, such small programs do not make the GPU busy, unless they are Python.
 """
 
 _DEVICES = "--query-gpu=uuid,index,memory.total,memory.used,display_active,compute_mode,{},name"
@@ -61,8 +61,8 @@ def ask_here(query: str, seconds: float | None = None) -> str:
 
 
 def read(ask: Ask) -> Survey:
-    """Query the machine's GPUs, without their holders from the ledger.  This may block for a
-    minute.
+    """Query the machine's GPUs with `nvidia-smi`, which may block for a minute.  The result does
+    not yet say which nodes have claimed them.
     """
     try:
         listed = ask(_DEVICES.format("mig.mode.current"))
@@ -116,7 +116,7 @@ def _computes(program: str, used: str, *, has_display: bool) -> bool:
     """Return whether a process on a GPU is a compute job, as opposed to a desktop or helper
     program.
 
-    Desktop programs open CUDA too.  Their memory still counts towards the device's total use.
+    `nvidia-smi` lists both sorts alike, because desktop programs use CUDA too.
     """
     is_small = bool(re.fullmatch(_NUMBER, used)) and int(used) <= DESKTOP_MIB
     is_window = has_display and is_small and not program.startswith("python")
@@ -154,5 +154,5 @@ def _device(*row: str) -> Device:
 
 
 def failed(fault: str, *, lasts: bool = True) -> Survey:
-    """Return a survey that has no devices, with `fault` as the reason."""
+    """Return the result of a failed GPU query: no devices, and `fault` as the error message."""
     return {"devices": [], "fault": fault, "lasts": lasts, "limit": None, "is_plain": False}

@@ -19,11 +19,15 @@ class _ClaimOptions(TypedDict, total=False):
     """The name of the node's run, as it is given on the command line."""
     is_job: bool
     last: Literal["try", "success"]
-    """When the node stops needing its GPUs: after the current try, or after a success."""
+    """The event after which the job no longer needs its GPUs: "try" for the end of the current try,
+    however it ends, or "success" for a successful exit only.
+    """
     is_made: bool
     """Whether the node's container existed when the claim was written."""
     is_blocked: bool
-    """Whether the node's gang is waiting for more GPUs, and cannot lend these out meanwhile."""
+    """Whether the node holds its GPUs idle, unable to release them, while the nodes that must start
+    with it (its gang) wait for more GPUs.
+    """
 
 
 class Claim(_ClaimOptions):
@@ -32,7 +36,7 @@ class Claim(_ClaimOptions):
     """
 
     key: str
-    """The node's identifier.  All its attempts share it, so that a restart gets the same GPUs."""
+    """The node's identifier.  It stays the same across restarts, so the node gets the same GPUs."""
     title: str
     """The node's name in messages, such as "train-0 of run sweep"."""
     home: str
@@ -52,15 +56,15 @@ class Holder(TypedDict):
     is_there: bool
     """Whether the holding node exists.  If not, the GPU is only reserved for it."""
     state: Literal["ends", "stays", "blocked", "unattended", "no engine"]
-    """The holder's status.  Only in the state "ends" will the GPU become free without user action.
+    """The status of the node that holds the GPU.  Only in the state "ends" (a job that will finish)
+    does the GPU become free without user action.
     """
     way_out: str
-    """The command that frees the GPU from a "blocked", "unattended" or "no engine" holder, if any.
-    """
+    """The command that the user can run to free the GPU from a stuck or abandoned holder, or ""."""
 
 
 class Reservation(TypedDict):
-    """The right of a group that has waited long for several GPUs to get them before later jobs."""
+    """A waiting group's priority on several GPUs, which keeps newer jobs from taking them first."""
 
     key: str
     title: str
@@ -77,9 +81,13 @@ class Device(TypedDict):
     memory: int
     """The GPU's total memory in MiB, or 0 if it is unknown."""
     fault: str
-    """Why the GPU is unusable, worded to follow "is", or "" if it is usable."""
+    """The reason why the GPU is unusable, such as "split by MIG", or "" if it is usable.  It
+    completes the sentence "The GPU is ...".
+    """
     user: str
-    """Evidence that the GPU is busy, such as "process 123".  The process may be the holder's."""
+    """A description of what is using the GPU, such as "process 123", or "" if it is idle.  The
+    process may belong to the node that has claimed the GPU.
+    """
     holder: Holder | None
     turn: Reservation | None
 
@@ -91,7 +99,7 @@ class Survey(TypedDict):
     fault: str
     """Why no GPUs were found, or "" if some were."""
     lasts: bool
-    """Whether the `fault` will persist until somebody fixes it."""
+    """Whether the error that prevented listing the GPUs will persist until somebody fixes it."""
     limit: str | None
     """The value of CUDA_VISIBLE_DEVICES in the reconciler or its login session, if it is set."""
     is_plain: bool
