@@ -12,15 +12,17 @@ if TYPE_CHECKING:
     from typing import Callable
 
 FOREVER = 999_999_999
-"""A finite stand-in for infinite seconds, which shell scripts and earlier releases can parse."""
+"""A number of seconds that means "no limit".  It is finite so that shell scripts and earlier
+releases can parse it.
+"""
 NEVER = float("inf")
 WAIT_MAX_S = 3600.0
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _MOMENTS = 4
-"""The number of fixed moments in each interval at which a machine's keepers send heartbeats.
+"""The number of time slots in a heartbeat interval.  Each node on a machine sends in one of them.
 
-Sending together keeps their code in the CPU caches, and wakes their reader once for many.  With a
-single moment, hundreds would wait for a core at once, and the load average would leap.
+Sending together keeps the code in the CPU caches, and wakes the reader once for many nodes.  With a
+single slot, hundreds of processes would wait for a core at once, and the load average would leap.
 """
 _POLLIN: int = getattr(select, "POLLIN", 1)
 """`select.POLLIN`, with a fallback for reconcilers on macOS builds that have no `poll`."""
@@ -46,10 +48,10 @@ class Loop:
 
     def __init__(self) -> None:
         self.ticks: list[Callable[[float], float]] = []
-        """Callbacks that get the current time before each wait, and return the longest allowed
-        wait.
+        """Callbacks that run before each wait of the event loop.  Each gets the current time, and
+        returns the maximum seconds until it must run again.
 
-        The newest is called first, so that long-lived components see what the others have done.
+        The last one added runs first, so that long-lived components see what the others have done.
         """
         self.beats: list[Callable[[], Beat | None]] = []
         """Callbacks that return a heartbeat to send during the next wait, or None if their
@@ -115,8 +117,8 @@ class Loop:
     def _poll(self, poll: select.poll, deadline: float) -> list[tuple[int, int]]:
         """Wait for events until the deadline, and send heartbeats meanwhile.
 
-        The code is inlined because heartbeats are all that an idle keeper does, and each extra
-        function call would cost CPU cache misses.
+        This avoids helper functions on purpose: it is all that runs for an idle node, and each
+        extra call would cost CPU cache misses.
         """
         beats = [beat for offer in self.beats if (beat := offer()) is not None]
         monotonic, write, wait = time.monotonic, os.write, poll.poll

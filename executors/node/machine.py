@@ -26,8 +26,8 @@ An intermediate /bin/sh might drop them otherwise.  The value has the format of 
 in base64.
 """
 _OF_THE_LOGIN = ("SSH_", "PWD", "OLDPWD", FUNCTIONS_VARIABLE)
-"""The prefixes of variables that a node must not inherit, because it outlives the login and runs in
-another folder.
+"""The prefixes of environment variables that describe the SSH session or its directory.  A node
+must not inherit them, because it outlives the session and runs in another folder.
 """
 LINUX_SIGRTMIN = 34
 _LINUX_SIGNALS = (
@@ -110,7 +110,9 @@ def read_record(folder: str, name: str) -> dict[str, Any]:
 
 
 def workdir_of(folder: str) -> str:
-    """Return the `workdir` in which the node's commands run, or "" if it has none."""
+    """Return the user's own folder in which the node's commands run (the setting `workdir`), or ""
+    if the node has none.
+    """
     return os.fsdecode(read_file(os.path.join(folder, WORKDIR_FILE)))
 
 
@@ -147,7 +149,7 @@ def names_in(folder: str) -> list[str]:
 def close_inherited(but: int | None = None) -> None:
     """Close all descriptors except the standard streams and `but`.
 
-    Another process may be waiting for an inherited pipe or socket to close.
+    An inherited pipe or socket would otherwise block a process that waits for it to close.
     """
     with suppress(OSError):
         for descriptor in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, but}:
@@ -195,8 +197,9 @@ def descendants(pid: int) -> list[int]:
 
 
 def marked(folders: Collection[str], variable: str = LEASE_VARIABLE) -> dict[str, list[int]]:
-    """Return, for each folder, the pids of the processes whose environment sets `variable`
-    to it."""
+    """Find the processes whose environment variable `variable` names one of the `folders`, and
+    return their pids by folder.
+    """
     marks = {os.fsencode(f"{variable}={folder}"): folder for folder in folders}
     pids_by_folder: dict[str, list[int]] = {}
     for pid in _numbers_in("/proc"):
@@ -248,8 +251,8 @@ def interface_of(host: str) -> str | None:
     """Return the name of the network interface that has the address `host`, or None if it is
     unknown.
 
-    The interface of the default route is assumed for an address behind NAT, and for a name that
-    only this machine resolves to loopback, as Debian does with its own.
+    If no interface has the address, as behind NAT, that of the default route is returned.  The same
+    goes for a host name that resolves to loopback, as a Debian machine's own name does.
     """
     with suppress(OSError, UnicodeError):
         addresses = [

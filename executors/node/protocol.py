@@ -29,7 +29,8 @@ from __future__ import annotations
 from typing import Any, Literal, TypedDict
 
 VERSION = 1
-"""The version of the keeper protocol, with which later releases attach to this release's keepers.
+"""The version of the protocol between a reconciler and a node's supervisor (keeper), which may come
+from an older release.
 
 Both sides ignore unknown keys and, after the hello, unknown messages.  Any other change needs a new
 version, and the hello and stop messages must never change.
@@ -37,7 +38,9 @@ version, and the hello and stop messages must never change.
 
 Stage = Literal["verifying", "running", "ready", "stopping", "ended"]
 Cause = Literal["exit", "check", "time_limit", "start", "lost", "stopped", "orphaned", "outdated"]
-"""The reasons for which a life can end.  `messages.EndCause` explains each."""
+"""The reasons for which one execution of a node's command can end.  `messages.EndCause` explains
+each.
+"""
 
 
 class _ReadyOptions(TypedDict, total=False):
@@ -62,11 +65,15 @@ class BeforeStop(TypedDict):
 
     command: str
     seconds: float
-    """The time limit of the `before_stop` command, which counts towards the stop time."""
+    """The time limit of the `before_stop` command.  Its run time is deducted from the node's grace
+    period for stopping.
+    """
 
 
 class Setup(TypedDict):
-    """A group's `setup` command, run at the start of a life unless it has already succeeded."""
+    """The `setup` command that prepares a machine.  It runs before the node's command, unless it
+    has already succeeded there.
+    """
 
     command: str
     digest: str
@@ -74,33 +81,39 @@ class Setup(TypedDict):
 
 
 class GiveBack(TypedDict):
-    """The conditions under which a scheduler's machine exits by itself after its command has ended.
+    """The settings with which a Slurm job or pod exits by itself after its command has ended.
 
-    They apply if its folder is on a shared disk.  See `keeper/presence.py`.
+    They apply only if the node's folder is on a shared disk.  See `keeper/presence.py`.
     """
 
     seconds: float
     """How long the machine waits for a reconciler after its command has ended."""
     gang: list[str]
-    """The names of the node directories of all gang members, which are siblings of this node's."""
+    """The directory names of all nodes that run together with this one.  These directories have the
+    same parent as this node's.
+    """
 
 
 class InPlace(TypedDict):
-    """The settings for running a node in a `workdir` on a remote machine.  See `workdirs.py`."""
+    """The settings for running a remote node in the user's existing folder (`workdir`).  See
+    `workdirs.py`.
+    """
 
     inodes: dict[str, int]
-    """The expected inode numbers of folders, by their path in the `workdir`.
+    """The inode numbers that the reconciler sees for folders in the `workdir`, by relative path.
 
-    They prove that a folder, if it exists, is the one that the reconciler sees, because a network
-    file system shows the same numbers on all hosts.
+    A network file system shows the same numbers on all hosts, so the node can verify that it sees
+    the same folders.
     """
     outputs: list[str]
     own: str
-    """The concatenated path hashes (`workdirs.mark_of`) of the files that the job wrote on earlier
-    machines.
+    """The files that this job wrote on earlier machines, as the concatenated hashes of their paths.
+    See `workdirs.mark_of`.
     """
     fetched: str
-    """A regular expression for the paths that hold fetched outputs.  See `outputs.fetched_in`."""
+    """A regular expression for the folders into which the reconciler downloads results.  Files
+    there never count as the node's outputs.  See `outputs.fetched_in`.
+    """
 
 
 class Life(TypedDict):
@@ -111,17 +124,19 @@ class Life(TypedDict):
     may_end: bool
     """Whether the command is a job or a setup, and so is expected to exit."""
     results: list[str]
-    """The command's `outputs`, without its summary file."""
+    """The paths and globs of the command's declared output files, not counting its summary file."""
     in_gang: bool
 
 
 class _EndOptions(TypedDict, total=False):
     is_last: bool
-    """Whether this was the machine's last life, because its cloud has announced an interruption."""
+    """Whether the command cannot be restarted on this machine, because the cloud has announced a
+    spot interruption.
+    """
 
 
 class End(_EndOptions):
-    """How a life has ended; see `messages.LifeEnd`."""
+    """A description of how one execution of a node's command ended.  See `messages.LifeEnd`."""
 
     life: int
     cause: Cause
@@ -130,23 +145,25 @@ class End(_EndOptions):
     """The exit code if the cause is "exit", and otherwise None.  A negative code is a signal."""
     ran: float | None
     at: float
-    """The time at which the life ended, by the machine's wall clock."""
+    """The time at which the command ended, by the machine's wall clock."""
     ago: float
-    """The seconds between the end of the life and this report."""
+    """The seconds between the command's end and the sending of this message."""
 
 
 class LifeRecord(TypedDict):
-    """The record of a machine's latest life, as stored in `life.json`."""
+    """The record of the latest start of a command on a machine, as stored in `life.json`."""
 
     number: int
     digest: str
     begun: float
     boot: str
-    """The id of the machine's boot."""
+    """The kernel's boot id when the command started, which reveals a later reboot."""
     end: End | None
     may_end: bool
     results: list[str]
-    """As many of `Life.results` as fit.  Older keepers wrote neither this field nor `may_end`."""
+    """The paths of the command's declared outputs, as many as fit into the record.  Records of
+    older releases lack this field and `may_end`.
+    """
 
 
 class _SpecOptions(TypedDict, total=False):
@@ -154,11 +171,11 @@ class _SpecOptions(TypedDict, total=False):
     time_limit: float
     """The seconds for which the command may run, counted from its start."""
     hold: float
-    """How many seconds ahead the keeper keeps the machine's self-destruct timer while the life
-    runs.
+    """The seconds by which the machine's self-destruction is postponed, again and again, while the
+    command runs.
 
-    A positive value lets the life run without a reconciler, and `loop.FOREVER` does so on a machine
-    without a timer.  See `keeper/timer.py`.
+    Any positive value also lets the command run on without a reconciler.  Use `loop.FOREVER` for
+    that on a machine without a self-destruct timer.  See `keeper/timer.py`.
     """
     shell: list[str]
     """The shell that runs command lines, with the arguments that come before `-c`."""
@@ -166,10 +183,14 @@ class _SpecOptions(TypedDict, total=False):
     """The signal that stops the command's main process, such as "QUIT"."""
     before_stop: BeforeStop
     workdir: str
-    """The folder in which commands start, instead of `work`.  It may begin with `~`."""
+    """The folder in which commands start, instead of the node's own subfolder `work`.  The path may
+    begin with `~`.
+    """
     in_place: InPlace
     may_expire: bool
-    """Whether the machine may have a wall time.  See `keeper/wall_time.py`."""
+    """Whether a scheduler's time limit or a spot interruption may end the machine.  See
+    `keeper/wall_time.py`.
+    """
     is_setup: bool
     setup: Setup
     fetch_timeout: float
@@ -178,13 +199,15 @@ class _SpecOptions(TypedDict, total=False):
     """
     give_back: GiveBack
     gang: list[str]
-    """The node directories of the gang members that share this node's Slurm job."""
+    """The directory names of all nodes that run together in this node's Slurm job."""
     may_stay: bool
-    """Whether the keeper may offer itself for another task after a short life."""
+    """Whether the node's supervisor process may stay alive after a short task, to be reused for the
+    next one.
+    """
 
 
 class Spec(_SpecOptions):
-    """Everything that a keeper needs to run one node."""
+    """The configuration from which a supervisor process (keeper) runs one node."""
 
     folder: str
     """The absolute path of the node's folder.  Commands start in its subfolder `work`."""
@@ -208,55 +231,61 @@ class Spec(_SpecOptions):
     open_files: int | None
     """The commands' soft limit on open files, or None to inherit the keeper's limit."""
     owner_pidfd: int | None
-    """An inherited pidfd.  When that process ends, the first connection counts as closed."""
+    """An inherited pidfd of the reconciler, or None.  When the reconciler exits, its connection
+    counts as closed, even if a fork of it keeps the socket open.
+    """
     swarm: dict[str, Any] | None
-    """A swarm to join when the node is ready."""
+    """The address and handshake message of the server to which the node sends heartbeats once it is
+    ready, or None for no such server.
+    """
 
 
 class Hello(TypedDict):
-    """The message with which a reconciler attaches to a keeper.  Only one can be attached at a
-    time.
+    """The first message of a reconciler that connects to a node's supervisor (keeper).  Only one
+    reconciler can be connected at a time.
     """
 
     t: Literal["hello"]
     owner: str
     """The identity of the reconciler.  While it is attached, other owners are refused."""
     epoch: int
-    """A counter of the owner's starts.  A higher epoch takes the node over, and a lower one is
-    refused.
+    """A number that grows with each restart of the reconciler.  A connection with a higher epoch
+    replaces the current one, and one with a lower epoch is refused.
     """
     position: int
     """The number of output lines that the reconciler has already read."""
     silence: float | None
-    """The seconds without a message after which the keeper closes the connection, or None for no
-    limit.
+    """The seconds without a message from the reconciler after which the node closes the connection,
+    or None for no limit.
     """
 
 
 class _StateOptions(TypedDict, total=False):
     end: End
-    """How the life ended.  It is present from the stage "stopping" on, which is skipped if there is
-    nothing left to stop or send.
+    """How the node's command ended.  The field is present in the stages "stopping" and "ended".
+    The former is skipped if nothing is left to stop or send.
     """
     sets_up: bool
     """Whether the `setup` command is running."""
     awaits_gang: bool
-    """Whether this gang member is still waiting for the others.  It is present once its setup is
-    done.
+    """Whether this node is still waiting for the other nodes that must start together with it.  The
+    field is absent until the node's own setup is done.
     """
 
 
 class State(_StateOptions):
-    """The keeper's report of a node's state.  It is also saved in `state.json`, which outlasts the
-    keeper.
+    """A node's state, as its supervisor (keeper) reports it.  It is also saved in `state.json`, so
+    it can be read after the supervisor has exited.
     """
 
     t: Literal["state"]
     stage: Stage
     pids: dict[str, int]
-    """The pids of the `keeper` and the `command`, inside the node's pid namespace if it has one."""
+    """The pids of the node's supervisor and of its command, under the keys "keeper" and "command".
+    They are those inside the node's pid namespace, if it has one.
+    """
     lines: dict[str, int]
-    """How many lines each stream has had."""
+    """The number of lines that the node has printed so far, for "stdout" and for "stderr"."""
     code: int | None
     """The command's exit code, once it has exited.  A negative code is the signal that killed it.
     """
@@ -271,7 +300,7 @@ class Output(TypedDict):
 
     t: Literal["output"]
     position: int
-    """The number of lines, of both streams together, that came before this message."""
+    """The number of lines that the node printed before these, on stdout and stderr together."""
     stream: str
     number: int
     """The line number of the first line within its own stream, starting at 1."""
@@ -279,7 +308,9 @@ class Output(TypedDict):
 
 
 class Gap(TypedDict):
-    """A message that says how many lines were dropped before this connection could read them."""
+    """A message that says how many lines of a node's output were dropped before they
+    could be sent.
+    """
 
     t: Literal["gap"]
     lines: int

@@ -16,11 +16,13 @@ if TYPE_CHECKING:
 DETAILS = "; its command: "
 """The separator between the cause of a failure and its details."""
 LAST_LINES = 5
-"""The number of output lines that the reason for a node's end quotes."""
+"""The number of a command's last output lines that are quoted in its failure message."""
 SHOWN_MAX = 400
-"""The maximum length of a command or line in a failure's details, so that they fit into a frame."""
+"""The maximum length of the command, and of each output line, quoted in a failure message.  It
+keeps the message within the protocol's size limit.
+"""
 QUOTED_MAX = 120
-"""The maximum length of the last output line that the cause of a failure quotes."""
+"""The maximum length of the output line that is quoted in the one-line summary of a failure."""
 BAR_END = r"\[[\d:]+(<[\d:?]+)?, [^]/]*/[^]]*]\s*$"
 """How a progress bar of tqdm ends, as in `[00:34<00:08, 1.17it/s]`."""
 NAMED_MAX = 3
@@ -63,10 +65,10 @@ def may_be_cause(line: str) -> bool:
 
 
 def last_words_in(lines: list[str], command: str) -> str:
-    """Return the last of a command's lines that could explain its exit, or a note that there is
-    none.
+    """Return the last line of a command's output that could explain its exit, or a message that
+    there is no such line.
 
-    The lines must already be as a terminal shows them.
+    Colours and other control codes must already be removed from `lines`.
     """
     silence = f"`{command}` printed {'no words at its end' if any(lines) else 'nothing'}"
     return next(filter(may_be_cause, reversed(lines)), silence)
@@ -99,7 +101,8 @@ def time_limit_passed(seconds: float, *, is_setup: bool) -> str:
 
 
 def keeper_gone(*, has_booted: bool) -> str:
-    """Return the message for a keeper that disappeared without recording a reason.
+    """Return the message for a node whose supervisor (keeper) disappeared without recording a
+    reason.
 
     `has_booted` says whether the machine has rebooted since the node started.
     """
@@ -127,5 +130,7 @@ def check_failed(times: int, fault: str) -> str:
 
 
 def before_stop_killed(seconds: float) -> str:
-    """Return the message for a `before_stop` command that used up its share of the stop time."""
+    """Return the message for a `before_stop` command that was killed at its time limit of
+    `seconds`.
+    """
     return f"`before_stop` was killed after {seconds:g} s; {RAISE} stop_time"

@@ -30,14 +30,17 @@ if TYPE_CHECKING:
 
 MACHINES = "machines"
 SKEW_S = 2.0
-"""How long before a planned stop a command's end already counts as caused by the wall time.
+"""The tolerance in seconds for blaming a command's end on the wall time although it ended just
+before the deadline.
 
-Gang members stop at slightly different times, and one may crash when it loses another.
+Nodes that run together stop at slightly different times, and one may crash when it loses another.
 """
 LAST_LINES = 200
 ANSWER_SIZE = 512 * 1024
 NOTE = b"[keeper] "
-"""The prefix of the keeper's own log lines.  The line about a life's end has no line number."""
+"""The prefix of the log lines that come from the node's supervisor (keeper), not from its command.
+The final one, about the command's end, is not included in the line count.
+"""
 
 
 class SharedDirectories(NodeDirectories):
@@ -55,8 +58,8 @@ class SharedDirectories(NodeDirectories):
         slots: int | None,  # noqa: ARG002
         takes: str | None = None,  # noqa: ARG002
     ) -> int:
-        """Create and hold the node directory.  The slot is always 0, because a machine has only one
-        node.
+        """Create and lock the node's directory, and return its slot number on the machine.  That is
+        always 0, because a Slurm job or pod has only one node.
         """
         os.makedirs(self.root, 0o700, exist_ok=True)
         os.makedirs(self.folder(name), 0o700, exist_ok=True)
@@ -67,12 +70,14 @@ class SharedDirectories(NodeDirectories):
         return 0
 
     def listing(self) -> dict[str, NodeDirectoryInfo]:
-        """Return only the node directories that this agent holds, not those of other machines."""
+        """Return only the node directories that this process has locked, not those of other
+        machines on the shared disk.
+        """
         return {name: entry for name in self._held if (entry := self._entry(name)) is not None}
 
     def tick(self, now: float) -> float:
-        """Touch the heartbeat file of each held directory, so that it looks in use between two
-        keepers.
+        """Touch the heartbeat file of each node directory that this process has locked, so that
+        other hosts see it as in use even while its command restarts.
 
         Returns the seconds until the next heartbeat.
         """
@@ -83,13 +88,13 @@ class SharedDirectories(NodeDirectories):
         return self._beat_at - now
 
     def _keep_logs(self, name: str) -> None:
-        """Keep no logs: the reconciler has the last lines, and files must not pile up in a home
-        folder.
+        """Do nothing, so that a failed node's logs do not pile up on the shared disk.  The
+        reconciler already has their last lines.
         """
 
     def _sweep(self) -> None:
-        """Remove no old directories, because only the scheduler knows whether their machines have
-        ended.
+        """Skip the cleanup of old node directories.  On a shared disk, only the scheduler knows
+        whether they are still in use.
         """
 
 
@@ -104,10 +109,11 @@ def survey(directories: NodeDirectories) -> dict[str, dict[str, Any]]:
 
 
 def outcome(directories: NodeDirectories, name: str, outputs: Sequence[str]) -> dict[str, Any]:
-    """Report how the node's latest command ended, using only its files, so any host can do it.
+    """Report how the node's latest command ended.  This reads only files, so it works on any host
+    of the shared disk.
 
-    In the result, `is_quiet` means that no keeper is active, `is_expired` that the command ran into
-    the stop before a wall time, and `has_progress` that it has written some of `outputs`.
+    In the result, `is_quiet` means that the node's supervisor is not active, `is_expired` that the
+    command was stopped for the wall time, and `has_progress` that it has written some of `outputs`.
     """
     folder = directories.folder(name)
     _refresh(directories, name, outputs)
@@ -124,8 +130,9 @@ def outcome(directories: NodeDirectories, name: str, outputs: Sequence[str]) -> 
 
 
 def recorded_ends(directories: NodeDirectories, names: Sequence[str]) -> dict[str, End]:
-    """Return the recorded end of each named node's latest life, omitting lives that have
-    not ended."""
+    """Return how each named node's latest command ended, by node name.  Nodes with no recorded end
+    are omitted.
+    """
     records = ((name, read_life(directories.folder(name))) for name in names)
     return {name: record["end"] for name, record in records if record and record["end"]}
 
@@ -149,10 +156,10 @@ def last_output(directories: NodeDirectories, name: str, position: int) -> dict[
 
 
 def _end_of_logs(directories: NodeDirectories, name: str) -> list[dict[str, Any]]:
-    """Return the last lines of the node's log files as output reports.
+    """Return the last lines of the node's log files as output messages.
 
-    This is the fallback for a keeper without a spool that was killed, or that sent its last lines
-    to an agent whose connection was broken.
+    This is the fallback if no unsent output was saved: the node's supervisor was killed, or sent
+    its last lines into a broken connection.
     """
     folder, reports = directories.folder(name), []
     has_ended = directories.read(name, STATE_FILE).get("stage") == "ended"

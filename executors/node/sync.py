@@ -53,8 +53,8 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.trees.listing import Tree
 
     Equal = Callable[[dict[int, Source]], Iterable[int]]
-    """A function that takes existing files at the target, by index, and returns the indexes of
-    those whose content equals the sender's.
+    """A function that compares files at a copy's destination with the sender's.  It takes the files
+    by their index in the listing, and returns the indexes of those with equal content.
     """
 
 CONTENTS = "."
@@ -62,17 +62,23 @@ CONTENTS = "."
 PARTIAL = ".copying-"
 """The name prefix of unfinished copies.  It is followed by 12 hex digits."""
 TOP = "PATH"
-"""The placeholder for the copied file or folder at the start of each path in a listing."""
+"""The placeholder for the name of the file or folder being copied.  Every path in the copy's
+listing starts with it.
+"""
 PAGE_BYTES_MAX, UNSIZED_BYTES_MAX = 64 * 1024, 64 * 1024 * 1024
-"""The largest page size, and the read limit for files of unknown size.  Files in /proc and /sys
-have no blocks, and claim to be empty or one page long.
+"""The limits for files in /proc and /sys, which misreport their size as 0 or one memory page: the
+largest page size, and the most bytes that are read from such a file.
 """
 BUSY_S = 10.0
 READ_PER_SENT = 512
-"""How many compared bytes count as one transferred byte when the remaining work is estimated."""
+"""How many times faster comparing a file is assumed to be than sending it, for estimating how long
+a copy will take.
+"""
 _LOCK = "lock"
 _SETTLED = "S"
-"""The key prefix that marks a file as already transferred by an earlier try."""
+"""The prefix that the sender of a retried copy adds to a file's content id, to say that the file
+has already been transferred.
+"""
 
 
 def name_of(path: str) -> str:
@@ -102,9 +108,10 @@ def serve(
     pieces: Iterable[bytes],
     reply: Callable[[Iterable[bytes]], None],
 ) -> None:
-    """Send or receive files as the node's side of an `inside.Sync` request.
+    """Run the node's side of a `cp`: receive files at `path`, or send them from there, as the
+    request `order` says.
 
-    Failures of single files are not raised here, because the client learns of them anyway.
+    Errors that affect only one file are not raised, because the client learns of them anyway.
     """
     try:
         if order["name"]:
@@ -160,11 +167,11 @@ def to_its_end(file: IO[bytes]) -> bytes:
 
 
 class Sender:
-    """Lists and reads the source of a copy.  Reading fails for a file that changes after the
-    listing.
+    """Lists and reads the files that a `cp` sends.  Reading fails for a file that has changed since
+    it was listed.
 
-    With `is_lenient`, such a file is sent up to its listed size unless it was replaced, and small
-    files that a running node keeps changing are read into memory at once.
+    With `is_lenient`, a changed file is still sent, up to its listed size, unless it was replaced.
+    Small, recently changed files are then read into memory during the listing.
     """
 
     def __init__(self, path: str, *, is_lenient: bool) -> None:
@@ -228,8 +235,8 @@ class Sender:
 class Copy:
     """Runs the sending or receiving side of a `cp`, and keeps its progress across retries.
 
-    The methods' `reply` callback sends one turn of the exchange.  They raise OSError and BadStream,
-    and return the errors of single files, which may be `Changed`.
+    `send` and `receive` write to the other side through the callback `reply`.  They raise OSError
+    or BadStream if the whole copy fails, and return the errors that affect only one file.
     """
 
     def __init__(self, expect: Callable[[int], object] = int) -> None:
@@ -242,8 +249,10 @@ class Copy:
         """The number of non-empty files that the target already had before the first try."""
         self.is_sent = False
         self._settled: set[str] = set()
-        """The keys of the files listed in a completed try.  These files are not compared again,
-        because a file that keeps changing must be read soon after it is listed.
+        """The content ids of the files that an earlier try of this copy has dealt with.
+
+        A retry skips comparing them, so that it reaches a frequently changing file before that
+        changes again.
         """
 
     def send(
@@ -363,12 +372,16 @@ class _Target:
         self.stage = mark if self._is_new else beside
         self._entries, self._is_contents = entries, name == CONTENTS
         self._due: dict[int, str] = {}
-        """The name in the staging folder of each file that the target lacks, by entry index."""
+        """The temporary name of each file that must be transferred, keyed by its index in the
+        listing.
+        """
 
     @contextmanager
     def staging(self, equal: Equal) -> Iterator[list[Entry]]:
-        """Create the folders and lock the staging folder.  Yield the entries for a `Receiver` to
-        write there.
+        """Create the destination folders, and lock the staging folder for the `with` block.  Yield
+        the listing, with the files to transfer renamed to their paths in the staging folder.
+
+        `equal` finds the files that the destination already has.
         """
         entries = self._entries
         if stat.S_ISDIR(entries[0].mode):
@@ -426,10 +439,10 @@ class _Target:
             raise OSError(f"{full} is in the way of a folder; remove it, or copy elsewhere")
 
     def _is_like(self, entry: Entry) -> bool:
-        """Return whether the target has a file of the entry's size and mtime, which is worth
-        comparing.
+        """Return whether the destination already has a file with the entry's size and mtime.
 
-        That is no proof of equal content: files that one script writes often agree in both.
+        The contents must still be compared, because files that one script writes often agree in
+        both.
         """
         info = _replaceable(self._full(entry.path))
         if info is None or entry.link or not stat.S_ISREG(info.st_mode):

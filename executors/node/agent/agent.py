@@ -257,7 +257,9 @@ class Agent:
         return {}
 
     def on_drop(self, request: Message) -> Message:
-        """Remove the placeholder directory that reserved room on this host for a restarting node."""
+        """Remove the placeholder directory that reserved room on this host for a
+        restarting node.
+        """
         self._directories.drop(request["name"])
         return {}
 
@@ -465,7 +467,9 @@ class Agent:
         self._in_child(request, lambda: {"places": survey(self._directories)})
 
     def on_use_workdir(self, request: Message) -> None:
-        """Prepare the node to run in the user's existing folder (`workdir`), in a worker process."""
+        """Prepare the node to run in the user's existing folder (`workdir`), in a worker
+        process.
+        """
         self._in_worker(request)
 
     def do_use_workdir(self, request: Message) -> Message:
@@ -623,7 +627,9 @@ class Agent:
         serve_bulk(request, partial(send_outputs, folder, work, request))
 
     def on_small_outputs(self, request: Message) -> None:
-        """Send the node's output files inside the answer if they are small, from a worker process."""
+        """Send the node's output files inside the answer if they are small, from a worker
+        process.
+        """
         self._in_worker(request)
 
     def do_small_outputs(self, request: Message) -> Message:

@@ -114,6 +114,8 @@ def _last_state(folder: str) -> dict[str, Any] | None:
 
 
 def _ends_by_itself(state: dict[str, Any]) -> bool:
-    """Return whether the node's saved state shows that its command ended without a request to stop."""
+    """Return whether the node's saved state shows that its command ended without a
+    request to stop.
+    """
     end = state.get("end")
     return isinstance(end, dict) and end.get("cause") in ("exit", "check", "start", "time_limit")

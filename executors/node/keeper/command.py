@@ -75,7 +75,7 @@ class Shell:
 
 
 class Command:
-    """A shell command that the keeper has started, with its exit code and last lines of output."""
+    """A shell command that was started for a node, with its exit code and last lines of output."""
 
     def __init__(self, shell: Shell, line: str, stdout: Lines, stderr: Lines) -> None:
         """Start the command.  Raises OSError if no process can be created."""
@@ -144,8 +144,8 @@ class Command:
             pipe.close()
 
     def cause(self) -> str:
-        """Describe how the command ended.  For an exit, quote its last line, which usually says
-        why.
+        """Describe how the command ended.  Unless a signal killed it, quote its last line of
+        output, which usually says why.
         """
         assert self.code is not None, "it has not ended"
         how = how_it_ended(self.code)
@@ -174,9 +174,10 @@ class Command:
 
 
 def _memory_kills() -> int:
-    """Return how many processes in our cgroup the kernel has killed for lack of memory.
+    """Return how many processes in this process's cgroup the kernel has killed for lack of memory.
 
-    A container often sees its own cgroup at the root, whatever path /proc gives.
+    The cgroup root is tried as a fallback, because that is where a container often sees its own
+    cgroup.
     """
     for line in read(os.getpid(), "cgroup").decode(errors="replace").splitlines():
         _, controllers, path = line.split(":", 2)

@@ -29,13 +29,15 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Gap, Hello, State
 
 SOCKET = "sock"
-"""The path of the keeper's socket.  It is relative to the node's folder, because a socket's path
-has at most 108 bytes.
+"""The path of the Unix socket on which a node's supervisor (keeper) listens.  It is relative to the
+node's folder, because a socket's path has at most 108 bytes.
 """
 HELLO_S = 6.0
 BEAT_MIN_S = 0.01
 LOOK_S = 1.0
-"""The seconds between an unattached keeper's checks that its socket still exists."""
+"""The seconds between checks that the listening socket's file still exists, while no reconciler is
+connected.
+"""
 MESSAGE_BYTES_MAX = 64 * 1024
 BACKLOG = {"t": "backlog"}
 BURST_COST = 12 * 1024 * 1024
@@ -44,15 +46,15 @@ BURST_SPEED = 16
 flood would fill every buffer on the way and delay other nodes' reports.
 """
 FLUSH_S, BUSY_READER_S = 1.0, 10.0
-"""How long an exiting keeper waits for its last output to be read: after a requested stop, and
-after the command ended by itself.
+"""The seconds that a node's supervisor waits, before it exits, for its last output to be read:
+`FLUSH_S` after a requested stop, and `BUSY_READER_S` if the command ended by itself.
 """
 
 
 def wake_on_input(descriptor: int) -> None:
     """Make the kernel send SIGCONT to this process when the descriptor has input or is closed.
 
-    A keeper that somebody has suspended must still be able to stop its node.
+    A request to stop the node is then handled even if somebody has suspended this process.
     """
     with suppress(AttributeError, OSError):  # Only Linux can.
         fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGCONT)
@@ -113,8 +115,8 @@ class Connection:
             self._loop.forget(self._writes, select.POLLOUT)
 
     def beat(self, seconds: float) -> None:
-        """Start sending an empty line every `seconds`, as a heartbeat for a reader that sends no
-        pings.
+        """Start sending an empty line every `seconds`, so that the peer knows that this process is
+        alive.
         """
         beat = Beat(self._writes, b"\n", max(BEAT_MIN_S, seconds), self.send)
         if self._beat is None:
@@ -171,10 +173,10 @@ class Connection:
 
 
 class Attachment:
-    """Sends the node's state and output to the attached reconciler, and handles its requests.
+    """Sends a node's state and output to the connected reconciler, and handles its requests.
 
-    A job's end is reported after all its output, because the reader stops there.  If the keeper
-    exits before that, the reader finds both in the node's folder.
+    A job's end is reported only after all its output, because the reconciler then stops reading.
+    If this process exits first, the reconciler finds both in the node's folder.
     """
 
     def __init__(
@@ -188,8 +190,8 @@ class Attachment:
     ) -> None:
         self.orphan_after = orphan_after
         self.hold = 0.0
-        """The current value of `Spec.hold`.  If it is positive, the node runs on without a
-        reconciler.
+        """The seconds by which the machine's self-destruct timer is kept ahead while the command
+        runs.  Any positive value also lets the node run on without a reconciler.  See `Spec.hold`.
         """
         self.asked_to_stop = False
         self.alone_since = NEVER
@@ -204,7 +206,8 @@ class Attachment:
         self._steady = Allowance(SPOOL_COST if is_job else BURST_COST)
         self._peak = Allowance(COST_A_SECOND, BURST_SPEED * COST_A_SECOND)
         self._is_flooded = False
-        """Whether lines were dropped before they were sent, and the reader has not caught up since.
+        """Whether the command prints too fast: lines were dropped unsent, and the reconciler has
+        not caught up since.
         """
         loop.ticks.append(self._tick)
 
@@ -218,8 +221,9 @@ class Attachment:
         return Connection(self._loop, reads, writes, self._handle)
 
     def listen(self) -> None:
-        """Open the keeper's socket, if the node may outlive its first connection.  Raises
-        OSError."""
+        """Open the socket through which a later reconciler can connect.  Do nothing if the node
+        must stop as soon as its reconciler is gone.  Raises OSError.
+        """
         if self._listens or not self.patience:
             return
         with suppress(FileNotFoundError):
@@ -249,7 +253,7 @@ class Attachment:
         return False
 
     def send_state(self) -> None:
-        """Send the keeper's state, after the output that preceded it.
+        """Send the node's state to the reconciler, after the output that preceded it.
 
         If a running command floods the connection, the state is sent ahead of the pending output.
         """
@@ -288,8 +292,8 @@ class Attachment:
             self._loop.run_until(lambda: not attached.unsent, FLUSH_S)
 
     def unread(self) -> bytes:
-        """Return the latest output as encoded reports, or b"" if an attached reconciler already has
-        it.
+        """Return the node's latest output as JSON messages, to be saved for a later reconciler.
+        Return b"" if a connected reconciler already has that output.
         """
         if self._attached is not None and self._attached.is_open and not self._owes_state:
             return b""
@@ -364,10 +368,9 @@ class Attachment:
         )
 
     def _next_piece(self) -> Piece | None:
-        """Return the next piece of output to send, from the spool file or from memory.
+        """Return the next lines of output to send, from the files on disk or the buffer in memory.
 
-        Memory may have lines that the spool lacks: those of the quieter stream, or any on a full
-        disk.
+        Both are consulted, because either may have dropped lines that the other still has.
         """
         spooled = self._spool.next_piece(self._position) if self._needs_spool() else None
         return min(filter(None, (spooled, self._output.next_piece(self._position))), default=None)

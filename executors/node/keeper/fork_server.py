@@ -28,16 +28,19 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
 NAME = "fork-server"
-"""The last word of the fork server's command line.  Each fork overwrites it with `keeper`."""
+"""The word that identifies the fork server in process listings.  It ends the command line, and each
+forked child overwrites it with `keeper`.
+"""
 ROOM_VARIABLE, ROOM_BYTES = "CLUSTER_RECONCILER_ROOM", 4200
-"""The name and size of a padding variable at the start of the fork server's environment.
+"""The name and size of a dummy variable that reserves space in the fork server's environment.
 
-Each fork overwrites it with its node's marker variable, whose path has at most 4096 bytes.
+Each forked child overwrites it with the variable that names its node's folder, so that the child
+can be found through /proc.  A path has at most 4096 bytes.
 """
 ANSWER = struct.Struct("i")
-"""The format of the status that opens a keeper's connection: 0 on success, or else an `errno`.
+"""The format of the reply to a fork request: 0 on success, or else an `errno`.
 
-The `errno` is negated if it comes from the fork, which then exits.
+The `errno` is negated if the fork succeeded but the child failed to set itself up.
 """
 DESCRIPTORS = struct.Struct("2i")
 
@@ -53,9 +56,11 @@ _CAPABILITIES_V3 = 0x20080522
 
 
 def main() -> NoReturn:
-    """Fork a keeper for each request on standard input, until that closes or the reconciler exits.
+    """Fork a node supervisor (keeper) for each request on standard input, until the input closes or
+    the reconciler exits.
 
-    The arguments are the flags of the namespaces, and a pidfd of the reconciler or -1.
+    The command-line arguments are the `clone` flags for new namespaces, and a pidfd of the
+    reconciler or -1.
     """
     namespaces, owner = map(int, sys.argv[1:3])
     requests, poller = socket.socket(fileno=0), select.poll()
@@ -111,10 +116,11 @@ class _Forks:
         self._before_folder = ("keeper".ljust(len(NAME) + 1, "\0") + f"{LEASE_VARIABLE}=").encode()
 
     def start(self, folder: bytes, connection: int, log: int) -> int:
-        """Fork a keeper for the node in `folder`.  Return 0, or the `errno` if the fork failed.
+        """Fork the supervisor (keeper) of the node in `folder`.  Return 0, or the `errno` on
+        failure.
 
-        The hooks of `os.register_at_fork` are not run.  They serve threads and `random`, and a
-        keeper has neither.
+        The hooks of `os.register_at_fork` are not run.  Only threads and `random` need them, and
+        this process uses neither.
         """
         pid = self._syscall(self._clone, _SAME_PARENT | self._namespaces, 0, 0, 0, 0)
         if pid != 0:

@@ -22,16 +22,18 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Spec
 
 FOLDERS, HOSTS = "CLUSTER_RECONCILER_GANG_FOLDERS", "CLUSTER_RECONCILER_GANG_HOSTS"
-"""The environment variables in which the job lists each rank's node directory and host."""
+"""The environment variables in which a multi-node Slurm job lists the directories and the host
+names of its nodes, in rank order.
+"""
 AT_START, ALL_AT_START, HAS_FAILED = "at-start", "all-at-start", "gang-has-failed"
 LOOK_S = 1.0
 _ADDRESS, _PEERS = "CLUSTER_RECONCILER_ADDRESS", "CLUSTER_RECONCILER_PEERS"
 
 
 def add_gang_hosts(spec: Spec) -> None:
-    """Fill in the gang's host addresses in the spec, which are known only once its job runs.
+    """Add to the spec's environment the host addresses of the nodes that run together (a gang).
 
-    The reconciler leaves empty entries for the hosts that it did not know.
+    Slurm assigns the hosts only when the job starts, so the reconciler has left them empty.
     """
     env = spec["env"]
     folders, hosts = env.pop(FOLDERS, "").split(), env.pop(HOSTS, "").split()
@@ -48,8 +50,8 @@ def add_gang_hosts(spec: Spec) -> None:
 
 
 class Gang:
-    """Lets a member's keeper wait for the rest of its gang, and notice failures, through shared
-    files.
+    """Coordinates nodes that must start and fail together, through files on a shared disk.  Each
+    node uses it to wait for the others, and to notice if one has failed.
     """
 
     def __init__(self, folder: str, names: list[str], life: int) -> None:
@@ -65,7 +67,9 @@ class Gang:
         return self._look_at - now
 
     def may_start(self) -> bool:
-        """Mark this member as set up, and return whether all members of the gang are."""
+        """Announce that this node has finished its setup, and return whether all nodes that start
+        together with it have too.
+        """
         mark = f"{AT_START}.{self._life}"
         self._has_announced = self._has_announced or replace_file(
             os.path.join(self._folder, mark), b""

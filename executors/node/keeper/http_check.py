@@ -28,7 +28,9 @@ PORTS = {"http": 80, "https": 443}
 REDIRECTS = (301, 302, 303, 307, 308)
 REDIRECTS_MAX = 10
 BODY_BYTES = 10 * 1024
-"""How much of a response body is read.  Servers log an error if a client disconnects early."""
+"""The bytes of the response body that an HTTP check reads.  The body is not needed, but servers log
+an error if a client disconnects without reading it.
+"""
 FAULT_MAX = 200
 
 
@@ -61,7 +63,7 @@ def fault_in_child(
 ) -> str | None:
     """Check the URL in a child process, and return why the check failed, or None if it passed.
 
-    The keeper's loop keeps running meanwhile, and the keeper need not load the HTTP and TLS
+    The caller's event loop keeps running meanwhile, and the caller need not load the HTTP and TLS
     modules.  `wait` works like `Loop.run_until`.  Raises OSError.
     """
     codes: list[int] = []
@@ -118,9 +120,10 @@ def connect_here(host: str, port: int) -> socket.socket:
 
 
 def _get(url: SplitResult, first: SplitResult, connect: Connect) -> tuple[int, str, str]:
-    """Send a GET request, and return the status code, reason phrase and Location header.
+    """Send a GET request to `url`, and return the status code, reason phrase and Location header.
 
-    The credentials of the `first` URL are sent only to that URL's port.
+    `first` is the URL before any redirects.  Its credentials are sent only if the port is still the
+    same.
     """
     host = url.hostname or ""
     port = url.port or PORTS[url.scheme]
@@ -158,7 +161,9 @@ def _get(url: SplitResult, first: SplitResult, connect: Connect) -> tuple[int, s
 
 
 def _with_tls(channel: socket.socket, host: str) -> socket.socket:
-    """Wrap the socket in TLS.  The certificate is not verified, because it is not for localhost."""
+    """Wrap the socket in TLS without verifying the certificate.  A readiness check connects to
+    localhost, which the server's certificate would not name.
+    """
     import ssl  # noqa: PLC0415 - some builds of Python lack it
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -79,27 +79,31 @@ if TYPE_CHECKING:
 STATE_FILE, SET_UP_FILE = "state.json", "set-up"
 SAVE_AGAIN_S = 5.0
 SAVE_SOON_S = 2.0
-"""The delay before a service's "running" stage is saved.  Most services are ready by then, which
-saves a write.
+"""The seconds to wait before saving to disk that a service is "running".  Most services are "ready"
+by then, so one write covers both changes.
 """
 BRIEF_S = 0.1
-"""The seconds that a job must run before files that only observers need are written.  For a shorter
-task, they would be a large part of its cost.
+"""The seconds that a job must have run before its status file and empty log files are created.  For
+a shorter job, writing them would take much of the total time.
 """
 SHORT_LIFE_S = 1.0
 HOLD_AGAIN_S = 1.0
 SYNC_S = 3.0
 """The seconds between killing a command and destroying its machine when the budget runs out."""
 GRACE_S = 5.0
-"""How long a job's background processes may keep running after its command has exited."""
+"""The seconds for which a job's background processes may keep running after its command has exited.
+"""
 LOOK_S = 0.1
 FILE_TICK_S = 0.02
-"""The pause after `setup` that makes its files older than the command, despite coarse timestamps.
+"""The pause in seconds between a node's setup script and its command.  File timestamps are coarse,
+so without it the setup's files could be mistaken for the command's.
 """
 
 
 class Over(Exception):
-    """Raised inside the keeper when the node must end.  `reason` is None for a requested stop."""
+    """Raised in a node's supervisor when the node must end.  `reason` is None for a
+    requested stop.
+    """
 
     def __init__(self, cause: Cause, reason: str | None) -> None:
         super().__init__(reason)
@@ -107,12 +111,13 @@ class Over(Exception):
 
 
 class Keeper:
-    """Starts, supervises and stops one node's command.  The current directory is the node's
-    folder."""
+    """Starts, supervises and stops one node's command.  The process's working directory must be the
+    node's folder.
+    """
 
     def __init__(self, spec: Spec, loop: Loop, processes: Processes, *, is_first: bool) -> None:
-        """Prepare to run `spec`.  `is_first` means that no earlier life has run in the node's
-        folder.
+        """Prepare to run the node that `spec` describes.  `is_first` means that no command has been
+        started in the node's folder before.
         """
         self._spec, self._loop, self._processes = spec, loop, processes
         self._life, self._is_first = spec.get("life"), is_first
@@ -153,9 +158,13 @@ class Keeper:
         self._hold_at = 0.0
         self._command: Command | None = None
         self._of_verify: set[int] = set()
-        """The processes that `verify` has left running."""
+        """The pids of the background processes that the node's pre-start checks (`verify`) have
+        left running.
+        """
         self._setup: Command | None = None
-        """The `setup` command, from its start until it has succeeded."""
+        """The node's `setup` command.  It is None before that starts, and again once it has
+        succeeded.
+        """
         self._before_stop: Command | None = None
         self._outputs: list[Command | Tail] = []
         self._swarm: SwarmClient | None = None
@@ -183,7 +192,9 @@ class Keeper:
             self._stop(over)
 
     def was_brief(self) -> bool:
-        """Return whether the command exited so quickly that reusing this keeper is worthwhile."""
+        """Return whether the command exited so quickly that this process is worth reusing for the
+        next task.
+        """
         end = self._end
         return end is not None and end["cause"] == "exit" and (end["ran"] or 0.0) < SHORT_LIFE_S
 
@@ -232,9 +243,9 @@ class Keeper:
             time.sleep(FILE_TICK_S)
 
     def _await_gang(self, gang: Gang) -> None:
-        """Wait until all members of the gang have finished their setup.
+        """Wait until all nodes that must start together (the gang) have finished their setup.
 
-        A command that started earlier might time out while it waits for a slower member.
+        Otherwise this node's command might time out while it waits for a slower node.
         """
         while not gang.may_start():
             if not self._awaits_gang:
@@ -260,7 +271,8 @@ class Keeper:
     def _verify_folder(self, line: str, limit: float) -> None:
         """Check that all hosts of the Slurm job have the working folder, and end the node if not.
 
-        Other failures of `srun` are ignored, because the command may not need it.
+        `line` is the `srun` command that checks this.  If it fails for another reason, the node
+        goes on, because its own command may not need `srun`.
         """
         check = self._run(line, self._logs.source)
         if not self._wait(check.has_ended, limit):
@@ -383,10 +395,10 @@ class Keeper:
             self._complain(TOO_SLOW)
 
     def _end_life(self, number: int, over: Over) -> None:
-        """Begin to stop the command, and record how the life ended.
+        """Begin to stop the command, and record how it ended under its start number, `number`.
 
-        An exit counts as the command's own only if it precedes SIGTERM and `before_stop`, so
-        nothing slow may run between the last check of the command and those.
+        The exit code counts only if the command exited before it was told to stop.  So nothing slow
+        may run between the last check for an exit and the start of the stop.
         """
         self._processes.collect()
         command = self._command
@@ -546,7 +558,9 @@ class Keeper:
         return 0 < self.attachment.hold < FOREVER
 
     def _is_late(self) -> bool:
-        """Return whether a stop must be cut short, without waiting for the full `stop_time`."""
+        """Return whether the stopping command must be killed now, without the rest of its grace
+        period.
+        """
         return self._must_hurry() or time.monotonic() >= self._wall_time.kill_at
 
     def _must_hurry(self) -> bool:

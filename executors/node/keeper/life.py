@@ -39,17 +39,20 @@ if TYPE_CHECKING:
 LIFE_FILE, FENCE_FILE, UNREAD_FILE = "life.json", "fence", "unread"
 ROOM_BYTES = 4096
 SHORT_REASON = 200
-"""The length of a reason that always fits into the record's reserved space, even when escaped."""
+"""The length to which the reason for a command's end is cut on a full disk.  That much always fits
+into the space reserved for `life.json`, even with JSON escapes.
+"""
 RESULTS_BYTES_MAX = 800
-"""The space for `results` in the life record.  A path that does not fit may be mistaken for a
-summary, which only causes the job's other files to be kept.
+"""The maximum bytes of a job's output paths that are stored in `life.json`.  Dropping a path is
+harmless: at worst, more of the job's files are preserved than necessary.
 """
 RECORD_BYTES_MAX = 1024 * 1024
 UNREAD_BYTES_MAX = 16 * 1024 * 1024
 
 
 def read_life(folder: str) -> LifeRecord | None:
-    """Read the record of the node's latest life.  Return None if it is missing or damaged.
+    """Read the record of the latest start of the node's command (its life).  Return None if the
+    record is missing or damaged.
 
     Raises OSError if the record exists but cannot be read now.
     """
@@ -67,11 +70,12 @@ def read_life(folder: str) -> LifeRecord | None:
 def decide(
     folder: str, number: int, digest: str, *, runs: bool
 ) -> Literal["start", "attach"] | End:
-    """Decide how to answer a request to run life `number`: start it, attach to it, or report an
-    end.
+    """Decide how to answer a request to run the node's command under the start number `number`.
 
-    `runs` says whether the folder's keeper was listening before this call.  Before a start, the
-    caller must stop any processes of earlier lives.  Raises OSError.
+    Returns "start" for a new start, "attach" if the command is already running, and otherwise an
+    `End` that says why it is over or must not run.  `runs` says whether the node's supervisor
+    (keeper) was listening before this call.  Before a start, the caller must stop any processes of
+    earlier starts.  Raises OSError.
     """
     record, fenced = read_life(folder), fenced_up_to(folder)
     latest = record["number"] if record else 0
@@ -87,18 +91,19 @@ def decide(
 
 
 def end_of(folder: str) -> End | None:
-    """Return how the latest life ended, or None if no life has begun.
+    """Return how the node's latest command ended, or None if none has started.
 
-    Call this only when no keeper is running.  Raises OSError.
+    Call this only when the node's supervisor (keeper) is not running.  Raises OSError.
     """
     record = read_life(folder)
     return None if record is None else _end_in(record)
 
 
 def unread_output(folder: str, position: int = 0) -> Iterator[dict[str, Any]]:
-    """Yield the latest life's saved output as `Output` reports, from line `position` on.
+    """Yield the saved output of the node's latest command as `Output` messages, from line
+    `position` on.
 
-    Forward these reports before reporting the life's end.
+    Forward these messages before reporting the command's end.
     """
     spool, last = SpoolReader(folder), deque(_last_pieces(folder))
     while True:
@@ -121,8 +126,10 @@ def _last_pieces(folder: str) -> Iterator[Piece]:
 
 
 def fence(folder: str, number: int) -> None:
-    """Prevent all lives up to this number from starting.  Raises OSError, unless the folder is
-    gone.
+    """Forbid all starts of the node's command whose start number is `number` or lower, so that a
+    delayed request cannot undo a stop.
+
+    Does nothing if the folder is gone.  Raises OSError.
     """
     record = read_life(folder)
     if number <= (record["number"] if record else 0) or number <= fenced_up_to(folder):
@@ -137,7 +144,9 @@ def fence(folder: str, number: int) -> None:
 
 
 def fenced_up_to(folder: str) -> int:
-    """Return the highest life number that `fence` has blocked in the folder, or 0 if none."""
+    """Return the start number up to which the node's command is forbidden to start, or 0 if no
+    start is forbidden.  See `fence`.
+    """
     with suppress(OSError, ValueError):
         return int(os.readlink(os.path.join(folder, FENCE_FILE)))
     return 0
@@ -146,7 +155,9 @@ def fenced_up_to(folder: str) -> int:
 def new_end(
     number: int, cause: Cause, reason: str, code: int | None = None, ran: float | None = None
 ) -> End:
-    """Build the record of a life's end, with the current time."""
+    """Build the record of how a command ended, stamped with the current time.  `number` says which
+    start of the command it was.
+    """
     return {
         "life": number,
         "cause": cause,
@@ -164,9 +175,10 @@ def aged(end: End) -> End:
 
 
 def begin(folder: str, life: Life) -> End | None:
-    """Record that the life begins.  If it must not run, return the `End` to report instead.
+    """Record a new start of the node's command, and return None.  If the command must not run,
+    return an `End` that says why.
 
-    Only a keeper may call this.
+    Only the node's supervisor (keeper) may call this.
     """
     number = life["number"]
     try:
@@ -200,9 +212,10 @@ def _fitting(paths: list[str]) -> list[str]:
 
 
 def finish(folder: str, end: End) -> bool:
-    """Add `end` to the record of its life.  Return False if the record cannot be written now.
+    """Record in the node's folder how its command ended.  Return False if that cannot be written
+    now.
 
-    The caller is the keeper, or a process to which the keeper has reported the end.
+    The caller is the node's supervisor (keeper), or a process to which that has reported the end.
     """
     for reason in (end["reason"], end["reason"][:SHORT_REASON]):
         with suppress(OSError):

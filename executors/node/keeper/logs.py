@@ -24,9 +24,10 @@ if TYPE_CHECKING:
 
 STREAMS = ("stdout", "stderr")
 KEEPER_LOG = "keeper.log"
-"""The file that receives the keeper's own standard error."""
+"""The file that receives the standard error of a node's supervisor (keeper), not of its command."""
 COUNTS_FILE = "lines"
-"""The file that stores the number of lines of each stream, over all lives so far."""
+"""The file that stores how many lines a node has printed to stdout and to stderr, across restarts.
+"""
 LOG_BYTES_MAX = 8 * 1024 * 1024
 """At this size a log is renamed to `.log.1`, and a new one begins."""
 
@@ -48,15 +49,17 @@ def report_of(piece: Piece) -> Output:
 
 
 class Logs:
-    """Collects one node's output in its log files, memory buffer and spool."""
+    """Collects one node's output in log files and in a memory buffer.  A job's output is also
+    queued on disk (in its spool) for a slow or absent reconciler.
+    """
 
     def __init__(
         self, folder: str, mask: Mask, warn: Callable[[str], None], *, is_job: bool = False
     ) -> None:
         self.recent = RecentOutput()
         self.readers: list[Callable[[str], None]] = []
-        """Extra callbacks for complete lines of output.  They apply to sources that are created
-        later.
+        """Extra callbacks that receive the node's complete lines of output.  Add them before
+        calling `source`, because earlier sources do not see them.
         """
         self._spool = Spool(folder) if is_job else None
         self._mask = mask
@@ -65,16 +68,16 @@ class Logs:
         self._files = {name: LogFile(os.path.join(folder, f"{name}.log"), warn) for name in STREAMS}
 
     def continue_numbers(self) -> None:
-        """Continue the line numbers of earlier lives, because a reader drops numbers that it has
-        seen.
+        """Continue numbering output lines from where the node's previous command stopped.  If the
+        numbers started over, the reconciler would drop the new lines as duplicates.
         """
         self._continues = True
         with suppress(ValueError):
             self.recent.counts.update(zip(STREAMS, map(int, read_file(COUNTS_FILE, 64).split())))
 
     def make_files(self) -> None:
-        """Create the empty log files early, so that `tail -f` works, and before the disk can fill
-        up.
+        """Create the log files while they are still empty, so that `tail -f` can open them and a
+        full disk cannot prevent their creation later.
         """
         if not self._has_files:
             self._has_files = True
@@ -93,9 +96,11 @@ class Logs:
             self._spool.add(piece)
 
     def _save_counts(self) -> None:
-        """Save the line counts to disk.  This writes in place, which works on a full disk.
+        """Save the number of lines of each stream.  This writes in place, which works on a full
+        disk.
 
-        It must happen before anybody reads the lines, because this process may be killed.
+        Call it before the lines are sent, so that no line number is reused if this process is
+        killed.
         """
         if self._counts is not None:
             with suppress(OSError):
@@ -109,12 +114,13 @@ class Logs:
         return lines
 
     def note(self, text: str) -> None:
-        """Log a message from the keeper itself as a line of the node's standard error."""
+        """Add a message from the node's supervisor (keeper) to the node's standard error."""
         self.source("stderr").feed(f"[keeper] {text}\n".encode("utf-8", "replace"))
 
     def note_in_file(self, text: str) -> None:
-        """Write a keeper's message only to `stderr.log`, when readers learn of it in
-        another way."""
+        """Write a message from the node's supervisor (keeper) to `stderr.log` without sending it to
+        the reconciler.  Use this for facts that are reported separately.
+        """
         self._files["stderr"].write(f"[keeper] {text}\n".encode("utf-8", "replace"))
 
 

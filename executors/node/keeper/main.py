@@ -37,8 +37,9 @@ _IGNORED = [
     for number in set(signal.Signals) - {signal.SIGPIPE, signal.SIGXFSZ}
     if signal.getsignal(number) == signal.SIG_IGN
 ]
-"""The signals that this process inherited as ignored.  The keeper gives them handlers, so that
-commands do not inherit that.  `subprocess` itself resets SIGPIPE and SIGXFSZ.
+"""The signals that were set to be ignored when this process started.  They get no-op handlers
+instead, because commands would inherit the ignoring.  `subprocess` itself resets SIGPIPE and
+SIGXFSZ.
 """
 
 
@@ -51,8 +52,9 @@ def main() -> NoReturn:
 def keep(spec: Spec, rest: bytes) -> int | None:
     """Supervise the node until it has ended.
 
-    Returns the descriptor of the first connection if this process can be reused for another node,
-    and otherwise None.  `rest` is the input that followed the spec.
+    If this process can be reused for another node, returns the descriptor of its original
+    connection to the reconciler, and otherwise None.  `rest` is input that was already read from
+    that connection.
     """
     close_inherited(spec["owner_pidfd"])
     for number in _IGNORED:
@@ -86,7 +88,7 @@ def keep(spec: Spec, rest: bytes) -> int | None:
 
 
 def warm_up() -> None:
-    """Fill caches once, so that the keepers forked from this process do not each have to."""
+    """Fill caches before forking, so that each forked node supervisor need not fill them again."""
     find_prctl()
     boot_id()
     gc.freeze()  # A collection in a keeper would copy the pages that it shares with the others.
@@ -117,8 +119,8 @@ def fork(work: Callable[[], object]) -> tuple[int, int]:
 
 
 def read_spec() -> tuple[Spec, bytes]:
-    """Read the spec from standard input.  Return it with the following bytes, which include the
-    hello message.
+    """Read a node's configuration from standard input.  Return it together with the bytes that were
+    read beyond it, which include the reconciler's `Hello` message.
     """
     data = b""
     while data.count(b"\n") < 2:
@@ -180,7 +182,7 @@ def _release_stdio() -> None:
 
 
 def _fork_and_guard(processes: Processes) -> int:
-    """Fork the keeper, and leave the parent process behind as its guard.
+    """Fork, so that the child supervises the node and the parent can clean up if the child dies.
 
     Only the child returns, with a descriptor that becomes readable when the parent exits.  The
     parent waits for the child, kills the processes that it leaves, and exits with its status.

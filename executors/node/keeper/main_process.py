@@ -24,11 +24,13 @@ SCRIPT_DESCRIPTORS = (10, 255)
 """The file descriptors on which dash and bash keep the running script open."""
 SCRIPT_BYTES_MAX = 1 << 20
 LOOK_S = 0.02
-"""The interval for polling the main process.  It may not be the keeper's child, so no SIGCHLD
-announces its exit.
+"""The seconds between checks whether a stopping command's main process has exited.  Polling is
+needed because SIGCHLD reports only direct children.
 """
 READERS_S = 1.0
-"""How long the rest of a pipeline may take to read the main process's last output."""
+"""The seconds that the later programs of a shell pipeline, such as `tee`, get to finish reading
+after the main program has exited.
+"""
 
 
 def stop_main_first(loop: Loop, command: int, name: str, then: Callable[[], None]) -> None:
@@ -72,8 +74,8 @@ def _is_shell(pid: int) -> bool:
 def _traps(shell: int, name: str, number: int) -> bool:
     """Return whether the shell process has a `trap` for the signal.
 
-    Shells always have a handler for INT, and bash has one for every fatal signal if EXIT has a
-    trap.  In those cases the script's text is searched.
+    A signal handler usually proves that.  But shells always handle INT, and bash handles every
+    fatal signal if EXIT has a trap.  In those cases the script's text is searched.
     """
     status = re.search(rb"SigCgt:\s*(\w+)", read(shell, "status"))
     caught = int(status[1], 16) << 1 if status else 0
@@ -105,8 +107,9 @@ def _pipe_of(pid: int, descriptor: int) -> object:
 
 
 def _runs(pid: int) -> bool:
-    """Return whether the process is alive and not a zombie, as a suspended shell's children
-    become."""
+    """Return whether the process is alive.  A zombie counts as dead, because a suspended shell does
+    not reap its children.
+    """
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

@@ -19,9 +19,9 @@ command has ended.
 
 
 def enter_pod() -> None:
-    """Set up USER, HOME and the pod's log if this process runs in a pod.
+    """Set up USER, HOME and forwarding to `kubectl logs`, if this process runs in a Kubernetes pod.
 
-    The agent calls this, and its keepers and commands inherit the result.
+    Processes that are forked later inherit these settings.
     """
     if not (folder := os.environ.pop(VARIABLE, "")):
         return
@@ -40,7 +40,7 @@ def enter_pod() -> None:
 def _replace_home(home: str, folder: str) -> None:
     """Use `folder` as HOME if `home` is not writable.
 
-    Links preserve what the image or a volume has put there, such as `pip install --user`.
+    The contents of `home`, such as packages from `pip install --user`, are linked into `folder`.
     """
     if os.access(home, os.W_OK):
         return

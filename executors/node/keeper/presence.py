@@ -24,10 +24,12 @@ if TYPE_CHECKING:
 
 VARIABLE = "CLUSTER_RECONCILER_FIRST_PROCESS"
 MACHINE_ENDS = "its machine is being ended"
-"""The reason given for a command whose machine is shut down.  The scheduler's listing says why."""
+"""The reason reported for a command that stops because its Slurm job or pod is shut down.  It names
+no cause, because only the scheduler knows that.
+"""
 NOTICE_S = 0.3
-"""How long a signalled keeper waits for the first process to confirm a shutdown.  Slurm signals all
-processes of a job, so the keeper may notice first.
+"""The seconds to wait, after a stop signal, for the job's main process to confirm that the whole
+job is shutting down.  Slurm signals all processes at once, so the confirmation may lag.
 """
 TASK_PREFIX = "task-"
 """The prefix of a task directory's name on a reused machine.  See `task_directories.py`."""
@@ -36,22 +38,21 @@ SHARED_FILE = "shared"
 a shared disk, and so outlasts the machine.
 """
 LAST_WORDS = "its command's end: "
-"""The prefix of the JSON line in a termination message that says how the command ended.
+"""The prefix of the JSON line in a pod's termination message that says how the command ended.
 
-Pods outlive upgrades, so this must not change.
+It must not change, because a later release may read the message of an older pod.
 """
 
 
 class Presence:
-    """A connection to the first process of a job or pod, which controls how long the machine stays
-    up.
+    """A connection to the main process of a Slurm job or pod, used to tell it how long to stay up.
 
     The connection lasts as long as this process.
     """
 
     address = ""
-    """The socket address of the machine's first process, or "" if it has none.  Keepers inherit it
-    from the agent.
+    """The socket address of the main process of this Slurm job or pod, or "" on other machines.
+    Forked processes inherit it.
     """
 
     def __init__(self) -> None:
@@ -59,14 +60,14 @@ class Presence:
         self.has_outputs: Callable[[], bool] = bool
         """A callback, set by the agent, that returns whether the node has unfetched outputs."""
         self.after_setup: Callable[[], object] = bool
-        """A callback, set by the agent, that records the command's start after `Spec.setup` has
-        run.
+        """A callback that runs after the node's setup script, to record that the main command now
+        starts.
         """
 
     def announce_reconciler(
         self, loop: Loop, timeout: float, on_shutdown: Callable[[], object]
     ) -> None:
-        """Tell the first process that a reconciler is connected through this agent.
+        """Tell the job's or pod's main process that a reconciler is connected, so that it stays up.
 
         `on_shutdown` is called when the machine begins to shut down.
         """
@@ -80,22 +81,26 @@ class Presence:
         self._send(b"r%f" % timeout)
 
     def keeper_runs(self, loop: Loop) -> None:
-        """Keep the machine up until this keeper exits.  A shutdown stops the loop as
-        SIGTERM does."""
+        """Keep the job or pod up until this process exits.  If it is shut down anyway, `loop` is
+        told to stop, as on SIGTERM.
+        """
         self._send(b"k")
         self._on_end(loop, lambda: setattr(loop, "stop_signal", loop.stop_signal or signal.SIGTERM))
 
     def keep_outputs(self, seconds: float) -> None:
-        """Make the machine wait `seconds` longer for a reconciler, because it holds outputs."""
+        """Make the job or pod wait an extra `seconds` for a reconciler to fetch its output files.
+        0 cancels the extra wait.
+        """
         self._send(b"h%f" % seconds)
 
     def keeper_ends(
         self, spec: Spec, end: End | None, *, was_asked: bool, hold: float = 0.0
     ) -> None:
-        """Tell the first process how the command ended, and how long to keep the machine now.
+        """Tell the job's or pod's main process how the command ended, and how long to stay up now.
 
-        Without a reconciler, the machine stays up only for data that would be lost with it.  For a
-        job that may finish unattended, that includes its last output and its membership of a gang.
+        Without a reconciler, the machine stays up only while it has data that would be lost with
+        it.  A job that may finish unattended, and has no shared disk, waits indefinitely: its last
+        log lines would be lost, and the nodes that run together with it would lose a member.
         """
         if not self.address:
             return
@@ -122,10 +127,10 @@ class Presence:
             self._give_back(spec["folder"], spec["give_back"], end)
 
     def _give_back(self, folder: str, terms: GiveBack, end: End | None) -> None:
-        """Release the machine after its command has ended.
+        """Let the job or pod exit now that its command has ended.
 
-        A successful gang member first waits for the others to end, because a reconciler that found
-        its machine gone would stop them.
+        If the command succeeded and runs together with other nodes (a gang), the exit waits for
+        them.  A reconciler that found this machine gone would otherwise stop them.
         """
         paths = []
         if end is not None and terms["gang"]:
@@ -138,14 +143,18 @@ class Presence:
         self.give_back(terms["seconds"], 0 if is_task else machine_code(end), paths)
 
     def give_back(self, seconds: float, code: int, awaited: Sequence[str] = ()) -> None:
-        """Make the machine exit with `code`, `seconds` after all `awaited` paths exist and no
-        keeper or reconciler is connected.
+        """Make the job or pod exit with `code` after a delay of `seconds`.
+
+        The delay begins once all `awaited` paths exist and no reconciler is connected.  The job
+        never exits while a command is being supervised.
         """
         self._send(b"z%d" % code)  # First, because it may end at once.
         self._send(b"\0".join([b"i%f" % seconds, *map(os.fsencode, awaited)]))
 
     def why_stopped(self, number: int) -> str:
-        """Return the reason to report after the keeper has received the stop signal `number`."""
+        """Return the reason to report for the node's end, after this process has received the stop
+        signal `number`.
+        """
         if self._first is not None:
             poller = select.poll()
             poller.register(self._first, select.POLLIN)

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 CONNECT_S = 0.2
 """The timeout of a port check.  On loopback a port answers at once, unless its backlog is full."""
 COLOURS_BYTES = 256
-"""The extra bytes kept between reads, so that awaited text that spans two reads is found even if it
-contains colour codes.
+"""The allowance in bytes for colour codes inside the text that a readiness check looks for.  That
+much more of the previous read is kept, in case the text spans two reads.
 """
 REPORT_AFTER_S = 10.0
 NOT_RUN = (126, 127)
@@ -39,7 +39,9 @@ OWN_PORTS = "set ready.port_step = 1, and let the command listen on $CLUSTER_REC
 
 
 def pause_after(seconds: float) -> float:
-    """Return the delay before the next check, which grows with the `seconds` waited so far."""
+    """Return the delay before the next readiness check, which grows with the `seconds` waited so
+    far.
+    """
     return min(max(seconds / 10, PAUSE_MIN_S), PAUSE_MAX_S)
 
 
@@ -55,9 +57,10 @@ def accepts(port: int) -> bool:
 
 
 def _post_name(sign: str, node: str) -> None:
-    """Write the node's name to the file `sign`, and lock it until this process exits.
+    """Record that `node` uses a port: write its name to the file `sign`, and lock that file until
+    this process exits.
 
-    This shows who uses a port to other nodes, which cannot see this node's processes.
+    Other nodes cannot see this node's processes, so they read the file to explain a port conflict.
     """
     with suppress(OSError):
         descriptor = os.open(sign, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -66,8 +69,10 @@ def _post_name(sign: str, node: str) -> None:
 
 
 def _neighbour_with(sign: str) -> str | None:
-    """Return the name of a running node on this machine that has claimed the same port file, if
-    any.
+    """Return the name of a running node on this machine that uses the same port, or None.
+
+    `sign` is this node's marker file for the port.  The other nodes' folders are searched for a
+    locked file of that name.
     """
     own_folder, name = os.path.split(sign)
     above = os.path.dirname(own_folder)

@@ -12,26 +12,33 @@ from collections import defaultdict, deque
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
 
 KEPT_BYTES = 256 * 1024
-"""The number of bytes of each stream that are kept in memory, however short the lines are."""
+"""The bytes of a node's latest output that are kept in memory, for each of stdout and stderr.
+`KEPT_COST` may allow more.
+"""
 KEPT_COST = 1024 * 1024
-"""The total `Piece.cost` up to which more than `KEPT_BYTES` is kept.  It benefits long lines."""
+"""The second size limit of a stream's output buffer, in bytes plus an overhead for each line.  Old
+lines are dropped only above both this and `KEPT_BYTES`, so more text stays if lines are long.
+"""
 PIECE_BYTES = 4096
 PIECES_MAX = 16 * 1024
 COST_A_LINE = 80
-"""The overhead in bytes that rate limits charge for each line, for the reader's work on it."""
+"""The bytes that are added to each output line's length when rate limits are applied, to account
+for the reconciler's fixed work per line.
+"""
 COST_A_SECOND = 256 * 1024
 
 RENUMBERED = "[the start of the log is gone, so lines may be missing or repeated here]"
-"""The notice, sent as line 0, by which a provider says that it cannot continue the line numbers of
-an earlier process.
+"""The warning that a provider inserts into a node's log, as line 0, if it cannot work out where the
+previous reconciler stopped reading.
 """
 REDRAWN = "\r\x1b[K"
 """The suffix that marks a line as a progress bar update, which the stream's next line replaces."""
 
 
 class Piece(NamedTuple):
-    """Consecutive lines of one stream.  `begin` and `end` count the lines of both streams
-    together."""
+    """Consecutive lines of a node's stdout or stderr.  `begin` and `end` are line positions in the
+    combined output of both streams.
+    """
 
     begin: int
     end: int
@@ -70,7 +77,9 @@ class RecentOutput:
         self.counts = {"stdout": 0, "stderr": 0}
         """The number of lines that each stream has had so far."""
         self.whole_from = 0
-        """The position from which all lines are still in the buffer."""
+        """The line position after the last line that was dropped from the buffer.  All later lines
+        are still there.
+        """
         self._end = 0
         self._pieces: dict[str, deque[Piece]] = defaultdict(deque)
         self._bytes: dict[str, int] = defaultdict(int)
@@ -120,7 +129,7 @@ class Allowance:
 
     def __init__(self, burst: float, rate: float = COST_A_SECOND) -> None:
         self.free_at = -float("inf")
-        """The time from which the rate limit allows more to be spent."""
+        """The earliest time at which the rate limit allows more data to be sent."""
         self._burst, self._rate = burst, rate
 
     def spend(self, cost: float, now: float) -> None:

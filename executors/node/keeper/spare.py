@@ -27,9 +27,9 @@ if TYPE_CHECKING:
 
 
 def keep_in_turn(mark: Callable[[bytes], None]) -> NoReturn:
-    """Supervise the nodes whose specs arrive on standard input, one after another.
+    """Supervise the nodes whose configurations arrive on standard input, one after another.
 
-    `mark` sets this process's marker variable to the current node's folder.
+    `mark` is called with each node's folder, to label this process as belonging to that node.
     """
     spec, rest = read_spec()
     traits = _traits() if spec.get("may_stay") and os.getpid() == 1 else None
@@ -51,8 +51,9 @@ def keep_in_turn(mark: Callable[[bytes], None]) -> NoReturn:
 
 
 def _traits() -> list[object]:
-    """Return the settings of this process that one command could change and the next would
-    inherit."""
+    """Return this process's priority, CPU affinity, mounts, cgroup and limits.  If a task has
+    changed any of these, the process is not reused, because the next task would inherit the change.
+    """
     names = "mountinfo", "cgroup", "limits", "oom_score_adj"
     scheduling = os.getpriority(os.PRIO_PROCESS, 0), os.sched_getaffinity(0)
     return [*scheduling, *(read_file(f"/proc/self/{name}") for name in names)]
@@ -70,8 +71,8 @@ def _is_alone() -> bool:
 
 
 def _leave_node(connection: int, owner: int | None) -> None:
-    """Close all files of the finished node, and move the connection back to standard input and
-    output.
+    """Prepare this process for another node: close the finished node's files, and move the
+    reconciler's connection back to standard input and output.
     """
     signal.set_wakeup_fd(-1)
     for number in (signal.SIGCHLD, *STOP_SIGNALS):

@@ -16,12 +16,12 @@ from cluster_reconciler.executors.node.keeper.recent_output import PIECE_BYTES, 
 from cluster_reconciler.executors.node.machine import names_in, opened
 
 PART_COST, FIRST_PARTS, LAST_PARTS = 4 * 1024 * 1024, 8, 2
-"""The size of a spool file in `Piece.cost`, and how many of the first and last files are kept.  The
-reconciler keeps the same amount of a job's output.
+"""The limits on a job's output on disk: the size of each file (in bytes plus an overhead per line),
+and how many of the oldest and the newest files are kept.  The reconciler keeps the same amount.
 """
 SPOOL_COST = PART_COST * (FIRST_PARTS + LAST_PARTS)
 READ_BYTES = 512 * 1024
-"""The size of one read from a spool file.  It is larger than any piece."""
+"""The size of one read from a job's stored output.  It is large enough for any single record."""
 _PREFIX = "spool."
 
 
@@ -35,7 +35,9 @@ def _path(folder: str, part: int) -> str:
 
 
 def remove_spool(folder: str) -> None:
-    """Delete the spool files of an earlier life, because the next life's positions restart at 0."""
+    """Delete the stored output of the node's previous command, because the next command's line
+    positions begin at 0 again.
+    """
     for part in _parts(folder):
         with suppress(OSError):
             os.unlink(_path(folder, part))
@@ -107,8 +109,8 @@ class SpoolReader:
         return False
 
     def _parse(self, data: bytes) -> None:
-        """Queue the complete pieces in `data`.  Short pieces are merged, because each becomes a
-        report.
+        """Parse the complete records of output in `data`, and queue them.  Short ones are merged,
+        so that fewer messages have to be sent.
         """
         pieces, at = self._pieces, 0
         while start := data.find(b"\n", at) + 1:

@@ -51,7 +51,9 @@ def folder_check(folder: str) -> str:
 
 
 def is_srun(pid: int) -> bool:
-    """Return whether the process is `srun` in a Slurm job.  Its cleanup child has the same name."""
+    """Return whether the process is `srun` in a Slurm job.  This is also true of the helper process
+    that `srun` forks for cleaning up.
+    """
     return is_in_job() and read(pid, "comm") == b"srun\n"
 
 

@@ -67,8 +67,8 @@ class Mask:
         return self(text.encode("utf-8", "surrogateescape")).decode("utf-8", "replace")
 
     def split(self, data: bytes) -> tuple[bytes, bytes]:
-        """Split the data into a masked part that is safe to show, and a tail that may start a
-        secret.
+        """Split output into a part that is safe to show, with secrets masked, and a tail that must
+        be held back because it may be the beginning of a secret.
         """
         cut, line = len(data), data.rfind(b"\n") + 1
         for secret in self._secrets:
@@ -114,8 +114,8 @@ class Lines:
             self._take(self._mask(withheld) + b"\n")
 
     def tick(self, now: float) -> float:
-        """Show an unfinished line that has waited long enough.  Return the seconds until one is
-        due.
+        """Pass on a line that still lacks its newline, if it has waited long enough.  Return the
+        seconds until this should be called again.
         """
         if now >= self._show_at:
             self.show_unfinished(may_change=True)
@@ -144,8 +144,8 @@ class Lines:
             self._show_at = min(self._show_at, time.monotonic() + UNFINISHED_S)
 
     def _shortened(self, data: bytes) -> bytes:
-        """Shorten an overlong line by dropping text that it has overwritten.  If that saves too
-        little, emit its start as a separate line, and return the rest.
+        """Shorten an overlong line by dropping text that was overwritten after a carriage return.
+        If that saves too little, emit the line's start separately, and return the rest.
         """
         if (end := data.rfind(b"\r", 0, LINE_BYTES_MAX)) > 0:
             shown = self._as_shown(data[:end].decode("utf-8", "replace")).encode()
@@ -165,8 +165,8 @@ class Lines:
     def _as_shown(self, line: str) -> str:
         """Prepare a line with control characters for display.
 
-        It keeps its colours, unless it overwrites itself, or colour codes inside a secret have
-        defeated the mask, as those of `grep` can.
+        Colour codes are kept, with two exceptions: the line overwrites itself, or the codes split a
+        secret so that it was not masked, as the highlighting of `grep` can.
         """
         plain = as_terminal_shows(line)
         masked = self._mask.text(plain)

@@ -24,8 +24,8 @@ RETRY_FIRST_S = 0.1
 RETRY_MAX_S = 2.0
 CONNECT_S = 5.0
 LEAVE_REASON_MAX = 5_000
-"""The maximum length of the reason in a leave message.  A character may take twelve bytes in JSON,
-and the message must fit into a frame.
+"""The maximum length of the explanation that a node sends when it leaves the cluster.  The message
+must fit into one frame, and a character may take twelve bytes in JSON.
 """
 HEARTBEAT_MIN_S, HEARTBEAT_MAX_S = 0.001, 86_400.0
 
@@ -36,11 +36,13 @@ not the node.
 
 
 class SwarmClient:
-    """Keeps one node connected to the swarm, and sends its heartbeats."""
+    """Sends one node's heartbeats to the server that tracks which nodes are alive (the swarm), and
+    reconnects if necessary.
+    """
 
     def __init__(self, loop: Loop, swarm: dict[str, Any], note: Callable[[str], None]) -> None:
-        """Prepare to connect.  `swarm` has the address and the hello, and `note` receives log
-        messages.
+        """Prepare to connect to the heartbeat server.  `swarm` has its address and the handshake
+        message, and `note` receives log messages.
         """
         host, _, port = swarm["address"].rpartition(":")
         self._address = (host.strip("[]"), int(port))
@@ -48,17 +50,20 @@ class SwarmClient:
         self._loop, self._note = loop, note
         self._socket: socket.socket | None = None
         self._beat: Beat | None = None
-        """The heartbeat to send, or None until the swarm has welcomed the node."""
+        """The heartbeat to send, or None until the server has accepted the node."""
         self._outgoing = self._incoming = b""
         self._next_at = 0.0
-        """The time of the next connection attempt, or the deadline for an answer to the hello."""
+        """The time of the next connection attempt or, while connecting, the deadline of the
+        handshake.
+        """
         self._retry_s = RETRY_FIRST_S
         loop.ticks.append(self.tick)
         loop.beats.append(lambda: None if self._outgoing else self._beat)
 
     def tick(self, now: float) -> float:
-        """Connect, or drop an unanswered connection, if that is due.  Return the seconds to
-        wait."""
+        """Reconnect to the heartbeat server, or give up on a handshake, if it is time to.  Return
+        the seconds until the next call is due.
+        """
         if now >= self._next_at:
             if self._socket is None:
                 self._connect(now)
@@ -67,7 +72,7 @@ class SwarmClient:
         return max(0.0, self._next_at - now)
 
     def leave(self, reason: str) -> None:
-        """Tell the swarm why the node ends, close the connection, and make no new one."""
+        """Tell the heartbeat server why the node ends, and disconnect for good."""
         if self._beat is not None:
             self._send(_frame({"type": "leave", "reason": reason[:LEAVE_REASON_MAX]}))
         self._close()

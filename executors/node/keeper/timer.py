@@ -53,10 +53,10 @@ def find_timer(last: int | None) -> int | None:
 
 
 def renew(seconds: float, limit: float | None, spare: float) -> None:
-    """Set the machine to destroy itself in `seconds`, on behalf of the reconciler.
+    """Set the rented machine to destroy itself in `seconds`, on behalf of the reconciler.
 
-    Keepers may postpone that to at most `limit` seconds from now.  `spare` is the minimum time that
-    the machine gets after a reboot.  Raises OSError.
+    A running job may postpone that to at most `limit` seconds from now.  `spare` is the minimum
+    time that the machine stays up after a reboot.  Raises OSError.
     """
     with _orders() as orders:
         now = _uptime()
@@ -65,7 +65,8 @@ def renew(seconds: float, limit: float | None, spare: float) -> None:
 
 
 def extend(seconds: float, *, needs_limit: bool = False) -> float:
-    """Try to keep the machine for another `seconds`, within the limit that the reconciler has set.
+    """Postpone the machine's self-destruction to `seconds` from now, but not beyond the limit that
+    the reconciler has set.
 
     Returns the seconds until that limit, or infinity if nothing was extended.  With `needs_limit`,
     a machine without a limit is not extended, because nothing else would stop its billing.
@@ -82,7 +83,9 @@ def extend(seconds: float, *, needs_limit: bool = False) -> float:
 
 
 def note_job(seconds: float) -> None:
-    """Tell the self-destruct timer that this keeper's job may run for another `seconds`."""
+    """Tell the machine's self-destruct timer that the job under this process may run for another
+    `seconds`.
+    """
     if 0 < seconds < math.inf:
         with suppress(OSError), opened(JOB, os.O_WRONLY | os.O_NOFOLLOW) as job:
             _put(job, int(os.readlink("/proc/self")), int(_uptime() + seconds), 0)
@@ -103,8 +106,8 @@ def hold_result(seconds: float | None) -> None:
 
 
 def seconds_off() -> int | None:
-    """Return the total seconds that the machine has been stopped, or None if its timer cannot stop
-    it.
+    """Return the total seconds that the rented machine has been powered off, or None if its
+    self-destruct timer can only destroy it.
     """
     if not os.path.exists(OWED):
         return None
@@ -112,7 +115,9 @@ def seconds_off() -> int | None:
 
 
 def last_failure() -> str | None:
-    """Return the error message of the timer's last attempt to end the machine, if that failed."""
+    """Return the error message from the rented machine's last attempt to shut itself down, or None
+    if no attempt has failed.
+    """
     lines = read_file(TRY).decode("utf-8", "replace").strip().splitlines()
     if lines[-1:] != [FAILED]:
         return None
@@ -147,6 +152,8 @@ def _put(file: int, first: int, second: int, third: int) -> None:
 
 
 def _uptime() -> float:
-    """Return /proc/uptime, the timer's clock.  In a container it may differ from CLOCK_BOOTTIME."""
+    """Return the seconds since boot from /proc/uptime, which the self-destruct timer also reads.
+    In a container, CLOCK_BOOTTIME may differ from that.
+    """
     with open("/proc/uptime") as file:
         return float(file.read().split()[0])

@@ -27,8 +27,8 @@ LOOK_S, BEAT_S = 1.0, 10.0
 FETCH_SHARE, FETCH_MIN_S, FETCH_MAX_S = 0.05, 10.0, 15 * 60.0
 """The fraction of a machine's wall time that is reserved for fetching outputs, and its bounds."""
 THAW_S = 15.0
-"""The time that a reconciler gets to postpone the planned stop after the keeper was frozen for at
-least this long, as in a suspended job.
+"""The seconds for which the wall time check is paused after this process was frozen for at least as
+long, as in a suspended job.  The reconciler can update the deadline meanwhile.
 """
 
 
@@ -42,7 +42,9 @@ class WallTime:
         self._look_at = self._beat_at = time.monotonic()
 
     def tick(self, now: float) -> float:
-        """Touch the heartbeat file and check whether a stop is due.  Return the seconds to wait."""
+        """Touch the node's heartbeat file, and check whether the command must stop because its
+        machine is about to end.  Return the seconds until the next call is due.
+        """
         if now >= self._beat_at:
             self._beat_at = now + BEAT_S
             beat(self._folder)
@@ -59,17 +61,19 @@ class WallTime:
 
 
 def last_stop(length: float, stop_time: float) -> float:
-    """Return how long a command may run on a machine whose wall time is `length` seconds.
+    """Return the seconds for which a command may run on a machine whose wall time is `length`.
 
-    Time to stop and to fetch outputs is subtracted, but the command gets at least half.
+    The time for stopping the command and fetching its outputs is subtracted, but never more than
+    half of `length`.
     """
     fetch = min(max(FETCH_SHARE * length, FETCH_MIN_S), FETCH_MAX_S)
     return length - min(stop_time + fetch, length / 2)
 
 
 def stop_in(folder: str) -> float | None:
-    """Return the seconds until the planned stop (negative if it is past), or None if none is
-    planned.
+    """Return the seconds until the node's command must stop because of its machine's wall time.
+
+    The result is negative if that moment has passed, and None if there is no such deadline.
     """
     with suppress(ValueError):
         return float(read_file(os.path.join(folder, STOP_FILE), 64)) - time.time()
@@ -77,8 +81,8 @@ def stop_in(folder: str) -> float | None:
 
 
 def plan_stop(folder: str, seconds: float | None) -> bool:
-    """Schedule the command's stop in `seconds`, or cancel it with None.  Return whether that was
-    saved.
+    """Schedule the node's command to stop in `seconds`, ahead of its machine's wall time.  None
+    cancels the stop.  Return whether the deadline could be written to `folder`.
     """
     text = "" if seconds is None else repr(time.time() + seconds)
     return replace_file(os.path.join(folder, STOP_FILE), text.encode())

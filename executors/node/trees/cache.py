@@ -29,7 +29,9 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.trees.stream import Progress
 
 BYTES_MAX = 200 * 10**9
-"""The maximum size of a cache.  It also uses at most half of the disk space available to it."""
+"""The maximum size of a machine's upload cache.  The cache is also limited to half of the disk
+space available to it.
+"""
 LOCK = "lock"
 _MODE, _TIME_NS = stat.S_IFREG | 0o400, 10**18
 _NO_CONTENT = Entry("", _MODE)
@@ -37,8 +39,8 @@ _BOOT_OF_MACOS = "/usr/sbin/sysctl", "-n", "kern.bootsessionuuid"
 
 
 class _Sources(dict):  # type: ignore[type-arg]
-    """Maps keys to cached files on demand.  Storing them all would take as much memory as the
-    entries.
+    """A mapping from content ids to files in the cache.  Each value is computed on lookup and not
+    stored, to save memory.
     """
 
     def __init__(self, folder: str) -> None:
@@ -49,16 +51,17 @@ class _Sources(dict):  # type: ignore[type-arg]
 
 
 class Cache:
-    """Gives one upload access to a machine's file cache.  The caller must hold `locked`
-    meanwhile."""
+    """Gives one upload access to a machine's file cache.  Use it only inside `with
+    locked(folder)`.
+    """
 
     def __init__(
         self, folder: str, entries: Sequence[Entry], present: Collection[Entry], *, is_shared: bool
     ) -> None:
-        """Open the cache for a delivery of `entries`, of which the node already has those in
-        `present`.
+        """Open the cache to supply a node with the files in `entries`, except those in `present`.
 
-        Unless `is_shared`, no other node needs the files, so they are moved out to save disk space.
+        If `is_shared` is false, no other node needs the files, so they are moved out of the cache
+        instead of copied.
         """
         self._files = os.path.join(folder, boot_id() or _boot_without_proc())
         self._keeps = is_shared
@@ -156,7 +159,7 @@ def locked(folder: str, *, waits: bool = True) -> Iterator[None]:
 
 
 def empty(folder: str) -> None:
-    """Remove all files of a cache.  The caller holds `locked`."""
+    """Remove all files of an upload cache.  Call this only inside `with locked(folder)`."""
     for boot in os.scandir(folder):
         if boot.is_dir(follow_symlinks=False):
             for file in os.scandir(boot.path):

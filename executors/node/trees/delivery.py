@@ -44,8 +44,9 @@ _NO_LINKS = errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EXDEV, errno.EMLINK
 
 
 def delivered(folder: str, kind: str = CODE) -> str:
-    """Return the name of the latest completely delivered tree of this kind, or "" if there
-    is none."""
+    """Return the version name of the code or inputs (`kind`) last uploaded to the node in `folder`,
+    or "" if there is no complete upload.
+    """
     return os.fsdecode(read_file(os.path.join(folder, f"{kind}.name")))
 
 
@@ -125,10 +126,11 @@ def deliver(
     *,
     make: Callable[[Entry, Source, str], None] = copy_file,
 ) -> None:
-    """Build the tree in `work`, and remove files of the previous delivery that it no longer has.
+    """Create the files of `tree` in the working folder `work`, and remove those that only the
+    previous upload had.
 
-    After a crash or an error, call this again.  Files that are unchanged since the previous
-    delivery need no source.
+    It is safe to call this again after a crash or an error.  Files that are unchanged since the
+    previous upload are not read from their sources.
     """
     os.makedirs(work, 0o700, exist_ok=True)
     work, record = os.path.realpath(work), os.path.join(folder, kind)
@@ -160,9 +162,10 @@ def deliver(
 
 
 def _folders_of_others(folders: list[Entry], work: str, earlier: set[str]) -> set[str]:
-    """Return those of the folders that already exist in `work` but were not created by a delivery.
+    """Return the paths of those `folders` that already exist in `work` but did not come from an
+    earlier upload.
 
-    They may be links to folders, and are left unchanged.
+    The upload leaves them unchanged, even if they are links to folders.
     """
     others, staying = set(), {""}
     for path in (entry.path for entry in folders):

@@ -36,8 +36,8 @@ _CODEC, _ERRORS = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
 """The codec settings of `os.fsencode`.  Calling `str.encode` directly is three times as fast."""
 ZEROS = bytes(PIECE_BYTES)
 ZEROS_IN_A_ROW_MAX = 1024
-"""How many all-zero pieces may be skipped in a row before one is sent, so that the receiver does
-not time out.
+"""The maximum number of consecutive all-zero chunks that a file transfer skips.  The next one is
+then sent, so that the receiver does not time out.
 """
 
 
@@ -60,8 +60,8 @@ class Entry(NamedTuple):
     holes: int = 0
     """The approximate number of bytes of a sparse file that take no disk space."""
     link: str = ""
-    """The target of a symbolic link, or for a hard link the path of the earlier entry that it
-    shares.
+    """The target of a symbolic link or, for a hard link, the path under which the same file was
+    first listed.  It is "" for other entries.
     """
     key: str = ""
     """The identifier of a non-empty file's content.  Files with equal keys have equal bytes."""
@@ -77,7 +77,9 @@ class Source(NamedTuple):
 
     path: str
     version: tuple[int, ...] = ()
-    """The expected prefix of the file's `version_of`.  If it is empty, changes are not detected."""
+    """The inode, size, mtime and ctime that the file must still have when it is read.  Trailing
+    values may be left out, and are then not checked.
+    """
 
     def check(self, descriptor: int) -> None:
         """Raise Changed if the open file no longer has the expected version.  Call this after each
@@ -118,8 +120,8 @@ class Lister:
     """Builds a `Tree` from files on this disk.  Methods raise OSError."""
 
     def __init__(self, *, checks_ctime: bool = True) -> None:
-        """Start an empty tree.  Without `checks_ctime`, a file that gains or loses a hard link
-        before it is read does not count as changed.
+        """Start an empty listing.  If `checks_ctime` is false, a change of only a file's ctime, as
+        from a new hard link, does not count as a change of the file.
         """
         from hashlib import sha256  # noqa: PLC0415 - each keeper would carry it
 
@@ -127,8 +129,8 @@ class Lister:
         self._first_names: dict[tuple[int, int], str] = {}
 
     def add(self, path: str, full: str, info: os.stat_result) -> None:
-        """Add the file `full` to the tree as `path`.  Pass its `stat` instead of `lstat` to follow
-        a link.
+        """Add the file `full` to the tree as `path`.  A symbolic link is followed if `info` comes
+        from `os.stat`, and kept as a link if it comes from `os.lstat`.
         """
         kind, size, holes, link, key = stat.S_IFMT(info.st_mode), 0, 0, "", ""
         if kind == stat.S_IFREG:

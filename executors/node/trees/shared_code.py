@@ -37,8 +37,8 @@ if TYPE_CHECKING:
 
 FOLDER, DUE_FILE = "code", "code.due"
 FORGOTTEN_S = 7 * 24 * 3600
-"""The age at which another run's unused shared code is removed.  It is long, because a run in a
-queue may have no node for days.
+"""The age in seconds at which a run's unused code on a shared disk counts as abandoned, and is
+deleted.  It is long, because a run may wait in a queue for days.
 """
 
 
@@ -74,10 +74,10 @@ class SharedCode:
         self._keys.add(entry.key)
 
     def defer(self, tree: Tree, folder: str, version: str) -> None:
-        """Store the tree in the shared folder, and leave the node a listing to build it from at its
-        start.
+        """Store the code on the shared disk, and write only a list of its files to the node's
+        `folder`.
 
-        A long queue then takes no disk space for each of its jobs.
+        The node copies the files when it starts, so queued jobs do not each occupy disk space.
         """
         for entry in (entry for entry in tree.entries if entry.size):
             self.take(entry, tree.sources[entry.key].path)
@@ -86,7 +86,9 @@ class SharedCode:
 
 
 def deliver_deferred(folder: str, work: str) -> None:
-    """Build the node's code in `work`, if `SharedCode.defer` has postponed its delivery."""
+    """Copy the node's code from the shared disk into `work`, if that was postponed while the node
+    was queued.  See `SharedCode.defer`.
+    """
     path = os.path.join(folder, DUE_FILE)
     if os.path.exists(path) and not delivered(folder):
         try:

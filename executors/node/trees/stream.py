@@ -43,8 +43,11 @@ REASON_BYTES_MAX = 500
 _BLOCK, _WANT, _RECORD = struct.Struct("!BI"), struct.Struct("!IQ"), struct.Struct("!BIQI")
 _PLAIN, _COMPRESSED, _END = range(3)
 _DATA, _UNREADABLE, _CHANGED = range(3)
-"""The types of content record.  A file ends with the record that reaches its size, which has no
-data if the file ends in a hole.
+"""The record types in a file transfer: a chunk of data, or notice that the file is unreadable or
+has changed.
+
+A file's last record is the one that reaches its size.  That record is empty if the file ends in a
+sparse hole.
 """
 BEAT = _BLOCK.pack(_PLAIN, 0)
 """An empty block that may be sent between any two blocks as a heartbeat."""
@@ -53,15 +56,17 @@ _IF_POSSIBLE = suppress(OSError, OverflowError)
 
 
 def plain(data: bytes) -> bytes:
-    """Encode the data as one uncompressed block, for a section that must be sent without
-    buffering."""
+    """Encode the data as one uncompressed block of the transfer protocol.  Unlike `section`, this
+    does not wait to collect more data.
+    """
     return _BLOCK.pack(_PLAIN, len(data)) + data
 
 
 def section(records: Iterable[bytes]) -> Iterator[bytes]:
-    """Group the records into blocks, and yield those followed by the end marker.
+    """Group the records into blocks for sending, and yield the blocks and then an end marker.
 
-    Write each block before requesting the next, because that time decides whether to compress.
+    Send each block before asking for the next.  The time in between is taken as the connection's
+    speed, which decides whether to compress.
     """
     compressor, batch, size = _Compressor(), [], 0
     for record in records:
@@ -75,15 +80,17 @@ def section(records: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class _Compressor:
-    """Compresses blocks for as long as that is faster than sending the saved bytes would be."""
+    """Compresses the blocks of a transfer, but only while compression saves more sending time than
+    it takes.
+    """
 
     def __init__(self) -> None:
         self._seconds, self._bytes = 0.1, 1e6  # Until more is known, the connection is slow.
         self._rests = self._pause = 0
 
     def block(self, records: list[bytes]) -> Iterator[bytes]:
-        """Yield the records as one block.  The time until the caller resumes measures the
-        connection.
+        """Yield the records as one block, compressed if that pays off.  The time that the caller
+        takes to send the block is used to estimate the connection's speed.
         """
         begun, size = time.monotonic(), sum(map(len, records))
         kind, self._rests = _PLAIN, self._rests - 1
@@ -101,8 +108,10 @@ class _Compressor:
 
 
 class Reader:
-    """Parses a stream of bytes into sections of blocks.  Methods raise BadStream, and pass on the
-    errors of `pieces`.
+    """Parses the bytes of a file transfer into sections, each a series of blocks up to an end
+    marker.
+
+    Methods raise BadStream, and pass on the errors of the input iterator.
     """
 
     def __init__(self, pieces: Iterable[bytes]) -> None:
@@ -158,13 +167,15 @@ def wanted_in(blocks: Iterable[bytes], entries: Sequence[Entry]) -> dict[int, in
 
 
 def naming(indexes: Iterable[int]) -> Iterator[bytes]:
-    """Encode entry indexes as a section that `wanted_in` can decode."""
+    """Encode a message that names files by their indexes in the listing.  `wanted_in`
+    decodes it.
+    """
     return section(_WANT.pack(index, 0) for index in indexes)
 
 
 class Digest:
-    """A running hash of a file's pieces from `content_of`.  Equal files with different holes may
-    get different hashes.
+    """A running hash of a file's chunks and their offsets.  Two sparse files with equal content may
+    get different hashes if their holes differ.
     """
 
     def __init__(self) -> None:
@@ -191,7 +202,8 @@ def digest_of(pieces: Iterable[tuple[int, bytes]]) -> bytes | None:
 
 
 def digests(tree: Tree, indexes: Iterable[int], read: Read = content_of) -> Iterator[bytes]:
-    """Yield a section with the hash of each of these files.
+    """Yield the encoded hash of each file in `tree` with one of these indexes, and then an end
+    marker.
 
     An unreadable file gets a hash that matches nothing, so the receiver requests it, and the error
     is reported then.
@@ -202,9 +214,9 @@ def digests(tree: Tree, indexes: Iterable[int], read: Read = content_of) -> Iter
 
 
 class Progress:
-    """Counts the transferred files and bytes, out of those that the receiver lacked.
+    """Counts the files and bytes transferred so far, and the totals that have to be transferred.
 
-    Holes count as bytes.  Any thread may read the counters.
+    The holes of sparse files count as bytes.  Any thread may read the counters.
     """
 
     def __init__(self) -> None:
@@ -223,8 +235,8 @@ class Progress:
 def content(
     tree: Tree, wanted: dict[int, int], progress: Progress, read: Read = content_of
 ) -> Iterator[bytes]:
-    """Return the section with the content of the `wanted` files.  An unreadable file gets an error
-    record, and the rest are still sent.
+    """Return the encoded blocks that carry the content of the `wanted` files.  An unreadable file
+    gets an error record, and the rest are still sent.
     """
 
     records = _records_of(tree, wanted, progress, read)
@@ -255,10 +267,10 @@ def _records_of(
 class Receiver:
     """Receives the non-empty files of a listing into a folder, and resumes partial files.
 
-    The caller creates the folders before, and the links after.  A file grows from its start, and
-    gets its mtime once it is complete.  So an existing file at an entry's path must have that
-    entry's content, and date from this boot.  Two receivers may write the same file, because they
-    write the same bytes.  Methods raise OSError and BadStream.
+    The caller creates the folders beforehand, and the links afterwards.  An existing file is
+    trusted to be the beginning of the listed one, so the caller must remove files that have other
+    content or predate a reboot.  A file gets its mtime once it is complete.  Two receivers may
+    write the same file, because they write the same bytes.  Methods raise OSError and BadStream.
     """
 
     def __init__(
@@ -275,8 +287,8 @@ class Receiver:
         self._folder, self._entries, self._progress = os.path.join(folder, ""), entries, progress
         self.wanted: dict[int, int] = {}
         self.failed: dict[int, OSError] = {}
-        """The error for each file that the sender could not read, by entry index.  It may be
-        `Changed`.
+        """The error for each file that the sender could not read, keyed by its index in the
+        listing.  The error is a `Changed` if the file was modified or deleted meanwhile.
         """
         self._unchecked = 0
         paths, names = set(), set(os.listdir(folder))  # That saves a look for each new file.
@@ -300,8 +312,8 @@ class Receiver:
         return [index for index, entry in files if self._present(entry) < entry.size]
 
     def request(self) -> Iterator[bytes]:
-        """Return the section that requests the missing data.  Raises OSError if the disk has no
-        room for it.
+        """Return the encoded request that asks the sender for the missing data.  Raises OSError if
+        the disk has no room for that data.
         """
         check_room(self._folder, self.needs, len(self.wanted))
         return section(_WANT.pack(*item) for item in self.wanted.items())
@@ -419,7 +431,9 @@ def stamp(file: int | str, entry: Entry) -> None:
 
 
 def free_bytes(folder: str) -> int:
-    """Return the disk space in `folder` that a transfer may use, after subtracting the reserve."""
+    """Return the bytes that a transfer may write to `folder`: the free disk space less a safety
+    reserve.
+    """
     disk = os.statvfs(folder)
     if not disk.f_blocks:  # Some network disks do not tell.
         return 2**63
@@ -427,8 +441,8 @@ def free_bytes(folder: str) -> int:
 
 
 class Room:
-    """Checks disk space for files that arrive without a listing, querying the disk only now and
-    then.
+    """Checks that incoming files fit on the disk when their total size is not known in advance.  To
+    save time, the free space is not queried for every file.
     """
 
     def __init__(self) -> None:
