@@ -17,6 +17,7 @@ from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output, as_json, harmless
 from cluster_reconciler.actors.cli.running import tables
 from cluster_reconciler.actors.cli.running.reporting import (
+    print_report,
     print_success,
     print_summary,
     progress,
@@ -385,7 +386,7 @@ def _print_down(run: Run, report: DownReport, options: Options, output: Output) 
         if report.unchecked:
             rest = "" if report.drained else ", but machines may be left"
         spent = f"; {spent_text(spend)}" if spend else ""
-        output.data(f"run {printable(report.name)} has ended{rest}{spent}")
+        print_report(f"run {printable(report.name)} has ended{rest}{spent}", options, output)
     output.inform_escaped(*(f"not checked: {text}" for text in report.unchecked))
     output.inform_escaped(*kept_lines(report.kept_outputs))
     if run.has_ended() and not options.quiet:

@@ -61,7 +61,7 @@ def print_error(error: Exception, options: Options, output: Output, only: int | 
     code = only or code_of(error)
     status = error.status if isinstance(error, errors.NotReady) else None
     if isinstance(error, errors.RunFailed) and not options.json:
-        _print_results(error.status, output)
+        _print_results(error.status, options, output)
     output.inform_lines(str(error))
     if options.json:
         output.data(as_json(ErrorReport(str(error), code, status)))
@@ -72,13 +72,21 @@ def print_error(error: Exception, options: Options, output: Output, only: int | 
     elif isinstance(error, errors.RunFailed):
         _print_rerun(error.status, output)
     elif status is not None:
-        _print_late(status, output)
+        _print_late(status, options, output)
     return code
 
 
-def _print_results(status: RunStatus, output: Output) -> None:
+def print_report(text: str, options: Options, output: Output) -> None:
+    """Print a table or summary on stdout, or on stderr if `run` uses stdout for the job's lines."""
+    if options.verb == "run" and not options.detach:
+        output.inform(text, fit=False)
+    else:
+        output.data(text)
+
+
+def _print_results(status: RunStatus, options: Options, output: Output) -> None:
     table = [results.result_text(status)] if status.run.jobs else []
-    output.data("\n".join([*table, *tables.cost_lines(status.run)]))
+    print_report("\n".join([*table, *tables.cost_lines(status.run)]), options, output)
     output.inform_escaped(*results.comparison_hints(status), *tables.warm_lines(status))
 
 
@@ -93,13 +101,13 @@ def _print_rerun(status: RunStatus, output: Output) -> None:
         )
 
 
-def _print_late(status: RunStatus, output: Output) -> None:
+def _print_late(status: RunStatus, options: Options, output: Output) -> None:
     calm, done = {"stopped", "running"}, {"succeeded", "skipped"}
     late = [n for n in status.nodes if n.state not in (calm | done if n.is_service else done)]
     late = sorted(late, key=lambda node: node.error is None)[:NAMED_MAX]
-    output.data(tables.headline(status))
+    print_report(tables.headline(status), options, output)
     if late:
-        output.data("\n".join(tables.nodes_lines(late, status.at)))
+        print_report("\n".join(tables.nodes_lines(late, status.at)), options, output)
     output.inform_escaped(*tables.warning_lines(status))
     folder = RunFolder(Path(status.run.folder))
     more = hint(folder, "status", *(node.node for node in late[:1]))
@@ -153,5 +161,5 @@ def print_success(status: RunStatus, options: Options, output: Output) -> int:
     if options.json:
         output.data(as_json(status))
     elif not options.quiet:
-        _print_results(status, output)
+        _print_results(status, options, output)
     return results.exit_code_of(status)

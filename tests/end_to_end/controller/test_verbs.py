@@ -205,6 +205,14 @@ def run_on_h0(laptop):
     (laptop.host.home / ".ssh").unlink()
 
 
+@pytest.mark.parametrize(("job_code", "run_code"), [(0, 0), (1, 5)])
+def test_run_prints_only_the_output_of_the_job_on_stdout(laptop, run_on_h0, job_code, run_code):
+    done = laptop(*run_on_h0, "--", "sh", "-c", f"echo 42; exit {job_code}", code=run_code)
+
+    assert done.stdout == "job-0 | 42\n"
+    assert "NODE" in done.stderr
+
+
 @pytest.fixture
 def waiting_job(laptop, tmp_path):
     """Return the arguments of `run` for a job that writes its output once the file `go` exists."""
