@@ -257,14 +257,17 @@ def command_and_output(details: str, cause: str = "") -> tuple[str, list[str]]:
 
 
 _OWN_NOTE = re.compile(
-    r"\[(keeper\] |cluster-reconciler\] |\d+ lines are not shown; "
+    r"\[(keeper\] \d+ bytes are |cluster-reconciler\] |\d+ lines are not shown; "
     r"|lines that were not kept: |output that was not kept: "
     r"|the start of the log is gone, |any output after the reconciler's end )"
 )
 
 
-def is_own_note(line: str) -> bool:
+def is_own_note(line: str, stream: str | None) -> bool:
     """Return whether this program, rather than the node's command, wrote this line of output."""
+    # A keeper writes to a node's stdout only to mark missing bytes.
+    if stream == "stderr" and line.startswith("[keeper] "):
+        return True
     return _OWN_NOTE.match(line) is not None
 
 

@@ -141,7 +141,7 @@ def logs(options: Options, output: Output) -> int:
         head = "" if names == [line.node] else f"{printable(line.node):<{width}} | "
         at = f"{line.at.astimezone():%F %T} " if options.timestamps else ""
         text = as_json(line) if options.json else f"{head}{at}{harmless(line.text)}"
-        if is_own_note(line.text) and not options.json:
+        if is_own_note(line.text, line.stream) and not options.json:
             output.inform(text, fit=False)
         else:
             output.data(text)

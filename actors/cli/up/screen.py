@@ -196,7 +196,7 @@ class UpScreen(RunListener):
             text = as_json(EventLine(event))
         elif logs is not None and event.kind is EventKind.OUTPUT:
             text = logs.line(event)  # Not broken between words: people copy it.
-            if is_own_note(event.line or ""):
+            if is_own_note(event.line or "", event.stream):
                 writer = self._prose
         else:
             text = fitted(event_line(event, verbose=options.verbose > 0), stream)

@@ -35,8 +35,8 @@ def screen_for(command, output):
     return UpScreen(make_parser().parse_args(command.split(), Options()), output, lost=print)
 
 
-def printed(line):
-    return ClusterEvent(T0, EventKind.OUTPUT, "job-0", 1, line, stream="stderr", line=line)
+def printed(line, stream="stderr"):
+    return ClusterEvent(T0, EventKind.OUTPUT, "job-0", 1, line, stream=stream, line=line)
 
 
 @pytest.mark.process
@@ -63,6 +63,18 @@ def test_notes_go_to_stderr_and_lines_of_the_job_go_to_stdout(command, capsys):
     stdout, stderr = capsys.readouterr()
     assert stdout.splitlines() == [f"job-0 | {line}" for line in JOB_LINES]
     assert stderr.splitlines() == [f"job-0 | {line}" for line in NOTES]
+
+
+def test_a_line_of_the_job_that_looks_like_a_keeper_note_stays_on_stdout(capsys):
+    screen = screen_for("run -q true", Output(colour=False))
+
+    screen.event(printed("[keeper] 3 saves", "stdout"))
+    screen.event(printed("[keeper] 70 bytes are left out", "stdout"))
+    screen.end(UpReport("job.json"))
+
+    stdout, stderr = capsys.readouterr()
+    assert stdout == "job-0 | [keeper] 3 saves\n"
+    assert stderr == "job-0 | [keeper] 70 bytes are left out\n"
 
 
 def test_json_output_keeps_a_note_as_an_event_on_stdout(capsys):
