@@ -232,7 +232,3 @@ def test_hung_creates_do_not_keep_the_last_node_waiting(hung):
         assert rounds < 10
 
     assert rounds == -(-(hung + 1) // 64)  # after each of the others had one turn
-
-
-def test_a_new_cluster_state_has_generation_zero_and_no_nodes():
-    assert (ClusterState().observed_generation, ClusterState().nodes) == (0, {})

@@ -107,12 +107,14 @@ def test_a_powered_off_machine_that_never_starts_is_destroyed_and_its_job_fails(
     assert (world.states, bool(world.live)) == ({"g-0": "failed"}, False)
 
 
-def test_abandoning_outputs_ends_the_wait_for_a_powered_off_machine():
-    world = World(job(outputs=MODEL))
+@pytest.mark.parametrize(("keeps_disk", "outputs"), [(False, MODEL), (True, MODEL), (True, ())])
+def test_abandoning_outputs_ends_the_wait_for_a_powered_off_machine(keeps_disk, outputs):
+    world = (keeping if keeps_disk else World)(job(outputs=outputs))
     Machine(world)
     world.cluster.tell(Drain())
     world.run(5)
-    assert world.live
+    if outputs:
+        assert world.live
 
     world.cluster.tell(NodeObserved("g-0", 1, OutputsAbandoned()))
     world.run(1)
@@ -214,19 +216,6 @@ def test_a_failure_read_from_a_kept_disk_earns_no_free_retry_after_a_checkpoint(
     machine.starts_after(5)
 
     assert len(world.commands()) == starts
-
-
-@pytest.mark.parametrize("outputs", [(), MODEL])
-def test_abandoning_outputs_destroys_a_powered_off_machine_that_keeps_its_disk(outputs):
-    world = keeping(job(outputs=outputs))
-    Machine(world)
-    world.cluster.tell(Drain())
-    world.run(5)
-
-    world.cluster.tell(NodeObserved("g-0", 1, OutputsAbandoned()))
-    world.run(1)
-
-    assert not world.live
 
 
 @pytest.mark.parametrize(("code", "starts"), [(0, 1), (3, 2)])

@@ -77,7 +77,7 @@ def test_a_deadline_takes_effect_exactly_when_it_is_reached(node, due):
 
 @pytest.mark.parametrize("touched", [False, True])
 @pytest.mark.parametrize(("node", "due"), [(w.creating(), 120), (bootstrapping(), 600)])
-def test_the_incremental_reconciler_keeps_listing_an_unchanged_overdue_node(node, due, touched):
+def test_the_incremental_reconciler_lists_an_overdue_node_until_it_changes(node, due, touched):
     state, incremental = ClusterState(nodes={w.G0: node}), IncrementalReconciler()
     incremental.reconcile(state, expand_shape(w.shape(w.group())), at(0))
     if touched:
@@ -86,6 +86,11 @@ def test_the_incremental_reconciler_keeps_listing_an_unchanged_overdue_node(node
     found = [incremental.overdue(state, at(seconds)) for seconds in (due - 1, due, due)]
 
     assert found == [[], [w.G0], [w.G0]]
+
+    state.nodes[w.G0] = w.ready()
+    incremental.touch(w.G0)
+
+    assert incremental.overdue(state, at(due)) == []
 
 
 # -- the deadline of an operation -----------------------------------------------------------------

@@ -62,23 +62,30 @@ def statements(node):
             yield from statements(inner)
 
 
+def parsed_modules(repository, paths):
+    """Yield the path and syntax tree of each Python file."""
+    for path in paths:
+        if path.suffix == ".py":
+            yield path, ast.parse((repository / path).read_text(encoding="utf-8"))
+
+
 @pytest.mark.process
-def test_functions_are_within_the_length_limit_and_modules_have_docstrings(
-    repository, committed_files
-):
-    found = []
-    for path in (path for path in committed_files if path.suffix == ".py"):
-        text = (repository / path).read_text(encoding="utf-8")
-        tree = ast.parse(text)
-        if not ast.get_docstring(tree):
-            found.append(f"{path} has no docstring")
-        found += [
-            f"{path}:{node.lineno} {node.name} is too long"
-            for node in statements(tree)
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-            and node.end_lineno - node.lineno >= FUNCTION_LINES_MAX
-        ]
-    assert found == []
+def test_every_module_has_a_docstring(repository, committed_files):
+    modules = parsed_modules(repository, committed_files)
+
+    assert [path for path, tree in modules if not ast.get_docstring(tree)] == []
+
+
+@pytest.mark.process
+def test_functions_are_within_the_length_limit(repository, committed_files):
+    too_long = [
+        f"{path}:{node.lineno} {node.name}"
+        for path, tree in parsed_modules(repository, committed_files)
+        for node in statements(tree)
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and node.end_lineno - node.lineno >= FUNCTION_LINES_MAX
+    ]
+    assert too_long == []
 
 
 @pytest.mark.process

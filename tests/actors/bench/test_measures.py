@@ -115,14 +115,27 @@ def test_the_repair_benchmark_stays_within_the_requested_repair_rate(ready):
     assert 0 < cost["repairs_share"] <= cost["repairs_share_all"]
 
 
-def test_the_event_trace_and_memory_benchmarks_give_positive_consistent_figures(ready):
-    event, traced = event_cost(ready, events=4), trace_cost(12, pairs=1, repairs=2)
+def test_the_event_benchmark_finds_a_median_event_cheaper_than_a_repair(ready):
+    event = event_cost(ready, events=4)
+
     assert 0 < event["event_p50"] <= event["event_p99"]
     assert event["event_p50"] < event["repair"]
+
+
+def test_the_trace_benchmark_gives_the_ratio_of_traced_to_untraced_time():
+    traced = trace_cost(12, pairs=1, repairs=2)
+
     assert min(traced.values()) > 0
     assert traced["traced_to_untraced"] == pytest.approx(traced["traced"] / traced["untraced"])
+
+
+def test_the_convergence_benchmark_with_actors_gives_a_positive_time():
     assert converge_with_actors(shape_of(3)) > 0
+
+
+def test_the_memory_benchmark_finds_the_planner_smaller_than_the_state(ready):
     memory = memory_cost(ready)
+
     assert 0 < memory["memory_planner"] < memory["memory_planner_busy"] < memory["memory_state"]
 
 

@@ -146,13 +146,16 @@ def test_peers_are_compared_with_at_most_ten_thousand_nodes(monkeypatch, capsys)
         assert (report.peers, report.missing_peers) == (PEERS, (MISSING,))
 
 
-def test_bench_arguments_match_the_measures_and_the_host_description_is_filled_in():
+def test_bench_arguments_match_the_measures():
     # `arguments` repeats them, so that other verbs need not import the measures.
     measures = tuple(dict.fromkeys(figure.measure for figure in FIGURES))
     assert (measures, run.NODES) == (
         arguments.MEASURES + arguments.NAMED_ONLY,
         arguments.BENCH_NODES,
     )
+
+
+def test_the_host_description_has_the_core_count_and_python_version():
     assert this_machine().cores >= 1
     assert this_machine().python.startswith(("CPython 3.", "PyPy 3."))
 

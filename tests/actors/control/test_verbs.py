@@ -13,7 +13,7 @@ from tests.kits.waiting import DEADLINE_S, until
 pytestmark = pytest.mark.process
 
 
-def test_status_scale_restart_stop_and_start_work_on_a_background_run(user):
+def test_scale_restart_stop_and_start_show_in_status_and_in_followed_logs(user):
     user("up -d")
     run = connect("job")
     followed = ThreadPoolExecutor().submit(list, run.logs("w", tail=0, follow=True))
@@ -25,12 +25,25 @@ def test_status_scale_restart_stop_and_start_work_on_a_background_run(user):
     user("restart -r job w-0")
     assert len(user.commands(3) - before) == 1
     assert user.json("logs w-0 -p")["attempt"] < user.json("logs w-0")["attempt"]
-    assert "127.0.0.1" in user("status w-0") and "up a" in user.out
-    assert "boot " not in user.out and "boot " in user("status w-0 -v")
     assert "2 of 2 nodes are running, 1 stopped" in user("stop w-1")
     assert "2 of 2" in user("status") and " 2/2 " in user.out
     assert run.start("w-1").run.running == 3
     assert "w-0" not in user("events w-1")
+
+    assert user.json("down")["drained"]
+    assert [line.node for line in followed.result(DEADLINE_S)] == ["w-2", "w-0", "w-1"]
+
+
+def test_the_status_of_a_node_shows_its_process_details_only_when_verbose(user):
+    user("up -d")
+
+    assert "127.0.0.1" in user("status w-0") and "up a" in user.out
+    assert "boot " not in user.out and "boot " in user("status w-0 -v")
+
+
+def test_wrong_arguments_for_a_running_run_give_a_json_error(user):
+    user("up -d")
+
     for wrong in (
         "scale x=1",
         "scale w",
@@ -44,32 +57,53 @@ def test_status_scale_restart_stop_and_start_work_on_a_background_run(user):
     ):
         assert user.json(wrong, 2)["type"] == "error"
 
+
+def test_subcommands_print_json_for_a_converged_run(user):
+    user("up -d")
+
     for line in ("wait", "apply -y", "start w-1", "status w"):
         assert user.json(line)["converged"]
     assert user.json("events -n 1")["type"] == "run_event"
 
-    assert user.json("down")["drained"]
-    assert [line.node for line in followed.result(DEADLINE_S)] == ["w-2", "w-0", "w-1"]
 
-
-def test_apply_asks_for_confirmation_refuses_a_stale_plan_and_reports_a_stall(user, monkeypatch):
+def test_apply_without_a_terminal_shows_the_plan_and_needs_yes(user):
     user("up -d")
-    run = connect()
     user.write(count=3, top='name = "job"\nunattended = "2h"')
+
     assert "it was edited" in user("status")
     assert "add --yes" in user("apply", 2) and "needs a new start" in user.out
+
+
+def test_apply_refuses_a_plan_made_before_the_run_was_scaled(user):
+    user("up -d")
+    run = connect()
+    user.write(count=3)
     plan = run.plan("cluster.toml")
+
     run.scale({"w": 1})
+
     with pytest.raises(RequestRefused, match="has changed since"):
         run.apply(plan)
 
+
+def test_apply_asks_for_confirmation_before_undoing_a_manual_scale(user, monkeypatch):
+    user("up -d")
+    user.write(count=3, top='name = "job"\nunattended = "2h"')
+    connect().scale({"w": 1})
     typed = io.StringIO("n\ny\n")
     typed.isatty = lambda: True
     monkeypatch.setattr("sys.stdin", typed)
+
     assert "this undoes `scale`" in user("apply", 2)
     assert "3 of 3" in user("apply")
 
+
+def test_apply_reports_a_stalled_rolling_update_and_keeps_the_other_nodes(user):
+    user.write(count=3)
+    user("up -d")
+
     user.write(count=3, command="exit 3", more="max_unavailable = 1")
+
     assert "stalled" in user("apply -y", 4)
     user.commands(2)
 

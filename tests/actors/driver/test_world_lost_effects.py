@@ -150,6 +150,8 @@ def test_scaling_to_zero_removes_nodes_at_every_stage():
     world.scale(0)
     world.run(40)
     assert (world.live, world.cluster.converged) == (frozenset(), True)
+    assert world.cluster.state.nodes == {}
+    assert (world.executors.attempts, world.executors.recorded) == (0, 0)
 
 
 @pytest.mark.parametrize("late_reply", [False, True])

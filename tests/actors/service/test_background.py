@@ -37,10 +37,23 @@ def test_two_concurrent_detached_starts_create_a_single_run_and_release_their_pi
     (run,) = user.json("ps")["runs"]
     assert (run["name"], run["running"], run["unattended"]) == ("job", 2, 3600)
     assert os.getsid(run["pid"]) == run["pid"]
+    user.commands(2)
+
+
+@pytest.mark.process
+def test_a_repeated_detached_start_suggests_apply_only_after_an_edit(user):
+    user("up -d")
     assert "apply" not in user("up -d")
+
     user.write(count=3)
+
     assert "`apply cluster.toml`" in user("up -d")
     user.commands(2)
+
+
+@pytest.mark.process
+def test_two_concurrent_downs_both_succeed_and_leave_nothing(user):
+    user("up -d")
 
     with ThreadPoolExecutor() as threads:
         assert all(threads.map(lambda run: run.down().drained, [connect(), connect()]))
@@ -81,17 +94,27 @@ def test_applied_changes_nodes_and_logs_survive_a_killed_reconciler(user):
 
 
 @pytest.mark.process
-def test_another_unnamed_file_cannot_take_over_a_run_and_down_works_without_the_file(user):
+def test_another_unnamed_file_cannot_take_over_a_run(user):
     user.write(top="")
     user.write("other.toml", top="")
     user("up -d")
+
     assert "belongs to" in user("up -d other.toml", 2)
     user.kill()
     assert "belongs to" in user("up -d other.toml", 2)
     user.commands(2)
 
+
+@pytest.mark.process
+def test_down_ends_the_nodes_without_the_shape_file_and_with_a_damaged_store(user):
+    user.write(top="")
+    user("up -d")
+    user.kill()
+    user.commands(2)
+
     os.remove("cluster.toml")
     find_run(None).store.write_text("damaged")
+
     assert "nothing is left" in user("down 1")
     assert (user.commands(0), list_runs()) == (set(), ())
 

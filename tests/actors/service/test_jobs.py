@@ -256,7 +256,7 @@ def test_down_refuses_to_drop_unfetched_outputs_of_an_exited_python_program(user
     assert "gc --yes" in user("down --abandon-outputs", 1)
 
 
-def test_the_run_subcommand_needs_no_file_and_does_not_affect_other_runs(user):
+def test_the_run_subcommand_does_not_affect_other_runs(user):
     # given the project's own run, and another `run`
     user("up -d")
     with spawn("run", "--name=other", "sleep", "300") as other:
@@ -264,22 +264,38 @@ def test_the_run_subcommand_needs_no_file_and_does_not_affect_other_runs(user):
         assert user.json("status")["run"]["name"] == "job"
         assert "--name" in user("run --name other true", 2) + user("run --name job true", 2)
 
-        # when a command runs, then its arguments and variables arrive as they are
-        script = 'echo "$RANK/$WORLD_SIZE $PWD $A" "$@"'
-        user(f"run -n 2 --together -e A=file:x -- sh -c {shlex.quote(script)} sh '$HOME' '*' -n")
-        assert sorted(user.out.splitlines()) == [
-            f"job-{rank} | {rank}/2 {user.folder} file:x $HOME * -n" for rank in (0, 1)
-        ]
+        user("run true")
+
         assert len(user.processes("sleep")) == 2 and other.poll() is None
         user("down other")
         assert other.wait(DEADLINE_S) == 5
+    assert not os.listdir(commands_dir())
+    user("down")
 
+
+def test_the_run_subcommand_passes_arguments_and_variables_unchanged_to_a_gang(user):
+    script = 'echo "$RANK/$WORLD_SIZE $PWD $A" "$@"'
+
+    user(f"run -n 2 --together -e A=file:x -- sh -c {shlex.quote(script)} sh '$HOME' '*' -n")
+
+    assert sorted(user.out.splitlines()) == [
+        f"job-{rank} | {rank}/2 {user.folder} file:x $HOME * -n" for rank in (0, 1)
+    ]
+    assert not os.listdir(commands_dir())
+
+
+def test_the_run_subcommand_with_failed_repeats_only_the_failed_job(user):
     failing = (
         "-n 2 -- sh -c 'echo $CLUSTER_RECONCILER_NODE >> witness; exit $CLUSTER_RECONCILER_INDEX'"
     )
     assert "`--failed`" in user(f"run --name sweep {failing}", 5)
+
     user(f"run --name sweep --failed {failing}", 5)
+
     assert starts() == ["job-0", "job-1", "job-1"]
-    assert "--parallel: a gang" in user("run --together --parallel 1 true", 2)
     assert not os.listdir(commands_dir())
-    user("down")
+
+
+def test_the_run_subcommand_refuses_parallel_for_a_gang(user):
+    assert "--parallel: a gang" in user("run --together --parallel 1 true", 2)
+    assert not list(commands_dir().glob("*"))

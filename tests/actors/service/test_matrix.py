@@ -202,10 +202,18 @@ def test_run_passes_matrix_values_literally_without_shell_expansion(user):
     Path("show").write_text('printf "%s|" "$@" >> seen$CLUSTER_RECONCILER_INDEX')
 
     user(f"run {values} -- sh show '$x' '--y=${{y}}0' '' '$other'")
-    told = user(f"""run {values} -- bash -o pipefail -c 'test -n "$x"'""")
+    user(f"""run {values} -- bash -o pipefail -c 'test -n "$x"'""")
 
     seen = [Path(f"seen{number}").read_text() for number in range(3)]
     assert seen == [f"{x}|--y=10||$other|" for x in ("a b", "$(touch run)", "env:HOME")]
     assert not Path("run").exists()
-    assert "the command has no $y" in told and "has no $x" not in told
+
+
+def test_run_names_the_matrix_variables_that_the_command_does_not_use(user):
+    output = user("""run --matrix x=a --matrix y=1 -- bash -o pipefail -c 'test -n "$x"'""")
+
+    assert "the command has no $y" in output and "has no $x" not in output
+
+
+def test_run_refuses_a_matrix_variable_without_values(user):
     assert "a value is missing" in user("run --matrix x -- true", code=2)

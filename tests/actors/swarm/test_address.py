@@ -33,13 +33,19 @@ def test_an_invalid_listen_address_is_refused_with_the_reason(listen, remote, re
     assert repr(listen) in str(raised.value)
 
 
-def test_the_listener_advertises_the_configured_host_and_refuses_a_busy_port():
+def test_the_listener_advertises_the_configured_host():
     listener = SwarmListener("127.0.0.1:0", allow_remote=True, advertise="fd00::1")
     try:
-        host, _, port = listener.ticket(NODE).address.rpartition(":")
-        assert host == "[fd00::1]"
+        assert listener.ticket(NODE).address.rpartition(":")[0] == "[fd00::1]"
+    finally:
+        listener.close(DEADLINE)
+
+
+def test_the_listener_refuses_a_busy_port():
+    listener = SwarmListener("127.0.0.1:0")
+    try:
         with pytest.raises(SwarmListenError, match=r"in use; if another program .* port 0"):
-            SwarmListener(f"127.0.0.1:{port}")
+            SwarmListener(listener.ticket(NODE).address)
     finally:
         listener.close(DEADLINE)
 

@@ -79,11 +79,20 @@ def test_a_threaded_actor_survives_exceptions_and_reports_its_death_on_system_ex
     handle.tell("this does not raise")
 
 
-def test_spawning_numbers_duplicate_actor_names_and_restores_the_stack_size(system):
-    spawner, before = ThreadSpawner(system), threading.stack_size()
+def test_spawning_numbers_duplicate_actor_names(system):
+    spawner = ThreadSpawner(system)
+
     for _ in range(3):
         spawner.spawn("worker-0", Notes("a", []), nobody)
+
     assert system.names() == ("worker-0", "worker-0~2", "worker-0~3")
+
+
+def test_spawning_restores_the_thread_stack_size(system):
+    spawner, before = ThreadSpawner(system), threading.stack_size()
+
+    spawner.spawn("worker-0", Notes("a", []), nobody)
+
     assert threading.stack_size() == before
 
 

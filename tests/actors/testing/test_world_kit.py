@@ -8,16 +8,6 @@ from cluster_reconciler.executors import MemoryProvider
 from tests.kits.driver.driver_kit import World
 
 
-def test_the_stepping_world_converges_and_scales_to_zero_without_leftovers():
-    world = World(5)
-    world.settle()
-    assert (world.cluster.converged, len(world.live)) == (True, 5)
-    world.scale(0)
-    world.settle()
-    assert (world.live, world.cluster.state.nodes) == (frozenset(), {})
-    assert (world.executors.attempts, world.executors.recorded) == (0, 0)
-
-
 def test_run_to_next_advances_the_clock_to_each_deadline():
     world, moments = World(), []
     world.script.create().refuse(times=3)

@@ -136,14 +136,26 @@ def test_a_trace_line_with_precomputed_checksums_is_written_in_order(path):
     assert line == TraceLine(2, NOW, "driver", LOST, (), "0a1b2c3d", raised="odd")
 
 
-def test_the_trace_is_flushed_promptly_is_private_and_ignores_writes_after_close(path):
+def test_the_trace_is_flushed_while_it_is_still_open(path):
     traced = begin(path, Trigger())
     # A killed process loses what is younger than this.
     until(lambda: path.read_bytes().count(b"\n") == 2, "both lines")
-    assert stat.S_IMODE(path.stat().st_mode) == 0o600
     traced.close()
+
+
+def test_only_its_owner_can_read_the_trace(path):
+    begin(path, Trigger()).close()
+
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+
+
+def test_a_closed_trace_ignores_writes_and_a_second_close(path):
+    traced = begin(path, Trigger())
+    traced.close()
+
     traced.close()
     traced.add(Trigger(), handled(2))
+
     assert len(list(read_trace(path))) == 2
 
 

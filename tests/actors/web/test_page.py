@@ -308,6 +308,15 @@ def test_keyboard_navigation_works_and_updates_preserve_focus_and_selection(page
     page.keyboard.press("3")
     expect(page.get_by_role("log")).to_be_visible()
 
+
+def test_switching_tabs_by_key_keeps_the_node_filter_but_not_a_cancelled_log_search(page, address):
+    visit(page, address, "sweep")
+    page.keyboard.press("/")
+    page.keyboard.type("batch")
+    page.keyboard.press("Enter")
+    page.keyboard.press("3")
+    expect(page.get_by_role("log")).to_be_visible()
+
     for key in "/", "x", "Escape", "1", "/", "x", "Enter", "4":  # Nothing matches the filter.
         page.keyboard.press(key)
     expect(page.get_by_role("list", name="Events")).to_be_visible()
@@ -341,20 +350,36 @@ def test_a_hidden_tab_stops_polling_and_is_marked_stale_until_it_refreshes(page,
     expect(page.locator(".liveness")).to_have_text("Live")
 
 
-def test_the_dashboard_fits_a_phone_screen_and_remembers_the_theme(browser, address):
+@pytest.fixture
+def phone_page(browser, address):
+    """Open the sweep's page on a narrow screen that prefers the dark theme."""
     with tab(browser, viewport={"width": 375, "height": 800}, color_scheme="dark") as page:
         visit(page, address, "sweep")
-        expect(page.locator(".problem .excerpt div div").last).to_be_in_viewport(ratio=1)
-        assert page.evaluate("document.documentElement.scrollWidth") == 375
-        expect(page.locator("body")).to_have_css("background-color", "rgb(15, 18, 22)")
+        yield page
 
-        page.get_by_role("link", name="trial-1").click()
-        expect(page.locator(".panel")).to_be_focused()
-        press(page, "Close")
-        expect(page.get_by_role("link", name="trial-1")).to_be_focused()
-        press(page, "Switch to the light theme")
-        page.reload()
-        expect(page.locator("body")).to_have_css("background-color", "rgb(246, 247, 249)")
+
+def test_the_dashboard_fits_a_phone_screen(phone_page):
+    expect(phone_page.locator(".problem .excerpt div div").last).to_be_in_viewport(ratio=1)
+    assert phone_page.evaluate("document.documentElement.scrollWidth") == 375
+
+
+def test_the_node_panel_on_a_phone_takes_the_focus_and_returns_it_when_closed(phone_page):
+    link = phone_page.get_by_role("link", name="trial-1")
+
+    link.click()
+    expect(phone_page.locator(".panel")).to_be_focused()
+
+    press(phone_page, "Close")
+    expect(link).to_be_focused()
+
+
+def test_the_chosen_theme_survives_a_reload(phone_page):
+    expect(phone_page.locator("body")).to_have_css("background-color", "rgb(15, 18, 22)")
+
+    press(phone_page, "Switch to the light theme")
+    phone_page.reload()
+
+    expect(phone_page.locator("body")).to_have_css("background-color", "rgb(246, 247, 249)")
 
 
 def test_dashboard_actions_need_confirmation_and_treat_files_as_the_dialog_says(

@@ -33,13 +33,19 @@ def texts(answer):
     return [line["text"] for line in answer["lines"]]
 
 
+def test_the_dashboard_api_compresses_the_status_for_a_client_that_accepts_gzip(site):
+    with simulated(2):
+        run = site.run("sim")
+        packed = site.request("GET", f"/api/{run}", Accept_Encoding="gzip").data
+
+    assert json.loads(gzip.decompress(packed))["run"]["running"] == 2
+
+
 def test_the_dashboard_api_shows_scales_restarts_and_ends_a_run(site):
     # given a dashboard that was there before the run
     assert site.get("runs") == {"runs": [], "chosen": None}
     with simulated(2) as cluster:
         run = site.run("sim")
-        packed = site.request("GET", f"/api/{run}", Accept_Encoding="gzip").data
-        assert json.loads(gzip.decompress(packed))["run"]["running"] == 2
 
         # when it is scaled, restarted and ended
         assert site.post(f"{run}/quote", counts={"g": 3}) is None
@@ -81,31 +87,46 @@ def printed(node, first, last):
     journal.flush()
 
 
-def test_the_logs_api_follows_and_searches_output_in_bounded_pages(site, monkeypatch):
+@pytest.fixture
+def logs_path(site, monkeypatch):
+    """Start two nodes, of which g-0 has printed 1200 lines, and yield the API path of the logs."""
     monkeypatch.setattr(logs, "READ_S", NEVER_S)
     with simulated(2):
         path = f"{site.run('sim')}/logs"
         printed("g-0", 1, 1200)
+        yield path
 
-        first = site.get(path, node="g-0")
-        assert (len(first["lines"]), first["skipped"], first["reset"]) == (1000, 200, True)
-        printed("g-0", 1201, 1201)
-        for _ in range(logs.READERS_MAX):
-            assert texts(site.get(path, node="g", tail=2)) == ["Line 1200 (.*)", "Line 1201 (.*)"]
-        then = site.get(path, node="g-0", after=first["cursor"])
-        assert (texts(then), then["reset"]) == (["Line 1201 (.*)"], False)
-        assert site.get(path, node="g-0", after=first["cursor"])["reset"]
 
-        assert texts(site.get(path, search="line 7 (.*")) == ["Line 7 (.*)"]
-        assert texts(site.get(path, node="../events")) == []
+def test_the_logs_api_returns_a_bounded_page_and_continues_from_its_cursor(site, logs_path):
+    path = logs_path
+    first = site.get(path, node="g-0")
+    assert (len(first["lines"]), first["skipped"], first["reset"]) == (1000, 200, True)
 
-        printed("g-1", 1, 7)
-        monkeypatch.setattr(logs, "READ_S", -1)
-        part = site.get(path, search="line 7 ")
-        rest = site.get(path, search="line 7 ", after=part["cursor"])
-        assert [(x["lines"][0]["node"], x["unread"]) for x in (part, rest)] == [
-            ("g-0", 1), ("g-1", 0),
-        ]  # fmt: skip
+    printed("g-0", 1201, 1201)
+    for _ in range(logs.READERS_MAX):
+        assert texts(site.get(path, node="g", tail=2)) == ["Line 1200 (.*)", "Line 1201 (.*)"]
+    then = site.get(path, node="g-0", after=first["cursor"])
+    assert (texts(then), then["reset"]) == (["Line 1201 (.*)"], False)
+    assert site.get(path, node="g-0", after=first["cursor"])["reset"]
+
+
+def test_the_logs_api_searches_for_literal_text_and_ignores_case(site, logs_path):
+    assert texts(site.get(logs_path, search="line 7 (.*")) == ["Line 7 (.*)"]
+
+
+def test_the_logs_api_does_not_treat_a_node_name_as_a_path(site, logs_path):
+    assert texts(site.get(logs_path, node="../events")) == []
+
+
+def test_a_log_search_that_runs_out_of_time_continues_from_its_cursor(site, logs_path, monkeypatch):
+    printed("g-1", 1, 7)
+    monkeypatch.setattr(logs, "READ_S", -1)
+
+    part = site.get(logs_path, search="line 7 ")
+    rest = site.get(logs_path, search="line 7 ", after=part["cursor"])
+
+    assert (part["lines"][0]["node"], part["unread"]) == ("g-0", 1)
+    assert (rest["lines"][0]["node"], rest["unread"]) == ("g-1", 0)
 
 
 @pytest.mark.process
@@ -156,12 +177,10 @@ def test_the_api_reports_a_paused_or_dead_reconciler_and_can_still_end_the_run(
 
 
 @pytest.mark.process
-def test_the_api_rents_only_with_the_current_quote_and_reports_a_failed_down(
-    site, user, shop, monkeypatch
-):
+def test_the_api_rents_only_with_the_current_quote(site, user, shop):
     # given a run that rents, and a quote from before a rise of the price
     shop.write(count=0)
-    user("up -d --yes --drain-timeout 1s")
+    user("up -d --yes")
     run, more = site.run("job"), {"counts": {"w": 1}}
     old = site.post(f"{run}/quote", **more)
     assert site.post(f"{run}/scale", 409, **more)["quote"] == old
@@ -174,9 +193,16 @@ def test_the_api_rents_only_with_the_current_quote_and_reports_a_failed_down(
     site.post(f"{run}/scale", **more, quote=refused["quote"])
     site.until(run, lambda status: status["run"]["running"] == 1)
 
-    # and a machine that `down` cannot remove is shown, long after the request
+
+@pytest.mark.process
+def test_the_api_warns_of_a_machine_that_down_could_not_remove(site, user, shop, monkeypatch):
+    shop.write(count=1)
+    user("up -d --yes --drain-timeout 1s")
+    run = site.run("job")
     shop.knobs(undeletable="w")
     monkeypatch.setattr(runs, "DOWN_S", 0)
+
     site.post(f"{run}/down")
+
     site.until(run, lambda status: "machines may be left" in "".join(status["warnings"][:1]))
     assert shop.machines == 1

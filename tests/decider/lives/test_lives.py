@@ -416,6 +416,8 @@ def test_a_reconciler_suspended_during_a_start_extends_the_start_deadline(is_ami
     world.settle()
 
     assert world.node("g-0").progress.deadline == deadline + night
+    world.run(10)
+    assert world.commands() == [(1, "install"), (1, "run")]
 
 
 @pytest.mark.parametrize("first_answer", [refuses("the link broke"), lambda *_: Fetching(5)])

@@ -370,6 +370,8 @@ def test_a_drain_stops_and_fetches_a_pool_task_before_destroying_its_machine():
         (FIRST, "destroy_lease"),
     ]
     assert calls[0] == ("g-0", "stop_command") and not world.cluster.state.nodes
+    assert calls.index(("g-0", "stop_command")) < calls.index(("db-0", "stop_command"))
+    print("CALLS", calls)
 
 
 # -- money ----------------------------------------------------------------------------------------

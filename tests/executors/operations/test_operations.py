@@ -170,12 +170,6 @@ def test_closing_executors_returns_when_the_last_operation_finishes(rig, monkeyp
     assert not closing.is_alive()
 
 
-def test_a_provider_exception_during_create_is_returned_as_an_ambiguous_error(rig):
-    rig.script.create().fail(RuntimeError("no route"))
-    reason = "provider memory, create_lease: RuntimeError: no route"
-    assert rig.run(create(1)) == EffectError(reason, Disposition.AMBIGUOUS)
-
-
 KILLED = EffectError("executor died: SystemExit: killed", Disposition.AMBIGUOUS)
 
 

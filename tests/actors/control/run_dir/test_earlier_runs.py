@@ -12,12 +12,18 @@ from cluster_reconciler.actors.web.runs import _folders
 pytestmark = pytest.mark.process
 
 
-def test_runs_with_the_same_name_keep_separate_commands_outputs_logs_and_results(user):
+@pytest.fixture
+def same_name_runs(user):
+    """Run a failing and then a succeeding job under one name, and list them, newest first."""
     for word, code in ("old", 5), ("new", 0):
         script = f"echo {word} && echo {word} >out && [ {code} = 0 ]"
         user(f"run --name a --outputs out -- sh -c '{script}'", code)
+    return user.json("ps --all")["runs"]
 
-    new, old = user.json("ps --all")["runs"]
+
+def test_ps_lists_runs_of_the_same_name_with_their_own_commands_and_outputs(user, same_name_runs):
+    new, old = same_name_runs
+
     head, *lines = user("ps --all").splitlines()
 
     assert head.split() == ["NAME", "STATE", "NODES", "OUTPUTS", "COMMAND"]
@@ -26,6 +32,10 @@ def test_runs_with_the_same_name_keep_separate_commands_outputs_logs_and_results
     assert old["commands"] == ["sh -c 'echo old && echo old >out && [ 5 = 0 ]'"]
     assert [Path(*run["outputs"], "out").read_text() for run in (new, old)] == ["new\n", "old\n"]
     assert list_runs() == () and len(list_runs(ended=True)) == 2
+
+
+def test_an_id_selects_the_earlier_of_two_runs_with_the_same_name(user, same_name_runs):
+    new, old = same_name_runs
 
     os.chdir("/")
     assert user(f"logs {old['id']}") == "job-0 | old\n"
@@ -40,7 +50,7 @@ def test_runs_with_the_same_name_keep_separate_commands_outputs_logs_and_results
     assert [str(one.path) for _, one in _folders(old["id"])[0].values()] == [old["folder"]]
 
 
-def test_an_ended_service_is_found_by_id_and_its_command_has_secrets_masked(user, monkeypatch):
+def test_secrets_are_masked_in_the_listed_command_of_an_ended_run(user, monkeypatch):
     monkeypatch.setenv("KEY", "plainword")
     command = "echo up; exec sleep 300 # plainword --password hunter2"
     user.write(count=1, command=command, more='env.KEY = "env:KEY"')
@@ -49,14 +59,31 @@ def test_an_ended_service_is_found_by_id_and_its_command_has_secrets_masked(user
     [run] = user.json("ps --all")["runs"]
 
     assert run["commands"] == ["echo up; exec sleep 300 # *** --password ***"]
-    status = user.json(f"status {run['id']}")
-    assert (status["run"]["state"], status["nodes"][0]["state"]) == ("ended", "stopped")
-    assert "has ended" in user(f"wait {run['id']}", 2) and "is not up" in user("status", 2)
 
-    # An earlier release has stored no commands, and a damaged run hides no other.
-    record = Path(run["folder"], "run.json")
+
+@pytest.fixture
+def ended_service(user):
+    """Start and stop a service, and return its entry in `ps --all`."""
+    user.write(count=1, command="echo up; exec sleep 300")
+    user("up --once")
+    [run] = user.json("ps --all")["runs"]
+    return run
+
+
+def test_an_ended_service_is_found_only_by_its_id(user, ended_service):
+    status = user.json(f"status {ended_service['id']}")
+
+    assert (status["run"]["state"], status["nodes"][0]["state"]) == ("ended", "stopped")
+    assert "has ended" in user(f"wait {ended_service['id']}", 2)
+    assert "is not up" in user("status", 2)
+
+
+def test_logs_of_an_ended_run_are_readable_with_an_old_or_damaged_record(user, ended_service):
+    # Earlier releases stored no commands.
+    record = Path(ended_service["folder"], "run.json")
     stored = json.loads(record.read_text())
     del stored.get("record", stored)["commands"]
+
     for text in json.dumps(stored), "{":
         record.write_text(text)
         assert user(f"logs {user.json('ps --all')['runs'][0]['id']}") == "w-0 | up\n"

@@ -15,28 +15,39 @@ LAB = '[providers.lab]\nkind = "process"\n'
 FIRST_ENDS = "test $CLUSTER_RECONCILER_INDEX = 0 || exec sleep 300"
 
 
-@pytest.mark.process
-def test_apply_refuses_a_new_provider_kind_and_keeps_successes_when_resources_change(user):
-    # given a sweep whose first task has succeeded
+@pytest.fixture
+def half_done_sweep(user):
+    """Start a sweep of two tasks, and return the run once the first task has succeeded."""
     write_jobs(user, FIRST_ENDS, JOB + LAB, count=2)
     user("up -d")
     run = connect()
     until(lambda: run.status().run.succeeded == 1 and len(starts()) == 2)
+    return run
+
+
+@pytest.mark.process
+def test_apply_refuses_to_change_the_kind_of_a_provider(user, half_done_sweep):
+    run = half_done_sweep
     generation = run.status().generation
 
-    # when its provider is to move, then nothing changes
     docker = '[providers.lab]\nkind = "docker"\nimage = "python"'
     write_jobs(user, "other", JOB + docker, count=2)
     said = " ".join(user("apply --yes", 2).split())
+
     assert "providers.lab.kind has changed" in said
     assert "`down` and start it with `up -d --failed`" in said
     assert run.status().generation == generation
 
-    # when it only gets other resources, then only the second task runs again
+
+@pytest.mark.process
+def test_applying_other_resources_reruns_only_the_unfinished_task(user, half_done_sweep):
+    run = half_done_sweep
     write_jobs(user, FIRST_ENDS, JOB + "shape.disk_gb = 5\n" + LAB, count=2)
+
     plan = run.plan(Path("cluster.toml"))
     assert (plan.kept, plan.replaced, plan.repeated) == (1, 1, ())
     assert plan.lines[0] == "= task-0: kept with the result; `restart` would run it again"
+
     run.apply(plan)
     until(lambda: len(starts()) == 3)
     assert starts() == ["task-0", "task-1", "task-1"]

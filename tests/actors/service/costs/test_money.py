@@ -34,7 +34,7 @@ DOLLAR_A_SECOND = 3600
 
 
 @pytest.mark.process
-def test_price_and_spend_are_shown_from_the_rent_prompt_through_to_down(user, shop):
+def test_the_price_is_shown_before_renting_and_then_in_status_and_ps(user, shop):
     # given a budget, and machines that destroy themselves
     shop.write(budget="per_hour = 2, total = 25", timed=True)
 
@@ -52,12 +52,26 @@ def test_price_and_spend_are_shown_from_the_rent_prompt_through_to_down(user, sh
     assert "$0.50 per hour" in user("status w-0")
     assert "of $25.00" in user("ps")
 
+
+@pytest.mark.process
+def test_scaling_up_shows_the_new_price_and_rents_nothing_if_declined(user, shop):
+    shop.write(budget="per_hour = 2, total = 25", timed=True)
+    user("up -d --yes")
+
     # when a larger count is declined, and then given without a terminal
     code, shown = shop.asked("scale w=3", "n")
     assert (code, shop.orders) == (2, 2)
     assert "rents 1 machine; the run costs $1.50 per hour" in shown
     assert "$1.50 per hour" in user("scale w=3")
     assert "rents" not in user("scale w=2")
+
+
+@pytest.mark.process
+def test_the_spend_and_an_applied_budget_survive_a_killed_reconciler(user, shop):
+    # given a run that has already given back one of its machines
+    shop.write(count=3, budget="per_hour = 2, total = 25", timed=True)
+    user("up -d --yes")
+    user("scale w=2")
 
     # when the budget is changed, and the reconciler dies
     shop.write(budget="per_hour = 1, total = 1.5", timed=True)

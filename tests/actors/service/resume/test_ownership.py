@@ -199,7 +199,6 @@ def test_a_run_transferred_to_another_project_belongs_only_to_that_project(user)
     shutil.copytree("a", "b")
     with chdir("a"):
         user("up -d")
-    assert "`apply --dry-run a/cluster.toml`" in user("plan a/cluster.toml")
 
     with chdir("a"):
         user("apply -r job ../b/cluster.toml")
@@ -208,7 +207,24 @@ def test_a_run_transferred_to_another_project_belongs_only_to_that_project(user)
     user("up -d -r job a/cluster.toml")
     assert (chosen_in("a"), chosen_in("b")) == ("job", None)
 
+
+@pytest.mark.process
+def test_plan_suggests_a_dry_run_of_apply_if_the_file_is_already_up(user):
+    user.write("a/cluster.toml", count=0)
+    with chdir("a"):
+        user("up -d")
+
+    assert "`apply --dry-run a/cluster.toml`" in user("plan a/cluster.toml")
+
+
+@pytest.mark.process
+def test_up_warns_if_the_file_is_already_up_under_another_name(user):
+    user.write("a/cluster.toml", count=0)
+    with chdir("a"):
+        user("up -d")
+
     user.write("a/cluster.toml", top='name = "new"', count=0)
+
     assert "also up as run job" in user("up --once a/cluster.toml")
 
 

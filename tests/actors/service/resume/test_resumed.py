@@ -27,30 +27,45 @@ def test_scale_and_stop_survive_damage_to_the_store_or_the_run_record(user):
         assert user.commands(2) == before
 
 
-@pytest.mark.process
-def test_up_refuses_takeovers_that_harm_nodes_and_cleans_up_a_replaced_provider(user, monkeypatch):
-    def write(name, folder):
-        table = f'[providers.{name}]\nkind = "process"\nstate_dir = "{folder}"'
-        user.write(word="env:KEY", more=f'provider = "{name}"\n{table}')
+def write_with_provider(user, name, folder):
+    table = f'[providers.{name}]\nkind = "process"\nstate_dir = "{folder}"'
+    user.write(word="env:KEY", more=f'provider = "{name}"\n{table}')
 
+
+@pytest.fixture
+def unattended_commands(user, monkeypatch):
+    """Start two nodes, kill their reconciler, and return the processes of their commands."""
     monkeypatch.setenv("KEY", "sesame")
-    write("old", "here")
+    write_with_provider(user, "old", "here")
     user("up -d --unattended 2h")
     before = user.commands(2)
     user.kill()
+    return before
 
+
+@pytest.mark.process
+def test_up_refuses_takeovers_that_would_harm_the_nodes(user, monkeypatch, unattended_commands):
     assert "would end the nodes" in user("up --once", 2)
+
     monkeypatch.delenv("KEY")
     assert "the nodes of w cannot be taken over" in user("up -d", 2)
-    monkeypatch.setenv("KEY", "sesame")
-    write("new", "here")
-    assert "provider old was renamed" in user("up -d", 2)
-    assert user.commands(2) == before
 
-    write("new", "there")
+    monkeypatch.setenv("KEY", "sesame")
+    write_with_provider(user, "new", "here")
+    assert "provider old was renamed" in user("up -d", 2)
+
+    assert user.commands(2) == unattended_commands
+
+
+@pytest.mark.process
+def test_up_ends_the_nodes_of_a_replaced_provider_despite_a_damaged_store(
+    user, unattended_commands
+):
+    write_with_provider(user, "new", "there")
     find_run(None).store.write_text("damaged")
+
     assert "unattended was 2h, and is now 1h" in user("up -d")
-    assert not user.commands(2) & before
+    assert not user.commands(2) & unattended_commands
 
 
 def test_a_takeover_accepts_a_new_plug_in_token_but_refuses_a_new_region(user):

@@ -54,7 +54,7 @@ def test_an_unfinished_output_line_withholds_the_prefix_of_a_secret():
 
 @pytest.mark.parametrize(
     ("other", "as_shown"),
-    [(b"10%\r99%", "99%"), (b"10\b\b99", "99"), (b"s3\x1b[31mcr\x1b[m3t", "***")],
+    [(b"10%\r99%", "99%"), (b"10\b\b99", "99"), (b"s3\x1b[31m\x1b[Kcr\x1b[m3t", "***")],
     ids=["carriage return", "backspace", "secret"],
 )
 def test_output_lines_keep_their_colors_when_a_neighboring_line_is_rewritten_or_masked(
@@ -63,15 +63,9 @@ def test_output_lines_keep_their_colors_when_a_neighboring_line_is_rewritten_or_
     lines, shown = lines_of("s3cr3t")
 
     lines.feed(b"\x1b[32mok\x1b[m\n" + other + b"\n\x1b[31mfailed\x1b[m\r\n")
-
-    assert shown == ["\x1b[32mok\x1b[m", as_shown, "\x1b[31mfailed\x1b[m"]
-
-
-def test_a_secret_interrupted_by_color_codes_is_still_masked():
-    lines, shown = lines_of("s3cr3t")
-    lines.feed(b"s3\x1b[31m\x1b[Kcr\x1b[m3t\n")
     lines.feed(b"\x1b[1mbold\n")
-    assert shown == ["***", "\x1b[1mbold"]
+
+    assert shown == ["\x1b[32mok\x1b[m", as_shown, "\x1b[31mfailed\x1b[m", "\x1b[1mbold"]
 
 
 @pytest.mark.parametrize("again", ["up 1\n", "up\n", "up 2\nand more\n"])
