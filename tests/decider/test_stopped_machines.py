@@ -194,16 +194,8 @@ def test_a_failure_is_reported_only_after_the_powered_off_machine_has_been_read(
     machine.starts_after(0)
 
     assert len(world.told("failed")) == failures
-
-
-def test_a_failure_read_from_a_kept_disk_has_its_real_exit_code():
-    world = keeping(job(restart="never"))
-    machine = Machine(world, 3)
-
-    machine.is_lost()
-    machine.starts_after(5)
-
-    assert (world.states, world.node("g-0").life.end.exit_code) == ({"g-0": "failed"}, 3)
+    if code:
+        assert (world.states, world.node("g-0").life.end.exit_code) == ({"g-0": "failed"}, code)
 
 
 @pytest.mark.parametrize(("code", "starts"), [(3, 1), (None, 2)])

@@ -184,6 +184,13 @@ def test_the_state_digest_changes_when_a_node_or_cluster_field_changes(count):
             {"started_at": NOW + timedelta(microseconds=1)},
             {"failures_before_ready": 9},
             {"missing": Missing("not listed", NOW)},
+            {"next_operation_sequence": 99},
+            {"active_bootstrap": 99},
+            {"deleting_since": NOW},
+            {"cancel_deadline": NOW},
+            {"cancel_failures": 9},
+            {"addresses": (("head-0", "192.0.2.1"),)},
+            {"trial_time": timedelta(seconds=9)},
             {"record": replace(node.record, failed_reason="it")},
             {"retry": replace(node.retry, last_error="it")},
         )

@@ -114,25 +114,33 @@ def test_paid_conformance_on_ec2_runs_the_selected_laws_and_leaves_no_instance(t
         assert not project.cloud.billing()
 
 
-@pytest.mark.server
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_paid_conformance_cleans_up_on_sigint_and_leaves_a_timed_machine_for_gc_on_sigkill(
-    project, number
-):
+def interrupt_after_renting(project, number):
+    """Send the signal to a paid check once it has rented a machine, and return its output."""
     project.fake.load = 600
     with started(project, "0.05", "--from", "outputs_are_fetched") as process:
         until(project.fake.existing, "a machine is rented")
         process.send_signal(number)
         said = process.communicate(timeout=DEADLINE_S)[0]
-
-    if number == signal.SIGKILL:
-        [rental] = project.fake.existing()
-        [end] = {*re.findall(r"\b\d{10}\b", rental.request["onstart"])}
-        assert 0 < int(end) - time.time() < 0.05 / (3 * rental.gpu_price) * 3600
-        assert project.run("gc", "cluster.toml", "--yes")[0] == 0
-    else:
-        assert "--from outputs_are_fetched" in said and "no machine is left" in said
     assert process.returncode == -number
+    return said
+
+
+@pytest.mark.server
+def test_paid_conformance_destroys_its_machine_on_sigint(project):
+    said = interrupt_after_renting(project, signal.SIGINT)
+
+    assert "--from outputs_are_fetched" in said and "no machine is left" in said
+    assert not project.fake.existing()
+
+
+@pytest.mark.server
+def test_killed_paid_conformance_leaves_a_timed_machine_that_gc_removes(project):
+    interrupt_after_renting(project, signal.SIGKILL)
+
+    [rental] = project.fake.existing()
+    [end] = {*re.findall(r"\b\d{10}\b", rental.request["onstart"])}
+    assert 0 < int(end) - time.time() < 0.05 / (3 * rental.gpu_price) * 3600
+    assert project.run("gc", "cluster.toml", "--yes")[0] == 0
     assert not project.fake.existing()
 
 

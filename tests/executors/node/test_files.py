@@ -43,9 +43,17 @@ def test_code_fingerprint_depends_on_included_file_content_and_names_the_snapsho
     assert code.snapshot(app, app / "saved", left_out) == f"{app}/saved/{first}.tar.gz"
     write(app, {"a.py": "2"})
     assert code.fingerprint(app, [*left_out, "saved"]) != first
+
+
+def test_only_symlinks_that_leave_the_code_folder_are_listed_as_outside(tmp_path):
+    app = write(tmp_path / "app", {"a.py": "1", "in": "->a.py", "out": "->../x"})
+
     assert copied_files.links_outside(app) == ["out"]
+
+
+def test_fingerprinting_a_missing_folder_points_to_the_copy_key(tmp_path):
     with pytest.raises(ProviderError, match="check `copy`"):
-        code.fingerprint(app / "none")
+        code.fingerprint(tmp_path / "none")
 
 
 def test_a_fetch_fails_if_its_files_are_removed_meanwhile(tmp_path):
@@ -81,19 +89,45 @@ def test_delivering_new_code_removes_old_code_files_and_keeps_files_made_by_the_
     assert delivered(str(node)) == os.path.basename(saved)
     assert files.left_behind(str(node), str(node / "work")) == ["gone/made"]
     assert files.has_unfetched(str(node), str(node / "work"))
+
+
+def test_outputs_count_as_unfetched_until_their_fetch_is_recorded(tmp_path):
+    node = write(tmp_path / "node", {"work/setup": ""})
+    files.note_start(str(node), ["*.pt"])
+    write(node / "work", {"m.pt": ""})
+    assert files.has_unfetched(str(node), str(node / "work"))
+
     files.note_fetched(str(node), ["*.pt"])
+
     assert not files.has_unfetched(str(node), str(node / "work"))
 
 
-def test_fetch_resolves_outside_symlinks_and_moves_earlier_outputs_aside(tmp_path):
+def test_fetch_matches_globs_and_resolves_symlinks_that_leave_the_outputs(tmp_path):
     plain = {"c/1": "one", "c/last": "->1", "d/e/" + "n" * 150 + ".log": "deep"}
     links = {"best": "->store/7", "store/7": "seven", "c/up": "->..", "c/dead": "->none"}
     work, folder = write(tmp_path / "work", plain | links | {".h.log": ""}), tmp_path / "out/n-0"
     bring = bringing(work, "best", "./c/", "c/1", "**/*.log", "none*")
-    write(tmp_path / "out", {".fetching-n-1-killed/part": ""})
 
     assert Transfer(str(folder)).run(bring) == Fetched(5, 12, ("none*",))
-    assert read(folder) == (first := plain | {"best": "seven", "c/dead": "->none"})
+    assert read(folder) == plain | {"best": "seven", "c/dead": "->none"}
+    assert Transfer(str(folder)).run(bring).earlier == ""
+
+
+def test_fetch_removes_the_staging_folder_of_a_killed_fetch(tmp_path):
+    work = write(tmp_path / "work", {"model": "one"})
+    write(tmp_path / "out", {".fetching-n-1-killed/part": ""})
+
+    Transfer(str(tmp_path / "out/n-0")).run(bringing(work, "model"))
+
+    assert os.listdir(tmp_path / "out") == ["n-0"]
+
+
+def test_fetch_moves_earlier_outputs_aside_only_when_it_brings_different_files(tmp_path):
+    first = {"c/1": "one", "c/last": "->1", "c/unchanged": "same"}
+    work, folder = write(tmp_path / "work", first), tmp_path / "out/n-0"
+    bring = bringing(work, "c")
+    Transfer(str(folder)).run(bring)
+
     assert Transfer(str(folder)).run(bring).earlier == ""
     assert Transfer(str(folder)).run(bringing(work, "none")) == Fetched(missing=("none",))
     assert os.listdir(tmp_path / "out") == ["n-0"]

@@ -119,13 +119,21 @@ def test_swarm_client_sends_hello_then_heartbeats_after_welcome_then_leave(wire)
     assert wire.notes == []
 
 
-def test_swarm_client_uses_the_servers_heartbeat_interval_and_truncates_a_long_leave_reason(wire):
+def test_swarm_client_uses_the_servers_heartbeat_interval(wire):
     wire.join(heartbeat_s=1000.0)
+
     assert wire.silent_for(5 * SHORT_S)
     assert wire.client._beat.at - time.monotonic() > 900
+
+
+def test_swarm_client_truncates_a_long_leave_reason(wire):
+    wire.join(heartbeat_s=1000.0)
+
     wire.client.leave("\U0001f40d" * 200_000)
+
     left = wire.frame()
     assert (left["type"], set(left["reason"])) == ("leave", {"\U0001f40d"})
+    assert len(left["reason"]) < 200_000
 
 
 def test_swarm_client_reconnect_backoff_grows_up_to_two_seconds(wire, monkeypatch):

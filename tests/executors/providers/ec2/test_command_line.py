@@ -218,13 +218,24 @@ def test_abandoned_ec2_instances_terminate_themselves_even_after_a_reboot(projec
     assert reasons == ["Client.InstanceInitiatedShutdown"] * 2
 
 
-def test_the_ec2_example_passes_doctor_and_up_reports_missing_credentials(project):
+def copy_example(project):
     example = Path(__file__).resolve().parents[4] / "examples" / "ec2.toml"
     shutil.copy(example, project.folder / "cluster.toml")
 
+
+def test_the_ec2_example_passes_doctor(project):
+    copy_example(project)
+
     code, said = project.run("doctor")
+
     assert code == 0, said
+    assert not project.cloud.instances
+
+
+def test_up_reports_missing_aws_credentials(project):
+    copy_example(project)
     del os.environ["AWS_ACCESS_KEY_ID"]
+
     code, said = project.run("up")
 
     assert code != 0 and "there are no AWS credentials" in said and "Traceback" not in said

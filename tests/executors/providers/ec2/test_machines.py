@@ -230,10 +230,15 @@ def test_ec2_on_the_free_plan_tries_the_next_type_then_suggests_the_paid_plan(cl
     assert "upgrade to the paid plan" in need(rent, ec2, shape, offer=-1)
 
 
-def test_ec2_reports_a_lost_login_key_and_lists_the_aws_secret_among_its_account_keys(cloud, ec2):
+def test_ec2_reports_a_lost_login_key(cloud, ec2):
     os.unlink(ec2.address(running(cloud, ec2)).key_file)
 
     assert "login-key is lost; put it back" in ec2.list(TAGS)[0].waiting
+
+
+def test_ec2_lists_the_aws_secret_among_its_account_keys(cloud, ec2):
+    running(cloud, ec2)
+
     assert ec2.account_keys() == [fake_ec2.SECRET]
 
 

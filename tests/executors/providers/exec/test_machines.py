@@ -87,19 +87,27 @@ def test_a_large_cp_opens_its_own_ssh_connection_and_resumes_after_a_disconnect(
 
 
 @pytest.mark.server
-def test_a_large_cp_reports_a_full_disk_and_uses_the_shared_connection_if_login_fails(
-    lab, tmp_path, monkeypatch
-):
+def test_a_large_cp_reports_a_full_disk_and_leaves_no_partial_file(lab, tmp_path):
+    host = lab.small_host(20)
+    (tmp_path / "huge").write_bytes(b"x" * 30_000_000)
+    with trial_of(partial(SshProvider, [host.name], ssh_config=lab.config)) as trial:
+        node = Node(trial)
+
+        with pytest.raises(VisitFailed, match=r"huge cannot be written: .* make room there"):
+            node.put(tmp_path / "huge", ".")
+
+        assert node.sh("ls -A") == ""
+
+
+@pytest.mark.server
+def test_a_large_cp_uses_the_shared_connection_if_a_second_login_fails(lab, tmp_path, monkeypatch):
     def refuse(_link):
         raise Fault(Phase.LOGIN, "too many")
 
-    host = lab.small_host(20)
-    (tmp_path / "huge").write_bytes(b"x" * 30_000_000)
+    host = lab.host()
     (tmp_path / "sent").write_bytes(data := os.urandom(500_000))
     with trial_of(partial(SshProvider, [host.name], ssh_config=lab.config)) as trial:
         node = Node(trial)
-        with pytest.raises(VisitFailed, match=r"huge cannot be written: .* make room there"):
-            node.put(tmp_path / "huge", ".")
         monkeypatch.setattr(link.Link, "open_another", refuse)
 
         node.put(tmp_path / "sent", ".")

@@ -89,20 +89,28 @@ def test_a_job_with_copy_setup_and_outputs_runs_under_restricted_pod_security(pr
     assert not project.cluster.pods()
 
 
-def test_a_run_stays_in_its_namespace_when_the_user_switches_the_context(project):
+def test_pods_reach_each_other_and_get_secrets_that_their_specs_do_not_show(project):
     secret = project.env["TOKEN"] = "s3cret-" + os.urandom(8).hex()
     project.write(
-        "unattended = '5m'",
         server="command = 'echo $TOKEN >index.html; exec httpd -f -p 8000'\n"
         "env = { TOKEN = 'env:TOKEN' }\nready = { port = 8000 }",
         client="command = 'wget -qO got $SERVER:8000 && echo fetched; exec sleep 1000'\n"
         "env = { SERVER = 'address:server-0' }",
     )
+
     project.up()
     project.says("| fetched")
-    before = uids(project.cluster)
+
     assert secret not in json.dumps(project.cluster.pods())
     assert not Subject(None).has_process(secret)
+    assert project.run("exec", "client-0", "--", "cat", "got") == f"{secret}\n"
+
+
+def test_a_run_stays_in_its_namespace_when_the_user_switches_the_context(project):
+    project.write("unattended = '5m'", w=SERVICE)
+    project.up()
+    project.says("| started")
+    before = uids(project.cluster)
 
     project.kill()
     with project.editing_kubeconfig() as config:
@@ -116,30 +124,32 @@ def test_a_run_stays_in_its_namespace_when_the_user_switches_the_context(project
     assert uids(project.cluster) == before
     assert "wait for a new start" not in project.run("status")
     assert "providers" not in project.run("apply", "--yes")
-    assert project.run("exec", "client-0", "--", "cat", "got") == f"{secret}\n"
-    assert project.run("logs", "client-0").count("fetched") == 1
+    assert project.run("exec", "w-0", "--", "echo", "reached") == "reached\n"
+    assert project.run("logs", "w-0").count("started") == 1
     project.kill()
     project.run("down")
     assert not project.cluster.pods()
 
 
-def test_unschedulable_out_of_memory_and_deleted_pods_are_reported_with_their_cause(project):
+def test_an_unschedulable_pod_is_reported_with_its_cause_and_removed_by_down(project):
+    project.write(big=f"{SERVICE}\ngpu = 'H100'")
+
+    project.up()
+
+    project.shows("Unschedulable", "nvidia.com/gpu.product")
+    project.run("down")
+    assert not project.cluster.pods()
+
+
+def test_a_pod_that_runs_out_of_memory_is_reported_with_that_cause(project):
     project.write(
-        big=f"{SERVICE}\ngpu = 'H100'",
         hungry="memory = '80m'\ncommand = 'test -e ate && exec sleep 1000; touch ate; "
         'python3 -c "b = bytes(1) * 2**28"\'',
-        w=SERVICE,
     )
+
     project.up()
-    project.shows("Unschedulable", "nvidia.com/gpu.product")
+
     project.says("ran out of memory")
-    project.says("| started")
-    [name] = (name for name in project.cluster.pods() if name.startswith("cr-w-"))
-
-    project.cluster.admin("delete", "pod", name, "--wait=false")
-
-    project.says("its pod was deleted")
-    project.says("| started", 2)
     project.run("down")
     assert not project.cluster.pods()
 
@@ -407,8 +417,7 @@ def test_an_evicted_job_resumes_from_its_outputs_in_a_new_pod(project):
     assert (project.folder / "outputs/w-0/steps").read_text() == "saved\nsecond\n"
 
 
-@proof
-@pytest.mark.parametrize("how", ["--wait=false", "--force"])
+@pytest.mark.parametrize("how", ["--wait=false", pytest.param("--force", marks=proof)])
 def test_deletion_of_a_runs_only_pod_is_detected_and_the_pod_is_replaced(project, how):
     project.write(w=SERVICE)
     project.up()
@@ -418,6 +427,8 @@ def test_deletion_of_a_runs_only_pod_is_detected_and_the_pod_is_replaced(project
 
     project.says("its pod was deleted")
     project.says("| started", 2)
+    project.run("down")
+    assert not project.cluster.pods()
 
 
 def test_pods_end_without_a_reconciler_and_gc_removes_them(project):
@@ -481,10 +492,10 @@ def test_expired_kubernetes_credentials_are_reported_and_restart_no_node(project
 
 
 @proof
-def test_pods_support_cp_and_port_forward_and_are_replaced_after_a_template_edit(project):
+def test_pods_support_cp_and_port_forward(project):
     service = "command = 'echo started; exec httpd -f -p 8000'\nready = { port = 8000 }"
-    project.write(w=f"{service}\n{project.template()}")
-    project.up("--watch")
+    project.write(w=service)
+    project.up()
     project.shows('"converged":true')
     (project.folder / "data").write_bytes(data := os.urandom(3_000_000))
 
@@ -499,7 +510,15 @@ def test_pods_support_cp_and_port_forward_and_are_replaced_after_a_template_edit
         finally:
             forward.terminate()
 
+
+@proof
+def test_a_watched_template_edit_replaces_the_pod(project):
+    project.write(w=f"{SERVICE}\n{project.template()}")
+    project.up("--watch")
+    project.shows('"converged":true')
+
     project.template(nodeSelector={"kubernetes.io/hostname": "box"})
+
     project.says("1 replaced")
     project.says("| started", 2)
     [pod] = project.cluster.pods().values()
@@ -537,9 +556,7 @@ def test_a_reconciler_in_a_pod_uses_its_service_account(kubernetes, tmp_path, mo
     assert not kubernetes.pods()
 
 
-def test_batched_pod_creates_fail_separately_and_destroy_spares_a_new_pod_of_the_same_name(
-    kubernetes,
-):
+def test_batched_pod_creates_fail_separately(kubernetes):
     def order(name, **options):
         try:
             return machines.create(name, {"n": name}, DesiredNodeShape(IMAGE, options=options))
@@ -555,6 +572,12 @@ def test_batched_pod_creates_fail_separately_and_destroy_spares_a_new_pod_of_the
         *made, wrong, last = (one.result() for one in orders)
         assert [*made, last] == ["a", "b", "b", "c"]
         assert '"Wrong" is invalid' in wrong and "too small" in large.result()
+
+
+def test_destroy_spares_a_new_pod_of_the_same_name(kubernetes):
+    with closing(KubernetesProvider()) as provider:
+        machines = provider.machines
+        machines.create("a", {"n": "a"}, DesiredNodeShape(IMAGE))
 
         kubernetes.admin("delete", "pod", "a", "--grace-period=1")
         kubernetes.admin("run", "a", f"--image={IMAGE}")

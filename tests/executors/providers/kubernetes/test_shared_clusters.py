@@ -325,6 +325,18 @@ def test_a_pod_over_its_storage_limit_suggests_the_disk_key_and_succeeds_with_th
 
 
 @proof
+def test_only_job_pods_opt_out_of_autoscaler_disruption(project):
+    project.write(job=f"{JOB}\ncommand = '{UNTIL_GO}'", web=SERVICE)
+
+    project.up()
+    project.says("| started", 2)
+
+    (_, of_job), (_, of_web) = sorted(project.cluster.pods().items())
+    assert of_job["metadata"]["annotations"]["karpenter.sh/do-not-disrupt"] == "true"
+    assert "karpenter.sh/do-not-disrupt" not in of_web["metadata"]["annotations"]
+
+
+@proof
 @pytest.mark.parametrize(
     ("kind", "reason", "cause"),
     [
@@ -332,13 +344,11 @@ def test_a_pod_over_its_storage_limit_suggests_the_disk_key_and_succeeds_with_th
         ("TerminationTarget", "WorkloadEvictedDueToPreempted", "to make room"),
     ],
 )
-def test_job_pods_opt_out_of_autoscaler_disruption_and_eviction_causes_are_reported(
-    project, kind, reason, cause
-):
+def test_the_cause_of_a_pods_eviction_is_reported(project, kind, reason, cause):
     project.write(job=f"{JOB}\ncommand = '{UNTIL_GO}'", web=SERVICE)
     project.up()
     project.says("| started", 2)
-    (job, of_job), (_, of_web) = sorted(project.cluster.pods().items())
+    job, _ = sorted(project.cluster.pods())
     condition = {"type": kind, "status": "True", "reason": reason, "message": "to make room"}
     patch = json.dumps({"status": {"conditions": [condition]}})
 
@@ -346,8 +356,6 @@ def test_job_pods_opt_out_of_autoscaler_disruption_and_eviction_causes_are_repor
     project.cluster.admin("delete", "pod", job, "--wait=false")
 
     project.says(cause)
-    assert of_job["metadata"]["annotations"]["karpenter.sh/do-not-disrupt"] == "true"
-    assert "karpenter.sh/do-not-disrupt" not in of_web["metadata"]["annotations"]
 
 
 # -- without a reconciler -------------------------------------------------------------------------

@@ -35,16 +35,6 @@ def test_a_local_node_starts_joins_stops_and_leaves_its_logs_after_destroy(groun
     assert [line for line in node.lines if line[0] is Stream.STDERR] == [(Stream.STDERR, 1, "two")]
     assert provider.find_bootstrap(node.identity) == node.session_id
 
-    # And the provider says where to look for it
-    pids = node.pids()
-    assert sorted(pids) == ["agent", "command", "keeper", "shim"]
-    found = {part: identify(pid) for part, pid in pids.items()}
-    assert provider.describe_node(node.identity) == {
-        "directory": str(node.directory),
-        "logs_when_ended": str(provider.ended_dir),
-        **{n: f"boot {p.boot_id}, pid {p.pid}, started {p.started}" for n, p in found.items()},
-    }
-
     # And it lives on after the hand-over, until it is cancelled
     provider.accept_convergence(node.identity, node.session_id, "n-0/1")
     node.wait_processes(2)
@@ -61,6 +51,21 @@ def test_a_local_node_starts_joins_stops_and_leaves_its_logs_after_destroy(groun
         "[keeper] killed 0.3 s after TERM; if it needs longer, raise stop_time",
     ]
     assert "one\n" in (kept / "stdout.log").read_text()
+
+
+def test_a_local_node_is_described_by_its_folders_and_processes(ground):
+    node, provider = ground.create(), ground.provider
+    ground.bootstrap(node, SLEEP)
+    node.wait_joined()
+
+    pids = node.pids()
+    assert sorted(pids) == ["agent", "command", "keeper", "shim"]
+    found = {part: identify(pid) for part, pid in pids.items()}
+    assert provider.describe_node(node.identity) == {
+        "directory": str(node.directory),
+        "logs_when_ended": str(provider.ended_dir),
+        **{n: f"boot {p.boot_id}, pid {p.pid}, started {p.started}" for n, p in found.items()},
+    }
 
 
 def test_a_node_with_an_empty_command_runs_only_its_keeper_and_joins(ground):

@@ -246,6 +246,9 @@ def test_a_local_command_inherits_gpu_variables_bash_functions_and_gang_variable
 
     assert node.wait_end().is_success
     assert node.said == ["2,3 9 2 lo"]
+
+
+def test_the_interface_of_a_host_name_is_one_of_this_machines_interfaces():
     assert interface_of("localhost") in dict(socket.if_nameindex()).values()
 
 
@@ -327,8 +330,12 @@ def test_a_job_runs_directly_in_its_workdir_and_fetch_and_destroy_leave_the_file
     assert ground.destroy(node)
 
     assert ((own / "model.pt").stat().st_nlink, data.stat().st_ctime_ns) == (1, before)
+
+
+@pytest.mark.process
+def test_a_missing_workdir_is_refused(new, tmp_path):
     with pytest.raises(ProviderError, match="is no folder; create it"):
-        ground.create(workdir=str(own / "absent"), enable="workdir")
+        new().create(workdir=str(tmp_path / "absent"), enable="workdir")
 
 
 @pytest.mark.process

@@ -430,18 +430,23 @@ def test_vast_start_script_stays_within_its_size_limit_with_a_long_rsa_key():
     assert len(start.onstart(script, "ssh-rsa " + "A" * 716)) <= start.ONSTART_MAX
 
 
-@pytest.mark.process
-def test_vast_api_key_is_read_from_the_vastai_config_and_a_login_key_is_generated(
-    tmp_path, monkeypatch
-):
+def test_vast_api_key_is_read_from_the_vastai_config(tmp_path, monkeypatch):
     monkeypatch.delenv("VAST_API_KEY")
     assert "set VAST_API_KEY" in str(error_of(account_key, None))
     (tmp_path / "config/vastai").mkdir(parents=True)
     (tmp_path / "config/vastai/vast_api_key").write_text("of-the-program\n")
 
     assert account_key(None) == "of-the-program"
+
+
+@pytest.mark.process
+def test_a_private_vast_login_key_is_generated_once(tmp_path):
     assert login_key(None) == login_key(None) == login_key(login_key(None)[0])
     assert (tmp_path / "state/cluster-reconciler/vast-key").stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.process
+def test_a_missing_vast_login_key_file_points_to_the_ssh_key_setting(tmp_path):
     assert "set ssh_key" in str(error_of(login_key, tmp_path / "missing"))
 
 

@@ -142,51 +142,68 @@ def test_a_vast_job_resumes_from_its_checkpoint_after_credit_is_added(project):
     assert not project.fake.existing()
 
 
-@pytest.mark.parametrize(
-    "then", ["returns", "takeover", *proofs("new ports", "stopped", "abandoned", "shortened")]
-)
-def test_an_offline_vast_machine_with_a_checkpoint_is_kept_until_recovered_or_abandoned(
-    project, then
-):
-    # given a job whose host has been offline for longer than `lost_after`
+OFFLINE_JOB = f"{CHECKPOINTS}\nstop_time = '1s'"
+OFFLINE_SETTINGS = "unattended = '5m'", "lost_after = '2s'"
+
+
+def kept_offline_rental(project, *, takeover=False):
+    """Take a job's host offline for longer than `lost_after`, and return its kept rental."""
     fake = project.fake
-    job, settings = f"{CHECKPOINTS}\nstop_time = '1s'", ("unattended = '5m'", "lost_after = '2s'")
-    project.write(job, *settings)
+    project.write(OFFLINE_JOB, *OFFLINE_SETTINGS)
     project.up()
     project.until(lambda: "| saved" in project.said(), "the job has a checkpoint")
     project.until(lambda: "running at" in project.said(), "it counts as running")
     [rental] = fake.running()
     fake.offline(rental.id)
-    if then == "takeover":
+    if takeover:
         project.kill()
         project.up()
     project.until(lambda: "It is kept for" in project.said() or rental.ended, "it is noticed")
     listings = len(fake.calls("list"))
     project.until(lambda: len(fake.calls("list")) > listings + 2 or rental.ended, "time passes")
 
-    # then its machine is kept, and the status says for how long and how to end that
     assert not rental.ended
     status = " ".join(project.run("status")[1].split())
     assert re.search(r"although its host is offline\W+at most (59m|1h)", status), status
     assert "`down --abandon-outputs`" in status
+    return rental
 
-    if then == "shortened":
-        project.write(f"{job}\nfetch_timeout = '3s'", *settings)
-        project.run("apply", "--yes")
-        project.until(lambda: project.said().count("| saved") == 2, "it starts anew")
-        assert rental.ended
-        assert project.run("down")[0] == 0
-    elif then == "abandoned":
-        assert project.run("down", "--abandon-outputs")[0] == 0
-    else:
-        # when the host returns, then the job goes on from its checkpoint
-        if then == "new ports":
-            rental.ports[22].close()
-            rental.ports[22] = MappedPort(fake.host, 22, lambda: rental.box)
-        (fake.stop if then == "stopped" else fake.wake)(rental.id)
-        assert project.process.wait(DEADLINE_S) == 0
-        assert saved(project) == ["first", "second"]
+
+@pytest.mark.parametrize("then", ["returns", "takeover", *proofs("new ports", "stopped")])
+def test_a_job_continues_from_its_checkpoint_when_its_offline_vast_host_returns(project, then):
+    fake = project.fake
+    rental = kept_offline_rental(project, takeover=then == "takeover")
+
+    if then == "new ports":
+        rental.ports[22].close()
+        rental.ports[22] = MappedPort(fake.host, 22, lambda: rental.box)
+    (fake.stop if then == "stopped" else fake.wake)(rental.id)
+
+    assert project.process.wait(DEADLINE_S) == 0
+    assert saved(project) == ["first", "second"]
     assert not fake.existing()
+
+
+@pytest.mark.proof
+def test_a_shorter_fetch_timeout_replaces_a_kept_offline_vast_machine(project):
+    rental = kept_offline_rental(project)
+
+    project.write(f"{OFFLINE_JOB}\nfetch_timeout = '3s'", *OFFLINE_SETTINGS)
+    project.run("apply", "--yes")
+
+    project.until(lambda: project.said().count("| saved") == 2, "it starts anew")
+    assert rental.ended
+    assert project.run("down")[0] == 0
+    assert not project.fake.existing()
+
+
+@pytest.mark.proof
+def test_abandoning_outputs_destroys_a_kept_offline_vast_machine(project):
+    kept_offline_rental(project)
+
+    assert project.run("down", "--abandon-outputs")[0] == 0
+
+    assert not project.fake.existing()
 
 
 @pytest.mark.parametrize("fault", ["stopped", "unlisted", "lost key", "offline"])

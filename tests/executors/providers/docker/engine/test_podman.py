@@ -56,15 +56,20 @@ def test_gpus_and_cdi_devices_on_an_old_podman_fail_with_the_version_in_the_erro
 
 @pytest.mark.server
 @with_podman
-def test_podman_refuses_a_missing_mount_source_and_warns_of_ports_on_the_host_network(
-    make, engine, tmp_path, told
-):
+def test_podman_refuses_a_mount_until_its_source_exists(make, engine, tmp_path):
     with pytest.raises(ProviderError, match=f"does not exist: {tmp_path}/data; make it on the"):
         Node(make(mounts=[f"{tmp_path}/data:/data"]))
     assert not (tmp_path / "data").exists() and engine.containers() == []
 
     (tmp_path / "data").mkdir()
-    Node(make(mounts=[f"{tmp_path}/data:/data"], ports=["8080:80"])).start().ready()
+    Node(make(mounts=[f"{tmp_path}/data:/data"])).start().ready()
 
     assert len(engine.containers()) == 1
+
+
+@pytest.mark.server
+@with_podman
+def test_podman_warns_of_ports_on_the_host_network(make, told):
+    Node(make(ports=["8080:80"])).start().ready()
+
     assert [*told.warnings.values()] == ['web: ports has no effect with network = "host"']

@@ -212,14 +212,12 @@ def test_kept_containers_are_listed_and_pruned_at_the_size_limit(make, engine, m
     assert named.startswith(f"{kept['Names'][0][1:]}:/")
 
 
-def test_a_checkpoint_is_restored_only_once_and_a_missing_output_keeps_the_container(
-    make, engine, tmp_path
-):
-    node, outputs = Lives(make()), {"outputs": ("step", "modle")}
+def test_a_checkpoint_is_restored_into_a_container_only_once(make, tmp_path):
+    node, outputs = Lives(make()), {"outputs": ("step",)}
     fetched = str(write(tmp_path / "w-0", {"step": "6"}))
 
     for number in (1, 2):
-        line = f"echo {number} >>step; echo >model"
+        line = f"echo {number} >>step"
         assert (
             node.live(LifeSpec(number, resumes=fetched), line, lifecycle=outputs).end().is_success
         )
@@ -227,6 +225,15 @@ def test_a_checkpoint_is_restored_only_once_and_a_missing_output_keeps_the_conta
     node.destroy()
 
     assert (tmp_path / "out/step").read_text().split() == ["61", "2"]
+
+
+def test_a_mistyped_output_keeps_the_container(make, engine, tmp_path):
+    node, outputs = Lives(make()), {"outputs": ("step", "modle")}
+    assert node.live(1, "echo >step; echo >model", lifecycle=outputs).end().is_success
+
+    node.fetch(tmp_path / "out", *outputs["outputs"])
+    node.destroy()
+
     assert ["-kept-" in one["Names"][0] for one in engine.containers()] == [True]
 
 
