@@ -146,14 +146,25 @@ def test_wait_follows_a_background_run_until_its_jobs_finish_and_its_services_st
     # then only `wait` waits for it
     started = user.json("up -d")
     assert [node["state"] for node in started["nodes"]] == ["setup", "running"]
-    assert started["run"]["unattended"] == 3 * 3600
     assert "0/1 succeeded" in user("ps")
     assert "waiting for task-0" in user("wait --timeout 0", 4)
-    assert "`restart --failed`" in user("up -d --failed", 2)
 
     Path("go").touch()
     assert "1 of 1 job succeeded" in user("wait")
     assert user.json("ps")["runs"] == [] and not user.processes("sleep")
+
+
+def test_unattended_defaults_to_the_time_limit_of_a_long_job(user):
+    write_jobs(user, "sleep 300", f'restart = "never"\ntime_limit = "3h"\n{SERVICE}')
+
+    assert user.json("up -d")["run"]["unattended"] == 3 * 3600
+
+
+def test_up_with_failed_suggests_restart_while_the_run_is_still_up(user):
+    write_jobs(user, "sleep 300", 'restart = "never"')
+    user("up -d")
+
+    assert "`restart --failed`" in user("up -d --failed", 2)
 
 
 def test_apply_on_a_kept_run_deploys_edited_code_and_lists_jobs_that_would_rerun(user):

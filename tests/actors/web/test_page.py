@@ -382,6 +382,17 @@ def test_the_chosen_theme_survives_a_reload(phone_page):
     expect(phone_page.locator("body")).to_have_css("background-color", "rgb(246, 247, 249)")
 
 
+def test_enter_cancels_the_dialog_that_would_end_the_run(page, address):
+    visit(page, address, "sweep")
+
+    press(page, "End run")
+    expect(page.get_by_role("dialog").get_by_role("button", name="Cancel")).to_be_focused()
+    page.keyboard.press("Enter")
+
+    expect(page.get_by_role("button", name="End run")).to_be_focused()
+    assert not [url for url in page.requested if url.endswith("/down")]
+
+
 def test_dashboard_actions_need_confirmation_and_treat_files_as_the_dialog_says(
     page, address, desk
 ):
@@ -397,12 +408,6 @@ def test_dashboard_actions_need_confirmation_and_treat_files_as_the_dialog_says(
     shows("moves-0", "found: []")
     expect(page.locator(".planned")).to_have_text("· waits for its turn (parallel = 2)")
     expect(page.locator(".problem .count")).to_have_text(["1 job failed"])
-
-    press(page, "End run")
-    expect(dialog.get_by_role("button", name="Cancel")).to_be_focused()
-    page.keyboard.press("Enter")
-    expect(page.get_by_role("button", name="End run")).to_be_focused()
-    assert not [url for url in page.requested if url.endswith("/down")]
 
     (desk.folder / "fixed").touch()
     press(page, "Rerun failed jobs")

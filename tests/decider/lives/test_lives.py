@@ -15,8 +15,10 @@ from cluster_reconciler.messages import (
     DesiredNodeShape,
     Drain,
     EndCause,
+    EndpointLookup,
     Fetched,
     Fetching,
+    HostEndpoint,
     LifeEnd,
     NodeLost,
     NodeMissing,
@@ -135,6 +137,19 @@ def test_a_restarting_command_waits_for_the_node_whose_address_it_uses():
     world.settle()
 
     assert world.running["user-0"].boot.env == {"HEAD": "127.0.0.1"}
+
+
+def test_a_command_restarts_on_its_machine_when_an_address_that_it_uses_changes():
+    world = World(group("head"), service("user", env={"HEAD": "address:head-0"}))
+    attempt = world.node("user-0").attempt
+    world.provider.endpoint_delay = timedelta(seconds=1)  # So that the endpoint is looked up.
+    world.provider.script.lookup("head-0").answer(EndpointLookup(HostEndpoint("moved.test")))
+
+    world.lose("head-0")
+    world.run(10)
+
+    assert world.running["user-0"].boot.env == {"HEAD": "moved.test"}
+    assert world.commands("user-0") == [(attempt, "run")] * 2
 
 
 def test_no_machine_is_created_while_an_address_dependency_is_stopped():

@@ -355,6 +355,18 @@ def test_a_stopped_pool_releases_its_machines_and_resumes_from_fetched_outputs()
     assert lives(world)[-1].session.life.resumes == "/results/g-1"
 
 
+def test_a_drain_stops_a_service_only_after_the_pool_task_that_uses_its_address():
+    world = warm(service("db"), sweep(env={"DB": "address:db-0"}))
+    world.slow(world.provider.script.stop("g-0"), 2)
+
+    world.cluster.tell(msg.Drain())
+    world.run(1)
+    assert set(world.running) == {"db-0", "g-0"}
+
+    world.run(2)
+    assert not world.running
+
+
 def test_a_drain_stops_and_fetches_a_pool_task_before_destroying_its_machine():
     world = warm(service("db"), sweep(env={"DB": "address:db-0"}))
     world.provider.world.forget()
@@ -370,8 +382,6 @@ def test_a_drain_stops_and_fetches_a_pool_task_before_destroying_its_machine():
         (FIRST, "destroy_lease"),
     ]
     assert calls[0] == ("g-0", "stop_command") and not world.cluster.state.nodes
-    assert calls.index(("g-0", "stop_command")) < calls.index(("db-0", "stop_command"))
-    print("CALLS", calls)
 
 
 # -- money ----------------------------------------------------------------------------------------

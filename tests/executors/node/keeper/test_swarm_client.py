@@ -128,6 +128,7 @@ def test_swarm_client_uses_the_servers_heartbeat_interval(wire):
 
 def test_swarm_client_truncates_a_long_leave_reason(wire):
     wire.join(heartbeat_s=1000.0)
+    wire.run_until(lambda: wire.client._beat is not None)  # It has read the welcome.
 
     wire.client.leave("\U0001f40d" * 200_000)
 

@@ -55,7 +55,7 @@ def work(node):
 
 
 @pytest.mark.process
-def test_restarts_share_the_folder_and_line_numbers_and_a_repeated_start_runs_nothing(ground):
+def test_restarts_share_the_folder_and_continue_the_line_numbers(ground):
     command = "echo x >> count; wc -l < count; echo file >> app.log; test $(wc -l < count) = 2"
     boot = {"stderr_sources": ("app.log",)}
     first = live(ground, 1, command, **boot)
@@ -70,12 +70,23 @@ def test_restarts_share_the_folder_and_line_numbers_and_a_repeated_start_runs_no
     assert (success.is_success, success.reason) == (True, "exited with code 0")
     assert stop(ground, second, 5).ran == success.ran
     assert sorted(second.lines) == [(Stream.STDERR, 2, "file"), (Stream.STDOUT, 2, "2")]
+    assert (second.directory / "stdout.log").read_text() == "1\n2\n"
+
+
+@pytest.mark.process
+def test_a_repeated_outdated_or_already_stopped_start_runs_nothing(ground):
+    # given that start 3 has succeeded, and that all starts up to 5 were stopped
+    node = live(ground, 3, "echo ran")
+    assert node.wait_end().is_success
+    stop(ground, node, 5)
+
     for number in (0, 1, 3):
-        again = live(ground, number, command, **boot).wait_end()
+        again = live(ground, number, "echo ran").wait_end()
         assert (again.life, again.is_success) == (3, True)
     assert live(ground, 3, "other").wait_end().cause is EndCause.OUTDATED
-    assert live(ground, 5, command, **boot).wait_end().cause is EndCause.STOPPED
-    assert (second.directory / "stdout.log").read_text() == "1\n2\n"
+    assert live(ground, 5, "echo ran").wait_end().cause is EndCause.STOPPED
+
+    assert (node.directory / "stdout.log").read_text() == "ran\n"
 
 
 @pytest.mark.process

@@ -92,17 +92,20 @@ def test_hosts_gc_down_and_up_handle_an_abandoned_host_no_longer_in_the_shape_fi
 
 
 @pytest.mark.server
-def test_gc_forget_drops_an_abandoned_host_and_down_lists_its_kept_outputs(user, lab):
-    host, mend = give_up(user, lab)
+def test_gc_forget_drops_an_abandoned_host(user, lab):
+    give_up(user, lab)
     assert "there are some on h0" in user("gc --forget h9", 2)
-    notes = {file: file.read_bytes() for file in user.folder.glob("state*/*/abandoned/*")}
 
     assert "h0 is forgotten, with w-0" in user(hint_in(user("gc", 1), "gc --forget"))
     assert given_up() == []
 
-    for file, note in notes.items():
-        file.write_bytes(note)
+
+@pytest.mark.server
+def test_down_lists_the_outputs_kept_on_an_abandoned_host_that_has_returned(user, lab):
+    host, mend = give_up(user, lab)
     mend()
     user("up -d")
+
     report = user.json("down")
+
     assert report["kept_outputs"] == [f"h0:{one}" for one in host.home.glob("**/kept/cr-*")] != []

@@ -211,6 +211,9 @@ def test_json_schema_describes_host_tables_hosts_file_and_the_group_hosts_key(ca
     ("given", "said"),
     [
         ({}, "hosts: expected a list"),
+        ({"hosts": "gpu1"}, "^hosts: expected"),
+        ({"hosts": ["-oX=y"]}, "^hosts: expected"),
+        ({"hosts": ["gpu1"], "slots": 0}, "^slots: expected"),
         ({"hosts": [{"host": "a", "slot": 2}]}, "unknown field `slot`"),
         ({"hosts": [SshHost("a", slots=0)]}, "hosts: expected slots from 1"),
         ({"hosts": [SshHost("a", labels="big")]}, "hosts: expected a text, or a table"),
@@ -218,6 +221,6 @@ def test_json_schema_describes_host_tables_hosts_file_and_the_group_hosts_key(ca
         ({"hosts_file": "none"}, "hosts_file: expected a file that exists"),
     ],
 )
-def test_ssh_provider_rejects_invalid_hosts_arguments(given, said):
+def test_ssh_provider_rejects_invalid_hosts_or_slots(given, said):
     with pytest.raises(ValueError, match=said):
         SshProvider(**given)

@@ -170,16 +170,35 @@ def test_an_ssh_command_never_runs_twice_across_takeovers_disconnects_and_reboot
     assert job.start(1, "other").wait_end().cause is EndCause.OUTDATED
     assert job.stop(2).life == 1
     assert job.start(2, line).wait_end().cause is EndCause.STOPPED
-    assert "cannot be read" in job.start(3, line, code="/none.tar.gz").wait_end().reason
+    assert job.run(3, "wc -l < ~/starts") == ["1"]
+    job.destroy()
+    job.provider.close()
+    assert_clean([host])
 
-    line = "until rm ~/end 2>&-; do sleep 0.02; done; wc -l < ~/starts"
-    job.start(4, line).wait_joined()
+
+def test_an_unreadable_snapshot_fails_only_that_start_of_an_ssh_command(lab, provider):
+    lab.host()
+    job = Job(provider())
+
+    assert "cannot be read" in job.start(1, "true", code="/none.tar.gz").wait_end().reason
+
+    assert job.run(2, "echo ran") == ["ran"]
+    job.destroy()
+
+
+def test_an_ssh_command_that_ended_unattended_is_reported_and_not_repeated(lab, provider):
+    host = lab.host()
+    job = Job(provider())
+    line = "echo >> ~/starts; until rm ~/end 2>&-; do sleep 0.02; done; wc -l < ~/starts"
+    job.start(1, line).wait_joined()
     job.provider.close()
     until(lambda: len(host.processes("python")) == 2, "only the keeper is left there")
     (host.home / "end").touch()
     until(lambda: not host.processes(), "it ends")
+
     job.pass_to(provider())
-    heard = job.start(4, line)
+    heard = job.start(1, line)
+
     assert (heard.wait_end().is_success, heard.said) == (True, ["1"])
     job.destroy()
     job.provider.close()

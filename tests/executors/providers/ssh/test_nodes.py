@@ -5,11 +5,10 @@ import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 
 import pytest
 
-from cluster_reconciler import EventKind, ReadyCheck, SshProvider
+from cluster_reconciler import EventKind, ReadyCheck
 from cluster_reconciler.executors.node.directories import NodeDirectories
 from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.ssh.placement import STARTS_MAX
@@ -227,9 +226,3 @@ def test_a_close_without_a_drain_ends_the_nodes(monkeypatch, lab, start):
     cluster.close(drain=False)
 
     until(lambda: not host.processes(), "the node ends")
-
-
-@pytest.mark.parametrize("given", [{"hosts": "gpu1"}, {"hosts": ["-oX=y"]}, {"slots": 0}])
-def test_ssh_provider_rejects_invalid_hosts_or_slots_and_names_the_argument(given):
-    with pytest.raises(ValueError, match=f"^{next(iter(given))}: expected"):
-        closing(SshProvider(**{"hosts": ["gpu1"], **given}))

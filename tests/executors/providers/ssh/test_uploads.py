@@ -138,11 +138,13 @@ def test_a_damaged_snapshot_fails_the_upload_and_the_command_does_not_start(lab,
     host = lab.host()
     saved = code.snapshot(app(tmp_path), tmp_path / "snapshots")
     tree = code.saved_tree(saved)
-    os.truncate(tree.sources[tree.entries[-1].key].path, 5)
+    damaged = tree.sources[tree.entries[-1].key].path
+    os.truncate(damaged, 5)
 
     end = (started := job()).start(1, "touch ~/began", code=saved).wait_end()
 
     assert "cannot be copied" in end.reason
+    assert os.path.basename(damaged) in end.reason
     assert not (host.home / "began").exists()
     started.destroy()
 
@@ -158,7 +160,8 @@ def test_an_upload_too_large_for_the_host_disk_is_refused_before_the_transfer(us
 
 def test_tasks_succeed_when_the_host_disk_has_no_room_for_a_cached_second_copy(user, lab):
     lab.small_host(20)
-    command = f"cmp weights {app(user.folder)}/weights"
+    not_cached = 'test -z "$(find ../../cache -type f -size +1000k)"'
+    command = f"cmp weights {app(user.folder)}/weights && {not_cached}"
     task = {"copy": "app", "command": command, "restart": "never", "count": 2, "parallel": 1}
     write_project(user.folder, lab, {"job": task})
 
