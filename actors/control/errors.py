@@ -17,7 +17,7 @@ class RequestRefused(ControlError):
 
 
 class NotUp(RequestRefused):
-    """There is no run at all, or none of the current project."""
+    """Raised when the current project has no active run, or when there is no run at all."""
 
 
 class NoAnswer(ControlError):
@@ -33,7 +33,7 @@ class NotReady(ControlError):
 
 
 class RunFailed(NotReady):
-    """Not all jobs had succeeded when the jobs or the run ended."""
+    """Raised when a job has failed, or the run has ended before all its jobs succeeded."""
 
 
 class OutOfBudget(RunFailed):
@@ -41,7 +41,9 @@ class OutOfBudget(RunFailed):
 
 
 class BudgetUsedUp(RequestRefused):
-    """The last run already used up this same budget, so nothing is started."""
+    """Raised to refuse a start because the previous run has already spent the same
+    `budget.total`.
+    """
 
 
 class NodeError(ControlError):
@@ -53,7 +55,7 @@ class NodeConnectionLost(NodeError):
 
 
 class CommandFailed(ControlError):
-    """The command of `exec` has not succeeded, or not within its timeout."""
+    """Raised when a command that `Run.exec` ran on a node fails or times out."""
 
     def __init__(self, text: str, result: "ExecResult") -> None:
         super().__init__(text)

@@ -19,7 +19,9 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.messages import ShapeRefused
 
 CLIENTS_MAX = 64
-"""The most clients at once.  One more disconnects the oldest, preferably one without a request."""
+"""The maximum number of clients on a run's control socket.  At the limit, a new client evicts the
+oldest one, preferring those that have not sent a request.
+"""
 TIMEOUT_S = 10.0
 REQUEST_MAX = 1024 * 1024
 

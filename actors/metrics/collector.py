@@ -89,7 +89,9 @@ class MetricsCollector:
         return [Metric(PREFIX + name, text, kind) for name, (kind, text) in METRICS.items()]
 
     def collect(self) -> "list[Metric]":
-        """Return the current metrics of all open clusters, without waiting for their drivers."""
+        """Return the current metrics of all open clusters.  A busy cluster does not block this
+        call.
+        """
         with self._lock:
             self._forget_closed()
             runs = dict(self._runs)

@@ -76,8 +76,10 @@ METRICS: dict[str, tuple[Literal["gauge", "counter", "histogram"], str]] = {
 
 
 REST = 50
-"""How long node counts are cached, as a multiple of the CPU time needed to compute them.  Scrapes
-then cost at most 2 % of a core, and a small cluster's figures are always fresh.
+"""How long the node counts for Prometheus are cached, as a multiple of the CPU time that computing
+them took.
+
+This limits scrapes to 2 % of a core, while a small cluster's counts stay fresh.
 """
 
 WhyStalled = Callable[[ClusterStatus], str | None]
@@ -107,9 +109,10 @@ class CensusTaker:
     """Computes and caches a cluster's node counts for scrapes.  It is thread-safe."""
 
     def __init__(self, assembly: Assembly, why_stalled: WhyStalled | None = None) -> None:
-        """Start with an empty cache.
+        """Start with an empty cache of node counts.
 
-        `why_stalled` reports stalls that the status does not show.
+        `why_stalled` is an extra check for the `stalled` metric: given the cluster's status, it
+        returns why the run is stuck, or None.
         """
         self._assembly, self._why_stalled = assembly, why_stalled
         self._lock = threading.Lock()
@@ -161,7 +164,8 @@ class Value(NamedTuple):
 def values_of(assembly: Assembly, census: Census) -> Iterator[Value]:
     """Yield all metric samples of one cluster.
 
-    Zeros are included, because an alert cannot see the increase of a series that begins at 1.
+    Counters that are still zero are included, because Prometheus would otherwise miss their first
+    increase.
     """
     totals = dict(assembly.driver.totals)
     for name in sorted({*census.groups, *(name for name, _ in totals)}):

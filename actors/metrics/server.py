@@ -76,10 +76,12 @@ class MetricsServer:
 def serve_metrics(
     source: "Cluster | AsyncCluster | MetricsCollector", address: str | int
 ) -> MetricsServer:
-    """Serve `/metrics` at `HOST:PORT`, or at a port of 127.0.0.1.  Port 0 takes a free one.
+    """Serve Prometheus metrics at `address`: either `HOST:PORT`, or a port on 127.0.0.1.  Port 0
+    picks a free one.
 
-    The server of a cluster closes with it; that of a collector needs its `close`.  Raises
-    ValueError, or ClusterError if the address cannot be had or the extra `metrics` is missing.
+    If `source` is a cluster, the server closes when the cluster does.  If it is a collector, call
+    the server's `close` yourself.  Raises ValueError for an invalid argument, and ClusterError if
+    the address is unavailable or the `metrics` extra is not installed.
     """
     parsed = MetricsAddress.parse(address)
     if isinstance(source, MetricsCollector):

@@ -16,15 +16,17 @@ from cluster_reconciler.actors.control.run_dir.projects import declared_name, fu
 from cluster_reconciler.executors.provider import ProviderError
 
 START_S = 3600.0
-"""The seconds for which a generated file without a run is kept, in case that is still starting."""
+"""The seconds to keep a shape file that the `run` subcommand generated but that no run uses yet, in
+case its run is still starting.
+"""
 
 
 @contextmanager
 def command_file(name: str, here: Path, content: str) -> Iterator[Path]:
-    """Write and lock the generated shape file for `run`, and yield its path.
+    """Write and lock the shape file that the `run` subcommand has generated, and yield its path.
 
-    The same name in the same directory gives the same path, so a killed run is continued.  Raises
-    RequestRefused.
+    The path depends only on `name` and `here`, so repeating a killed command resumes its run.
+    Raises RequestRefused.
     """
     try:
         folder = commands_dir() / sha256(ascii((name, str(here))).encode()).hexdigest()[:16]
@@ -73,7 +75,8 @@ def _write(file: Path, content: str) -> None:
 def _refuse_taken(name: str, file: Path, content: str) -> None:
     """Raise RequestRefused if another run or the current project already has this name.
 
-    The lock is not enough, because a background run holds none on its file.
+    Locking the generated shape file cannot detect that, because background runs do not hold that
+    lock.
     """
     is_same = file.exists() and file.read_bytes() == content.encode(errors="replace")
     for folder in run_folders():

@@ -29,17 +29,22 @@ from cluster_reconciler.messages.money import MAX_PRICE, as_price, dollars
 TIME_LIMIT = timedelta(minutes=25)
 """The default time limit in the conformance checks.  A large image may take 20 minutes to load."""
 UNATTENDED_MIN, UNATTENDED_MAX = timedelta(minutes=5), timedelta(minutes=30)
-"""The bounds on `unattended` during the conformance checks.
+"""The bounds on how long a machine outlives the reconciler during provider conformance checks.
 
-The takeover laws need a few minutes, but a leftover machine must not bill for hours.
+The checks that restart the reconciler need a few minutes, but a leftover machine must not be billed
+for hours.
 """
 HEADROOM = 1.25
-"""The factor by which the price limit exceeds current prices, because offers come and go."""
+"""The factor by which the conformance checks' maximum machine price exceeds current prices, so that
+they still find machines if prices rise.
+"""
 _NOT_OF_THE_MACHINE = {"copy", "join_after"}
 
 
 class ConformanceReport(Struct, frozen=True, tag_field="type", tag="conformance"):
-    """The report of `doctor --conformance --json`.  Programs rely on the existing fields."""
+    """The report of `doctor --conformance --json`.  Its fields are a stable interface for
+    scripts.
+    """
 
     file: str
     laws: tuple[Verdict, ...] = ()
@@ -48,7 +53,7 @@ class ConformanceReport(Struct, frozen=True, tag_field="type", tag="conformance"
     stopped: str | None = None
     """The reason why the checks stopped early, if they did."""
     left: tuple[str, ...] = ()
-    """The machines that may still exist."""
+    """The machines that were rented for the conformance checks and may not have been destroyed."""
     error: str | None = None
     faults: tuple[Fault, ...] = ()
     exit_code: int = 0
@@ -67,7 +72,9 @@ class Prepared(Struct, frozen=True):
     def report(
         self, file: str, laws: Sequence[str], verdicts: Sequence[Verdict]
     ) -> ConformanceReport:
-        """Build the report from the verdicts so far, marking the remaining laws as not run."""
+        """Build the conformance report from the results so far.  The checks in `laws` that have no
+        result are marked as not run.
+        """
         spent = self.meter.spent()
         stopped = self.run.stopped
         rest = [Verdict(law, "not run", stopped or "", 0, spent) for law in laws[len(verdicts) :]]

@@ -41,9 +41,10 @@ TICK_S = 0.2
 START_S = 40.0
 """The seconds for which a request waits for the cluster to start."""
 QUEUED_NODES_MAX = 1000
-"""The most queued jobs that one event lists.
+"""The maximum number of job names in one "queued" event.
 
-Jobs share events because a large sweep would otherwise push everything else out of the journal.
+Queued jobs are reported in batches, because one event per job could crowd everything else out of
+the event log.
 """
 
 _Order = protocol.Scale | protocol.Restart | protocol.Rerun | protocol.Stop | protocol.Start
@@ -53,7 +54,8 @@ _OfExec = protocol.Resolve | protocol.Open
 class ControlHandler:
     """Answers control requests, and keeps the run's stored status and journal up to date.
 
-    It is thread-safe.  Only threads that the cluster does not wait for access the disk.
+    It is thread-safe.  Disk access happens on separate threads, so a slow disk does not block the
+    cluster.
     """
 
     def __init__(
@@ -68,20 +70,25 @@ class ControlHandler:
     ) -> None:
         """Create the handler, which calls `down` to begin ending the run.
 
-        `watched` is the file that `--watch` follows.  `RunSettings` describes `is_detached`.
+        `watched` is the file that `--watch` follows.  `is_detached` says whether a `down` command
+        may replace this reconciler if it is stuck.
         """
         self._is_detached = is_detached
         self.unread: set[AttemptIdentity] = set()
-        """The attempts whose final output their provider may still deliver to `take_unread`."""
+        """The node attempts whose last lines of output are missing from the log.  Their provider
+        may still recover those lines when it removes the machine.
+        """
         self._has_read: set[AttemptIdentity] = set()
         self._latest: dict[str | None, ClusterEvent] = {}
-        """The last event of each node that is not gone."""
+        """Maps each existing node to its most recent event."""
         self._abandons = False
         self._phase, self._outcome = phase, outcome
         self._run, self._down, self._watched = run, down, watched and full_name(watched)
         self._journal = Journal(run.folder.path, self._catch_up, self._is_job)
         self._has_jobs: dict[str, bool] = {}
-        """Maps each group that the run has had, up to `_generation`, to whether it is a job."""
+        """A cache of whether each group is a job, by group name.  It includes groups that were
+        removed from the run.
+        """
         self._generation: int | None = None
         self._server: Server | None = None
         self._desired: DesiredShape | None = None
@@ -122,7 +129,7 @@ class ControlHandler:
     def _is_job(self, node: str) -> bool:
         """Return whether the node is a job.
 
-        Unknown nodes count as jobs, which keep more output.
+        An unknown node counts as a job, because more of a job's log is kept.
         """
         desired = self._desired
         if desired and (generation := desired.cluster.internals.generation) != self._generation:
@@ -150,8 +157,8 @@ class ControlHandler:
             self._threads.append(thread)
 
     def leave(self) -> None:
-        """Store a last status and stop serving the cluster, as the reconciler exits without a
-        drain.
+        """Save a final status and stop serving the cluster.  Call this when the reconciler exits
+        but leaves the nodes running.
         """
         self._store_status()
         with self._storing:
@@ -261,10 +268,11 @@ class ControlHandler:
             self._down()
 
     def _is_stuck(self) -> bool:
-        """Return whether the drain keeps failing on rented machines while no fetch is in progress.
+        """Return whether the shutdown keeps failing to remove rented machines, and is not
+        downloading outputs.
 
-        Other machines do not count: a new reconciler would only restart the wait for an unreachable
-        host.
+        If so, a new reconciler may do better.  Unreachable SSH hosts do not count, because a new
+        reconciler would only wait for them again.
         """
         latest = self._latest.copy().values()
         record = self._run.record
@@ -277,7 +285,9 @@ class ControlHandler:
         return is_rented and any(event.kind is EventKind.RETRY for event in latest)
 
     def _give_way(self) -> NoReturn:
-        """Exit at once, so that the client can start a new reconciler to continue the drain."""
+        """Exit this process immediately, so that `down` can start a new reconciler to finish the
+        shutdown.
+        """
         self.note("the reconciler cannot remove the machines, and makes way for a new one")
         self._run.update(error=None, left=(), keeps_trying=False)
         self._run.folder.mark_handed_over()
@@ -436,7 +446,7 @@ class ControlHandler:
 class _QueueEvents:
     """Derives events for queued jobs by comparing each status with the previous one.
 
-    The driver emits no such events, because queued jobs have no attempt.
+    The cluster itself emits no events for a job until it tries to start it.
     """
 
     def __init__(self) -> None:

@@ -73,7 +73,7 @@ def connect(
     progress: Callable[[RunEvent], None] | None = None,
     ended: bool = False,
 ) -> "Run":
-    """Return the run with this name, or the one that the command line would choose here.
+    """Return the run with this name, or by default the run that belongs to the current directory.
 
     `progress` receives events while a call waits.  With `ended`, an ended run is accepted too, for
     its `logs` and `events`.  An ended run with jobs is always accepted, for its results.  Raises
@@ -92,9 +92,10 @@ class Run:
     """Inspects and controls a run on this machine.  It needs no closing, and stays usable when the
     reconciler restarts.
 
-    All methods raise ControlError.  A change waits until all nodes run and jobs have begun, unless
-    `wait=False`.  Without a timeout it leaves nodes in a scheduler's queue to `wait`.  Durations
-    are timedeltas or seconds.
+    All methods raise ControlError.  Methods that change the run wait until all nodes run and jobs
+    have begun, unless `wait=False`.  Unless a timeout is given, they do not wait for nodes that are
+    queued at a scheduler such as Slurm; call `wait()` for those.  Durations are timedeltas or
+    seconds.
     """
 
     def __init__(
@@ -190,9 +191,9 @@ class Run:
     ) -> Iterator[LogLine]:
         """Iterate lazily over the output of these nodes or groups, or of all nodes.
 
-        By default this covers the command's current start; `previous` selects the start before it,
-        and `all` every stored start.  `tail` limits the lines for each node.  `follow` continues
-        until the run ends, and calls `idle` between polls.
+        By default, yield the output since each node's last restart.  `previous` selects the output
+        from before that restart, and `all` everything stored.  `tail` limits the lines for each
+        node.  `follow` continues until the run ends, and calls `idle` between polls.
         """
         if previous and all:
             raise RequestRefused("--all includes the previous output; give one of them, not both")
@@ -264,7 +265,7 @@ class Run:
         follow: bool = False,
         idle: Callable[[], None] = lambda: None,
     ) -> Iterator[RunEvent]:
-        """Iterate over the run's events, including those under earlier reconcilers.
+        """Iterate over the run's events, including those from before a restart of the reconciler.
 
         `steps` adds each step of starting or stopping a node.  The other arguments work as in
         `logs`.
@@ -356,7 +357,9 @@ class Run:
         return self._change(protocol.Rerun(names), wait, timeout)
 
     def stop(self, *names: str, wait: bool = True, timeout: Span | None = None) -> RunStatus:
-        """End these nodes or groups with their machines, until `start`."""
+        """Stop these nodes or groups and destroy their machines.  They stay stopped until `start`
+        is called.
+        """
         return self._change(protocol.Stop(names), wait, timeout)
 
     def start(self, *names: str, wait: bool = True, timeout: Span | None = None) -> RunStatus:
@@ -395,7 +398,9 @@ class Run:
         )
 
     def resume_hosts(self, *names: str) -> HostList:
-        """Take drained or avoided hosts back into use."""
+        """Allow new nodes on these hosts again, after they were drained, declared gone, or skipped
+        because of failures.
+        """
         return hosts.ask(self._run, protocol.MarkHosts(names, None))
 
     # -- inside nodes ------------------------------------------------------------------------------
@@ -512,19 +517,22 @@ class Run:
     # -- waiting ----------------------------------------------------------------------------------
 
     def wait(self, timeout: Span | None = None) -> RunStatus:
-        """Wait until all nodes run, or raise NotReady.  Without a timeout it waits ten minutes,
-        and gives up when a change stalls or a node has failed five times the same way.
+        """Wait until all jobs have ended or, in a run without jobs, until all nodes are running.
 
-        If the run has jobs, wait without a default limit until all have ended, and until the run
-        has if it ends with them.  Raises RunFailed unless all have succeeded, and OutOfBudget if
-        the budget stops the run.
+        With jobs, there is no default timeout, and a run that ends with its jobs is awaited until
+        it has shut down.  Raises RunFailed unless all jobs succeeded, and OutOfBudget if the budget
+        stops the run.
+
+        Without jobs, raises NotReady at the timeout.  If none is given, the wait lasts ten minutes,
+        and ends early if a change stalls or a node fails five times in the same way.
         """
         return waiting.wait(self._run, timeout)
 
     def complete_ending(self) -> RunStatus:
-        """Finish an interrupted teardown, and return the run's results.
+        """Finish an interrupted shutdown of the run, and return its final status.
 
-        The results stay marked as unreported until the caller clears that mark.
+        The results are flagged as not yet shown to the user.  Call `mark_reported` after showing
+        them.
         """
         return teardown.complete_teardown(self._run)
 
@@ -542,9 +550,10 @@ class Run:
     def down(self, timeout: Span | None = None, *, abandon_outputs: bool = False) -> DownReport:
         """End all nodes and the run, and wait until that is done.
 
-        If no reconciler runs, one is started for the teardown.  `timeout` ends only the wait; the
-        default is longer than the drain may take, and is extended while outputs arrive.  With
-        `abandon_outputs`, unfetched outputs are given up.
+        If no reconciler runs, one is started for the shutdown.  `timeout` limits only the wait, not
+        the shutdown.  By default the wait outlasts the run's shutdown timeout, and is extended
+        while outputs are downloading.  With `abandon_outputs`, machines are removed even if their
+        outputs were not fetched.
         """
         self._run.folder.mark_reported()
         return teardown.down(self._run, timeout, abandon_outputs=abandon_outputs)
@@ -563,7 +572,7 @@ def _named(status: RunStatus, names: Sequence[str]) -> tuple[NodeView, ...]:
 def is_step(event: RunEvent) -> bool:
     """Return whether the event is a detail that only `events -v` shows.
 
-    That includes the convergence of a run with jobs, which recurs after every job.
+    In a run with jobs, the "converged" event counts as a detail, because it recurs after every job.
     """
     return event.kind in _STEPS or event.step == Step.CONVERGED_WITH_JOBS
 

@@ -132,7 +132,9 @@ def _own_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
 
 
 def _guests(folders: Sequence[RunFolder]) -> list[RunFolder]:
-    """Return the runs that were started here from a shape file that belongs elsewhere."""
+    """Return the runs that were started in the current directory or project, but from a shape file
+    that belongs to another.
+    """
     guests = []
     for folder in folders:
         origin = folder.origin()
@@ -158,9 +160,9 @@ def _began_after(folder: RunFolder, ended: Sequence[RunFolder]) -> bool:
 
 
 def still_up_here(besides: RunFolder | None = None) -> list[str]:
-    """Return a reminder for each run that is still up and may have been started here.
+    """Return a reminder for each active run that may have been started in the current directory.
 
-    The user may have meant a `down` without a name to end those runs.
+    `down` prints these, in case the user expected it to end those runs too.
     """
     lines = []
     for folder in run_folders():
@@ -177,14 +179,17 @@ def still_up_here(besides: RunFolder | None = None) -> list[str]:
 
 
 def may_have_started_here() -> bool:
-    """Return whether any run is up whose start directory is unknown, and so might be this one."""
+    """Return whether any active run has no recorded start directory, and so might have been started
+    in the current one.
+    """
     return any(_has_unknown_directory(folder.origin()) for folder in run_folders())
 
 
 def _has_unknown_directory(run: Origin) -> bool:
     """Return whether the run's start directory was never stored, as in version 0.2.0.
 
-    A run that was switched to another file has no directory on purpose, and does not count.
+    Return False if the directory was cleared on purpose, when the run was moved to another shape
+    file.
     """
     return not run.directory and run.own_file == run.first_file
 
@@ -197,10 +202,11 @@ def _commands_here(folders: Sequence[RunFolder]) -> list[RunFolder]:
 
 
 def find_run(name: str | None, *, ended: bool = False, results: bool = False) -> RunFolder:
-    """Return the folder of the named run, or of the current directory's run.
+    """Return the folder of the named run, or of the current directory's run.  Raises
+    RequestRefused.
 
-    If no such run is up, `ended` accepts the latest one that has ended.  `results` does the same,
-    but only if that run had jobs or is named by its unique id.  Raises RequestRefused.
+    If no such run is active and `ended` is set, return the latest one that has ended.  `results`
+    allows the same fallback, but only for a run that had jobs or is named by its unique id.
     """
     folders = run_folders()
     matches = candidates(folders, name)
@@ -236,7 +242,10 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
 
 
 def way_to_continue(ended: RunFolder, *, background: bool = True) -> str:
-    """Return advice on continuing a run that ended unfinished, or "" if it has no work to keep."""
+    """Return a hint on resuming this ended run with `up --failed`.
+
+    Return "" if no jobs remain, or if there are no results or checkpoints to resume from.
+    """
     results = ended.results()
     if results is None or not results.run.file or is_superseded(ended):
         return ""
@@ -307,7 +316,8 @@ def id_taken(folder: RunFolder, remedy: str) -> str:
 def end_hint(folder: RunFolder, *, anywhere: bool = False) -> str:
     """Return the commands that remove the run's machines, for use in a message.
 
-    The run of an exited Python program also needs `gc`, because `down` cannot create its providers.
+    If a Python program managed the run and has exited, `gc` is suggested too, because `down` cannot
+    reach that program's providers.
     """
     needs_gc = folder.pid() is None and not folder.origin().own_file
     down = hint(folder, "down", anywhere=anywhere)
@@ -315,9 +325,10 @@ def end_hint(folder: RunFolder, *, anywhere: bool = False) -> str:
 
 
 def hint(folder: RunFolder, verb: str, *words: str, anywhere: bool = False) -> str:
-    """Format a subcommand for this run in backticks, adding `-r` if this directory needs it.
+    """Format a subcommand for this run in backticks, for use in a message.
 
-    With `anywhere`, always add `-r`, because the reader's directory is unknown.
+    `-r NAME` is added unless the current directory already selects the run.  Set `anywhere` to
+    always add it, for a message that may be read in another directory.
     """
     chosen = [] if anywhere else candidates(run_folders(), None)
     if not anywhere and not chosen and is_archived(folder):

@@ -22,12 +22,14 @@ from cluster_reconciler.executors.node.trees.listing import BadStream, Changed
 from cluster_reconciler.executors.node.trees.stream import BEAT
 
 SMALL_BYTES_MAX = 128 * 1024
-"""The size up to which a copy shares the node's main connection.
+"""The largest file copy, in bytes, that uses the existing connection to the node.
 
-Sharing saves a login, but delays heartbeats.
+Larger copies open their own connection, so that they do not delay the node's heartbeats.
 """
 RECONNECT_S, RETRY_S = 60.0, 1.0
-"""The seconds for which a disconnected copy is retried without progress, and between retries."""
+"""The retry timing for a file copy that has lost its connection, in seconds: how long to keep
+trying without progress, and the pause between tries.
+"""
 CHANGES_MAX = 3
 BEAT_S = 1.0
 
@@ -35,7 +37,9 @@ Open = Callable[[Sync], AbstractContextManager[Visit]]
 
 
 class _Large(Exception):
-    """The copy is too large for the shared connection, and must restart on its own one."""
+    """Raised when a file copy proves too large for the node's shared connection, so that it
+    restarts on a dedicated one.
+    """
 
 
 @contextmanager
@@ -60,8 +64,8 @@ def _beating(session: Visit) -> Iterator[None]:
 class NodeCopy:
     """Copies files to or from one node, sending only what the target lacks.
 
-    The target's files are the only state.  So the copy simply restarts when it turns out to be
-    large, when the connection breaks, or when a file changes.
+    Starting over is therefore cheap.  The copy does so if the connection breaks, if a source file
+    changes, or if it is large enough to need its own connection.
     """
 
     def __init__(
@@ -76,8 +80,8 @@ class NodeCopy:
     def run(self, opened: Open, may_retry: Callable[[], bool]) -> CopyResult | None:
         """Carry out the copy, with retries, and return its result.  Raises ControlError.
 
-        Returns None if the caller must use a tar stream instead, as with Docker, plug-ins and the
-        reconcilers of earlier releases.
+        Return None if incremental copying is not supported, as with Docker, plug-ins and older
+        reconcilers.  The caller must then send a tar stream instead.
         """
         copy, changes, most, until = self._copy, 0, -1, 0.0
         while True:

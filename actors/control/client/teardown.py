@@ -22,7 +22,9 @@ from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.uncoded import names_silent_host
 
 FETCH_S = 60.0
-"""The seconds that a drain may continue after a fetch progresses or a machine is removed."""
+"""The extra seconds that a run's shutdown is allowed each time it makes progress, by downloading
+outputs or removing a machine.
+"""
 _NO_RECORD = "the record of its end could not be kept; `gc FILE` looks for machines"
 _NO_PROVIDERS = "only its Python program can ask its providers; `gc` looks for machines"
 
@@ -36,8 +38,8 @@ def down(
 ) -> DownReport:
     """End the run and wait for the teardown, as `Run.down` describes.
 
-    With `replaces`, a reconciler whose drain is stuck is replaced by one with this process's
-    environment, which may have the missing credentials.
+    With `replaces`, a reconciler that keeps failing to remove machines is restarted with this
+    process's environment, which may hold the credentials that it lacks.
     """
     folder = run.folder
     record = run.folder.record()
@@ -161,9 +163,10 @@ def _report_of_end(run: Connection, ended: RunFolder) -> DownReport:
 
 
 def _refuse_to_forget_outputs(run: Connection) -> None:
-    """Raise RequestRefused if a node of an exited Python program may hold unfetched outputs.
+    """Raise RequestRefused if the run's nodes may hold outputs that were never fetched.
 
-    Once the run is forgotten, `gc` removes its machines without fetching anything.
+    This protects a run whose managing Python program has exited.  After `down`, `gc` would remove
+    its machines without fetching anything.
     """
     status = run.folder.last_status()
     groups = {group.group for group in status.groups if group.outputs_to}
@@ -176,9 +179,9 @@ def _refuse_to_forget_outputs(run: Connection) -> None:
 
 
 def _forget(run: Connection) -> DownReport:
-    """Archive the run of an exited Python program, and report the machines that it has left.
+    """Archive a run whose managing Python program has exited, and report its remaining machines.
 
-    They cannot be removed here, because only that program can create its providers.
+    The machines are not removed, because only that program knows how to reach their providers.
     """
     folder = run.folder
     nodes = (node for node in folder.last_status().nodes if node.state != "stopped")
@@ -214,9 +217,9 @@ def _ask_to_end(run: Connection, request: protocol.Down) -> bool:
 
 
 def complete_teardown(run: Connection, timeout: timedelta | None = None) -> RunStatus:
-    """Finish an interrupted teardown, and return the run's results.
+    """Finish an interrupted shutdown of the run, and return its final status.
 
-    The results stay marked as unreported until the caller clears that mark.
+    The results are flagged as not yet shown to the user.  Call `mark_reported` after showing them.
     """
     run.folder.mark_unreported()
     report = down(run, timeout, abandon_outputs=False)
@@ -229,7 +232,9 @@ def complete_teardown(run: Connection, timeout: timedelta | None = None) -> RunS
 
 
 def way_out(folder: RunFolder) -> str:
-    """Return advice for when a drain has left machines that may hold outputs."""
+    """Return advice for a shutdown that has left machines behind: how to retry, and how to remove
+    the machines without fetching their outputs.
+    """
     again = hint(folder, "down")
     abandon = hint(folder, "down --abandon-outputs")
     first = keeps_trying(folder) or f"{again} tries again"
@@ -237,7 +242,9 @@ def way_out(folder: RunFolder) -> str:
 
 
 def keeps_trying(folder: RunFolder) -> str:
-    """Return advice if the reconciler is still retrying a failed drain, or else ""."""
+    """Return advice for the user if the reconciler is still trying to remove machines after a
+    failed shutdown, or else "".
+    """
     pid = folder.pid()
     record = folder.record()
     if not (pid and record and record.keeps_trying):

@@ -37,13 +37,19 @@ from cluster_reconciler.messages.codes import AT_SCHEDULER, CORDONED, WaitKind
 KEPT_NAMED_MAX = 5
 WAIT = timedelta(minutes=10)
 BRIEF = timedelta(seconds=1)
-"""The timeout up to which a wait prints no warnings, because its caller polls and reports them."""
+"""A wait for nodes with this timeout or less prints no warnings.  Such short waits come from
+polling callers, which report the warnings themselves.
+"""
 QUEUE_S = 10.0
-"""The seconds for which a change watches queued nodes, to catch a quick start or a refusal."""
+"""How many seconds a command such as `scale` waits for nodes in a scheduler's queue before it
+returns, in case they start or are rejected quickly.
+"""
 
 
 def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
-    """Wait until all jobs have ended, or without jobs until all nodes run.  See `Run.wait`."""
+    """Wait until all jobs have ended or, if the run has no jobs, until all nodes run.  See
+    `Run.wait`.
+    """
     limit = None if timeout is None else duration("timeout", timeout)
     news = run.news()
     began = time.monotonic()
@@ -72,7 +78,9 @@ def successful(results: RunStatus) -> RunStatus:
 
 
 def remains_of(results: RunStatus) -> list[str]:
-    """Return lines about the outputs that an ended run left behind, and what it could not check."""
+    """Return messages about an ended run's unfetched outputs, and about the hosts or providers that
+    could not be checked for leftover machines.
+    """
     record = RunFolder(Path(results.run.folder)).record() if results.run.state == "ended" else None
     if record is None:
         return []
@@ -83,7 +91,7 @@ def remains_of(results: RunStatus) -> list[str]:
 def kept_lines(folders: Sequence[str]) -> list[str]:
     """Return lines that tell the user which folders hold unfetched outputs.
 
-    Many folders share one line, because a sweep may leave a hundred on each machine.
+    A long list of folders is summarized in a single line.
     """
     if len(folders) > KEPT_NAMED_MAX:
         where = f"{len(folders)} folders: {some(folders, KEPT_NAMED_MAX)}"
@@ -218,9 +226,9 @@ def _waits_only_for_queues(status: RunStatus) -> bool:
 
 
 def _waits_for_cordoned_hosts(status: RunStatus) -> set[str]:
-    """Return a warning for each group that waits for cordoned hosts.
+    """Return a warning for each group that cannot start because its hosts were taken out of use.
 
-    A user cordoned those hosts, perhaps long ago, and can put them back into use.
+    The user may have forgotten about draining those hosts, and can resume them.
     """
     first = {n.group: n.waits_for for n in reversed(status.nodes) if n.wait_kind in CORDONED}
     return {f"group {group} waits for {reason}" for group, reason in first.items()}
@@ -233,9 +241,10 @@ def _warn(run: Connection, texts: set[str], timeout: timedelta | None) -> set[st
 
 
 def _has_own_limit(node: NodeView) -> bool:
-    """Return whether the node is in a setup, fetch or queue, where the default timeout is paused.
+    """Return whether the node is running its setup, fetching outputs, or queued at a scheduler.
 
-    These may take far longer than a start.
+    These steps can be very slow, so they do not count against the default timeout for starting
+    nodes.
     """
     if node.wait_kind in AT_SCHEDULER:
         return True

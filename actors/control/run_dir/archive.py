@@ -21,7 +21,9 @@ from cluster_reconciler.executors.provider import ProviderError
 KEPT_FOR = timedelta(days=7)
 RUNS_MAX = 50
 BYTES_MAX = 512 * 1024 * 1024
-"""The size limit for all ended runs together.  The oldest go first; the latest always stays."""
+"""The disk space limit for the archive of ended runs.  Above it, the oldest runs are deleted, but
+never the latest one.
+"""
 
 _KEPT = {
     "output",
@@ -102,9 +104,9 @@ def is_superseded(folder: RunFolder) -> bool:
 
 
 def _unexpired(root: Path) -> list[Path]:
-    """Return the archived folders that have not expired, latest first, and delete the others.
+    """Return the archived run folders that have not expired, latest first, and delete the others.
 
-    Readers do the cleanup because no background process exists for it.
+    The cleanup happens here because there is no background process to do it.
     """
     kept = []
     oldest = (time.time() - KEPT_FOR.total_seconds()) * 1e9

@@ -23,14 +23,16 @@ from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 CLOSED_S = 7 * 24 * 3600
 LAPTOP_RUN_IDS: set[int] = set()
-"""The ids of the runs that the connected laptop manages itself.  Used only on a controller."""
+"""The ids of the runs that are managed on the connected user's own machine.  This is filled only on
+a controller host, so that `gc` there leaves those runs alone.
+"""
 MIRROR_LOCKS = ExitStack()
 """The locks that keep a controller's copy of the project unchanged until the reconciler reads it.
 """
 
 
 class Controlled(Struct, frozen=True):
-    """The local record of a run on a controller.
+    """The record that the user's machine keeps of a run that it started on a controller host.
 
     It holds what later subcommands need, so that they do not have to read the shape file.
     """
@@ -41,25 +43,33 @@ class Controlled(Struct, frozen=True):
     """The path of the shape file, or empty if the `run` subcommand started the run."""
     directory: str = ""
     names: tuple[str, ...] = ()
-    """The run names that the file has had, latest first.  A changed name starts another run."""
+    """Every run name that this shape file has used, latest first.  Changing the name in the file
+    starts a separate run.
+    """
     run_ids: tuple[int, ...] = ()
-    """The run ids as computed on this machine.  They match the controller's if `owner` is set."""
+    """The run's numeric ids, as computed on the user's machine.  The controller host computes the
+    same ids if the shape file sets `owner`.
+    """
     outputs: tuple[str, ...] = ()
     variables: tuple[str, ...] = ()
     secret_files: dict[str, str] = {}
-    """Maps each secret file to its path as written in the shape file (empty if that is relative).
+    """Maps the local path of each secret file to the path as the shape file spells it, such as
+    `~/key`.  The value is empty if the shape file uses a relative path.
     """
     extras: tuple[str, ...] = ("dashboard", "metrics")
     plug_ins: tuple[str, ...] = ()
     clouds: tuple[str, ...] = ()
     applied: tuple[str, ...] = ()
-    """The shape files that the user has applied.  The controller may ask only for these."""
+    """The paths of the shape files that the user has applied to this run.  For safety, no other
+    local file is loaded at the controller host's request.
+    """
     host_id: str = ""
-    """The id of the controller's state directory, to detect a host name that now leads elsewhere.
+    """The random id that the controller reported when the run started.  A different id later means
+    that the host name now points to another machine or account.
     """
     is_open: bool = False
     saved_at: float = 0.0
-    """The time at which the record was opened or closed, in seconds since the epoch."""
+    """The Unix time at which the run was recorded as started, or later as finished."""
 
     @property
     def path(self) -> Path:
@@ -93,7 +103,8 @@ class Controlled(Struct, frozen=True):
 
     @contextmanager
     def starting(self, host_id: str) -> Iterator[None]:
-        """Save the record as open, and keep other commands from closing it during the block.
+        """Record the run as active, and keep other commands from marking it finished during the
+        block.
 
         Raises OSError, and RequestRefused if the run was started on another controller first.
         """
@@ -106,10 +117,11 @@ class Controlled(Struct, frozen=True):
             yield
 
     def close_if(self, is_over: Callable[["Controlled"], bool]) -> None:
-        """Close the record if `is_over` is true for its currently stored version.
+        """Reload this run's record from disk, and mark it finished if `is_over` returns true for
+        it.
 
-        A lock keeps starts from overlapping the check.  Nothing happens while a start is in
-        progress.
+        Nothing happens while another command is starting the run, and no start can begin during the
+        check.
         """
         lock = locked(self.path.with_suffix(".lock"), fcntl.LOCK_EX | fcntl.LOCK_NB)
         with suppress(OSError), lock:
@@ -142,7 +154,11 @@ def controlled_runs() -> list[Controlled]:
 
 
 def is_kept_elsewhere(run_id: int) -> bool:
-    """Return whether this run id may be in use on a controller, or on a controller's laptop."""
+    """Return whether another machine may be managing a run with this id.
+
+    That is a controller host or, if this process runs on a controller, the connected user's
+    machine.
+    """
     return run_id in LAPTOP_RUN_IDS or any(
         run_id in r.run_ids for r in controlled_runs() if r.is_open
     )

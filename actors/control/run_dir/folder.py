@@ -46,18 +46,22 @@ from cluster_reconciler.messages.codes import WaitKind
 VERSION = 3
 """The latest format version of `run.json`.
 
-From version 2 on, the record is wrapped in a placeholder: see `_with_placeholder`.  Version 3 adds
-`finishes_jobs`, without which an earlier release would stop the jobs that it takes over.
+Version 2 wraps the record so that release 0.2.0 leaves the run alone; see `_with_placeholder`.
+Version 3 adds `finishes_jobs`, which older releases must not ignore, since they would stop running
+jobs.
 """
 ENDED_RUNS = "ended-runs"
 """The name of the archive folder, next to `runs`, to which a run moves when it ends."""
 HANDOVER_S = 15.0
 SILENT_S = 120.0
-"""The seconds after which a reconciler on another host counts as dead if its lock is untouched."""
+"""A reconciler on another host is presumed dead once it has not updated the run's lock file for
+this many seconds.
+"""
 _PID_BYTES = 20
-"""The length of the pid field that starts the lock file, which is all that earlier releases read.
+"""The width of the pid field at the start of a run's lock file.
 
-The holder's pid, host and boot id follow.
+Older releases read only this field.  It is followed by the lock holder's pid again, its host name
+and its boot id.
 """
 
 
@@ -84,15 +88,16 @@ class RunRecord(Struct, frozen=True):
     unattended: float
     started_at: datetime
     places: tuple[str, ...]
-    """The provider locations of the run's machines.  Runs with the same number are different runs
-    if they share no location.
+    """The locations at which providers create the run's machines.  Two runs with the same run id
+    are treated as separate runs if they have no location in common.
     """
     files: dict[str, Any]
-    """The parsed contents of `file` and `first_file` when they were applied, by path."""
+    """The parsed contents of the run's first and latest shape files as they were applied, by path.
+    """
     providers: dict[str, Any]
     """The settings of the providers that hold the run's machines."""
     environment: dict[str, str] = {}
-    """The variables that choose the Docker engine."""
+    """The environment variables, such as `DOCKER_HOST`, that select the run's Docker engine."""
     drain_seconds: float = 120.0
     left: tuple[str, ...] = ()
     error: str | None = None
@@ -100,15 +105,21 @@ class RunRecord(Struct, frozen=True):
     directory: str = ""
     """The directory in which the run was started."""
     owner: str = ""
-    """The shape file whose project owns the run.  If empty (version 0.2.0), `first_file` applies.
+    """The path of the shape file that the run belongs to.  It is empty in records from version
+    0.2.0, where `first_file` is used instead.
     """
     typed: str = ""
-    """The path of `owner` as the user typed it, with links that may later point to a newer version.
+    """The path of the run's shape file with symbolic links left unresolved, so that the run is
+    still found after a link is pointed at a newer copy of the project.
     """
     inode: int = 0
-    """The inode of the directory that contains the `owner` file."""
+    """The inode of the directory that holds the run's shape file, used to detect that the directory
+    was replaced.
+    """
     program: str = ""
-    """The store path, or else the directory, of the Python program that manages the run, if any."""
+    """Identifies the Python program that manages the run, by the path of its state file or else by
+    its directory.  It is empty for a run started from the command line.
+    """
     keep: bool = False
     """Whether the run stays up after its jobs have ended."""
     is_command: bool = False
@@ -116,19 +127,26 @@ class RunRecord(Struct, frozen=True):
     keeps_trying: bool = False
     """Whether the reconciler keeps trying to remove the machines listed in `left`."""
     is_detached: bool = False
-    """Whether a later `down` may replace the reconciler that is retrying a failed drain."""
+    """Whether the reconciler was launched in the background by a command such as `up -d`.  If so,
+    `down` may restart it when it keeps failing to remove machines.
+    """
     machines_last: float | None = None
     """The seconds after which the run's machines destroy themselves without a reconciler."""
     unchecked: tuple[Unchecked, ...] = (_NOT_RECORDED,)
-    """The hosts and services that the drain could not check for leftover machines."""
+    """The hosts and providers that could not be checked for leftover machines when the run ended.
+    """
     kept_outputs: tuple[str, ...] = ()
     """The working folders whose outputs were never fetched, each as HOST:PATH."""
     outputs_last: float | None = None
-    """The seconds from the end of the `unattended` time until the first pod's outputs are lost."""
+    """The shortest time, in seconds, for which a Kubernetes pod of the run keeps its unfetched
+    outputs after its command is stopped for lack of a reconciler.
+    """
     finishes_jobs: bool = False
-    """Whether the shape has `unattended = "finish"`.  If so, `unattended` does not limit jobs."""
+    """Whether jobs run to completion even without a reconciler (`unattended = "finish"`)."""
     commands: tuple[str, ...] = ()
-    """Each group's command, with secrets masked.  These stay when archiving clears `files`."""
+    """Each group's command, with secrets masked.  These are stored separately because the shape
+    file's contents are erased when the run is archived.
+    """
 
     @property
     def leaves_nodes(self) -> bool:
@@ -137,11 +155,12 @@ class RunRecord(Struct, frozen=True):
 
 
 def _with_placeholder(record: RunRecord) -> dict[str, object]:
-    """Wrap the record in a version 1 placeholder that keeps release 0.2.0 from touching the run.
+    """Nest the run's record inside a dummy record of format version 1, so that release 0.2.0 leaves
+    the run alone.
 
-    That release would set a newer store aside and destroy machines with unfetched outputs, and its
-    `up` overwrites a record of a higher version.  The placeholder shows a background run with
-    another name and no file, which its `up`, `down` and `gc` all leave alone.
+    That release cannot read newer formats: it would overwrite the record, discard the run's state,
+    and destroy machines with unfetched outputs.  The dummy describes a background run with another
+    name and no shape file, which its `up`, `down` and `gc` ignore.
     """
     cover = RunRecord(
         1,
@@ -160,8 +179,9 @@ def _with_placeholder(record: RunRecord) -> dict[str, object]:
 
 
 class Origin(Struct, frozen=True):
-    """The fields of `run.json` that say which project owns the run, readable in newer
-    formats too.
+    """The fields of `run.json` that say which project owns the run.
+
+    They can be read even if a newer release wrote the file.
     """
 
     name: str = ""
@@ -180,9 +200,7 @@ class Origin(Struct, frozen=True):
 
     @property
     def is_displaced(self) -> bool:
-        """Return whether a project with another name now occupies the path of this run's
-        project.
-        """
+        """Return whether the run's project directory has been replaced by a different project."""
         file = Path(self.own_file)
         is_new = bool(self.inode) and inode_of(file.parent) not in {0, self.inode}
         return is_new and declared_name(file) != self.name
@@ -238,7 +256,8 @@ class _Holder(Struct, frozen=True):
         return f"{first}{self.pid}\n{self.host}\n{self.boot}\n".encode(errors="replace")
 
     def may_be_unseen(self, descriptor: int) -> bool:
-        """Return whether the holder may be alive on another host although the lock looks free.
+        """Return whether the process named in the lock file may be alive on another host, although
+        the lock looks free.
 
         On some shared file systems, a lock is visible only on the host that took it.
         """
@@ -354,12 +373,17 @@ class RunFolder:
         self._touch("down")
 
     def is_hurried(self) -> bool:
-        """Return whether a new start is waiting, so the teardown should skip unreachable hosts."""
+        """Return whether an `up` command is waiting for this run to shut down.  If so, the shutdown
+        does not wait for unreachable hosts.
+        """
         return os.path.exists(self.path / "hurry")
 
     @contextmanager
     def hurried(self) -> Iterator[None]:
-        """Signal, during the block, that a new start is waiting for this run's teardown."""
+        """Ask this run's shutdown not to wait for unreachable hosts, for the duration of the block.
+
+        An `up` command uses this while it waits to start the next run.
+        """
         self._touch("hurry")
         try:
             yield
@@ -381,11 +405,15 @@ class RunFolder:
         return os.path.exists(self.path / "untold")
 
     def mark_unreported(self) -> None:
-        """Mark the run's results as not yet reported.  The marker is archived with them."""
+        """Record that the user has not seen the run's results yet.  This is kept when the run is
+        archived.
+        """
         self._touch("untold")
 
     def mark_reported(self) -> None:
-        """Mark the run's results as reported, so that the next start runs all jobs again."""
+        """Record that the user has seen the run's results, so that the next `up` runs the jobs
+        again instead of showing those results.
+        """
         self._unlink("untold")
 
     def is_continuation(self) -> bool:
@@ -455,13 +483,16 @@ class RunFolder:
         )
 
     def stored_spend(self) -> SpendView | None:
-        """Return the spend according to the store, whether or not a reconciler runs."""
+        """Return the run's estimated spending from its state file, without asking the
+        reconciler.
+        """
         return self.info().spend or stored_spend(self.store, None, 0.0)
 
     def results(self, *, finds_outputs: bool = True) -> RunStatus | None:
-        """Return the final status of a run with jobs or outputs, or None before it begins to end.
+        """Return the run's stored final status, or None if there is none.
 
-        With `finds_outputs`, also locate the outputs that a later run has moved, which is slow.
+        A run with jobs or outputs stores it when it begins to shut down.  With `finds_outputs`,
+        update the paths of outputs that a later run has moved, which is slow.
         """
         if (status := self._status_in("results.json")) is None:
             return None

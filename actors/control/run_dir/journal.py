@@ -43,15 +43,17 @@ EVENTS_PART = 1024 * 1024
 OUTPUT_PART = KEPT_BYTES
 """The size at which a service's output file is rotated, counted in bytes that the node printed."""
 FREE_MIN = 1024**3
-"""The free disk space below which little job output is kept, to leave room for the run's store.
+"""If fewer bytes than this are free on disk, less of each job's log is kept, so that the run's
+state can still be saved.
 
 On a small disk, the threshold is a tenth of its size.
 """
 LIVES_PART = 64 * 1024
 ATTEMPTS_MAX, JOB_ATTEMPTS_MAX = 3, 20
-"""The number of attempts whose output is kept, for a service and for a job.
+"""How many of a node's latest attempts (one for each machine it has had) keep their logs: the limit
+for a service, and the limit for a job.
 
-Jobs keep more, because a job that continues on a new machine is still the same work.
+Jobs keep more, because their attempts together form the log of one piece of work.
 """
 REMOVED_MAX = 100
 """The number of removed nodes whose output is kept."""
@@ -74,21 +76,24 @@ class _OutputRecord(Struct, frozen=True, array_like=True):
     attempt: int
     is_error: bool
     numbers: tuple[int, int]
-    """The latest line numbers of stdout and stderr.
+    """The line numbers that stdout and stderr have reached at the end of this block of output.
 
-    Both are stored because rotation may remove the last line of the quieter stream.
+    Every block stores both, so that neither count is lost when old log files are deleted.
     """
     text: str
     count: int | None = None
-    """The number of lines in the block.  It is 0 for a single unnumbered line, and None for a
-    single line or note that version 0.2.0 stored.
+    """The number of output lines in this block.
+
+    Two special values each stand for a single line: 0 if the line has no line number, and None if
+    version 0.2.0 stored it.
     """
 
 
 class _Limit(Struct, frozen=True):
-    """The limits on a node's stored output.
+    """The log rotation settings for one node's output.
 
-    For each of the latest `attempts`, the first `first_parts` files and the last two are kept.
+    Logs are kept for the node's latest `attempts` attempts.  Of each attempt's log files, the first
+    `first_parts` and the last two are kept.
     """
 
     part_size: int
@@ -101,7 +106,11 @@ class _Limit(Struct, frozen=True):
 
 
 class _Restart(Struct, frozen=True, array_like=True):
-    """The time at which a command restarted on its machine.  Later lines belong to `life`."""
+    """Records when a node's command restarted on the same machine, so that its log can be split
+    there.
+
+    `life` counts the restarts on that machine so far.
+    """
 
     attempt: int
     at: datetime
@@ -175,9 +184,9 @@ class _Position(Struct):
     """Tracks how much of an attempt's output has been stored."""
 
     earlier: tuple[int, int] = (0, 0)
-    """The last stdout and stderr line numbers that an earlier reconciler stored.
+    """The last stdout and stderr line numbers that a previous reconciler wrote to the log.
 
-    A takeover receives those lines again, and skips them.
+    A new reconciler receives those lines from the node again, and skips them.
     """
     numbers: tuple[int, int] = (0, 0)
     part: int = 0
@@ -216,9 +225,10 @@ class Journal:
         catch_up: Callable[[], None] = lambda: None,
         is_job: Callable[[str], bool] = lambda _node: False,
     ) -> None:
-        """Create a journal.
+        """Create a journal that writes to the run's `folder`.
 
-        `flush` calls `catch_up`, which must add any events still in transit.
+        `catch_up` is called on each flush, and must `add` any events that have happened but are not
+        added yet.
         """
         self._is_job = is_job
         self.fault: str | None = None
@@ -231,12 +241,14 @@ class Journal:
         self._lost_events = 0
         self._positions: dict[str, dict[int, _Position]] = {}
         self._lives: dict[str, tuple[int, int]] = {}
-        """Maps each node that has restarted on its machine to its attempt and latest life."""
+        """Maps each node whose command has restarted on the same machine to its attempt number and
+        the number of restarts in that attempt.
+        """
 
     def add(self, event: RunEvent) -> None:
-        """Buffer an event other than output.
+        """Buffer an event until the next `flush`, or until the buffer is full.
 
-        It is written by `flush`, or when the buffer is full.
+        Use `add_output` for lines that a node has printed.
         """
         text, details = (_writable(_cut(part, TEXT_MAX)) for part in (event.text, event.details))
         with self._lock:
@@ -261,8 +273,8 @@ class Journal:
     def flush(self) -> None:
         """Write the buffered events and output to disk.
 
-        A restart is written before the lines that follow it, or a reader would assign them to the
-        earlier start.
+        Restart events are written first, so that a concurrent reader does not attribute new output
+        to the time before the restart.
         """
         with self._flushing:
             with self._lock:
@@ -403,7 +415,9 @@ class OutputReader:
         return sorted({attempt for attempt, _ in parts(output_folder(self.folder, node))})
 
     def starts(self, node: str) -> list[tuple[int, int]]:
-        """Return the attempt and life of each start of the node's command, oldest first."""
+        """Return an (attempt, restart number) pair for each start of the node's command, oldest
+        first.
+        """
         restarts = self._restarts_of(node)
         return [
             (attempt, life)
@@ -422,7 +436,11 @@ class OutputReader:
         return known
 
     def begin_at(self, node: str, attempt: int) -> None:
-        """Start at this attempt instead of at the latest three.  Call it before the first read."""
+        """Read the node's output from this attempt onward, instead of only its latest three
+        attempts.
+
+        Call it before the first read.
+        """
         self._cursors[node] = Cursor(output_folder(self.folder, node), _OutputRecord, attempt)
 
     def read(self, node: str) -> list[LogLine]:
@@ -472,7 +490,7 @@ class OutputReader:
 def _as_drawn_last(lines: Iterable[LogLine]) -> Iterator[LogLine]:
     """Yield the lines, keeping only the latest state of each progress bar.
 
-    An unfinished bar comes after the other lines from the same start of the command.
+    A bar that is still being redrawn is held back until the lines end or the command restarts.
     """
     bars: dict[str, LogLine] = {}
     start = None

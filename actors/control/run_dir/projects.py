@@ -41,9 +41,10 @@ def project_of(directory: Path | None) -> Path | None:
 
 
 def changes_hands(owner: Path, file: Path) -> bool:
-    """Return whether applying `file` transfers the run away from the shape file `owner`.
+    """Return whether applying the shape file `file` moves the run to another project than that of
+    its current shape file, `owner`.
 
-    A project keeps its run when it applies a file that is part of no project.
+    If `file` is in no project, a run that belongs to a project stays there.
     """
     old = project_of(owner.parent)
     new = project_of(file.parent)
@@ -53,7 +54,10 @@ def changes_hands(owner: Path, file: Path) -> bool:
 
 
 def inode_of(directory: Path) -> int:
-    """Return the directory's inode, or 0 if it is missing.  It reveals a replaced directory."""
+    """Return the directory's inode, or 0 if the directory is missing.
+
+    Callers compare inodes to detect that a directory was replaced.
+    """
     try:
         return directory.stat().st_ino
     except OSError:

@@ -17,7 +17,10 @@ from cluster_reconciler.messages import Fetched, LogicalNodeId
 
 
 def with_result(view: NodeView, node: ManagedNode, result: Result, versions: Versions) -> NodeView:
-    """Return the job's view with this result and the details of its last life; keep its `state`."""
+    """Return a copy of the job's status with its result, exit code, duration and outputs filled in.
+
+    The `state` field is left unchanged.
+    """
     life = node.life
     assert life is not None, f"{view.node} has a result"
     missing = life.fetch.missing if type(life.fetch) is Fetched else ()
@@ -40,10 +43,11 @@ def with_result(view: NodeView, node: ManagedNode, result: Result, versions: Ver
 
 
 def with_stored_results(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
-    """Update the node views with the job results in the store, for a run without a reconciler.
+    """Update the nodes' statuses with the job results in the run's state file, `store`.
 
-    The last status may be many seconds older than the store.  A new result counts only once the
-    job's machine is gone, because until then its outputs may be unfetched.
+    This is for a run without a reconciler, whose last saved status may be older than that file.  A
+    new result is shown only once the job's machine is gone, because until then its outputs may be
+    unfetched.
     """
     stored = None
     with suppress(StoreRefused):

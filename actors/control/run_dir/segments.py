@@ -21,7 +21,9 @@ PIECE_BYTES = 32 * 1024
 
 
 def parts(folder: Path) -> list[tuple[int, int]]:
-    """Return the series and part number of each file in the folder, oldest first."""
+    """List the folder's rotated log files, which are named `SERIES.PART`, as pairs of those two
+    numbers, oldest first.
+    """
     try:
         names = [name.partition(".") for name in os.listdir(folder)]
     except OSError:
@@ -30,9 +32,8 @@ def parts(folder: Path) -> list[tuple[int, int]]:
 
 
 def append(folder: Path, series: int, lines: list[bytes], size: int) -> None:
-    """Append lines to a series, starting a new file whenever one reaches `size`.
-
-    Raises OSError.
+    """Append lines to the rotated log with the number `series`, starting a new file whenever one
+    reaches `size` bytes.  Raises OSError.
     """
     part = max((part for file_series, part in parts(folder) if file_series == series), default=0)
     free, left = size, lines[::-1]
@@ -55,9 +56,10 @@ def append_to_part(
     series_max: int = 1,
     first_parts: int = 0,
 ) -> None:
-    """Append lines to one file of a series, and delete the files that are no longer kept.
+    """Append lines to the log file `SERIES.PART`, creating it even if there are no lines.
 
-    The file is created even if there are no lines.  Raises OSError.
+    Then delete old files, keeping the latest `series_max` series and, of this series, the first
+    `first_parts` files and the last two.  Raises OSError.
     """
     try:
         os.mkdir(folder, 0o700)
@@ -86,9 +88,10 @@ def append_to_part(
 
 
 class Cursor(Generic[T]):
-    """Reads each line of a folder once.  Damaged lines are skipped.
+    """Follows a folder of rotated JSON log files, returning each line once and skipping damaged
+    lines.
 
-    If the folder is renamed, set `folder` to read on.
+    If the folder is renamed, update `folder` to keep reading.
     """
 
     def __init__(self, folder: Path, kind: type[T], first_series: int = 0) -> None:
@@ -101,12 +104,12 @@ class Cursor(Generic[T]):
         return [line for _, _, lines in self.pieces() for line in lines]
 
     def pieces(self, find: Callable[[], Path] | None = None) -> Iterator[tuple[int, int, list[T]]]:
-        """Yield the new lines in batches, as (part number, bytes read of that part, lines).
+        """Yield the unread log lines in batches, as (file number, offset reached in that file,
+        lines).
 
-        No file stays open between batches.  `find` locates the folder if it was renamed.
-
-        Reading stops after the part that was last when it began, or the next one if that was
-        deleted, so a faster writer cannot keep it going forever.
+        No file stays open between batches.  `find` locates the folder if it was renamed.  To keep a
+        fast writer from prolonging the call forever, reading stops after the file that was newest
+        at the start, or after its successor if that file was deleted.
         """
         remaining = self._parts(find)
         self._read = {key: self._read.get(key, 0) for key in remaining or self._read}
@@ -139,7 +142,9 @@ class Cursor(Generic[T]):
         return [key for key in files if key[0] >= self._first_series]
 
     def _piece(self, key: tuple[int, int]) -> tuple[list[T], bool]:
-        """Return the next lines of this part, and whether it may have more."""
+        """Return the next lines of the log file identified by `key`, and whether more may
+        follow.
+        """
         with open(self.folder / f"{key[0]}.{key[1]}", "rb") as file:
             file.seek(self._read.get(key, 0))
             data = file.read(PIECE_BYTES)

@@ -24,9 +24,11 @@ from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.text import shortened
 
 BYTES_MAX, DEPTH_MAX, NUMBERS_MAX, TEXT_MAX = 1_000_000, 10, 200, 200
-"""The limits on a summary file: its size, nesting depth, number of values, and text length.
+"""The limits on a job's JSON summary file: its size, nesting depth, number of values, and string
+length.
 
-`NUMBERS_MAX` also applies to the whole table, since each job may use different names.
+`NUMBERS_MAX` also limits the metric columns of the results table, since each job may report
+different metrics.
 """
 CLOCK_ERROR_S = 2.0
 _FIXED = ("node", "state", "duration", "cost", "note")
@@ -37,7 +39,9 @@ class _Summary(Struct, frozen=True):
     fault: str = ""
     path: str = ""
     version: object = None
-    """The file's inode, times and size when it was read, or None if it was not read."""
+    """The summary file's inode, timestamps and size, used to detect changes.  It is None if the
+    file could not be found.
+    """
 
 
 _NONE = _Summary()

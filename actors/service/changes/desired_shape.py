@@ -55,8 +55,10 @@ def with_scales(new: ClusterShape, old: ClusterShape, running: ClusterShape) -> 
 
 
 def successor(running: ClusterShape, new: ClusterShape) -> ClusterShape:
-    """Prepare `new` to replace `running`: keep stopped nodes stopped, and set a valid
-    generation.
+    """Return the shape `new`, adjusted to replace the `running` one.
+
+    Nodes that the user has stopped stay stopped, and the version number (`generation`) is raised if
+    anything has changed.
     """
     same = replace(new.with_orders_of(running).with_rows({}), generation=running.generation)
     generation = running.generation if same == running else running.generation + 1
@@ -74,9 +76,10 @@ def scales(file: ClusterShape, running: ClusterShape) -> list[str]:
 
 
 def edits(file: ClusterShape, running: ClusterShape) -> list[str]:
-    """Return a line for each difference between file and running shape, other than counts.
+    """Return a line for each difference between the shape file and the running shape, except node
+    counts.
 
-    Only a Python program can cause these differences.
+    Such differences arise only when a Python program changes the run through the API.
     """
     old, new = ({g.group_id: replace(g, count=0) for g in s.groups} for s in (file, running))
     words = {name: "changed" for name in old if old[name] != new.get(name)}
@@ -95,29 +98,38 @@ class DesiredShape:
     def __init__(
         self, cluster: Cluster, phase: RunPhase, file: LoadedShape, start: LoadedShape | None = None
     ) -> None:
-        """Track a cluster started from `file`.
+        """Track a cluster that was started from the shape file `file`.
 
-        `start` is that file as the cluster received it, with the settings that its providers looked
-        up.
+        `start` is the same file with the settings that were resolved at startup filled in, such as
+        the providers' defaults.
         """
         self.cluster, self._phase, self._start = cluster, phase, start
         self._providers = (start or file).providers
         self.file = self.started = file
-        """`file` is the shape file applied last; `started` has the providers' current settings."""
+        """The shape file that was applied last (`file`), and the one that the reconciler started
+        with, updated with later changes to provider settings (`started`).
+        """
         self.lock = threading.RLock()
         self.changed: Callable[[], None] = lambda: None
         """A callback that runs after a shape file has been applied."""
         self.before_repeat: Callable[[], None] = lambda: None
-        """A callback that runs, without the lock, before an `up` reruns the ended jobs."""
+        """A callback that runs before a new `up` reruns the finished jobs on the run's idle
+        machines.  It is called without holding `lock`.
+        """
         self.ends_with_jobs = False
         """Whether the run ends once its jobs have ended."""
         self.stays_warm = False
-        """Whether the run waits for the `idle_timeout` of its pools after its jobs have ended."""
+        """Whether the run stays up after its jobs have ended, keeping idle machines for reuse until
+        their `idle_timeout`.
+        """
         self.provisioning = ProvisioningErrors()
 
     @property
     def finishes_jobs(self) -> bool:
-        """Return whether the run is stored and its jobs run to their end without a reconciler."""
+        """Return whether the run's jobs run to completion even if the reconciler exits.
+
+        This is always False for a run whose state is not saved to disk.
+        """
         return self._start is not None and self._start.finishes_jobs
 
     @property
@@ -162,7 +174,9 @@ class DesiredShape:
         return self._with_successes(live_settings.with_moves(report, displaced, shape))
 
     def _with_successes(self, report: PlanReport) -> PlanReport:
-        """Correct the plan so that jobs which keep their success count as kept, not replaced."""
+        """Return the plan with successful jobs listed as kept instead of replaced, if the change
+        does not make them run again.
+        """
         groups = {group.group_id: group for group in report.groups if group.keeps_successes}
         nodes = self.cluster.status(details=False).nodes if groups else ()
         succeeded = self.cluster.internals.succeeded() if groups else set()
@@ -230,8 +244,9 @@ class DesiredShape:
             return is_new
 
     def _corrected(self, shape: ClusterShape) -> list[str]:
-        """Return the nodes in backoff whose spec this shape changes, so they can restart at
-        once.
+        """Return the failed nodes that are waiting to retry and whose settings `shape` changes.
+
+        The change may fix the failure, so the caller restarts them without the remaining delay.
         """
         status = self.cluster.status(details=False)
         if not status.counts.backing_off:
@@ -340,7 +355,9 @@ class DesiredShape:
         return [n.node for n in queued if n.node in replaced]
 
     def _overtaken(self, shape: ClusterShape) -> list[LogicalNodeId]:
-        """Return the started jobs that would run again because a job before them changes."""
+        """Return the started jobs that would run again because `shape` changes a job that they
+        depend on.
+        """
         if not any(group.after for group in shape.groups):
             return []
         old = expand_shape(self.cluster.shape)
@@ -385,7 +402,9 @@ def _plan_lines(report: PlanReport, edited: Mapping[str, Edit]) -> Iterator[str]
 
 
 def settings_of(report: PlanReport) -> tuple[tuple[str, ...], ...]:
-    """Describe the changed settings in two tuples: effective at once, and after a new start."""
+    """Describe the plan's changed settings in two tuples: those that take effect immediately, and
+    those that need a restart of the reconciler.
+    """
     return tuple(
         tuple(change_words(setting) for setting in report.settings if setting.takes_effect == when)
         for when in ("at_once", "at_a_new_start")

@@ -19,7 +19,9 @@ from cluster_reconciler.messages import ShapeError
 
 
 def warning_for_restart(desired: DesiredShape, folder: RunFolder) -> str:
-    """Return a warning that a restart ignores the file's edits, or "" if it was not edited."""
+    """Return a warning that `restart` does not apply edits to the shape file, or "" if it
+    has none.
+    """
     if _edited(desired) is None:
         return ""
     name = os.path.basename(desired.file.file)
@@ -28,7 +30,8 @@ def warning_for_restart(desired: DesiredShape, folder: RunFolder) -> str:
 
 
 def refuse_rerun_in_vain(desired: DesiredShape, folder: RunFolder, names: Sequence[str]) -> None:
-    """Raise RequestRefused if the failed jobs are stopped, or would rerun without a file edit.
+    """Raise RequestRefused if rerunning the failed jobs would be pointless: they are all stopped,
+    or the shape file has edits for them that are not applied yet.
 
     `names` selects nodes or groups.  If it is empty, all failed jobs are checked.
     """
@@ -55,10 +58,11 @@ def refuse_rerun_in_vain(desired: DesiredShape, folder: RunFolder, names: Sequen
 
 
 def with_edited_code(status: RunStatus, desired: DesiredShape, folder: RunFolder) -> RunStatus:
-    """Add unapplied code edits to the status, and flag the nodes that still have the old code.
+    """Add unapplied source code edits to the status, and flag the nodes that still have the old
+    code.
 
-    A node without a lifecycle gets `copy` as it is when the node starts, so a group may run two
-    versions.
+    Nodes are flagged individually, because some nodes copy the source whenever they start, so one
+    group may run two versions.
     """
     try:
         edited = desired.cluster.internals.edits()

@@ -32,12 +32,16 @@ from cluster_reconciler.messages import ClusterShape, ShapeRefused
 
 INTERVAL_S = 0.5
 RESTS, SHORTER_RESTS = 1, 5
-"""How many more checks must find the same content before it is used.  A file that became shorter
-may be half written and still valid, so it needs more of them."""
+"""How many polls must find an edited shape file unchanged before it is applied: normally, and if
+the file has become shorter.
+
+A shorter file needs more polls, because it may be half written and yet valid.
+"""
 
 UNDO_WINDOW_S = 5.0
-"""Seconds between the warning that most nodes will be removed and the removal.  An edit during this
-time prevents it."""
+"""The seconds that `up --watch` waits before applying an edit that removes most nodes.  Saving the
+shape file again in that time cancels the removal.
+"""
 
 
 class ShapeLine(Struct, frozen=True, tag_field="type", tag="shape"):
@@ -46,19 +50,23 @@ class ShapeLine(Struct, frozen=True, tag_field="type", tag="shape"):
     at: datetime
     file: str
     generation: int
-    """The generation that is used after the edit."""
+    """The version number of the run's shape after this edit of the shape file."""
     accepted: bool
-    """Whether the new content is used, except for the settings in `needs_restart`."""
+    """Whether the edited shape file was applied.  Even then, the settings in `needs_restart` are
+    not in effect yet.
+    """
     reason: str | None = None
-    """The reason why the edit was not applied.  None if `faults` explains it."""
+    """The reason why the edited shape file was not applied.  It is None if the file was applied, or
+    if it has validation errors, which are in `faults`.
+    """
     faults: tuple[Fault, ...] = ()
     warnings: tuple[Caution, ...] = ()
     plan: PlanSummary | None = None
     """The changes to the nodes, or None if the edit was not applied."""
     takes_effect: tuple[str, ...] = ()
-    """Changed settings that are used at once."""
+    """Descriptions of the edited settings that take effect immediately."""
     needs_restart: tuple[str, ...] = ()
-    """Changed settings that are used after a restart."""
+    """Descriptions of the edited settings that take effect only when `up` is started again."""
     quote: Quote | None = None
 
 
@@ -76,18 +84,20 @@ Content = tuple[bytes | str, ...]
 
 
 class FileWatcher:
-    """Finds edits of the file and applies them to the cluster, on a thread of its own."""
+    """Watches a shape file on its own thread, and applies each edit to the running cluster."""
 
     def __init__(self, file: str, listener: RunListener, note: Callable[[str], None]) -> None:
-        """Read the file's current content.  Do this before loading it, so that no edit is missed.
+        """Remember the shape file's current content, as the baseline for detecting edits.
 
-        `note` adds messages about costs to the run's events, since nobody may be reading its
-        output.
+        Create the watcher before loading the file, so that no edit is missed.  `note` is called
+        with messages about prices, to save them in the run's event log.
         """
         self._file, self._listener, self._note = file, listener, note
         self._others: tuple[str, ...] = ()
         self.used = self._content = self._read()
-        """`used` is the content that the cluster runs; `_content` was applied or refused last."""
+        """The content of the watched files as last applied to the cluster (`used`), and as last
+        examined, whether it was applied or rejected (`_content`).
+        """
         self.ended = threading.Event()
         """The event to set in order to stop watching."""
 
@@ -113,7 +123,7 @@ class FileWatcher:
         return tuple(map(content_of, (self._file, *self._others)))
 
     def edits(self) -> Iterator[Loading]:
-        """Yield new content of the file when it no longer changes."""
+        """Yield the reloaded shape file after each edit, once its content has stopped changing."""
         last, rested = self._content, 0
         while not self.ended.wait(INTERVAL_S):
             seen = self._read()
@@ -131,7 +141,9 @@ class FileWatcher:
                     yield loading
 
     def _apply(self, loading: Loading, applied: Callable[[], None]) -> None:
-        """Use the new content of the file.  Raises what the cluster raises."""
+        """Apply the edited shape file, or report why it is rejected.  Errors from the cluster
+        propagate.
+        """
         desired, new = self._desired, loading.loaded
         report = desired.compare(loading, keeps_scales=True)
         self._listener.faults(report.faults, loading.cautions)
@@ -157,9 +169,9 @@ class FileWatcher:
         return self._line(accepted=True, warnings=loading.cautions, **changed)
 
     def _quote(self, shape: ClusterShape) -> Quote | None:
-        """Report and return what the edit will cost.  Raises RequestRefused.
+        """Print and return the price quote for changing the run to `shape`.  Raises RequestRefused.
 
-        There is no prompt, because saving the file counts as consent.
+        There is no prompt: under `--watch`, saving the shape file counts as consent.
         """
         try:
             quote = self._desired.quote(shape)

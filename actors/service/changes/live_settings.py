@@ -32,10 +32,12 @@ def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
 def update_finishing(
     cluster: Cluster, start: LoadedShape, old: LoadedShape, new: LoadedShape
 ) -> LoadedShape:
-    """Pass a change to or from `unattended = "finish"` to the providers; return `start` updated.
+    """Tell the providers if the edit from `old` to `new` switches `unattended = "finish"` on or
+    off.
 
-    A command-line option stays in effect while the file's key is unchanged.  A longer period needs
-    a new start, so "finish" stays on until then.
+    Return `start`, the settings in effect, with that change.  If the edit leaves `unattended`
+    alone, any `--unattended` option still applies.  If it replaces "finish" with a longer duration
+    than the one in effect, "finish" stays on until the reconciler restarts.
     """
     if (old.finishes_jobs, old.unattended) == (new.finishes_jobs, new.unattended):
         return start
@@ -68,9 +70,11 @@ def refuse_to_move(
 
 
 def _moving_key(old: ProviderEntry, new: ProviderEntry) -> str | None:
-    """Return the changed key that would move the provider to another location, if there is one.
+    """Return the name of a changed setting that would move the provider to another location, or
+    None.
 
-    The kinds from version 0.2.0 accept changed settings, which take effect at the next start.
+    For plug-ins and the provider kinds of version 0.2.0, only a changed `kind` counts.  Their other
+    settings take effect when the reconciler restarts.
     """
     if old.kind != new.kind:
         return "kind"
@@ -112,9 +116,10 @@ def _hosts(file: LoadedShape) -> set[tuple[str, str]]:
 
 
 def with_moves(report: PlanReport, nodes: Displaced, shape: ClusterShape) -> PlanReport:
-    """Add the nodes that lose their host to the plan as replaced, unless it ends them anyway.
+    """Return the plan with the nodes on removed hosts counted as replaced, if it would have kept
+    them.
 
-    The other members of their gangs restart.
+    Nodes that must run together with them (their gang) are listed as restarted or replaced too.
     """
     kept = {node.node for node in report.nodes if node.change == "kept"}
     moves = {host: [node for node in names if node in kept] for host, names in nodes.items()}

@@ -12,7 +12,9 @@ from cluster_reconciler.actors.system.text import listed, one_line
 from cluster_reconciler.messages import NodeGroupId, NodeIntent, NodeStage, Step, WaitKind
 
 GRACE_S = 2.0
-"""The seconds to wait after an error, to see whether other nodes get a machine."""
+"""The seconds to wait after a node is refused a machine before deciding whether to end the run, in
+case other nodes get one.
+"""
 LOOK_S = 0.5
 
 
@@ -27,7 +29,7 @@ class _ProvisioningError(Struct, frozen=True):
 class ProvisioningErrors:
     """Tracks the nodes that cannot get a machine, and decides whether that ends the run.
 
-    One thread may call `hear`, one `look`, and any thread `why_stalled`.
+    `hear` and `look` must each be called from a single thread.  `why_stalled` is thread-safe.
     """
 
     def __init__(self) -> None:
@@ -58,7 +60,11 @@ class ProvisioningErrors:
         return _why(blocked) if blocked else None
 
     def look(self, cluster: Cluster, warn: Callable[[str], None]) -> None:
-        """Check the blocked nodes, and either set `refusal` or warn.  Call this regularly."""
+        """Check on the nodes that cannot get a machine.  Call this regularly.
+
+        If the run cannot start because of them, store the reason in `refusal`.  If it continues
+        without them, call `warn`.
+        """
         if not self._errors or monotonic() < self._next_look or cluster.is_draining:
             return
         self._next_look, before = monotonic() + LOOK_S, self._errors.copy()
@@ -108,7 +114,9 @@ def _why(blocked: dict[str, _ProvisioningError]) -> str:
 
 
 def _is_over(error: _ProvisioningError, node: NodeStatus) -> bool:
-    """Return whether the error is obsolete because its machine that never started is replaced."""
+    """Return whether the error is obsolete: it was about a machine that failed to start, and the
+    node has since given up that machine.
+    """
     is_kept = node.attempt == error.attempt and node.intent is NodeIntent.ACTIVE
     return error.step is Step.NEVER_STARTS and not is_kept
 

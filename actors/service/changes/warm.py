@@ -59,9 +59,10 @@ def why_set_up(setup: str, folder: str, edited: Sequence[str]) -> str | None:
 
 
 def variables_of(loaded: LoadedShape) -> str:
-    """Return a digest of this process's environment variables that may reach the nodes.
+    """Return a hash of the environment variables that this process would pass to the nodes.
 
-    They do so through references in the shape file or an `env_file`, or by inheritance.
+    These are the variables that the shape file or an `env_file` refers to, and those that local
+    nodes inherit.
     """
     texts = re.findall(r"env:(\w+)", repr(loaded.shape.groups))
     for file in {file for group in loaded.shape.groups for file in group.boot.env_file}:
@@ -77,7 +78,8 @@ def variables_of(loaded: LoadedShape) -> str:
 
 
 def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[str, ...]:
-    """Apply the file and the current code, and rerun the ended jobs on the kept machines.
+    """Rerun a finished run's jobs on its idle machines, with the shape file `new` and the current
+    code.
 
     Returns lines that say whether each setup is repeated.  The caller must hold `desired.lock`.
     Raises RequestRefused if the change needs a new run.

@@ -11,14 +11,19 @@ from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.money import dollars
 
 Offers = Mapping[str, Sequence[Offer]]
-"""Maps each group to its offers, in rental order.  Groups without an entry count as free."""
+"""Maps each group's name to the machines on offer for it, best first.  A group without an entry
+costs nothing.
+"""
 
 ROUNDING = 1e-9
 _YEARS_MAX = timedelta(days=100 * 365)
 
 
 def chosen(offers: Sequence[Offer], machines: int) -> list[tuple[Offer, int]]:
-    """Choose offers for this many machines, as (offer, count) pairs.  They may not cover all."""
+    """Choose the offers from which to rent this many machines, as (offer, count) pairs.
+
+    The counts add up to less than `machines` if too few are on offer.
+    """
     taken: list[tuple[Offer, int]] = []
     for offer in offers[:machines]:
         taken.append((offer, 1 if offer.is_single else machines - len(taken)))
@@ -30,7 +35,7 @@ def chosen(offers: Sequence[Offer], machines: int) -> list[tuple[Offer, int]]:
 def per_hour_of(wanted: Sequence[tuple[RunNodeGroupSpec, int]], offers: Offers) -> float | None:
     """Return the hourly price of these (group, machine count) pairs, or None if it is unknown.
 
-    A machine for which no offer is left counts with the highest price of its group.
+    If a group has too few offers, its remaining machines are priced at its most expensive offer.
     """
     total = 0.0
     gone = set[tuple[str, str]]()
@@ -53,14 +58,20 @@ def per_hour_of(wanted: Sequence[tuple[RunNodeGroupSpec, int]], offers: Offers) 
 
 
 def highest_per_hour(shape: ClusterShape, offers: Offers) -> float | None:
-    """Return the hourly price of the run's most expensive stage, or None if it is unknown."""
+    """Return the run's peak hourly price, counting only groups that can run at the same time, or
+    None if a price is unknown.
+    """
     stages = ([(g, g.at_once) for g in groups] for groups in at_the_same_time(shape.groups))
     prices = [per_hour_of(wanted, offers) for wanted in stages]
     return None if None in prices else max(filter(None, prices), default=0.0)
 
 
 def time_paid_for(shape: ClusterShape, per_hour: float | None) -> timedelta | None:
-    """Return how long `budget.total` lasts at this price, capped by `budget.per_hour`."""
+    """Return how long the total budget lasts at this hourly price, or None without a total or a
+    price.
+
+    If `budget.per_hour` is lower than the price, that rate is used instead.
+    """
     if shape.budget is None or shape.budget.total is None or not per_hour:
         return None
     hours = shape.budget.total / min(per_hour, shape.budget.per_hour or per_hour)

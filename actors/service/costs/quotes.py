@@ -45,14 +45,20 @@ from cluster_reconciler.messages.spec_changes import SpecChange, change_between,
 
 OFFERS_TIMEOUT = timedelta(seconds=45)
 TAKEOVER_TIMEOUT = timedelta(seconds=10)
-"""The timeout for listing offers during a takeover.  It is short because machines are waiting."""
+"""The timeout for looking up prices when a new reconciler takes over a run.  It is short, because
+the run's machines are unmanaged meanwhile.
+"""
 CREDIT_TIMEOUT = timedelta(seconds=5)
 CREDIT_HOURS_MIN = 2
-"""The hours that account credit must last to avoid a warning, if there is no `budget.total`."""
+"""A run without `budget.total` gets a warning if the provider account's credit pays for fewer hours
+than this.
+"""
 
 
 class _Known(Struct, frozen=True, gc=False):
-    """A node that has a machine, or a result."""
+    """An existing node that may need no new rental, because it has a machine or its job has
+    finished.
+    """
 
     spec: LogicalNodeSpec
     price: float | None
@@ -65,13 +71,17 @@ class Need(Struct, frozen=True):
 
     group: RunNodeGroupSpec
     kept: tuple[float | None, ...]
-    """The prices of the machines that stay."""
+    """The hourly price of each already rented machine that the group keeps, or None where it is
+    unknown.
+    """
     waiting: tuple[str, ...]
-    """The nodes that will get a machine, at once or in their turn."""
+    """The names of the group's nodes that still need a machine, now or after other jobs finish."""
 
     @property
     def machines(self) -> int:
-        """Return how many more machines the group needs at the same time."""
+        """Return how many new machines the group would rent at once, within its
+        `parallel` limit.
+        """
         capacity = (self.group.parallel or self.group.count) - len(self.kept)
         return max(0, min(len(self.waiting), capacity))
 
@@ -91,8 +101,8 @@ def quote_start(
 ) -> Quote | None:
     """Return the price quote for starting the run, or None if nothing has a price.
 
-    Raises RequestRefused if a group is unavailable or over budget, unless the run already has
-    machines, which need a reconciler in any case.
+    Raises RequestRefused if a group has no offers or exceeds the budget.  Those checks are skipped
+    when taking over existing machines, which must not be left unmanaged.
     """
     shape = loaded.shape
     if not (groups := _rented(shape, providers)):
@@ -138,7 +148,7 @@ def _left_alone(group: RunNodeGroupSpec, providers: Sequence[Provider]) -> Alone
 def quote_change(cluster: Cluster, loaded: LoadedShape, shape: ClusterShape) -> Quote | None:
     """Return the price quote for changing the running cluster to this shape.
 
-    Returns None if the change rents nothing that has a price and keeps the budget.  Raises
+    Return None if the change neither rents priced machines nor alters the budget.  Raises
     RequestRefused if it adds nodes that the budget can never afford.
     """
     running, providers = cluster.shape, cluster.internals.providers
@@ -163,7 +173,9 @@ def quote_change(cluster: Cluster, loaded: LoadedShape, shape: ClusterShape) -> 
 
 
 def _covers(old: Need, new: Need) -> bool:
-    """Return whether the old need already includes every machine that the new one would rent."""
+    """Return whether a group's demand for machines after a change (`new`) asks for nothing beyond
+    its demand before the change (`old`).
+    """
     is_alike = (old.group.provider, old.group.shape) == (new.group.provider, new.group.shape)
     return is_alike and {*new.waiting} <= {*old.waiting} and new.machines <= old.machines
 
@@ -186,10 +198,11 @@ def _per_hour(price: float | None) -> str:
 
 
 def _as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
-    """Return the store with rented machines marked `ending` unless their provider lists them alive.
+    """Return the run's saved state, with each rented machine that its provider no longer lists as
+    alive marked as `ending`.
 
-    If the listing fails, the store is trusted.  A machine that has stopped to keep a result counts
-    as alive.
+    If a provider cannot be asked, its machines are left as saved.  A machine that has powered off
+    to keep a job's results counts as alive.
     """
     run_id = stored.shape.run_id
     rented = {stored.spec_of(attempt).provider for attempt in stored.attempts if attempt.bill}
@@ -218,10 +231,11 @@ def _as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
 
 
 def _known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> Iterator[_Known]:
-    """Yield the stored nodes that still have a machine, or have a final result.
+    """Yield the nodes in the run's saved state that still have a machine or have finished their
+    job.
 
-    A machine that was last seen before `gone` has destroyed itself.  With `reruns`, a failure is
-    not final.
+    A machine last seen before the time `gone` is assumed to have destroyed itself.  With `reruns`,
+    failed jobs do not count as finished.
     """
     for attempt in (*stored.attempts, *stored.resting) if not stored.draining else ():
         result = attempt.life.result if attempt.life else None
@@ -334,9 +348,11 @@ class _Bill:
         return None if more is None else more + sum(need.kept_price for need, _ in wanted)
 
     def refuse_unavailable(self) -> None:
-        """Raise RequestRefused if a group has no offers, or has an unknown price despite a budget.
+        """Raise RequestRefused if a group has no offers, or if a budget is set and its price is
+        unknown.
 
-        A group with `after` needs no offers yet, because some may appear before its turn.
+        A group that waits for other groups (`after`) may lack offers, because some may appear
+        before it starts.
         """
         for name, row in self._rows.items():
             if row.error and not self.needs[name].group.after:
@@ -378,7 +394,9 @@ class _Bill:
                     yield name, f"{subject} costs {_per_hour(price)}, {above}; {advice}"
 
     def margin_too_long(self, spent: float) -> str | None:
-        """Return a message if `budget.margin` is so long that the run would stop at once."""
+        """Return an error message if the remaining budget would not outlast `budget.margin`, the
+        time reserved for shutting down.  Otherwise return None.
+        """
         total, margin = self._budget.total, self._budget.margin
         if total is None or margin is None or not self._rate or total <= spent:
             return None

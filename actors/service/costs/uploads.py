@@ -17,7 +17,7 @@ from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.spec_changes import COPY
 
 COUNT_S = 1.0
-"""The total seconds that the quote waits for files to be counted."""
+"""The time limit, in seconds, for counting the files to upload when building a price quote."""
 
 
 class _Count:
@@ -38,7 +38,9 @@ class _Count:
             self._is_whole = True
 
     def words(self) -> str:
-        """Wait for the count or its deadline, and return the number and size of files as text."""
+        """Wait until the files are counted or the deadline passes, and return their number and size
+        as text.
+        """
         self._thread.join(max(0.0, self._until - time.monotonic()))
         if not (self._is_whole or self._files):
             return "not counted"
