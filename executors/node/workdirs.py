@@ -20,13 +20,15 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import InPlace
 
 MARK = 7
-"""The length of a path's hash.  The hashes of the largest possible fetch fit into one request,
-whereas the paths would not.
+"""The number of characters in the hash of an output file's path.  Hashes are sent instead of paths
+so that even the longest list of files fits into one request.
 """
 
 
 def mark_of(path: str) -> str:
-    """Return the short hash that stands for this path in `InPlace.own`."""
+    """Return a short hash of the path.  Such hashes tell a node which files its job wrote on
+    earlier machines.
+    """
     from hashlib import sha256  # noqa: PLC0415 - each agent would load it
 
     return b2a_base64(sha256(os.fsencode(path)).digest())[:MARK].decode()
@@ -58,8 +60,9 @@ def use_workdir(folder: str, workdir: str, in_place: InPlace) -> None:
 
 
 def check_workdir(workdir: str, inodes: dict[str, int]) -> None:
-    """Raise OSError unless `workdir` is accessible and its folders have the expected inode
-    numbers."""
+    """Raise OSError unless `workdir` is accessible and is the same folder that the reconciler sees,
+    as judged by the inode numbers in `inodes`.
+    """
     if not (os.path.isdir(workdir) and os.access(workdir, os.X_OK)):
         cause = f"its workdir {os.path.normpath(workdir)} is no folder that it can enter there"
         raise OSError(f"{cause}; name a folder that this host has, or use copy")

@@ -25,10 +25,10 @@ HEADER_BYTES_MAX, HEADERS_MAX = 1024 * 1024, 8
 HOLE_BYTES_MIN = 4096
 _LONG = {tarfile.GNUTYPE_LONGNAME: "path", tarfile.GNUTYPE_LONGLINK: "linkpath"}
 _HEADER = struct.Struct("100s8s16s12s12s8sc100s88sc166x")
-"""The layout of a tar header: name, mode, owners, size, time, checksum, type, link, format and
-more, and the start of a prefix.
+"""The binary layout of a tar header: name, mode, owners, size, mtime, checksum, type, link target,
+the format marker with further fields, and the first byte of the name prefix.
 
-Common headers are coded here, because `tarfile` would take half the time of a small file.
+Common headers are handled with this struct, because `tarfile` would double the time per small file.
 """
 _NAME_BYTES_MAX, _NUMBERS = 100, range(8**11)
 _OWNERS, _BLANKS, _GNU, _POSIX = b"0000000\0" * 2, b" " * 8, tarfile.GNU_MAGIC, tarfile.POSIX_MAGIC
@@ -95,7 +95,8 @@ def _zeros(size: int) -> Iterator[bytes]:
 def entry_of(member: tarfile.TarInfo, path: str, first: str) -> Entry | None:
     """Convert a tar member to an `Entry` at `path`, or return None for a pipe or device.
 
-    `first` is the target path if the member is a hard link.  The entry has no key.
+    `first` is the target path if the member is a hard link.  The entry's content id (`key`) is left
+    empty.
     """
     exact = member.pax_headers.get("mtime")
     mtime_ns = _nanoseconds(exact) if exact else int(member.mtime) * 10**9

@@ -24,7 +24,8 @@ from cluster_reconciler.executors.text import some
 
 
 class Abandoned(set[str]):
-    """The names of one host's abandoned node directories, for `Link.abandoned`.
+    """The names of the node directories that were left on one host because it was unreachable, and
+    that must be removed when it returns.
 
     Each name is also saved in a local file.  If the disk is full, only this process knows it.
     """
@@ -36,10 +37,10 @@ class Abandoned(set[str]):
         self.reload({})
 
     def reload(self, machine: Mapping[str, Any]) -> None:
-        """Read the saved directories again, because another process may have added or removed some.
+        """Read the list of abandoned directories from disk again, because another process may have
+        changed it.  A stale name could belong to a new node by now.
 
-        The name of a removed directory may be in use again.  `machine` has the facts that the host
-        has reported about itself, if any.
+        `machine` has the aliases and root folder that the host has reported, or is empty.
         """
         self.difference_update(directory.name for directory in self._stored)
         self._stored = [directory for directory in given_up() if self._is_here(directory, machine)]
@@ -58,7 +59,9 @@ class Abandoned(set[str]):
         return (old.ssh_config, old.state_dir) == (current.ssh_config, current.state_dir)
 
     def store(self, name: str, tags: Mapping[str, str], root: str) -> None:
-        """Save an abandoned directory to disk, so that later processes can clean it up."""
+        """Record on the local disk that the node directory `name` was left on this host, so that a
+        later process can clean it up.
+        """
         directory = GivenUp(self._login, root, name, dict(tags))
         with suppress(OSError):
             _folder().mkdir(0o700, parents=True, exist_ok=True)
@@ -74,7 +77,9 @@ class Abandoned(set[str]):
 
 
 def given_up(run_id: int | None = None) -> list[GivenUp]:
-    """Return the abandoned directories of the run `run_id`, or of all runs if that is None."""
+    """Return the node directories that were left on unreachable hosts by the run `run_id`, or by
+    any run if that is None.
+    """
     directories = []
     with suppress(OSError, ProviderError):
         for name in sorted(file for file in os.listdir(_folder()) if file.endswith(".json")):

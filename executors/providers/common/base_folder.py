@@ -32,17 +32,17 @@ class Base(Struct, frozen=True):
 
     folder: str
     links: bool = False
-    """Whether to hard-link reused files where possible, instead of copying them.  An edit then
-    changes both.
+    """Whether to hard-link reused files where possible, instead of copying them.  Editing such a
+    file then changes it in both folders.
     """
     known: Mapping[str, tuple[int, ...]] = {}
-    """The expected `version_of` each local file, by the sender's key.  A file that still has that
-    version is reused without comparing its content.
+    """The inode, size and times that each local file had after an earlier transfer, keyed by the
+    sender's content id.  A file that still matches is reused without comparing its content.
     """
 
 
 class Sender(Protocol):
-    """The sending side of a transfer, after it has sent its listing."""
+    """The interface through which a file transfer's receiver asks the sender for content hashes."""
 
     def digests(self, indexes: Sequence[int]) -> Iterable[bytes]:
         """Return the content hash of each of these entries.  This is called once for each
@@ -65,8 +65,8 @@ def base_of(folder: str, entries: Iterable[Entry], *, links: bool) -> Base:
 
 
 class FileReuse:
-    """Stages those files of a listing that a local base folder already has.  The sender sends the
-    rest.
+    """Avoids downloading files that a local folder already has, by copying or linking them into the
+    transfer's staging folder.
     """
 
     def __init__(self, base: Base, entries: Sequence[Entry], content: str) -> None:
@@ -110,10 +110,11 @@ class FileReuse:
                 os.unlink(new)
 
     def _candidates(self, go_on: Callable[[int], None]) -> Iterator[tuple[int, os.stat_result]]:
-        """Yield the index and status of each local file that has its entry's size and about its
-        mtime.
+        """Yield the index and `stat` result of each listed file that exists locally with the same
+        size and nearly the same mtime.
 
-        A file with another mtime was probably rewritten, and is not worth reading on both sides.
+        A file with another mtime was probably rewritten, so comparing its content is not worth the
+        time.
         """
         is_direct = cache(lambda folder: os.path.realpath(folder) == folder)
         staged = set(os.listdir(self._content))

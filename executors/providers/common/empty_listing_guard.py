@@ -10,7 +10,9 @@ DOUBLES_S = 300.0
 
 
 class EmptyListingGuard:
-    """Limits how many machines are given up while a provider's listing is empty.  It is not
+    """Keeps a run from replacing all its machines when a provider wrongly lists none of them.
+
+    One machine is treated as lost at first, and more the longer the listing stays empty.  It is not
     thread-safe.
     """
 
@@ -18,17 +20,19 @@ class EmptyListingGuard:
         self._since = 0.0
         self.tried: set[AttemptIdentity] = set()
         self.spared: set[AttemptIdentity] = set()
-        """The attempts whose machines are kept although the listing does not show them."""
+        """The nodes whose machines are presumed alive although the provider's listing omits them.
+        """
 
     @property
     def is_on(self) -> bool:
-        """Return whether any machine has been given up as a trial since the listing became
-        empty."""
+        """Return whether the guard is active: the provider lists no machines, and at least one has
+        been treated as lost to test whether that is true.
+        """
         return bool(self.tried)
 
     def gives_up(self, identity: AttemptIdentity, now: float) -> bool:
-        """Decide whether to treat this machine as lost after an empty listing.  `now` is in
-        seconds.
+        """Decide whether to treat this node's machine as lost, given that the provider lists no
+        machines at all.  `now` is the current time in seconds.
         """
         if not self.tried:
             self._since = now

@@ -28,12 +28,14 @@ class Setting(Struct, frozen=True):
     env: dict[str, str] = {}
     shell: list[str] = []
     note: str = ""
-    """A warning to show to the user who runs a command with this setting."""
+    """A warning to print before an `exec` command runs, such as that the node's variables are
+    missing.
+    """
 
     @classmethod
     def of(cls, spec: Spec | None) -> "Setting":
-        """Build the setting from the latest spec that this process has started or attached to, if
-        any.
+        """Take the environment and shell for `exec` from the node's spec.  If this reconciler has
+        no spec for the node yet, return defaults with a warning.
         """
         if spec is None:
             return cls(
@@ -78,9 +80,11 @@ def check(request: Request | Sync) -> None:
 def first_bytes(
     request: Request | Sync, setting: Setting, where: Order, *, compiled: bool
 ) -> bytes:
-    """Return the bytes that start an exec session: its program, followed by the encoded request.
+    """Return the bytes that start an exec session on a node: the Python program that serves it,
+    followed by the encoded request.
 
-    `where` has the fields that only the provider knows.  Raises OSError or ProviderError.
+    `where` adds the request fields that only the provider knows, such as the node's folder.  Raises
+    OSError or ProviderError.
     """
     check(request)
     order: Order

@@ -35,29 +35,34 @@ def first_command(python: str, name: str, timeout: float) -> tuple[str, ...]:
 
 
 def unused_timeout(unattended: float, poll_interval: float) -> float:
-    """Return how long a new machine waits for its first reconciler.
+    """Return the seconds that a new Slurm job or pod waits for a reconciler before it exits.
 
-    That includes two poll intervals, because a reconciler learns of the start only from a listing.
+    That includes two poll intervals, because the reconciler learns that the job has started only by
+    polling the scheduler.
     """
     return max(min(unattended, UNUSED_MAX_S), UNUSED_MIN_S + 2 * poll_interval)
 
 
 def handover_words(python: str, name: str) -> tuple[str, ...]:
-    """Return the command prefix that makes the machine's first process run the appended command."""
+    """Return a command prefix that has the rest of the command line run as a child of the main
+    process of the job or pod `name`.
+    """
     return *_run(python, "batch.handover"), _key(name)
 
 
 def cause_of_exit(code: int) -> str:
-    """Explain an exit code of the first process for `Machine.cause`, or return "" for other
-    codes."""
+    """Explain to the user why a job's or pod's main process exited with `code`.  Return "" if the
+    code has no special meaning.
+    """
     return _CAUSES.get(code, "")
 
 
 def end_in(last_words: str, folder: str | None = None) -> tuple[LifeEnd, bool] | None:
-    """Parse a machine's termination message into the command's end and whether outputs were lost.
+    """Parse a job's or pod's termination message.  Return how its command ended, and whether
+    unfetched outputs were lost with the machine.
 
-    Returns None if the message has no end, or if `folder` is given and the end belongs to another
-    node directory.
+    Returns None if the message does not say, or if `folder` is given and the message is about
+    another node directory.
     """
     with suppress(ValueError, LookupError, TypeError, OverflowError):
         end = json.loads(last_words.partition(LAST_WORDS)[2].partition("\n")[0])
@@ -76,8 +81,8 @@ def _run(python: str, module: str) -> tuple[str, ...]:
 
 
 def _key(name: str) -> str:
-    """Hash a machine's name to fit into a socket name.  This must not change, because machines
-    outlive upgrades.
+    """Hash a machine's name so that it fits into a socket name.  The hash function must not change,
+    because a later release has to reach machines that this one started.
     """
     return f"{zlib.crc32(name.encode()):08x}"
 

@@ -44,7 +44,9 @@ MODULES = (
     "keeper.keeper",
     "keeper.main",
 )
-"""The modules of the keeper in load order.  Each imports only those before it."""
+"""The modules of the program that supervises a node (the keeper), in load order.  Each imports only
+those before it.
+"""
 _AGENTS = (
     "identity",
     "trees.listing",
@@ -127,26 +129,30 @@ def python_line(python: str) -> str:
 
 @cache
 def keeper_program(*, compiled: bool) -> bytes:
-    """Return the packed keeper, to be sent first.  Raises OSError if the package has no source
-    files.
+    """Return the code of a node's supervisor (keeper), packed for a bare Python to run from
+    standard input.  Raises OSError if this package has no source files.
 
-    With `compiled`, it has bytecode, which starts faster but needs the same Python as this process.
+    With `compiled`, the code is bytecode, which starts faster but needs the same Python version as
+    this process.
     """
     return _packed(MODULES, compiled=compiled)
 
 
 @cache
 def fork_server_program(*, compiled: bool) -> bytes:
-    """Return the packed program of the fork server, which starts the keepers on this machine."""
+    """Return the code of the server that forks a supervisor for each local node, packed for Python
+    to run from standard input.
+    """
     return _packed((*MODULES, "keeper.spare", "keeper.fork_server"), compiled=compiled)
 
 
 @cache
 def agent_program() -> bytes:
-    """Return the packed program of the agent, which starts the keepers on a remote machine.
+    """Return the code of the agent that manages a remote machine's nodes, packed for Python to run
+    from standard input.
 
-    It has the source, and compiled code for a machine with this release of Python.  Compressed,
-    both together are about as large as the source.
+    It has both source and bytecode, which is used if the machine has this version of Python.
+    Compressed, the two are about as large as the plain source.
     """
     forms = {
         key: zlib.compress(_marshalled((*MODULES, *_AGENTS), compiled=key is not None), 1)
@@ -158,8 +164,8 @@ def agent_program() -> bytes:
 
 @cache
 def stored_start_program() -> bytes:
-    """Return the packed program that runs a stored start.  It has only source, because the
-    machine's Python version is not known.
+    """Return the packed program with which a queued job starts its node without a reconciler.  It
+    has no bytecode, because the job's Python version is not known.
     """
     names = *MODULES, *_AGENTS[: _AGENTS.index("agent.stored_start") + 1]
     return _with_loader(marshal.dumps({None: zlib.compress(_marshalled(names, compiled=False))}, 4))
@@ -167,9 +173,10 @@ def stored_start_program() -> bytes:
 
 @cache
 def exec_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
-    """Return the packed program of an exec process for this type of request.
+    """Return the packed program that serves an `exec`, `cp` or `port-forward` request on a node.
+    `order` is the request's type, such as "run".
 
-    A remote exec process is a child of the agent, so the modules that it inherits are left out.
+    For a remote node, modules that the machine's agent has already loaded are left out.
     """
     shared, extra = _EXEC_NEEDS.get(order, ((), ()))
     return _packed(
@@ -179,13 +186,15 @@ def exec_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
 
 @cache
 def relay_program() -> bytes:
-    """Return the packed program of the relay that runs on a login host."""
+    """Return the packed program that runs many commands on a cluster's login host over one SSH
+    connection.
+    """
     return _packed(("batch.relay",), compiled=False)
 
 
 def program_with_trees(*modules: ModuleType) -> bytes:
-    """Pack the given modules together with the file transfer modules, the only others they may
-    import.
+    """Pack `modules` and the file transfer code into a program that Python runs from standard
+    input.  `modules` must not import any other part of this package.
     """
     trees = (*_UP_TO_LOGS, "trees.listing", "trees.stream", "trees.delivery", "trees.cache")
     sources = [(f"{PACKAGE}.{name}", source_of(name)) for name in trees]

@@ -47,9 +47,11 @@ def node_spec(
     join_after: timedelta,
     verify_timeout: timedelta = VERIFY_TIMEOUT,
 ) -> Spec:
-    """Build a keeper's spec.  The provider adds the folder, the swarm and the machine's variables.
+    """Build the configuration from which a node's supervisor (keeper) runs its command.
 
-    Raises OSError, or ProviderError for text that no environment or command line can contain.
+    The provider still has to add the node's folder, the heartbeat server (`swarm`) and the
+    machine's variables.  Raises OSError, or ProviderError if a command or variable cannot be
+    encoded.
     """
     boot = session.boot_without_addresses
     identity = context.identity
@@ -102,14 +104,16 @@ def node_spec(
 
 
 def is_job(boot: BootSpec | None) -> bool:
-    """Return whether the boot spec belongs to a job, or to the setup of one."""
+    """Return whether `boot` describes a job (a command that is meant to end) or a job's setup
+    script.
+    """
     return boot is not None and boot.lifecycle is not None and boot.lifecycle.is_job
 
 
 def time_to_finish(boot: BootSpec | None) -> float:
-    """Return the most seconds that a job's checks and command may take, or 0 if it is not a job.
+    """Return the maximum seconds that a job's `verify` checks and command may take together.
 
-    The result is infinite for a job without a time limit.
+    The result is infinite for a job without a time limit, and 0 if `boot` does not describe a job.
     """
     if boot is None or boot.lifecycle is None or not boot.lifecycle.is_job:
         return 0.0
@@ -198,8 +202,8 @@ def _command_line(boot: BootSpec, shell: list[str]) -> str:
 def _ends_in_comment(command: str, parser: str) -> bool:
     """Return whether the command's last line ends in a shell comment.
 
-    Only the shell knows all its quoting rules.  So it parses, without running it, the command plus
-    a stray parenthesis, and reports an error unless that is inside a comment.
+    Only a shell knows all its quoting rules.  So a ")" is appended, and the shell `parser` checks
+    the syntax: it finds no error only if the ")" is inside a comment.
     """
     if "#" not in command.rpartition("\n")[2]:
         return False
@@ -208,7 +212,7 @@ def _ends_in_comment(command: str, parser: str) -> bool:
 
 
 def join_after_of(text: str | None, default: timedelta = JOIN_AFTER) -> timedelta:
-    """Parse the `join_after` option: how long a command must run before its node joins the swarm.
+    """Parse the `join_after` option: how long a command must have run before its node counts as up.
 
     Raises ProviderError.
     """

@@ -13,12 +13,15 @@ from typing import ClassVar, Self
 from msgspec import Struct
 
 ENABLE = "enable"
-"""The name of the option that lists the enabled opt-in options, separated by spaces."""
+"""The key in `shape.options` that switches on options which older releases ignored.  Its value is
+their names, separated by spaces.
+"""
 
 SAME_FOLDER = "/."
-"""The suffix that marks a remote `workdir` which the user wrote as a relative path.
+"""The suffix that is added to a remote node's `workdir` if the user wrote it as a relative path.
 
-The remote machine must then see this very folder, not another with the same path and older code.
+It demands that the remote machine sees the user's local folder through a shared disk, and not a
+possibly outdated copy at the same path.
 """
 
 OF_REMOTE = ("workdir",)
@@ -41,7 +44,9 @@ OF_DOCKER = (
 
 
 def ignored(options: Mapping[str, str], opt_in: tuple[str, ...]) -> set[str]:
-    """Return the `opt_in` options that are set but have no effect, because `enable` omits them."""
+    """Return the names in `opt_in` that are set in `options` but have no effect, because the option
+    `enable` does not list them.
+    """
     return {*opt_in} & options.keys() - {*options.get(ENABLE, "").split()}
 
 
@@ -67,7 +72,7 @@ class Options(Struct, frozen=True):
 
 
 class RemoteOptions(Options, frozen=True):
-    """The options that all remote machines share, read by `MachinesProvider` and on SSH hosts."""
+    """The group options that every provider of remote machines supports, including SSH hosts."""
 
     opt_in = OF_REMOTE
 

@@ -71,10 +71,13 @@ POLL_S = 1.0
 """How long one poll waits for a fetch to finish, so that a small fetch needs only one call."""
 EARLIER, INCOMPLETE = origins.EARLIER, "incomplete"
 GIVE_UP_S = 20.0
-"""How long a machine's destruction waits for the complete files of an abandoned fetch to be saved.
+"""The seconds to wait, before destroying a machine, for a cancelled download of its outputs to save
+the files that have fully arrived.
 """
 STAGED, FLUSH_BYTES = staging.STAGED, CHECK_BYTES
-"""Constants that are re-exported because plug-ins import them from this module."""
+"""The name prefix of a fetch's temporary folder, and the bytes written between flushes.  Plug-ins
+import both from this module.
+"""
 
 
 class Transfer:
@@ -85,24 +88,28 @@ class Transfer:
     def __init__(self, folder: str, base: Base | None = None) -> None:
         self.folder = os.path.abspath(folder)
         self.base = base
-        """A local folder whose matching files `listed` reuses instead of transferring them."""
+        """A local folder from which identical files are reused instead of being downloaded, or
+        None.
+        """
         self.recent: Container[int] = ()
-        """The indexes of listed files that are so new that another write might not change their
-        keys.
+        """The indexes of the files that changed just before they were listed.  Their timestamps may
+        not reveal a further write, so the next transfer must compare their content.
         """
         self.progress = Progress()
         self.trouble: str | None = None
-        """A temporary error that the provider may set.  Polls raise it, but the fetch continues."""
+        """The message of a temporary problem with the download, which the provider may set.
+        `Fetches.poll` raises it as an error, while the download keeps trying.
+        """
         self.cancelled = threading.Event()
         """The event that is set when the fetch is cancelled.  A provider should check it while it
         waits.
         """
         self.kept_on = ""
-        """The name of the host that keeps unfetched outputs, or "" if they are lost with the
-        machine.
+        """The name of the host that preserves outputs which cannot be fetched, or "" if they would
+        be lost with the machine.
 
-        If it is set, an unreadable file ends the fetch with `NotFetched`.  Otherwise that is an
-        error, so that the machine stays for another try.
+        With such a host, an unreadable file ends the fetch with `NotFetched`.  Without one it
+        raises an error, so that the machine stays for another try.
         """
         self.staged = ""
         """The staging folder in which files are collected, or "" before the first file arrives."""
@@ -145,8 +152,8 @@ class Transfer:
         return self._staging.path if self._staging else ""
 
     def place_of(self, path: str) -> str:
-        """Return an output's path inside `staged`.  It differs from `path` if the file was renamed
-        after a clash, as on a disk that ignores case.
+        """Return the relative path of an output file in the staging folder.  It differs from `path`
+        if the file was renamed after a name clash, as on a disk that ignores case.
         """
         return self._staging.staged_path(path) if self._staging else path
 
@@ -159,10 +166,11 @@ class Transfer:
         return Base(previous) if previous else None
 
     def as_base(self, *, links: bool) -> Base:
-        """Return this completed transfer's folder as a source of reusable files for the next one.
+        """Return this completed transfer's folder as a source of reusable files for the next
+        transfer from the same sender.
 
-        Both transfers must have the same sender.  Remove older folders first: a file that loses a
-        hard link counts as changed, and has to be read.
+        Delete older copies of the folder before calling this.  Deleting a hard link later changes
+        the file's ctime, so its content would have to be compared again.
         """
         steady = (entry for index, entry in enumerate(self._listed) if index not in self.recent)
         return base_of(self.folder, steady, links=links)
@@ -170,12 +178,12 @@ class Transfer:
     def receive(
         self, pieces: Iterable[bytes], rename: Callable[[tarfile.TarInfo], str | None] | None = None
     ) -> None:
-        """Unpack a tar stream into the staging folder.  If several streams have a path, the first
-        wins.
+        """Unpack a tar stream into the staging folder.  Paths that an earlier call has received are
+        skipped.
 
-        `rename` gives a member's path in the folder, or None to skip it.  It also gets the target
-        of a hard link, as a member of that name.  Whatever would lead out of the folder, and
-        devices, are left out with a warning.  Raises ProviderError, and what `pieces` raises.
+        `rename` returns a member's path in the folder, or None to skip the member.  It is also
+        applied to the targets of hard links.  Devices, and paths that lead out of the folder, are
+        skipped with a warning.  Raises ProviderError, and passes on the errors of `pieces`.
         """
         stream = TarStream(self._from_sender(pieces))
         try:
@@ -204,13 +212,13 @@ class Transfer:
         at_hand: Mapping[str, str] | None = None,
         sender: Sender | None = None,
     ) -> Iterator[Receiver | None]:
-        """Prepare to receive exactly these outputs, and yield the `Receiver` for the missing
+        """Prepare to receive the files in `entries`, and yield a `Receiver` for the missing
         content.
 
-        The `with` block must feed the receiver.  None is yielded if there are no entries.  The
-        listing replaces any earlier one; see `files.Outputs`.  `at_hand` maps keys to local files,
-        which are hard-linked if they are on the same disk.  `base` is used only if `sender` is
-        given.
+        The `with` block must feed the receiver.  None is yielded if there are no entries.
+        `entries` replaces any earlier listing; `unreadable` and `large` are as in `files.Outputs`.
+        `at_hand` maps content ids to local files, which are hard-linked if they are on the same
+        disk.  Files in `self.base` are reused only if `sender` is given.
         """
         self._listed, self._receiver = entries, None
         self.failed = {path: OSError(why) for path, why in unreadable.items()}
@@ -240,10 +248,11 @@ class Transfer:
         self.failed.update({entries[n].path: error for n, error in receiver.failed.items()})
 
     def until_steady(self, bring: Callable[[bool], Sequence[str]]) -> Sequence[str]:
-        """Fetch with `bring(False)`, and again with `bring(True)` if files changed meanwhile.
+        """Fetch the outputs by calling `bring`, and call it once more if files changed meanwhile.
 
-        `bring` must use `listed`.  True tells it to accept changing files (`as_it_is`), because in
-        a shared folder they may never settle.  Returns the patterns that matched nothing.
+        `bring` must use `listed`.  Its argument is False at first.  The second time it is True,
+        which means to accept changing files, because they may never settle.  Returns the output
+        patterns that matched nothing.
         """
         missing = bring(False)
         if changed := self._changed():
@@ -482,9 +491,9 @@ class Fetches:
     ) -> FetchAnswer:
         """Start a fetch for `key` unless one is running, and return its progress or result.
 
-        `bring` gives its streams to `Transfer.receive`, and returns the globs that matched nothing.
-        What it raises is raised here, an OSError as ProviderError.  After an error or the end, the
-        next call begins again.
+        `bring` does the download in a thread: it passes tar streams to `Transfer.receive`, and
+        returns the globs that matched nothing.  Its exceptions are raised here, with OSError
+        converted to ProviderError.  After an error or a result, the next call starts a new fetch.
         """
         if (fetch := self._running.get(key)) is None:
             fetch = _Fetch(folder, bring)
@@ -507,9 +516,10 @@ class Fetches:
         return fetch.result
 
     def cut_short(self, key: Hashable) -> bool:
-        """End the fetch early with its complete files, and return whether there was a fetch.
+        """End the fetch for `key` early, keeping the files that have fully arrived.  Return whether
+        there was such a fetch.
 
-        `poll` then returns its result.
+        The next `poll` returns those files as the result.
         """
         if (fetch := self._running.get(key)) is not None:
             fetch.transfer.cut_short()
@@ -551,7 +561,9 @@ class Fetches:
 
 
 class LostFiles:
-    """Warns once for each group that files were removed with a working folder."""
+    """Warns, once for each group of nodes, that files which a command created were deleted with its
+    working folder.
+    """
 
     def __init__(self) -> None:
         self._first: dict[tuple[object, str], object] = {}
@@ -573,10 +585,11 @@ class LostFiles:
 
 
 def fetched_in(workdir: str, folder: str) -> str:
-    """Return a regular expression that matches already fetched outputs inside a `workdir`.
+    """Return a regular expression that matches the downloaded results inside a node's `workdir`.
 
-    They must be excluded, or a glob would fetch them into themselves.  Search for the expression in
-    "/PATH/".  Other names beside the node's `folder` may be the command's files, and do not match.
+    They must be excluded from the node's outputs, or a glob would download them again.  `folder` is
+    the node's download folder.  Search for the expression in "/PATH/".  Unrelated names beside
+    `folder` do not match, because the command may have written them.
     """
     above, name = os.path.split(folder)
     top = os.path.relpath(os.path.realpath(above), os.path.realpath(workdir))
@@ -605,7 +618,7 @@ def _unprotected(folder: str) -> Iterator[None]:
     """Make a read-only result folder writable for the `with` block, and restore its mode
     afterwards.
 
-    Otherwise it could neither move to `earlier` nor get a new record.
+    That is needed to move the folder aside for a newer result, or to update its metadata.
     """
     with ExitStack() as stack:
         with suppress(OSError):  # What follows meets the same error, and reports it.
@@ -618,8 +631,10 @@ def _unprotected(folder: str) -> Iterator[None]:
 
 
 def _put_in_place(tree: str, folder: str) -> str:
-    """Move the staged `tree` to `folder`.  Return where a different earlier result was moved, or
-    "".
+    """Move the downloaded `tree` to `folder`.
+
+    If `folder` has a different, older result, that is moved aside first, and its new path is
+    returned.  Otherwise the result is "".
     """
     (above, name), earlier = os.path.split(folder), ""
     os.makedirs(above, exist_ok=True)
@@ -652,10 +667,10 @@ def _move_to_earlier(folder: str, above: str, name: str) -> str:
 
 
 def _clear_incomplete(stamp: origins.Stamp, result: str) -> None:
-    """Clean up this job's incomplete fetches, now that it has a complete result.
+    """Delete what this job's incomplete fetches have left, now that it has a complete `result`.
 
-    Files that the result lacks may be the only copy of an earlier try's work, so they move to
-    `earlier`.  Their folder gets a prefix, so that no start mistakes it for a complete result.
+    Files that the result lacks may be the only copy of some work, so they move to the folder
+    `earlier`.  Their subfolder is named "incomplete-...", so that no job resumes from it.
     """
     above, name = os.path.split(result)
     parts = os.path.join(above, INCOMPLETE)

@@ -19,9 +19,11 @@ from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeAtte
 OWNER, RUN, NODE, ATTEMPT, DIGEST, NAME = (
     f"cluster-reconciler-{word}" for word in ("owner", "run", "node", "attempt", "digest", "name")
 )
-"""The keys of the tags.  Some clouds allow no dot and no slash in them."""
+"""The keys of the tags that say which user, run and node a machine belongs to.  They have no dots
+or slashes, which some clouds forbid.
+"""
 STARTER = "cluster-reconciler-starter"
-"""The key of the tag whose value is `Starter.tag`."""
+"""The key of the machine tag that identifies who started the machine.  See `Starter.tag`."""
 
 
 class Ownership:
@@ -53,8 +55,8 @@ class Ownership:
         return self.tags_of_run(identity.run_id) | attempt_tags
 
     def identity(self, tags: Mapping[str, str]) -> AttemptIdentity | None:
-        """Return the attempt that a machine with these tags belongs to, or None if it is not this
-        owner's.
+        """Return the run, node and attempt that a machine's tags name, or None if the machine does
+        not belong to this user.
         """
         try:
             run, attempt = RunId(int(tags[RUN])), NodeAttemptId(int(tags[ATTEMPT]))
@@ -64,8 +66,9 @@ class Ownership:
             return None
 
     def file_of_run(self, run_id: RunId, name: str) -> Path:
-        """Return a path beside the run's lock, at which to leave data for the run's next
-        process."""
+        """Return the path of a local file, called after `name`, in which to leave data for the next
+        process that manages this run.
+        """
         return self._locks / f"{name}-{run_id}"
 
     def runs(self, tagged: Iterable[Mapping[str, str]]) -> list[RunId]:
@@ -84,8 +87,8 @@ class Ownership:
 
 
 def name_tag(run_name: str) -> dict[str, str]:
-    """Return the tag for the run's name, which is the same for every owner, or {} if it has no
-    name.
+    """Return the machine tag with the hash of the run's name, or {} if the run has no name.  The
+    hash does not depend on the user.
     """
     return {NAME: _hashed("name", run_name)} if run_name else {}
 

@@ -33,12 +33,12 @@ STAGES = {
     "running": BootstrapStage.SWACTOR_STARTING,
     "ready": BootstrapStage.WAITING_FOR_SWACTOR_JOIN,
 }
-"""Maps the keeper's stages before a stop to the reconciler's bootstrap stages."""
+"""Maps the startup stages that a node's supervisor reports to the reconciler's `BootstrapStage`."""
 STOPPED_EARLIER = "an earlier reconciler has stopped it"
 
 
 class End(Struct, frozen=True):
-    """Why a node has ended without being asked to."""
+    """The reason why a node ended although nobody asked it to stop."""
 
     reason: str
     exit_code: int | None = None
@@ -46,27 +46,35 @@ class End(Struct, frozen=True):
 
 
 class Reporter:
-    """Reports one session's stage, join and end to the reconciler.  Any thread may call
-    `repeat`."""
+    """Reports to the reconciler how one start of a node's command progresses, when the node is up,
+    and how it ends.  Any thread may call `repeat`.
+    """
 
     joins_when_ready = True
-    """Whether the node counts as joined once it is ready.  If not, it joins the swarm with its
-    ticket.
+    """Whether the node is reported as a cluster member as soon as it is ready.  If not, the node
+    must connect to the membership server (swarm) itself.
     """
 
     def __init__(self, context: BootstrapContext, host: str = "", life: int | None = None) -> None:
-        """Create the reporter for life number `life`, if any.  `host` is named in failure
-        messages."""
+        """Create the reporter for one start of a node's command.
+
+        `life` numbers that start if the machine is kept between restarts, and is otherwise None.
+        `host` is named in failure messages.
+        """
         self.context = context
         self.life = life
         self.end: End | None = None
         self.life_end: LifeEnd | None = None
-        """How the life ended, if its machine is still usable.  It is set together with `end`."""
+        """How the command ended, if it has ended and its machine can be used again.  `end` is then
+        set too.
+        """
         self.needs_stop = True
-        """Whether the ended life still needs a stop operation.  See `CommandEnded`."""
+        """Whether the reconciler must still ask the provider to stop the node after its command has
+        ended, because processes may be left.  See `CommandEnded`.
+        """
         self.asked_to_end = False
-        """Whether a stop was requested.  That suppresses reports of a join or an end, unless the
-        life's command exited by itself.
+        """Whether the node was asked to stop.  If so, its readiness and its end are no longer
+        reported, except for a command that exits by itself on a reusable machine.
         """
         self.has_joined = False
         self._host = host
@@ -90,16 +98,16 @@ class Reporter:
         self.context.report(BootstrapObserved(self.context.session_id, BootstrapStage.COPYING))
 
     def fail(self, reason: str, exit_code: int | None = None) -> None:
-        """Report that the node has failed and its machine is to be given up.  Only the first end
-        counts.
+        """Report that the node has failed, and that its machine must not be used again.  Do nothing
+        if the node's end is already recorded.
         """
         if self.end is None:
             self.end = End(self._located(reason), exit_code)
             self._report_end()
 
     def end_life(self, end: LifeEnd) -> None:
-        """Report that the life has ended and its machine is still usable.  Only the first end
-        counts.
+        """Report that the node's command has ended, and that its machine can be used again.  Do
+        nothing if the node's end is already recorded.
         """
         if self.end is None:
             self.life_end = replace(end, reason=self._located(end.reason))
@@ -121,7 +129,7 @@ class Reporter:
         return cause + where + details
 
     def report_to(self, context: BootstrapContext) -> None:
-        """Send future reports to another session, and bring it up to date on the life's stage and
+        """Send future reports to `context`, and repeat to it the command's current stage and any
         end.
         """
         self.context, self.has_joined, self.asked_to_end = context, False, False
@@ -131,16 +139,18 @@ class Reporter:
         self._report_end()
 
     def repeat(self) -> None:
-        """Repeat the latest stage and the end, since the first reports may have been lost."""
+        """Report the node's latest startup stage again, and its end if it has ended, in case the
+        first reports were lost.
+        """
         if self._stage is not None:
             self.context.report(self._stage)
         self._report_end()
 
     def _report_end(self) -> None:
-        """Report the node's end, if it has one.
+        """Report the node's end, if it has ended.
 
-        A failure is reported both as a failed bootstrap and as a lost node.  The driver uses the
-        former until the hand-over, and the latter after it.
+        A failure is reported both as a failed startup and as a lost node.  The reconciler heeds the
+        first while the node is starting, and the second afterwards.
         """
         if self.life_end is not None:
             if not self.asked_to_end or self.life_end.cause is EndCause.EXIT:
@@ -152,12 +162,14 @@ class Reporter:
 
 
 def member_name(identity: AttemptIdentity) -> str:
-    """Return the name under which the node joins the swarm."""
+    """Return the name, "NODE/ATTEMPT", that identifies the node among the cluster's live
+    members.
+    """
     return f"{identity.node}/{identity.attempt}"
 
 
 class KeeperReports(Reporter):
-    """Translates the messages of one node's keeper into reports for the reconciler."""
+    """Translates the messages of one node's supervisor (keeper) into reports for the reconciler."""
 
     def __init__(self, context: BootstrapContext, host: str = "", life: int | None = None) -> None:
         super().__init__(context, host, life)
@@ -194,15 +206,17 @@ class KeeperReports(Reporter):
                 self.fail(report["reason"])
 
     def take_unread(self, folder: str) -> None:
-        """Forward the output that a local keeper has saved in `folder` and that has not been
-        received.
+        """Forward the output that a local node has saved in `folder`, skipping lines that were
+        already received.
         """
         with suppress(ValueError):  # The node may have changed the files.
             for report in unread_output(folder, self.position):
                 self.take(report)
 
     def take_state(self, state: State) -> None:
-        """Report the node's stage, or its end, from a keeper's state message."""
+        """Report the node's startup stage, or its end, from a state message of its supervisor
+        (keeper).
+        """
         self.was_heard = True
         if self.life is not None and "end" in state:
             self.end_life(life_end(state["end"]))
@@ -213,8 +227,8 @@ class KeeperReports(Reporter):
 
 
 def life_end(end: KeepersEnd) -> LifeEnd:
-    """Convert a keeper's `End` to a `LifeEnd`.  Raises KeyError, TypeError or ValueError if
-    malformed.
+    """Convert a node's JSON description of how its command ended to a `LifeEnd`.  Raises KeyError,
+    TypeError or ValueError if it is malformed.
     """
     ran = None if end["ran"] is None else timedelta(seconds=end["ran"])
     cause, ago = EndCause(end["cause"]), timedelta(seconds=end["ago"])
@@ -223,8 +237,9 @@ def life_end(end: KeepersEnd) -> LifeEnd:
 
 
 def end_in(state: Mapping[str, Any]) -> End | None:
-    """Return why the node is ending according to a keeper's `State`, or None if that shows
-    no end."""
+    """Return why the node is ending according to its reported `state`, or None if it is neither
+    stopping nor ended.
+    """
     if state.get("stage") not in ("stopping", "ended"):
         return None
     reason = state.get("reason") or STOPPED_EARLIER

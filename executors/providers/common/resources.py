@@ -41,7 +41,8 @@ def cpus(text: str) -> float:
 
 
 def least(read: Callable[[str], float], text: str) -> float:
-    """Parse a cloud machine's minimum `cpus` or `memory` with `read`, or return 0 if it is invalid.
+    """Parse the minimum `cpus` or `memory` for a cloud machine, using the parser `read`.  Return 0
+    if `text` is invalid.
 
     Earlier releases ignored both options on clouds, so an invalid value must not be an error.
     """

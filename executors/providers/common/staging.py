@@ -36,7 +36,8 @@ from cluster_reconciler.executors.synced import sync_files
 
 STAGED = ".fetching-"
 STALE_S = 24 * 3600
-"""How long the partial fetch of another node is kept, so that the node's next fetch can resume it.
+"""The seconds for which an interrupted download of outputs is kept so that it can be resumed.
+After that, the download of any other node may delete it.
 """
 CLASHES_MAX = 100
 _NO_SYMLINKS = errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS
@@ -80,8 +81,9 @@ class Staging:
         os.makedirs(self.content, exist_ok=True)
 
     def keep_only(self, entries: Sequence[Entry]) -> None:
-        """Delete staged content that `entries` do not need, or that was edited through a
-        hard link."""
+        """Delete the files from an interrupted download that `entries` no longer lists, or that
+        were edited through a hard link since.
+        """
         by_key = {entry.key: entry for entry in entries if entry.size}
         for file in list(os.scandir(self.content)):
             info, entry = file.stat(), by_key.get(file.name)
@@ -101,10 +103,11 @@ class Staging:
         return path
 
     def add(self, entry: Entry, pieces: Iterable[tuple[int, bytes]] | None = None) -> None:
-        """Create an entry in the tree.  Entries must come in the order that a `Checker` has
-        accepted.
+        """Create one file or folder in the staged result.  Entries must come in an order that a
+        `Checker` has validated.
 
-        Without `pieces`, a file is taken from `content`.  Symbolic links are left for `finish`.
+        Without `pieces`, a file's data comes from the download folder `self.content`.  Symbolic
+        links are skipped here, and created by `finish`.
         """
         if not stat.S_ISLNK(entry.mode):
             self._create(entry, pieces)
@@ -319,8 +322,9 @@ def _is_same(ours: str, theirs: str) -> bool:
 
 @cache
 def _boot() -> str:
-    """Return the boot id, or a random id where there is none, as on macOS.  Only this process can
-    then resume what it has staged.
+    """Return the kernel's boot id, which limits the resuming of a download to the same boot.
+
+    Where there is none, as on macOS, a random id is used, so only this process can resume.
     """
     return boot_id().replace("-", "") or uuid.uuid4().hex
 

@@ -8,7 +8,9 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.messages import DEFAULT_STOP_TIME
 
 LEAST_S = 1.5
-"""The minimum time that a node gets to stop under any limit.  It is what version 0.1.0 allowed."""
+"""The minimum seconds between SIGTERM and SIGKILL when a timeout shortens a node's grace period.
+Version 0.1.0 allowed this much.
+"""
 
 
 class Deadline(NamedTuple):
@@ -22,21 +24,23 @@ NO_DEADLINE = Deadline(math.inf, "")
 
 
 class StopLimits:
-    """Tracks the timeouts that can shorten a node's stop time, by setting.  It is thread-safe."""
+    """Tracks the configured timeouts that can shorten the grace period of a stopping node.  It is
+    thread-safe.
+    """
 
     def __init__(self) -> None:
         self._limits: dict[str, tuple[float, float]] = {}
 
     def set(self, seconds: float, setting: str) -> None:
-        """Limit stops to `seconds` because of `setting`.  For a stop in progress, they count from
-        now.
+        """Limit the time that nodes get to stop to `seconds`.  `setting` names the option that
+        imposes the limit.  For a node that is already stopping, the seconds count from now.
         """
         self._limits[setting] = monotonic(), seconds
 
     def deadline(self, began: float, stop_time: float) -> Deadline:
-        """Return the earliest deadline for a stop that started at `began`.
+        """Return the time at which a timeout requires killing a node that began to stop at `began`.
 
-        Limits apply only to nodes that have the default stop time.
+        Returns `NO_DEADLINE` if the node's grace period, `stop_time`, differs from the default.
         """
         if stop_time != DEFAULT_STOP_TIME.total_seconds():
             return NO_DEADLINE

@@ -9,8 +9,8 @@ from cluster_reconciler.executors.usage import GpuReading, Reading
 
 GPU_ANSWER_S = 20.0
 GPU_REST_S = 600.0
-"""How long `nvidia-smi` is not run after it has hung.  In a hung driver it cannot be killed, so
-further calls would pile up.
+"""The seconds to wait before running `nvidia-smi` again after it has hung.  It cannot be killed
+while the driver hangs, so further calls would pile up.
 """
 
 

@@ -21,13 +21,17 @@ from cluster_reconciler.executors.providers.docker.settings import DockerOptions
 from cluster_reconciler.messages import LogicalNodeSpec
 
 JOIN_AFTER, STOP_TIME = "cluster-reconciler-join-after", "cluster-reconciler-stop-time"
-"""The container labels that store `join_after` and the stop time, in seconds."""
+"""The container labels that store, in seconds, how long the command must run to count as up, and
+its grace period for stopping.
+"""
 LIVES, COPY_OF = "cluster-reconciler-lives", "cluster-reconciler-copy"
-"""The label that marks a container which is kept between commands (it has lives), and the label
-that stores the `copy` folder of any other container.
+"""Two container labels.  `LIVES` marks a container that is kept when its command restarts.  Other
+containers store the local folder to upload (`copy`) in `COPY_OF`.
 """
 OWN_FOLDER = "/work"
-"""The working folder of a container that has lives or `copy`, if its image sets none."""
+"""The working folder for a container whose image sets none.  It is used if the container gets
+uploaded code or is kept between commands.
+"""
 
 ENDED = frozenset({"exited", "dead", "stopped", "removing"})
 NOT_STARTED = frozenset({"created", "configured", "initialized"})
@@ -133,8 +137,10 @@ def _resources(options: DockerOptions) -> Json:
 
 
 def warnings_for(request: Json, made: Json) -> list[str]:
-    """Return the engine's warnings about a new container.  Docker's warning about ports on the host
-    network is added if the engine omits it.
+    """Return the engine's warnings about a new container.
+
+    If the engine does not warn that published ports have no effect on the host network, that
+    warning is added.
     """
     config = request["HostConfig"]
     warnings = list(made.get("Warnings") or ())
@@ -165,7 +171,9 @@ def folder_of(image: Json) -> str:
 
 
 def has_lives(container: Json) -> bool:
-    """Return whether the container is kept between commands, as for a spec with a lifecycle."""
+    """Return whether the container stays up after its command ends, so that the command can restart
+    in it.
+    """
     return LIVES in container["Config"]["Labels"]
 
 
@@ -208,9 +216,10 @@ def published_ports(container: Json) -> tuple[str, ...]:
 
 
 def stop_time_of(container: Json, spec: Spec | None) -> float:
-    """Return the node's stop time from `spec`, or else from the container's label.
+    """Return the seconds that the node gets to stop, from `spec` or else from the container's
+    label.
 
-    There is no spec if an earlier process started the command.
+    `spec` is None if an earlier reconciler started the command.
     """
     return spec["stop_time"] if spec else float(container["Config"]["Labels"][STOP_TIME])
 

@@ -40,7 +40,9 @@ _DONE = b"\0done"
 
 
 class Note(Struct, frozen=True):
-    """A small state file from the container's `KEPT` folder, with its modification time and age."""
+    """The content, modification time and age of a small state file that was read from a
+    container.
+    """
 
     data: bytes
     changed: float
@@ -107,8 +109,8 @@ class Disk:
                 yield response
 
     def note(self, name: str) -> Note | None:
-        """Read the state file `name` in the container's `KEPT` folder, or return None if it is
-        missing.
+        """Read the file `name` from the container's persistent state folder (`KEPT`), or return
+        None if it is missing.
         """
         asked = time.time()
         with self.get(f"{KEPT}/{name}") as response, _broken_as_no_answer():
@@ -121,8 +123,8 @@ class Disk:
             return Note(data, changed, max(0.0, _engine_time(response, asked) - changed))
 
     def keep(self, notes: Mapping[str, bytes]) -> None:
-        """Write state files to the container's `KEPT` folder, writable by any user of the
-        container.
+        """Write these files, given by name, to the container's persistent state folder (`KEPT`).
+        Any user in the container may change them.
         """
 
         def fill(tar: tarfile.TarFile) -> None:
@@ -210,9 +212,10 @@ def _stat_of(response: HTTPResponse) -> Json:
 
 
 def _engine_time(response: HTTPResponse, asked: float) -> float:
-    """Estimate the current time on the engine's clock.
+    """Estimate the current time on the container engine's clock.
 
-    The Date header has only whole seconds, so the local clock is used as far as it agrees.
+    The response's Date header has only whole seconds.  So the result is the local time, clamped to
+    the range that the header allows.
     """
     now = time.time()
     if not (date := response.headers["Date"]):

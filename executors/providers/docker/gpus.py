@@ -36,14 +36,16 @@ from cluster_reconciler.messages import (
 )
 
 KEY, TITLE = f"{LABEL}-key", f"{LABEL}-holder"
-"""The container labels that store the `key` and `title` of its GPU claim."""
+"""The container labels that store the id and the display name of the node that holds the
+container's GPUs.
+"""
 ANSWERS_S = 5.0
 """How long the output of `nvidia-smi` from a probe container is cached."""
 
 
 class EngineSite(ThisMachine):
-    """Surveys and claims the GPUs of a container engine's machine.  A claim's `home` is a container
-    name.
+    """Lists and claims the GPUs of a container engine's machine.  Its claims identify a node by its
+    container's name.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -67,8 +69,8 @@ class EngineSite(ThisMachine):
             self._probing.release()
 
     def is_here(self) -> bool:
-        """Return whether the local `nvidia-smi` shows the engine's GPUs.  Even a local socket may
-        be forwarded to another machine.
+        """Return whether `nvidia-smi` on this machine shows the container engine's GPUs.  Host
+        names are compared, because even a local socket may be forwarded to another machine.
         """
         if not (self._socket and shutil.which("nvidia-smi")):
             return False
@@ -76,8 +78,8 @@ class EngineSite(ThisMachine):
         return bool(name == socket.gethostname())
 
     def survey(self) -> Survey:
-        """Return the engine's GPUs, with their holders from both the ledger and the containers'
-        labels.
+        """Return the engine's GPUs and the nodes that hold them, according to both the local claim
+        files and the containers' labels.
         """
         survey = self._ledger.survey(None if self.is_here() else self._ask)
         holders = {uuid: container for container in self._holders() for uuid in _uuids(container)}
@@ -89,8 +91,8 @@ class EngineSite(ThisMachine):
         return survey
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
-        """Claim the GPUs, and return whether that succeeded.  Of two containers with one GPU, the
-        older wins.
+        """Claim the GPUs for a container, and return whether that succeeded.  If two containers
+        have the same GPU, the older container wins.
         """
         existing, rivals = self.rivals(claim["home"], uuids)
         if any(existing is None or rival["Created"] < existing["Created"] for rival in rivals):
@@ -100,21 +102,23 @@ class EngineSite(ThisMachine):
         )
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
-        """Mark the claim as blocked.  The GPUs cannot be lent out, because a container's labels are
-        fixed.
+        """Record that the node holds these GPUs idle while it waits for other nodes.
+
+        Other providers would release the GPUs meanwhile, but a container's GPU labels cannot be
+        changed.
         """
         self.take({**claim, "is_blocked": True}, uuids)
 
     def forget(self, key: str) -> None:
-        """Delete the claims of a removed container, which would otherwise count during an engine
-        outage.
+        """Delete the GPU claims of a removed container.  Otherwise its GPUs would count as taken
+        whenever the engine cannot confirm that it is gone.
         """
         with suppress(OSError):
             self._ledger.forget(key)
 
     def rivals(self, name: str, uuids: Sequence[str]) -> tuple[Json | None, list[Json]]:
-        """Return the container `name` if it holds GPUs, and the other containers that hold any of
-        `uuids`.
+        """Return a pair: the container `name` (None unless it holds GPUs), and the other containers
+        that hold any of the GPUs in `uuids`.
         """
         holders = self._holders()
         named = next((holder for holder in holders if f"/{name}" in holder["Names"]), None)
@@ -262,7 +266,8 @@ class DockerGpus(GpuQueue):
             raise Throttled("another run has taken its GPUs at the same time", retry_after=0)
 
     def in_context(self, context: BootstrapContext, container: Json) -> BootstrapContext:
-        """Hold the container's GPUs, and return the context with variables that name them.
+        """Claim the container's GPUs, and return `context` with the environment variables that name
+        them.
 
         The GPUs are numbered from 0, because the container sees no others.
         """
@@ -294,7 +299,11 @@ class DockerGpus(GpuQueue):
 
 
 def _refuse_both(request: Json) -> None:
-    """Raise ProviderError if the request of a node that sets `gpu` also has devices from `gpus`."""
+    """Raise ProviderError if the container request already has devices from the option `gpus`.
+
+    Call this for nodes that use `gpu`, which assigns free GPUs.  The two options exclude each
+    other.
+    """
     if any("Capabilities" in device for device in request["HostConfig"].get("DeviceRequests", ())):
         cause = "gpu hands out devices, and gpus names them whoever uses them"
         raise ProviderError(cause, needs_user=True, advice="remove one of them")

@@ -57,8 +57,8 @@ class Leases:
         notices: Callable[[], Notices],
         address: str,
     ) -> None:
-        """Set up the leases.  If `address` is not empty, other nodes use it to reach every
-        container.
+        """Set up the management of containers on `engine`.  If `address` is not empty, it is
+        reported as the address of every container.
         """
         self.kind, self.engine, self.ownership = kind, engine, ownership
         self._watches, self.notices, self._address = watches, notices, address
@@ -67,7 +67,9 @@ class Leases:
         self._lock = threading.Lock()
         self._pulls: dict[str, Pull] = {}
         self.pending: dict[AttemptIdentity, tuple[Json, Pull]] = {}
-        """The request of each lease that has no container yet, and the pull of its image."""
+        """The nodes whose containers cannot be created until an image is pulled.  Each maps to its
+        container request and that pull.
+        """
 
     def look_up_image(self, name: str) -> Image | None:
         """Return the image with its id, or None if the engine lacks it or does not answer
@@ -85,8 +87,8 @@ class Leases:
         return images[0] if images else None
 
     def _pinned(self, identity: AttemptIdentity, request: Json) -> Json:
-        """Return the request with the image version that the group started with.  Raises
-        ProviderError.
+        """Return the container request with the image version that the node's group first used,
+        even if the tag has moved since.  Raises ProviderError.
         """
         if self.pins is None or containers.LIVES not in request["Labels"]:
             return request
@@ -100,16 +102,17 @@ class Leases:
         return request if chosen == latest else request | {"Image": chosen}
 
     def adopt_image(self, identity: AttemptIdentity, container: Json) -> None:
-        """Pin the group to the image of an existing container, in case the stored pins were
-        lost."""
+        """Pin the node's group to the image version of its existing container, in case the record
+        of that version was lost.
+        """
         if self.pins is not None and containers.has_lives(container):
             self.pins.adopt(group_of(identity.node), containers.image_id(container["Image"]))
 
     def wait_for_image(self, image: str) -> Wait | None:
-        """Start pulling the image if it is missing.  Return the pull's status, or None once it is
-        present.
+        """Start pulling the image if it is missing.  Return the pull's status, or None once the
+        image is present.
 
-        This serves a node that has no lease yet.  Raises ProviderError.
+        Use this before a node's container has been requested.  Raises ProviderError.
         """
         if self.engine.image(image) is not None:
             return None
@@ -122,8 +125,8 @@ class Leases:
         return Wait(f"the image {image}: {pull.state}")
 
     def create(self, identity: AttemptIdentity, request: Json) -> LeaseCreated:
-        """Create and start the container.  If its image is missing, start a pull and leave the rest
-        to `go_on`.
+        """Create and start the node's container.  If the image is missing, only start pulling it; a
+        later call of `go_on` creates the container.
         """
         image = request["Image"]
         if self.engine.image(image) is None:
@@ -183,7 +186,7 @@ class Leases:
         self.pending.pop(identity, None)
 
     def cancel(self, identity: AttemptIdentity) -> None:
-        """Forget a lease that is waiting for its image.  The pull continues."""
+        """Cancel the creation of a container that is waiting for its image.  The pull continues."""
         if self.pending.pop(identity, None):
             self.notices().waits(identity, None)
 
@@ -211,8 +214,8 @@ class Leases:
     def revived(
         self, container: Json, if_refused: Disposition = Disposition.ATTEMPT_ENDING
     ) -> Json:
-        """Restart a stopped container with lives, without running a command, and return its new
-        details.
+        """Start a reusable container again if it has stopped, and return its current details.  The
+        node's command is not started.
         """
         if containers.runs(container):
             return container
@@ -231,7 +234,9 @@ class Leases:
         return self.engine.inspect(self.ownership.name(identity))
 
     def facts(self, identity: AttemptIdentity) -> LeaseFacts:
-        """Build the attempt's `LeaseFacts` from its identity, without calling the engine."""
+        """Return the name and host of the node's container as `LeaseFacts`, without calling the
+        engine.
+        """
         metadata = {"host": self.engine.location.name()}
         return LeaseFacts(self.kind, self.ownership.name(identity), provider_metadata=metadata)
 
@@ -246,8 +251,9 @@ class Leases:
         return True
 
     def has_room_to_keep(self) -> bool:
-        """Return whether this user's kept containers are below the limits on their number
-        and size."""
+        """Return whether another container may be preserved for its unfetched files, given the
+        limits on the number and total size of such containers.
+        """
         owned = self.engine.containers([f"{OWNER}={self.ownership.owner}"])
         kept = [container["Id"] for container in owned if containers.is_kept(container)]
         try:
@@ -256,8 +262,9 @@ class Leases:
             return False
 
     def kept_of(self, run_id: RunId) -> list[str]:
-        """Return the working folders of the run's kept containers, as `NAME:PATH` for
-        `docker cp`."""
+        """Return the working folders of the run's containers that were preserved for their
+        unfetched results, as `NAME:PATH` for `docker cp`.
+        """
         kept = filter(containers.is_kept, self._containers_of(run_id))
         details = filter(
             None, (self.engine.find(f"/containers/{listed['Id']}/json") for listed in kept)
@@ -272,8 +279,8 @@ class Leases:
         return self.engine.containers([f"{key}={value}" for key, value in tags.items()])
 
     def keep(self, disk: Disk, node: str) -> None:
-        """Rename a stopped container so that its run leaves it alone, and log how to get its
-        results.
+        """Preserve a stopped container that has unfetched results, by renaming it so that it is not
+        removed.  Log how the user can get the results.
         """
         container, docker = disk.container, f"docker -H {self.engine.location.url}"
         name = f"{container['Name'].lstrip('/')}-kept-{container['Id'][:6]}"
@@ -292,7 +299,9 @@ class Leases:
             pull.thread.join(max(0.0, end - monotonic()))
 
     def of_run(self, run_id: RunId) -> Sequence[ListedLease]:
-        """List the run's containers, and its leases that are still waiting for an image."""
+        """List the run's containers, including those not yet created because their image is being
+        pulled.
+        """
         listed = {
             identity: self._listed(identity, request, LeaseState.LIVE, "it has no container yet")
             for identity, (request, _) in self.pending.copy().items()
@@ -309,9 +318,11 @@ class Leases:
         return list(listed.values())
 
     def _has_unreported_end(self, identity: AttemptIdentity, listed: Json) -> bool:
-        """Return whether a stopped container has a command's end that may not have been reported.
+        """Return whether the reconciler may not have learnt yet how a stopped container's command
+        ended.
 
-        Such a container is listed as live, so that the next start reports that end.
+        Such a container is listed as live, so that the reconciler attaches to it and gets the
+        result.
         """
         if listed["State"] in {"removing", "dead"}:
             return False

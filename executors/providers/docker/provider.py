@@ -151,8 +151,8 @@ class DockerProvider:
 
     @property
     def unattended(self) -> timedelta:
-        """Return how long containers run on without a reconciler.  Unless that is zero, it allows
-        for `lost_after` too.
+        """Return how long containers keep running without a reconciler.  A non-zero time is
+        extended to cover the connection timeout, `lost_after`.
         """
         return timedelta(seconds=self._unattended and self._watches.alone_max)
 
@@ -170,8 +170,8 @@ class DockerProvider:
     ) -> None:
         """Register a node that an earlier reconciler has started.  See `KeepsNodes`.
 
-        Little needs to be noted: a container's labels have its times, and an unreachable engine
-        raises an error.
+        Only its need for GPUs and whether it is a job are recorded.  Its timeouts are in the
+        container's labels.
         """
         self._gpus.expect(identity, spec, lease_id)
         if spec is not None and is_job(spec.boot):
@@ -251,10 +251,11 @@ class DockerProvider:
             return self._leases.create(identity, complete)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Return the attempt's lease if it exists.
+        """Return the node's container as a lease if it exists or is waiting for its image, or else
+        None.
 
-        The endpoint is omitted, so that `lookup_endpoint` is called and finishes an interrupted
-        start.
+        The address is omitted, so that the reconciler calls `lookup_endpoint`, which finishes an
+        interrupted start.
         """
         exists = identity in self._leases.pending or self._leases.inspect(identity)
         return LeaseCreated(self._leases.facts(identity)) if exists else None
@@ -279,8 +280,8 @@ class DockerProvider:
         identity: AttemptIdentity,
         handle: DestroyHandle,  # noqa: ARG002 - the identity is enough
     ) -> bool:
-        """Stop the node and remove its container and anonymous volumes.  Return whether the lease
-        is gone.
+        """Stop the node, and remove its container and anonymous volumes.  Return False while the
+        removal is still in progress.
 
         A container with unfetched outputs is renamed and kept instead.
         """
@@ -320,7 +321,9 @@ class DockerProvider:
         return is_gone
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """List the run's containers, and its leases that are still waiting for an image."""
+        """List the run's containers, including those not yet created because their image is being
+        pulled.
+        """
         return self._leases.of_run(run_id)
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
@@ -337,8 +340,8 @@ class DockerProvider:
     def measure_nodes(
         self, identities: Collection[AttemptIdentity]
     ) -> Mapping[AttemptIdentity, Reading]:
-        """Measure the CPU, memory and GPU usage of these nodes.  The result is empty during an
-        outage.
+        """Measure the CPU, memory and GPU usage of these nodes.  The result is empty while the
+        engine is unreachable.
         """
         return {} if self._fault else self._usage.measure(self._watches.containers(identities))
 
@@ -378,8 +381,10 @@ class DockerProvider:
     def _for_life(
         self, identity: AttemptIdentity, container: Json, new: BootstrapSessionSpec
     ) -> Json:
-        """Prepare the container for a life, and return its details.  A stopped container is
-        restarted if the life has not begun yet.
+        """Prepare a reusable container for the start of the command that `new` describes, and
+        return the container's details.
+
+        A stopped container is restarted, unless that start has already happened.
         """
         assert new.life is not None
         if earlier := self._watches.life(identity):
@@ -399,8 +404,9 @@ class DockerProvider:
         return container
 
     def _start_again(self, identity: AttemptIdentity, container: Json) -> Json:
-        """Restart a container that stopped with its previous session, and return its new
-        details."""
+        """Restart a container that stopped when its previous command ended, and return its new
+        details.
+        """
         if containers.runs(container):
             raise ProviderError(f"the command of {identity} still runs: cancel its session first")
         self._stop(identity)
@@ -409,10 +415,11 @@ class DockerProvider:
         return self._leases.inspect(identity) or container
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """Return the id of the attempt's session if this provider object started it, and repeat its
-        reports.
+        """Return the id of the session that runs the node's command, and send its status reports
+        again.
 
-        `start_bootstrap` attaches to commands that another object started.
+        Returns None unless this provider instance started the session.  `start_bootstrap` attaches
+        to the commands of earlier instances.
         """
         if (session := self._watches.session(identity)) is None:
             return None
@@ -422,7 +429,9 @@ class DockerProvider:
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Do nothing when the node has joined, because it is watched until it ends anyway."""
+        """Do nothing when a node has finished starting, because its container is watched until it
+        ends anyway.
+        """
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
         """Stop the session's command, and also its container unless that is kept between
@@ -440,8 +449,10 @@ class DockerProvider:
         lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
         life: int,
     ) -> LifeEnd | None:
-        """Stop the node's command, and return how its latest life ended, if any.  See
-        `RunsLives`."""
+        """Stop the node's command, and return how it ended, or None if no end is recorded.
+
+        Starts of the command up to the number `life` are refused from now on.  See `RunsLives`.
+        """
         self._exec_sessions.end(identity)
         self._watches.let_go(identity)  # A copy would hold up the engine's answers.
         container = self._leases.inspect(identity)
@@ -489,11 +500,15 @@ class DockerProvider:
         self._watches.stop(identity, self._ownership.name(identity))
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
-        """Cap the default stop time of nodes at `limit`, which comes from the named setting."""
+        """Cap at `limit` the default grace period that nodes get to stop.  `setting` names the
+        option that imposes the cap, for messages.
+        """
         self._watches.limits.set(limit.total_seconds(), setting)
 
     def close(self) -> None:
-        """Release threads and connections.  Without `unattended`, running containers are killed."""
+        """Release threads and connections.  Running containers are killed, unless the setting
+        `unattended` lets them outlive the reconciler.
+        """
         self._watches.close()
         self._gpus.site.close()
         self._engine.close()

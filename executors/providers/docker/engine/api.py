@@ -33,8 +33,8 @@ Json = dict[str, Any]
 
 
 class NoAnswer(ProviderError):
-    """Raised when the engine does not answer.  The outcome is ambiguous if the request may have
-    arrived.
+    """Raised when the container engine does not answer.  If the request may have arrived, the error
+    is marked as ambiguous.
     """
 
 
@@ -79,8 +79,8 @@ class Engine:
         self._busy: set[Connection] = set()
         self._closed = False
         self._outage: tuple[str, str] | None = None
-        """The identifying key and the message of the current outage, or None while the engine
-        answers.
+        """The current failure to reach the engine, or None while it answers.  The pair has a key
+        for recognizing the same failure again, and the message for the user.
         """
 
     def call(self, request: str, body: Json | None = None, seconds: float = WORK_S) -> Any:  # noqa: ANN401 - JSON
@@ -125,8 +125,8 @@ class Engine:
         return list(self.call(f"GET /containers/json?all=1&filters={filters}", seconds=seconds))
 
     def bytes_written(self, containers: Sequence[str]) -> int:
-        """Return the total size of these containers' writable layers, which the engine measures
-        anew.
+        """Return the total size of these containers' writable layers.  This may be slow, because
+        the engine measures them on each call.
         """
         filters = quote(json.dumps({"id": containers}))
         request = f"GET /containers/json?all=1&size=1&filters={filters}"
@@ -212,10 +212,10 @@ class Engine:
         return connection
 
     def _idle_one(self) -> Connection | None:
-        """Return a reusable idle connection, or None.
+        """Return an idle connection to reuse, or None if there is none.
 
-        None is reused during an outage, because an engine that is shutting down still answers on
-        them.
+        During an outage the result is always None.  An engine that is shutting down still answers
+        on old connections, and would seem to have recovered.
         """
         with self._lock:
             while self._idle and self._outage is None:

@@ -100,10 +100,10 @@ def mounted_paths(config: Json) -> list[str]:
 
 
 def check_sources(request: Json, engine: Engine) -> None:
-    """Raise Refused if a mount's source is missing, where the engine would create an empty folder.
+    """Raise Refused if a host path that the container request mounts does not exist.
 
-    Docker does that for `Binds`, and Podman for all mounts.  Each has another form of request that
-    fails instead, so a probe container is created with it and removed without having run.
+    The engine would silently create an empty folder: Docker for `Binds`, and Podman for all mounts.
+    So a test container is created with a stricter form of request, and removed without having run.
     """
     config = request["HostConfig"]
     if not (paths := mounted_paths(config)):

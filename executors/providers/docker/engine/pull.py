@@ -13,11 +13,13 @@ from cluster_reconciler.executors.providers.docker.engine.api import Engine, Jso
 from cluster_reconciler.executors.providers.docker.engine.configuration import login_headers
 
 REPORT_EVERY_S = 3.0
-"""The minimum time between progress reports.  In a long pull it grows to a tenth of the time so
-far.
+"""The minimum seconds between progress reports of an image pull.  In a long pull, the interval
+grows to a tenth of the elapsed time.
 """
 SILENCE_S = 1800.0
-"""The read timeout of a pull.  It is long, because Podman sends nothing while it unpacks."""
+"""The read timeout of an image pull, in seconds.  It is long, because Podman sends nothing while it
+unpacks.
+"""
 CHECK_THE_NAME = "check its name, and run `docker login` if it is private"
 
 # In this order, because Docker adds words about a login to other causes.

@@ -9,7 +9,9 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker.engine.api import Json
 
 _MAY_DROP = re.compile(r"(\S*/)?(sh|dash|ash)( -[eu]+)*")
-"""Matches shells that read no profile and may drop variables with names such as `a.b`."""
+"""A pattern for plain sh, dash and ash without a login profile.  These shells may not pass on
+environment variables with names such as `a.b`.
+"""
 _WORD = r"""(?>(?:[\w./~:,@%+=-]|\$\w|\$\{\w+\}|'[^']*'|"(?>(?:[^"\\`$]|\$\w|\$\{\w+\})*)")+)"""
 _FIRST_PROGRAM = re.compile(
     rf"[ \t\n]*+(?:cd +(?P<folder>{_WORD}) *(?:&&|;|\n)[ \t\n]*+)?"
@@ -39,8 +41,9 @@ _PREFIX_IF_NEEDED = """cr_prefix() {
 
 
 def of_image(container: Json) -> dict[str, str]:
-    """Return the container's variables with unusual names, which its first shell may have
-    dropped."""
+    """Return the container's environment variables whose names are not valid in a shell, such as
+    `a.b`.  The entrypoint shell may have dropped them.
+    """
     entries = (entry.partition("=") for entry in container["Config"].get("Env") or ())
     return _odd({name: value for name, _, value in entries if name})
 
@@ -53,7 +56,9 @@ def passwords(proxies: Mapping[str, str]) -> list[str]:
 
 
 def prepare(spec: Spec) -> str:
-    """Return shell code that sets the node's variables, to precede `run`.  Raises ProviderError."""
+    """Return shell code that sets the node's environment variables.  It must precede the code that
+    `run` returns.  Raises ProviderError.
+    """
     env, odd = spec["env"], _odd(spec["env"])
     for name in odd:
         if not name or "=" in name:
@@ -69,11 +74,12 @@ def prepare(spec: Spec) -> str:
 
 
 def run(spec: Spec, line: str) -> str:
-    """Return shell code that runs `line` in the node's shell.  The code of `prepare` must precede
-    it.
+    """Return shell code that runs the command `line` in the node's shell.  The code that `prepare`
+    returns must precede it.
 
-    Dash and ash do not pass on a variable such as `a.b`.  So if the line begins with a program,
-    `env` sets them again for that.  The rest stays as it is, as with `docker run sh -c`.
+    Dash and ash drop variables with names such as `a.b`.  So if the line begins with a program,
+    `env` is inserted before it to restore them.  Later programs in the line go without them, as
+    with `docker run sh -c`.
     """
     odd = _odd(spec["env"])
     shell = spec.get("shell") or ["/bin/sh"]

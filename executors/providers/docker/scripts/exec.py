@@ -18,8 +18,10 @@ from cluster_reconciler.executors.providers.docker.scripts.first_process import 
 
 NO_PROGRAM = 127
 LEAVES = "leaves"
-"""The answer by which the reaper shell announces its exit.  The engine would report that only after
-the job has ended, which may wait for a slow client.
+"""The word that an exec session's cleanup shell prints when it begins to exit.
+
+The engine would report the exit only after the session's command has ended, which a slow client can
+delay.
 """
 HAS_TAR = "command -v tar >/dev/null && cr_answer=yes"
 HOME = "cr_answer=$HOME"
@@ -27,8 +29,8 @@ HANG_UP = "cr_hang_up"
 UNSTAGE = 'rm -rf "$cr_stage"'
 HAS_ENDED = "cr_started && ! kill -0 $cr_pid && cr_answer=yes"
 SPARE = "cr_hang=HUP"
-"""Shell code that makes a disconnect send SIGHUP instead of SIGKILL, so a user's job can survive
-it.
+"""Shell code after which a client's disconnect sends its `exec` command SIGHUP instead of SIGKILL,
+so that the command can survive it.
 """
 _OF_THE_KERNEL = " is a folder of the kernel; name each file in it"
 
@@ -117,18 +119,19 @@ def job_file(key: str) -> str:
 
 
 def guard(key: str) -> str:
-    """Return the code that turns a `Shell` into the reaper, which cleans up after an exec
-    session."""
+    """Return shell code that makes a shell in the container clean up the processes and files of the
+    exec session `key` when that shell exits.
+    """
     leaves = quote(f"{MARK}answer {LEAVES}")
     names = f"cr_mark={EXEC_VARIABLE}={key} cr_leaves={leaves} cr_stopping={FOLDER}/stopping"
     return f"cr_job={job_file(key)} {names}{_REAPER}"
 
 
 def give(key: str, code: str) -> str:
-    """Return shell code that writes `code` to the session's script file.
+    """Return shell code that writes `code` to the script file of the exec session `key`.
 
-    A hang-up empties the file before it reads the pid, and the script writes its pid before it
-    checks the file, so neither can miss the other.
+    The script writes its pid, and then exits if its file has been emptied.  The cleanup empties the
+    file, and then reads the pid.  So a script that is just starting cannot escape the cleanup.
     """
     file = job_file(key)
     begin = f"echo $$ >{file}.pid; [ -s {file} ] || exit; export {EXEC_VARIABLE}={key}"
@@ -137,8 +140,9 @@ def give(key: str, code: str) -> str:
 
 
 def signal(name: str) -> str:
-    """Return shell code that waits for the session's job to start, and signals its process
-    group."""
+    """Return shell code that waits for an exec session's command to start, and then sends the
+    signal `name` to its process group.
+    """
     return f"until cr_started || [ ! -s $cr_job ]; do cr_nap; done; kill -{quote(name)} -$cr_pid"
 
 
@@ -188,9 +192,10 @@ def is_folder(path: str) -> str:
 
 
 def stage(folder: str) -> str:
-    """Return shell code that creates a staging folder, or answers with the error.
+    """Return shell code that creates a temporary folder for a copy, and reports the error if it
+    cannot.
 
-    The reaper deletes the folder when it exits.
+    The folder is deleted when the exec session ends.
     """
     made = 'cr_x=$(mkdir "$cr_stage" 2>&1) || cr_answer=${cr_x##*: }'
     return f"cr_stage={quote(folder)}; {made}"

@@ -6,7 +6,9 @@ for one command.  Whatever may complain runs in a subshell.
 
 FOLDER = "/.cluster-reconciler"
 MARK = "[cluster-reconciler] "
-"""The prefix that distinguishes the scripts' messages to the provider from the node's output."""
+"""The prefix of the status lines that the provider's scripts print in a container, which tells them
+from the command's own output.
+"""
 
 # An engine tells of a kill for memory only when the container has ended, and not of which life.
 MEMORY = f"""
@@ -176,7 +178,8 @@ cr_say_ended() {{
 cr_short=0.02
 (sleep 0.001) 2>/dev/null || {{ cr_short=1; (sleep 0) 2>/dev/null || cr_short=; }}
 """
-"""The shell functions and variables that both kinds of first process start with.
+"""The shell functions and variables that the entrypoint scripts of all containers share.
 
-`cr_short` is the shortest supported sleep, and is empty in an image without `sleep`.
+The variable `cr_short` is the shortest time that the image's `sleep` supports, and is empty if it
+has no `sleep`.
 """

@@ -34,10 +34,14 @@ from cluster_reconciler.executors.providers.docker.scripts.first_process import 
 from cluster_reconciler.executors.providers.docker.scripts.node import GIVE, KEPT, write_job
 
 NO_SLEEP, NO_RECORD = 97, 98
-"""The first process's exit codes if the image lacks `sleep`, or a life cannot be recorded."""
+"""The exit codes of a container's entrypoint script if the image lacks `sleep`, and if the
+command's start or end cannot be written to disk.
+"""
 EMPTY_FILES = {"life": b"\n" * 2048, "fence": b"0\n", "began": b"\n", "owed": b"\n"}
 REASON_MAX = 1500
-"""The maximum size of a stop reason in bytes, so that the life's record fits into its file."""
+"""The maximum bytes of the reason for stopping a command, so that it fits into the container's
+fixed-size state file.
+"""
 LISTED_MAX = 3000
 
 # A signal ends the nap, also one that comes between a look at the files and the nap's start.
@@ -124,8 +128,10 @@ done
 
 STATE = f"""read cr_stage <{FOLDER}/stage; read cr_fence <{KEPT}/fence; read -r cr_x <{KEPT}/life
 cr_answer="${{cr_stage:-idle}} ${{cr_fence:-0}} $cr_x\""""
-"""Shell code that answers with the stage, the fence and the life record.  The record is read last,
-so it is never older than the stage.
+"""Shell code that reports a container's state: the command's stage, the start number up to which
+starts are forbidden, and the record of the latest start.
+
+The record is read last, so it is never older than the stage.
 """
 
 # Files come before folders, so that one large folder does not hide them.
@@ -166,7 +172,8 @@ def listing(mounts: Iterable[str]) -> str:
 def start(
     spec: Spec, mounts: Iterable[str], *, is_setup: bool, has_outputs: bool, has_own_shm: bool
 ) -> str:
-    """Return shell code that asks the first process to start the life, unless it is running one.
+    """Return shell code that asks the container's entrypoint to start the node's command, unless a
+    command is already running.
 
     Raises ProviderError.
     """
@@ -195,7 +202,9 @@ def start(
 
 
 def end(cause: str, reason: str = "") -> str:
-    """Return shell code that asks the first process to end the current life, if there is one."""
+    """Return shell code that asks the container's entrypoint to stop the running command, if any,
+    and to record `cause` and `reason`.
+    """
     line = " ".join(f"{cause} {reason}".replace("\0", "").split())
     line = line.encode(errors="replace")[:REASON_MAX].decode(errors="ignore")
     request = f"printf '%s\\n' {quote(line)} >{FOLDER}/stop; kill -USR1 1"
@@ -203,15 +212,17 @@ def end(cause: str, reason: str = "") -> str:
 
 
 def end_earlier(number: int) -> str:
-    """Return shell code that cancels the current life if its number is below `number`."""
+    """Return shell code that cancels the container's running command if its start number is below
+    `number`.
+    """
     return f"read cr_x cr_y <{FOLDER}/given; [ $cr_x -ge {number} ] || {{ {end('cancelled')}; }}"
 
 
 def stop(number: int) -> str:
-    """Return shell code that ends the current life, and blocks the start of all lives up to
-    `number`.
+    """Return shell code that stops the container's running command, and forbids all starts up to
+    the start number `number`.
 
-    The code prints "idle" if no process of a life is left.
+    The code prints "idle" if none of the command's processes is left.
     """
     return f"""read cr_x <{KEPT}/fence
 [ ${{cr_x:-0}} -ge {number} ] || echo {number} 1<>{KEPT}/fence

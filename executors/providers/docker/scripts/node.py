@@ -115,13 +115,15 @@ END_CHECK = "cr_kill_tree $!; wait"
 
 
 def question(code: str) -> str:
-    """Wrap shell code so that it prints `cr_answer` afterwards, and runs only if all of it
-    arrives."""
+    """Wrap shell code so that it prints its result, the variable `cr_answer`, at the end.  Braces
+    keep it from running if only a part reaches the shell.
+    """
     return f'{{ cr_answer=\n{code}\necho "{MARK}answer $cr_answer"; }}\n'
 
 
 def beat(text: str, limit: int, stop_time: float) -> str:
-    """Return shell code that writes the provider's heartbeat for the first process.
+    """Return shell code that writes the heartbeat file, from which a container knows that its
+    reconciler is still connected.
 
     The file is overwritten in place, so it is never empty.
     """
@@ -142,9 +144,11 @@ def check(command: str, spec: Spec) -> str:
 
 
 def start(spec: Spec, digest: str) -> str:
-    """Return shell code that asks the first process to start the command, unless one has started.
+    """Return shell code that asks the container's entrypoint to start the node's command, unless a
+    command has already started.
 
-    The code answers "other" if the started command has another digest.  Raises ProviderError.
+    The code answers "other" if that command's configuration does not have the hash `digest`.
+    Raises ProviderError.
     """
     write = f"echo {digest} >{FOLDER}/boot; {write_job(spec)}"
     return f"""[ -s {FOLDER}/stage ] || (umask 77; {write}; {GIVE})
@@ -193,9 +197,11 @@ def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -
 
 
 def _write_before_stop(spec: Spec, opening: Sequence[str]) -> list[str]:
-    """Return the script lines that store the `before_stop` command for the first process.
+    """Return script lines that save the `before_stop` command, for the container's entrypoint to
+    run when the node stops.
 
-    They warn if the container comes from an earlier release, whose first process would ignore it.
+    The lines print a warning if the container was made by an earlier release that ignores
+    `before_stop`.
     """
     line, seconds = spec["before_stop"]["command"], spec["before_stop"]["seconds"]
     run = f"exec $cr_apart {environment.run(spec, line)} 3>&-"
