@@ -55,14 +55,16 @@ class ProviderCheck(Struct, frozen=True):
 
 
 class DoctorReport(Struct, frozen=True, tag_field="type", tag="doctor"):
-    """The report that `doctor --json` prints.  Programs rely on the existing fields."""
+    """The report that `doctor --json` prints.  Its fields are a stable interface for scripts."""
 
     file: str
     ok: bool
     """Whether the checks found no error."""
     providers: tuple[ProviderCheck, ...] = ()
     findings: tuple[Finding, ...] = ()
-    """The findings about the file as a whole, such as its budget."""
+    """The results of checks on the shape file as a whole, such as its budget, rather than on one
+    provider.
+    """
     faults: tuple[Fault, ...] = ()
     exit_code: int = 0
 
@@ -70,9 +72,10 @@ class DoctorReport(Struct, frozen=True, tag_field="type", tag="doctor"):
 def diagnose(
     loaded: LoadedShape, *, timeout: timedelta = ANSWER_TIMEOUT, notify: bool = False
 ) -> DoctorReport:
-    """Check all providers of the file concurrently, allowing `timeout` for each call.
+    """Check all providers of the shape file concurrently, allowing `timeout` for each call.
 
-    With `notify`, also send a test notification to the file's targets.
+    With `notify`, also send a test notification to each webhook or command that the file
+    configures.
     """
     secrets: list[str] = []
     groups: dict[str, list[RunNodeGroupSpec]] = {name: [] for name in loaded.providers}
@@ -163,7 +166,11 @@ def _texts(value: object, path: Path) -> Iterator[tuple[Path, str]]:
 
 
 def _secrets(topic: str, file: str, texts: Mapping[Path, str], secrets: list[str]) -> list[Finding]:
-    """Check that each secret reference can be read, and add the values to mask to `secrets`."""
+    """Check that each secret reference in `texts`, such as `env:TOKEN`, can be resolved.
+
+    Return the findings.  The secret values are appended to `secrets`, so that the caller can mask
+    them.
+    """
     findings, readable = [], 0
     for path, text in texts.items():
         try:
@@ -218,8 +225,9 @@ def _ask(provider: Provider, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Fin
 def _offers(
     prices: OffersReport | None, provider: str, earlier: Sequence[Finding]
 ) -> list[Finding]:
-    """Return findings about the provider's offers, or only errors if it has reported them
-    itself.
+    """Return `doctor` findings on whether the provider has machines on offer for its groups.
+
+    If the `earlier` findings already cover the offers, return only problems.
     """
     findings = []
     is_reported = any(is_about_offers(finding.topic) for finding in earlier)
@@ -251,7 +259,7 @@ def _money(prices: OffersReport, *, is_whole: bool) -> Iterator[Finding]:
 
 
 def rounded(seconds: float) -> str:
-    """Format seconds as a duration, rounded down to whole minutes from ten minutes on."""
+    """Format seconds as a duration.  Ten minutes or more are rounded down to whole minutes."""
     return format_duration(timedelta(seconds=seconds if seconds < 600 else seconds // 60 * 60))
 
 
@@ -273,7 +281,9 @@ def _warnings(
 
 
 def _try_targets(file: LoadedShape, *, sends: bool) -> list[Finding]:
-    """Check the file's notification targets.  Contact them, with a test, only if `sends` is set."""
+    """Check the shape file's notification targets, and send each a test message if
+    `sends` is set.
+    """
     if sends and not file.notify:
         advice = f"write at its top: {EXAMPLE}"
         return [Finding("notify", "error", "the file has no target", advice)]

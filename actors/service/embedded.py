@@ -82,7 +82,12 @@ def from_file(
 
 
 def _with_own_id(cluster: C) -> C:
-    """Make the cluster keep its run id for later shapes, since the program did not choose it."""
+    """Make the cluster keep its current run id when it is given a new shape, and return the
+    cluster.
+
+    This is for ids derived from a name or a shape file, which the calling program's shapes do not
+    contain.
+    """
     cluster.internals.keeps_run_id = True
     return cluster
 
@@ -106,9 +111,11 @@ def started(
     store: RunStore | Path | None,
     name: object,
 ) -> C:
-    """Start a cluster for `Cluster.start`, and serve it to the command line if requested.
+    """Start a cluster for `Cluster.start`, optionally making it visible to commands such as
+    `status`.
 
-    `name` is the `serve` argument: False, True, or a name for the run.
+    `name` is the user's `serve` argument: False for invisible, True for visible, or a name for the
+    visible run.
     """
     path = store.path if isinstance(store, RunStore) else store
     path = path if isinstance(path, Path) else None  # `start` refuses what is no store.
@@ -139,9 +146,10 @@ def started(
 
 
 def _locked(run_id: RunId, name: str, program: str, *, resumes: bool) -> StoredRun:
-    """Lock the folder for a Python program's run.  Raises RunLocked if another run has its id.
+    """Lock the state folder for a run that a Python program manages.
 
-    The location of a program's machines is unknown, so any run with the same id might share them.
+    Raises RunLocked if any other run has the same id.  A program's provider settings are not
+    recorded, so the two runs might claim the same machines.
     """
     folder = RunFolder(runs_dir() / f"{run_id}-{sha256(name.encode()).hexdigest()[:8]}")
     for other in folders_with_id(run_id):
@@ -205,7 +213,8 @@ def _guarded(
 def _has_machines_of(folder: RunFolder, run_id: RunId, providers: Sequence[Provider]) -> bool:
     """Return whether any of the providers has a live machine of the run in this folder.
 
-    Node names are compared, because the stored status may be older than a node's machine.
+    Machines are matched by node name instead of machine id, because the saved ids may be out of
+    date.
     """
     nodes = {(node.provider, node.node) for node in folder.last_status().nodes}
     for provider in providers:

@@ -39,8 +39,8 @@ class ExecRouter:
         return self._group(request.name)
 
     def _find(self, name: str) -> tuple[OpensNodes, AttemptIdentity] | None:
-        """Return the node's provider and attempt, or None unless `name` is a node with a
-        machine.
+        """Return the provider and current attempt of the node `name`, or None if there is no such
+        node or it has no machine.
         """
         node = self._cluster.internals.node(name)
         if node is None or (record := node.record).stage is NodeStage.DESTROYED:

@@ -17,14 +17,19 @@ from cluster_reconciler.executors.providers.common.abandoned import given_up, ma
 from cluster_reconciler.messages import RunId
 
 TIMEOUT_S, BACKGROUND_TIMEOUT_S = 2.0, 17.0
-"""The seconds to wait for an unreachable host: while a user waits, and in the background."""
+"""The connection timeouts, in seconds, for cleaning up nodes on a host that was unreachable: one
+for interactive commands, and one for background retries.
+"""
 PAUSE_S = 10.0
 
 
 def try_hosts(
     nodes: Collection[GivenUp], seconds: float = TIMEOUT_S, stop: threading.Event | None = None
 ) -> list[str]:
-    """Try to remove these abandoned nodes from their hosts; return the folders of kept outputs."""
+    """Try to remove these nodes, which were abandoned when their hosts became unreachable.
+
+    Return the folders that were left on the hosts because they hold unfetched outputs.
+    """
     if not nodes:
         return []
     from cluster_reconciler.executors.providers.ssh.sweep import sweep  # noqa: PLC0415
@@ -33,7 +38,8 @@ def try_hosts(
 
 
 def check_given_up(folder: RunFolder, listed: Iterable[HostView] = ()) -> list[str]:
-    """Retry the hosts on which this run has abandoned nodes, and describe what remains there.
+    """Try to clean up the nodes that this run abandoned on unreachable hosts, and return messages
+    about what remains there.
 
     Hosts are not contacted if a reconciler runs, or if `listed` shows that they have just failed to
     answer.
@@ -52,20 +58,24 @@ def check_given_up(folder: RunFolder, listed: Iterable[HostView] = ()) -> list[s
 
 
 class Search:
-    """Retries the hosts with a run's abandoned nodes on a background thread, until `end`."""
+    """Keeps trying, on a background thread, to remove the nodes that a run abandoned on unreachable
+    hosts.
+    """
 
     def __init__(self, run_id: RunId, providers: Sequence[Provider], *, is_named: bool) -> None:
         self._run_id, self._is_named = run_id, is_named
         self._providers = [*by_kind(providers, lambda can: can.outages).values()]
         self.kept: set[str] = set()
-        """The folders with unfetched outputs that the search has found on the hosts."""
+        """The folders with unfetched outputs that were found while cleaning up abandoned nodes."""
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="given-up", daemon=True)
         if self._providers or given_up(run_id):
             self._thread.start()
 
     def end(self, *, tries: bool) -> None:
-        """Stop the search, after one last try if `tries` is set.  Later calls do nothing."""
+        """Stop trying to clean up abandoned nodes, after one last try if `tries` is set.  Later
+        calls do nothing.
+        """
         if not self._stop.is_set():
             self._stop.set()
             if self._thread.is_alive():
@@ -74,9 +84,12 @@ class Search:
                 self.kept.update(try_hosts(self._untried()))
 
     def unchecked(self) -> list[Unchecked]:
-        """Describe the abandoned nodes that may still run and that no current provider reports.
+        """Return warnings about nodes that were abandoned on unreachable hosts and may still be
+        running.
 
-        Unnamed runs share their id, so in such a run these nodes may belong to another project.
+        Nodes that one of the run's providers reports itself are left out.  For an unnamed run the
+        warnings are informational, because unnamed runs share an id and the nodes may be another
+        project's.
         """
         nodes = given_up(self._run_id)
         others = (node for node in nodes if not any(p.owns(node) for p in self._providers))

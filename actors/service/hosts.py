@@ -26,9 +26,10 @@ HostRequest = protocol.Hosts | protocol.MarkHosts
 
 
 def answer(request: HostRequest, cluster: Cluster) -> HostList:
-    """List or mark the hosts of a running cluster.  Raises ControlError.
+    """List a running cluster's hosts, or drain them, resume them or declare them gone.
 
-    This also works while the run ends, because the drain may be waiting for a host.
+    This also works during shutdown, which may be waiting for an unreachable host.  Raises
+    ControlError.
     """
     drain = cluster.internals.hosts
     if isinstance(request, protocol.MarkHosts) and request.mark is None:
@@ -45,9 +46,10 @@ def answer(request: HostRequest, cluster: Cluster) -> HostList:
 
 
 def _resume(request: protocol.MarkHosts, cluster: Cluster) -> HostList:
-    """Put hosts back into use: clear their marks, and stop avoiding them.
+    """Put hosts back into use, whether the user took them out or the run avoids them after
+    failures.
 
-    Any kind of provider may avoid a host, but only providers with a host list have marks.
+    The first case applies only to providers with a fixed host list, and the second to any provider.
     """
     inner, run_id = cluster.internals, cluster.shape.run_id
     fleets = by_kind(inner.providers, lambda can: can.hosts)
@@ -72,9 +74,10 @@ def _resume(request: protocol.MarkHosts, cluster: Cluster) -> HostList:
 
 
 def answer_alone(request: HostRequest, folder: RunFolder | None) -> HostList:
-    """List or mark hosts without a reconciler, by creating the providers temporarily.
+    """List hosts or change their state when no reconciler runs, by creating the providers
+    temporarily.
 
-    `folder` is None for the current project if it has never had a run.  Raises ControlError.
+    If `folder` is None, use the current project's shape file.  Raises ControlError.
     """
     file = folder.origin().file if folder else str(current_project())
     if not file:

@@ -31,9 +31,10 @@ from cluster_reconciler.messages.shape import first_node
 _Answer = Callable[[], list[Offer]]
 _PAUSE = timedelta(seconds=2)
 _WAIT_SHARE = 0.8
-"""The share of the timeout that may be spent waiting out a rate limit.
+"""The fraction of an offer search's timeout that may be spent waiting for a provider's rate limit.
 
-The rest is for the last try, because a timeout would be reported as a network problem.
+Giving up early lets the error name the rate limit, whereas a timeout would look like a network
+problem.
 """
 
 ANSWER_TIMEOUT = timedelta(seconds=60)
@@ -41,12 +42,14 @@ _CLOSE_TIMEOUT = timedelta(seconds=5)
 
 
 class ListedOffer(Offer, frozen=True):
-    """An offer for one group."""
+    """A rentable machine that fits a group, with its rank and how many of it the group
+    would rent.
+    """
 
     machines: int = 0
     """The number of the group's machines that would be rented from this offer."""
     rank: int = 0
-    """The offer's position in the rental order, starting at 0."""
+    """The offer's position in the order of preference for renting, where 0 is the first choice."""
 
 
 class GroupOffers(Struct, frozen=True):
@@ -60,7 +63,9 @@ class GroupOffers(Struct, frozen=True):
     offers: tuple[ListedOffer, ...] = ()
     """The matching offers, cheapest first."""
     found: int = 0
-    """The number of matching offers received, including unlisted ones.  Vast.ai may have more."""
+    """The number of matching offers that the provider returned, before `offers` was cut to the
+    display limit.  Vast.ai returns only its best matches, so more may exist.
+    """
     per_hour: float | None = None
     """The hourly price of all the group's machines, or None if unknown."""
     error: str | None = None
@@ -68,7 +73,7 @@ class GroupOffers(Struct, frozen=True):
 
 
 class OffersReport(Struct, frozen=True, tag_field="type", tag="offers"):
-    """The report that `offers --json` prints.  Programs rely on the existing fields."""
+    """The report that `offers --json` prints.  Its fields are a stable interface for scripts."""
 
     file: str
     groups: tuple[GroupOffers, ...] = ()
@@ -76,7 +81,8 @@ class OffersReport(Struct, frozen=True, tag_field="type", tag="offers"):
     """The peak hourly price of the listed groups, or None if unknown."""
     budget: Budget | None = None
     lasts: float | None = None
-    """The seconds that the budget's total pays for."""
+    """How many seconds `budget.total` would last at the offered prices, or None if that is unknown.
+    """
     findings: tuple[Finding, ...] = ()
     """The problems that would keep the groups from running, or delay them."""
     faults: tuple[Fault, ...] = ()
@@ -93,15 +99,14 @@ def offers_for(
     providers: Mapping[str, Provider] | None = None,
     spent: float = 0.0,
 ) -> OffersReport:
-    """Return the offers for these groups, or for all, listing at most `limit` for each.
+    """Return the rentable machines that fit these groups, or all groups, at most `limit` for each.
 
     The providers are queried concurrently, and their errors go into the report.  If `providers` is
-    not given, they are created and closed here.  Unless `is_whole` is set, a provider with a quota
-    on returned offers is asked for only a few more than are needed.
+    not given, they are created and closed here.  A provider that rations search results is asked
+    for only a few more than are needed, unless `is_whole` is set.
 
-    A variable price is shown as the limit that its order would get, given what the run has `spent`.
-
-    Raises ShapeError if the file has no such group.
+    An offer with a variable (spot) price shows the maximum bid that the budget allows after `spent`
+    dollars.  Raises ShapeError for an unknown group.
     """
     asked = _selected(loaded, groups)
     to_make = (group.provider for group in asked if providers is None)
@@ -151,7 +156,8 @@ def _selected(loaded: LoadedShape, names: Sequence[str]) -> list[RunNodeGroupSpe
 def _may_rent(kind: str) -> bool:
     """Return whether this kind of provider may charge for machines.
 
-    Other providers are not created, so that a missing Docker does not hide the prices.
+    Free kinds are skipped when listing prices, so that a problem such as a missing Docker causes no
+    error.
     """
     return kind not in BUILT_IN or kind_of(kind).rents
 
@@ -193,9 +199,9 @@ def _ask(
 
 
 def _checked_offers(search: Callable[[], Sequence[Offer]], timeout: timedelta) -> list[Offer]:
-    """Run the search and validate its offers, retrying while the provider rate-limits it.
+    """Call `search` and validate the offers that it returns, retrying while it is rate-limited.
 
-    A reconciler that uses the same account may be searching too.
+    The rate limit may be shared with a running reconciler on the same account.
     """
     deadline = monotonic() + timeout.total_seconds() * _WAIT_SHARE
     while True:
@@ -261,9 +267,10 @@ def _shortfalls(
 def providers_of(
     loaded: LoadedShape, names: Iterable[str], timeout: timedelta
 ) -> Iterator[tuple[dict[str, Provider], dict[str, str]]]:
-    """Create the named providers for the block.
+    """Create the named providers, and close them when the block ends.
 
-    Yield them and the creation errors, each by name.
+    Yield two dicts by provider name: the providers, and the errors of those that could not be
+    created.
     """
     made: dict[str, Provider] = {}
     errors: dict[str, str] = {}

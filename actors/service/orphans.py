@@ -52,8 +52,11 @@ def find_orphans(files: list[str], *, removes: bool, named: Collection[str] = ()
 
 
 def forget_hosts(hosts: Collection[str]) -> list[str]:
-    """Stop looking for the nodes that were given up on these hosts, and return a line for each.
-    Raises RequestRefused."""
+    """Delete the records of nodes that were abandoned on these unreachable hosts, so that no more
+    cleanup is tried.
+
+    Return a message for each host.  Raises RequestRefused.
+    """
     nodes = abandoned.given_up()
     known = abandoned.nodes_by_host(nodes)
     if unknown := [host for host in hosts if host not in known]:
@@ -67,7 +70,9 @@ def forget_hosts(hosts: Collection[str]) -> list[str]:
 
 
 def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
-    """Yield each shape whose providers to search, with the environment variables that they need."""
+    """Yield the shapes whose providers `gc` searches for orphaned machines, each with the
+    environment variables needed to reach those providers.
+    """
     variables = run_identity.engine_variables()
     for loading in map(load, files):
         if loading.loaded is None:
@@ -88,7 +93,8 @@ def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
 def _is_known(run_id: RunId, place: str) -> bool:
     """Return whether a known run with this id may own machines at this provider location.
 
-    A run with an unreadable record may have machines anywhere, and so may a Python program's run.
+    The answer is True if the run's locations are unknown, because its record is unreadable or a
+    Python program manages it.
     """
     if is_kept_elsewhere(run_id):
         return True
@@ -97,7 +103,9 @@ def _is_known(run_id: RunId, place: str) -> bool:
 
 
 class _Search(NoNotices):
-    """Asks each provider on a thread of its own.  Every call has a time limit."""
+    """Searches providers for orphaned machines, with a thread for each provider and a timeout on
+    every call.
+    """
 
     def __init__(self, *, removes: bool, named: Collection[str]) -> None:
         self._removes, self._named = removes, named
@@ -105,18 +113,26 @@ class _Search(NoNotices):
         self._found: dict[tuple[str, str], Orphan] = {}
         self._errors: list[str] = []
         self._reported_nodes: list[GivenUp] = []
-        """The abandoned nodes that a provider has already reported as unchecked."""
+        """The nodes abandoned on unreachable hosts that a provider has already warned about, so
+        that `gc` does not list them twice.
+        """
         self._locks: dict[str, threading.Lock] = {}
-        """A lock for each provider location, because providers there take the same run locks."""
+        """A thread lock for each provider location, so that two providers with the same location do
+        not compete to lock the same run.
+        """
 
     def warn(self, topic: str, text: str | None) -> None:  # noqa: ARG002
-        """Record a provider's warning as an error, since an unreachable host may have machines."""
+        """Record a provider's warning as a `gc` error, because it may mean that a host was not
+        searched.
+        """
         self._errors += filter(None, [text])
 
     def run(self, sources: list[tuple[LoadedShape, dict[str, str]]], files: int) -> GcReport:
-        """Search all providers of the sources.
+        """Search the providers of all shapes in `sources` for orphaned machines, and return the
+        report.
 
-        The first `files` sources were named by the user.
+        `files` is the number of leading entries that came from the command line.  Only those are
+        also searched for other owners' machines.
         """
         threads, seen = [], []
         run_ids = {loaded.shape.run_id for loaded, _ in sources}
@@ -174,7 +190,8 @@ class _Search(NoNotices):
     def _collect(self, provider: Provider, place: str, run_id: RunId) -> None:
         """Record the machines of an unknown run at this provider, and remove them if requested.
 
-        Raises RunHeld if a Python program manages the run without serving it.
+        Raises RunHeld if the run turns out to be locked by a live process, such as a Python program
+        that `ps` does not list.
         """
         who = f"provider {provider.kind}"
         listing = partial(checked_listing, provider, run_id)

@@ -5,14 +5,20 @@ from enum import Enum, auto
 
 
 class Phase(Enum):
-    """A run goes from RUNNING through ENDING to SEALED, or from RUNNING to LEAVING."""
+    """The stage of a run's shutdown.
+
+    A run that ends goes from RUNNING through ENDING to SEALED.  If only its reconciler exits, it
+    goes from RUNNING to LEAVING.
+    """
 
     RUNNING = auto()
     """The initial phase, in which the run accepts changes."""
     ENDING = auto()
     """The run's nodes are to be removed, so the run refuses changes."""
     SEALED = auto()
-    """The run is ending, and its results have been captured before the drain discards them."""
+    """The run is shutting down, and its job results have been saved so that its nodes can be
+    removed.
+    """
     LEAVING = auto()
     """The reconciler exits, and leaves the nodes running for the next reconciler."""
 
@@ -21,7 +27,9 @@ _NEXT = {Phase.RUNNING: {Phase.ENDING, Phase.SEALED, Phase.LEAVING}, Phase.ENDIN
 
 
 class RunPhase:
-    """The phase that all parts of one run share.  Safe for threads."""
+    """Tracks whether a run is running or shutting down, for all its components.  It is
+    thread-safe.
+    """
 
     def __init__(self) -> None:
         self.now = Phase.RUNNING

@@ -25,32 +25,36 @@ class UpReport(Struct, frozen=True, tag_field="type", tag="report"):
     run_id: int | None = None
     generation: int | None = None
     converged: bool = False
-    """Whether the cluster had converged before the drain."""
+    """Whether all wanted nodes were running just before the run began to shut down."""
     counts: StatusCounts | None = None
     nodes: tuple[NodeStatus, ...] = ()
     drained: bool = False
     left: tuple[LeftLease, ...] = ()
     leftovers: tuple[str, ...] = ()
-    """Machines that an earlier process left."""
+    """The machines found at startup that an earlier reconciler of this run had left behind."""
     exit_code: int = 0
     signal: str | None = None
     error: str | None = None
     faults: tuple[Fault, ...] = ()
     warnings: tuple[str, ...] = ()
     finished: bool = False
-    """Whether the run had jobs, and all of them had a result before the drain."""
+    """Whether the run had jobs, and all of them had ended before it began to shut down."""
     failure: str | None = None
     """The cause of the first job failure."""
     results: tuple[NodeView, ...] = ()
-    """The jobs after the drain, as `status` shows them."""
+    """The final status of each job, after the run has shut down."""
     unfetched: tuple[str, ...] = ()
-    """The outputs that were given up during the drain, each with its node and the cause."""
+    """A message for each node whose outputs could not be downloaded before the run ended, with the
+    cause.
+    """
     quote: Quote | None = None
     """The price quote that was shown before the start."""
     spend: SpendView | None = None
-    """The estimated costs at the end of the drain."""
+    """The run's estimated final cost in US dollars, including its shutdown."""
     unchecked: tuple[str, ...] = ()
-    """The hosts and services that could not be asked at the end, each with what to do."""
+    """A message with advice for each host or provider that could not be checked for leftover
+    machines.
+    """
     kept_outputs: tuple[str, ...] = ()
     """The working folders whose outputs were never fetched, each as HOST:PATH."""
 
@@ -75,7 +79,9 @@ class RunListener:
         """Report the errors and warnings in an edited shape file."""
 
     def line(self, report: Struct) -> None:
-        """Report the outcome of a file edit as structured data."""
+        """Report, as structured data for `--json`, whether an edit of the watched shape file was
+        applied.
+        """
 
     def event(self, event: ClusterEvent) -> None:
         """Handle an event of the cluster."""
@@ -93,18 +99,23 @@ class RunListener:
         """Report the final state of the nodes of a run without jobs."""
 
     def draining(self, status: ClusterStatus, left: timedelta) -> None:
-        """Report which nodes a slow drain is waiting for, and how much time it has left."""
+        """Report which nodes a slow shutdown is waiting for.  `left` is the time until it times
+        out.
+        """
 
 
 class Reporter:
-    """Builds the final report, and passes each part to the listener at once.  Not thread-safe."""
+    """Builds the final report of `up`, and passes errors and node states to a listener as they
+    arrive.  Not thread-safe.
+    """
 
     def __init__(self, file: str, listener: RunListener) -> None:
         self.report, self._listener = UpReport(file), listener
         self.signal: str | None = None
         """The name of the signal that interrupted the run, if any.
 
-        It is kept outside `report`, because a signal handler may set it while `note` replaces that.
+        It is kept outside `report`, so that a signal handler's write is not lost during an update
+        of the report.
         """
 
     def note(self, **fields: object) -> None:
@@ -124,7 +135,11 @@ class Reporter:
         self.note(error=f"{self.report.error}\n{text}" if self.report.error else text)
 
     def crashed(self, error: BaseException, option: str = "--trace") -> None:
-        """Report an exception as a failure, adding its type or the option that named its file."""
+        """Record an exception as a cause of the run's failure.
+
+        For a file error, the message names `option`, the command-line option that specified the
+        file.
+        """
         if isinstance(error, OSError) and error.filename:
             self.failed(f"{option}: '{error.filename}' cannot be written: {error.strerror}")
         else:

@@ -47,10 +47,10 @@ def has_results(shape: ClusterShape) -> bool:
 
 
 def at_the_end(status: RunStatus, before: BeforeDrain | None) -> RunStatus:
-    """Return the status to store as the results when a drain begins.
+    """Convert the run's live status into the results to save when it begins to shut down.
 
-    A job whose outputs may still be on its machine has a `result` and the state `finishing`.  Nodes
-    without a result are `stopped`.
+    An ended job whose outputs may still be on its machine gets the state `finishing`.  Nodes
+    without a result get the state `stopped`.
     """
     views = tuple(view if view.result else view.at_rest("stopped") for view in status.nodes)
     status = replace(status, nodes=views, converged=False)
@@ -67,7 +67,7 @@ def at_the_end(status: RunStatus, before: BeforeDrain | None) -> RunStatus:
 
 
 def _removed(desired: ExpandedShape, nodes: Nodes) -> Iterator[NodeView]:
-    """Yield views of the tasks that were removed from a `matrix` after they had begun."""
+    """Yield the status of each task whose `matrix` row was deleted after the task had started."""
     versions = Versions(desired)
     for name in sorted(desired.removed & nodes.keys()):
         node = nodes[name]
@@ -111,9 +111,11 @@ def _with_lives(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStat
 
 
 def _with_fetched_folders(status: RunStatus) -> RunStatus:
-    """Add the outputs that a killed drain had already fetched, by looking at the folders.
+    """Add to the status the output folders that were fetched before the reconciler was killed
+    during shutdown.
 
-    A folder counts if its origin record matches, or if it has none and is newer than the attempt.
+    A folder is accepted if it was written after its node started, and its metadata, if it has any,
+    names this run and node.
     """
     destinations = {group.group: group.outputs_to for group in status.groups}
     outdated = set(status.outdated)
@@ -141,7 +143,9 @@ def _with_fetched_folders(status: RunStatus) -> RunStatus:
 
 
 def _losses(before: Nodes, last: Nodes) -> Iterator[tuple[LogicalNodeId, str]]:
-    """Yield each node whose outputs were given up during the drain, with the reason."""
+    """Yield each node whose outputs could not be fetched during the run's shutdown, with the
+    reason.
+    """
     for name, node in last.items():
         if node.life is not None and type(fetch := node.life.fetch) is NotFetched:
             earlier = before.get(name)
@@ -150,10 +154,11 @@ def _losses(before: Nodes, last: Nodes) -> Iterator[tuple[LogicalNodeId, str]]:
 
 
 def _with_losses(status: RunStatus, reasons: Mapping[LogicalNodeId, str]) -> RunStatus:
-    """Record these lost outputs in the status, and turn the affected successes into failures.
+    """Record in the status that these nodes' outputs were lost, and mark those that had succeeded
+    as failed.
 
-    `_with_lives` cannot do this after a killed drain, whose store may lack the job or some members
-    of its gang.
+    This works on the status alone, because the saved node states may be incomplete if the
+    reconciler was killed during shutdown.
     """
     texts: dict[str, str] = {name: lost_outputs(reason) for name, reason in reasons.items()}
     views = (
@@ -167,13 +172,19 @@ def _with_losses(status: RunStatus, reasons: Mapping[LogicalNodeId, str]) -> Run
 
 
 class RunResults:
-    """The results of a run, from the start of its drain to its end."""
+    """Holds a run's job results while it shuts down, because the cluster forgets the nodes that it
+    removes.
+    """
 
     def __init__(self) -> None:
         self.status: RunStatus | None = None
-        """The results so far, or None before the drain and for a run without jobs or outputs."""
+        """The run's results as known so far.  It is None until the shutdown begins, and for a run
+        that has nothing to report.
+        """
         self._stored: BeforeDrain | None = None
-        """The state read from the store, if this reconciler was started only to end the run."""
+        """The shape and node states from the run's state file.  It is set only if this reconciler
+        was started just to shut the run down.
+        """
         self._resting: set[str] = set()
 
     def recover(self, folder: RunFolder) -> RunStatus | None:
@@ -201,22 +212,24 @@ class RunResults:
         return at_the_end(replace(status, nodes=tuple(views)), self._stored)
 
     def begin(self, status: RunStatus | None) -> None:
-        """Set the results as far as they are known."""
+        """Remember `status` as the run's results so far, and which of its jobs have completely
+        finished.
+        """
         self.status = status
         self._resting = {n.node for n in status.nodes if n.state == n.result} if status else set()
 
     def is_noise(self, event: ClusterEvent) -> bool:
-        """Return whether to hide this event because it only reports the removal of a finished job.
+        """Return whether to hide this event because it only reports the cleanup of a finished job.
 
-        The event would read as if the job had been stopped.
+        The user could mistake that event for the job being interrupted.
         """
         return event.kind is EventKind.REAPED and event.node in self._resting
 
     def settle(self, left: Collection[str], last: Nodes, before: BeforeDrain | None) -> None:
-        """Finalize the results after the drain.
+        """Finalize the job results after the run has shut down.
 
         `left` names the nodes whose machines remain, and `last` has the final state of all nodes.
-        `before` is the driver's state before the drain, or None if the driver died earlier.
+        `before` is the cluster's state when the shutdown began, or None if it had crashed by then.
         """
         if (status := self.status) is None:
             return

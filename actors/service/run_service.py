@@ -40,13 +40,19 @@ class RunSettings(Struct, frozen=True, kw_only=True):
 
     file: str = ""
     background: bool = False
-    """Whether the nodes outlive this process, which requires the run to be stored."""
+    """Whether the nodes keep running when this process exits.  This requires saving the run's state
+    to disk.
+    """
     is_detached: bool = False
-    """Whether no terminal or service manager waits for this process, so `down` may replace it."""
+    """Whether this reconciler runs without a terminal or service manager, as after `up -d`.  Only
+    then may `down` replace it with a new process when it is stuck.
+    """
     once: bool = False
     """Whether the run ends as soon as its nodes are running."""
     unattended: Unattended | None = None
-    """A value that overrides `unattended` in the shape file."""
+    """How long nodes keep running without a reconciler.  If set, it overrides the shape file's
+    `unattended`.
+    """
     watch: bool = False
     """Whether edits of the shape file are applied automatically."""
     timeout: timedelta | None = None
@@ -58,7 +64,9 @@ class RunSettings(Struct, frozen=True, kw_only=True):
     takes_over: str | None = None
     """The name of the run to take over, even if it was started from another file."""
     only_takes_over: bool = False
-    """Whether to refuse the start if the run has ended meanwhile, rather than repeat its jobs."""
+    """Whether this reconciler may only resume an existing run.  If that run has already ended, the
+    start is refused, so that its jobs do not run again.
+    """
     in_program: bool = False
     """Whether the run is served from a Python program, which decides when it ends."""
     keep: bool = False
@@ -68,7 +76,9 @@ class RunSettings(Struct, frozen=True, kw_only=True):
 
 
 Start = Callable[[LoadedShape, RunFolder | None], Cluster]
-"""A function that starts a file's cluster, with its store in the given folder if there is one."""
+"""A function that starts the cluster for a shape file, saving its state in the given run folder
+unless that is None.
+"""
 
 
 class RunService:
@@ -88,16 +98,18 @@ class RunService:
         self.desired: DesiredShape | None = None
         """The running cluster with its shape file, or None until the cluster has started."""
         self._has_worked = False
-        """Whether the stored run has jobs that have ended."""
+        """Whether some jobs of this run had already ended under an earlier reconciler."""
         self._search: Search | None = None
         self._notifier: Notifier | None = None
         self._readers: set[str] = set()
-        """The providers that read a node's last output before they remove it."""
+        """The names of the providers that recover a node's last log lines before destroying its
+        machine.
+        """
         self._late_readers: set[str] = set()
         """The providers that can read a node's last output even after its machine has ended."""
         self._repeats: str | None = None
-        """A warning that the start would spend a used-up budget again, which needs explicit
-        consent.
+        """A warning that the previous run already spent this same budget, or None.  If it is set,
+        the user must confirm the start explicitly.
         """
         self.machines_last: float | None = None
         """The seconds after which the run's machines destroy themselves without a reconciler."""
@@ -111,7 +123,10 @@ class RunService:
 
     @property
     def _is_sealed(self) -> bool:
-        """Return whether the final results were captured, as a teardown-only start does at once."""
+        """Return whether the run is shutting down and its job results have been saved.
+
+        This is true from the start in a reconciler that was launched only to carry out `down`.
+        """
         return self.phase.now is Phase.SEALED
 
     def start(self, loaded: LoadedShape | None, start_cluster: Start) -> DesiredShape:
@@ -214,7 +229,8 @@ class RunService:
         return quote and replace(quote, repeats=self._repeats)
 
     def keep_unread(self, providers: Sequence[Provider]) -> None:
-        """Have the providers deliver what nodes printed while no reconciler ran, for `logs`.
+        """Ask the providers to add to the run's logs any output that nodes printed while no
+        reconciler ran.
 
         Call it before the cluster starts.
         """
@@ -315,7 +331,9 @@ class RunService:
             self._follow_targets(desired)
 
     def _follow_targets(self, desired: DesiredShape) -> None:
-        """Apply the file's notification targets, starting the notifier when it first has any."""
+        """Pass the shape file's notification targets to the notifier, creating the notifier if
+        these are the first targets.
+        """
         if self._notifier is not None:
             self._notifier.outbox.use(desired.file)
         elif desired.file.notify:
@@ -340,9 +358,7 @@ class RunService:
         self.note_warning(text)
 
     def silent_hosts(self) -> tuple[str, ...]:
-        """Return a warning for each unreachable host that nodes wait for, with how to end
-        the wait.
-        """
+        """Return a warning, with advice, for each unreachable host that is holding up nodes."""
         if self._run is None or self.desired is None:
             return ()
         return tuple(self.desired.cluster.internals.hosts.warnings.values())
@@ -358,7 +374,9 @@ class RunService:
         return replace(info, state="running")
 
     def seal(self, desired: DesiredShape) -> None:
-        """Refuse changes, and store the results, which the drain is about to forget."""
+        """Prepare the run for shutdown: reject further changes, and save the job results before the
+        nodes are removed.
+        """
         cluster, providers = desired.cluster, desired.cluster.internals.providers
         has_prices = any(Capabilities.of(provider).prices == "known" for provider in providers)
         needs_report = has_results(cluster.shape) or has_prices or desired.provisioning.refusal
@@ -411,7 +429,9 @@ class RunService:
                 self._report(f"the results cannot be stored in {where}; a later `up` runs all jobs")
 
     def keep_trying(self, left: Sequence[object], error: str) -> None:
-        """Record and notify that the drain has missed its deadline and is still trying."""
+        """Record, and send a notification, that the machines in `left` were not removed within the
+        shutdown timeout and that the reconciler is still trying.
+        """
         if self._notifier is not None:
             self._notifier.keep_trying(left, self.outcome.status, self.machines_last)
         if self._run is not None:
@@ -426,7 +446,9 @@ class RunService:
         self._report(f"the reconciler ends and leaves the nodes for the next one: {why}")
 
     def remains(self, cluster: Cluster) -> tuple[tuple[Unchecked, ...], tuple[str, ...]]:
-        """Return what the drain could not check, and the folders with unfetched outputs."""
+        """Return what may remain after the run's shutdown: the hosts and providers that could not
+        be checked for machines, and the folders with unfetched outputs.
+        """
         unchecked = []
         kept = {*cluster.internals.kept_outputs()}
         if (search := self._search) is not None:
@@ -442,9 +464,9 @@ class RunService:
             self._notifier.end(left, results, error, self.machines_last, down)
 
     def end(self, left: Sequence[object] | None, error: str | None) -> None:
-        """Send the final notifications, close the socket, and archive or release the run's folder.
+        """Send the final notifications, close the socket, and archive or unlock the run's folder.
 
-        `left` has the machines that the drain left, or is None if there was no drain.
+        `left` lists the machines that could not be removed, or is None if no removal was attempted.
         """
         self.send_last_notices(left, error)
         if self._handler is not None:

@@ -16,7 +16,9 @@ C = TypeVar("C", bound=Cluster)
 
 
 def store_of(loaded: LoadedShape, folder: RunFolder | None) -> RunStore | None:
-    """Return the store in the run's folder, or None if the run has no folder."""
+    """Return the accessor for the state file in the run's folder, or None if the run has
+    no folder.
+    """
     return RunStore(folder.store, run=loaded.name, file=loaded.file) if folder else None
 
 
@@ -25,10 +27,12 @@ def start_cluster(
     start: Callable[..., C],
     check: Callable[[Sequence[Provider]], None] = lambda _: None,
 ) -> C:
-    """Create the file's providers and swarm listener, and start the cluster with them.
+    """Create the shape file's providers and the listener for node heartbeats, and start the
+    cluster.
 
-    `start` is `Cluster.start` with its other arguments bound.  `check` receives the providers
-    first.  Raises ProviderError, SwarmListenError, and whatever these two raise.
+    `start` is `Cluster.start` with its other arguments bound.  `check` is called with the providers
+    beforehand, and may raise to cancel the start.  Raises ProviderError, SwarmListenError, and
+    whatever `start` raises.
     """
     swarm = loaded.swarm
     with ExitStack() as opened:  # If the start fails, the providers are still open.

@@ -32,10 +32,11 @@ def once_timeout(shape: ClusterShape) -> timedelta:
 
 
 class TimeLimit:
-    """The time in which all nodes must run, or all jobs must end.
+    """Tracks the deadline by which all nodes of a run must be running, or all its jobs must have
+    ended.
 
-    The default limit of `--once` concerns only the start of services, also beside jobs, and begins
-    anew while one is in a queue.  One thread may call `hear` while another uses the rest.
+    The default limit of `up --once` applies only to starting services, and is reset while a service
+    is queued at a scheduler.  `hear` may be called from a different thread than the other methods.
     """
 
     def __init__(self, limit: timedelta | None, *, is_default: bool = False) -> None:
@@ -45,14 +46,20 @@ class TimeLimit:
         self._were_ready: set[str | None] = set()
 
     def begin(self, *, for_jobs: bool) -> None:
-        """Start the clock for a new shape.  Services get the full time again, but jobs do not."""
+        """Start the countdown when a shape is applied.
+
+        A deadline for starting services is reset by each new shape, but a deadline for finishing
+        jobs is not.
+        """
         if not self.is_for_jobs:
             self._deadline, self.is_for_jobs = monotonic() + self._seconds, for_jobs
         elif not for_jobs:
             self.lift()
 
     def lift(self) -> None:
-        """Remove the limit for good, once it has been met."""
+        """Cancel the deadline permanently, because the nodes have started or the jobs have ended in
+        time.
+        """
         self._seconds = self._deadline = inf
 
     def hear(self, event: ClusterEvent) -> None:
@@ -78,7 +85,11 @@ class TimeLimit:
         return True
 
     def is_missed(self, status: ClusterStatus, shape: ClusterShape) -> bool:
-        """Return whether a run with jobs should be given up, now that the deadline has passed."""
+        """Return whether the passed deadline should end this run, which has jobs.
+
+        An explicit timeout always does.  The default timeout does so only if a service has failed
+        to start.
+        """
         if not self.is_default:
             return True
         later = {group.group_id for group in shape.groups if group.after}

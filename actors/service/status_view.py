@@ -101,7 +101,7 @@ def view_of_run(
 def awaited_nodes(status: ClusterStatus, views: Sequence[NodeView] = ()) -> list[NodeStatus]:
     """Return the nodes that must still start before the run counts as started.
 
-    Pass the nodes' `views` if they are already built.
+    `views` may hold the same nodes already converted to `NodeView`, to avoid converting them again.
     """
     unwanted = {node.node for node in status.nodes if not node.desired}
     launched = {node.node for node in status.nodes if node.ready or node.session_id is not None}

@@ -51,7 +51,9 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.ids import POOL
 
 POLL_S = 0.25
-"""The longest single wait of the main loop, because Python may notice a signal only afterwards."""
+"""The most seconds that the supervisor's main loop blocks at a time, so that it handles signals
+promptly.
+"""
 RETRY_POLL_S = 0.5
 
 
@@ -64,22 +66,24 @@ class RunEnd(Enum):
     UNREAD = auto()
     """The run ended because the reader of its standard output has gone."""
     REFUSED = auto()
-    """Nothing could be started, and nothing is left."""
+    """The run could not be started, and has left no machines behind."""
     BUDGET_USED_UP = auto()
     """Nothing was started, because the last run has used up the same budget."""
     NOT_CONVERGED = auto()
     FAILED = auto()
-    """Machines are or may be left, or there was an unexpected error."""
+    """The run ended with an unexpected error, or may have left machines behind."""
 
 
 class Caller(Protocol):
     """The callbacks that `Supervisor.run` makes at each stage of a run, on the calling thread."""
 
     def starting(self, folder: RunFolder | None) -> None:
-        """Prepare for the start, once the run is locked and before renting.  An error aborts it."""
+        """Prepare for the run's start.  This is called after the run is locked and before anything
+        is rented, and an exception cancels the start.
+        """
 
     def agree(self, quote: Quote, is_over: Callable[[], bool]) -> None:
-        """Ask for consent to the quoted price, until `is_over()`.
+        """Ask the user to accept the quoted price, and stop waiting if `is_over()` becomes true.
 
         Raise RequestRefused to decline.
         """
@@ -92,7 +96,9 @@ class Caller(Protocol):
 
 
 class _StartInterrupted(Exception):
-    """A signal arrived while the start was waiting for consent to its price."""
+    """Raised when a signal, such as Ctrl-C, arrives while the user is being asked to accept the
+    price.
+    """
 
 
 class Supervisor:
@@ -119,15 +125,20 @@ class Supervisor:
         self._converging: Future[ClusterStatus] | None = None
         """The pending wait for the current shape to converge, or None if the shape has jobs."""
         self._running_generation: int | None = None
-        """The latest generation that was reported as running."""
+        """The latest version number of the shape for which the user was told that all nodes are
+        running.
+        """
         self._limit = TimeLimit(settings.timeout)
         self._leaves_jobs = False
         self._has_unconfirmed_nodes = False
-        """Whether a host or service that could not be asked at the end may still run nodes."""
+        """Whether nodes may still be running on a host or provider that was unreachable when the
+        run ended.
+        """
         self.release: Callable[[], None] = lambda: None
-        """Releases the run's folder.  Call it after showing `results` to the user.
+        """A function that unlocks or archives the run's folder.  Call it after showing `results` to
+        the user.
 
-        If the process is killed before that, the next start shows them again.
+        If the process is killed before that call, the next `up` shows the results again.
         """
 
     @property
@@ -142,7 +153,10 @@ class Supervisor:
     # -- in a program, which decides itself when the run ends -------------------------------------
 
     def serve(self, start: Callable[[RunService], DesiredShape]) -> Cluster:
-        """Start and return a cluster whose run ends when it is closed, or by `down`."""
+        """Start a cluster inside a Python program, and return it.
+
+        The run ends when the program closes the cluster, or when the user runs `down`.
+        """
         try:
             desired = start(self.service)
         except BaseException:
@@ -201,44 +215,55 @@ class Supervisor:
         return ending
 
     def stop(self, ending: RunEnd) -> None:
-        """End the run for this reason, unless it is ending for another."""
+        """Ask the run to end, with `ending` as the reason.  If it is already ending, the first
+        reason stands.
+        """
         self._tasks.put(lambda: ending)
 
     def interrupt(self, signal_name: str) -> None:
-        """End the run because of a signal, cutting short every wait except the drain."""
+        """End the run because a signal has arrived.  Pending waits are cancelled, but not the
+        removal of machines.
+        """
         self.reporter.signal = signal_name
         self.stop(RunEnd.INTERRUPTED)
 
     def abort(self) -> None:
-        """Stop the cluster within two seconds, without a drain.  The process must then exit."""
+        """Close the cluster within two seconds, without removing its machines.  The process must
+        then exit.
+        """
         if self.service.desired is not None:
             self._cluster.close(drain=False)
 
     @property
     def drains(self) -> bool:
-        """Return whether ending now removes the nodes, rather than leaving them running."""
+        """Return whether the reconciler would remove the nodes if it exited now, rather than leave
+        them running.
+        """
         return not self._may_leave or self._phase.is_ending
 
     @property
     def _may_leave(self) -> bool:
         """Return whether the reconciler may exit and leave the nodes running.
 
-        It may in a background run, or after `lose_terminal` if the jobs are set to finish.
+        That is allowed in a background run, and when a run with `unattended = "finish"` has lost
+        its terminal.
         """
         return self._settings.background or self._leaves_jobs
 
     def lose_terminal(self) -> None:
-        """Let jobs with `unattended = "finish"` survive an end that the user did not request.
+        """Record that the reconciler must exit involuntarily, as when its terminal closes, so that
+        jobs with `unattended = "finish"` are left running.
 
-        Call it before `stop` or `interrupt`, as for a closed terminal or a shutdown.
+        Call it before `stop` or `interrupt`.
         """
         desired = self.service.desired
         if desired is not None and self._phase.now is Phase.RUNNING:
             self._leaves_jobs = desired.finishes_jobs and has_jobs(desired.file.shape)
 
     def left(self) -> tuple[errors.LeftLease, ...] | None:
-        """Return the machines that may still exist; None without a cluster or if the nodes are to
-        stay.
+        """Return the machines that may still exist although they should be removed.
+
+        Return None if no cluster was started, or if the nodes are deliberately left running.
         """
         return self._cluster.possibly_left() if self.service.desired and self.drains else None
 
@@ -302,8 +327,10 @@ class Supervisor:
         return loaded
 
     def _completes_earlier_run(self, loaded: LoadedShape) -> bool:
-        """Finish the previous run's teardown; return whether to show its results instead of
-        starting.
+        """Finish shutting down the shape file's previous run.
+
+        Return True if that run has unseen results, which are then shown instead of starting a new
+        run.
         """
         settings = self._settings
         if settings.only_failed and not has_jobs(loaded.shape):
@@ -366,7 +393,10 @@ class Supervisor:
         return future
 
     def _hear_events(self) -> None:
-        """Dispatch the cluster's events on a worker thread.  When they stop, raise the reason."""
+        """Pass each cluster event to its handlers, on a worker thread.
+
+        When the events end, raise an error that says why the cluster has stopped.
+        """
         cluster = self._cluster
         failures = Failures()
         for event in cluster.internals.subscriptions.gathered():
@@ -406,7 +436,9 @@ class Supervisor:
             self._converging = self._submit(self._converged, self._cluster.wait_converged)
 
     def _jobs_may_be_gone(self) -> None:
-        """Resume waiting for convergence, in case `apply` or `scale` has removed the last job."""
+        """Go back to waiting for all nodes to be running, if `apply` or `scale` has removed the
+        run's last job.
+        """
         if self._converging is None:
             self._await_convergence()
 
@@ -495,7 +527,7 @@ class Supervisor:
     # -- the end ----------------------------------------------------------------------------------
 
     def _close(self, ending: RunEnd) -> RunEnd:
-        """Close the cluster, draining it unless its nodes are to stay.
+        """Close the cluster, first removing its nodes unless they are meant to keep running.
 
         Return how the run ended.
         """
@@ -516,7 +548,11 @@ class Supervisor:
         return self._settle(ending)
 
     def _settle(self, ending: RunEnd) -> RunEnd:
-        """Take the results, and report what the drain has left."""
+        """Collect the final results after the shutdown, and report any machines or outputs left
+        behind.
+
+        Return `ending`, or FAILED if the cleanup was incomplete.
+        """
         service = self.service
         reporter = self.reporter
         left = self._cluster.possibly_left()
@@ -568,9 +604,10 @@ class Supervisor:
         return True
 
     def _keep_draining(self) -> None:
-        """Keep a background run draining until its rented machines are gone, or a signal arrives.
+        """Keep trying to remove a background run's rented machines until they are gone or a signal
+        arrives.
 
-        Nobody waits for such a run, so it can sit out an outage of the provider.
+        There is no timeout, because no user is waiting and a provider's outage may be long.
         """
         reported: list[errors.LeftLease] = []
         while (left := self._billing()) and self.reporter.signal is None:
@@ -598,7 +635,7 @@ class Supervisor:
         ]
 
     def fetches(self) -> bool:
-        """Return whether a drain would fetch outputs."""
+        """Return whether the run has outputs to download from its nodes when it shuts down."""
         if (desired := self.service.desired) is None:
             return False
         if (status := self.service.outcome.status) is not None:
@@ -638,7 +675,9 @@ class Supervisor:
         self._listener.inform(f"stopping all nodes and fetching their outputs, {most}")
 
     def _report_drain_waits(self, drained: threading.Event, limit: timedelta) -> None:
-        """Report at growing intervals which nodes a slow drain is waiting for."""
+        """Report at growing intervals which nodes a slow shutdown is waiting for, until `drained`
+        is set.
+        """
         began = monotonic()
         pause = 2.0
         while not drained.wait(pause):

@@ -16,7 +16,7 @@ from aiohttp import web
 
 CONNECTIONS_MAX = 128
 STRANGER_S = 10.0
-"""How long a connection may stay without having shown the token."""
+"""The seconds that a connection to the dashboard may stay open without sending the access token."""
 OWNER_S = 120.0
 """The seconds that an authenticated connection may stay open after its last request began."""
 
@@ -37,7 +37,7 @@ _LOOPBACK = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:[0-9]{1,5})?", re.IGN
 
 
 class Refusal(Exception):
-    """Ends a request with this HTTP status."""
+    """Raised to reject a dashboard request with an HTTP status code and an error message."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(status, text)

@@ -27,7 +27,7 @@ class Problem(Struct, frozen=True, omit_defaults=True):
 
     error: str
     quote: Quote | None = None
-    """The price to which the user has not agreed yet."""
+    """The price quote that the user must accept before the rejected request can succeed, if any."""
 
 
 class _Empty(Struct, frozen=True, forbid_unknown_fields=True):

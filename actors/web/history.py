@@ -17,7 +17,9 @@ from cluster_reconciler.actors.reports.event_kinds import EventKind
 from cluster_reconciler.messages import Step
 
 EVENTS_MAX = 30_000
-"""The most events kept in memory for a run, which is more than its journal keeps."""
+"""The most events that the dashboard keeps in memory for a run.  This exceeds what the run's event
+log holds on disk.
+"""
 NODE_EVENTS_MAX, SPANS_MAX, TEXT_MAX = 1000, 200, 500
 """The limits of one node's timeline: events read, spans shown, and characters per text."""
 
@@ -29,7 +31,7 @@ _OUT_OF_QUEUE = {Step.LEFT_QUEUE, Step.MACHINE_REACHABLE, Step.START_BEGINS}
 
 
 class Span(Struct, frozen=True, gc=False):
-    """The time that a node has spent in one phase."""
+    """One segment of a node's timeline: a period spent in one phase, such as booting or running."""
 
     phase: Phase
     start: datetime
@@ -37,16 +39,20 @@ class Span(Struct, frozen=True, gc=False):
     attempt: int | None
     outcome: Outcome | None = None
     text: str = ""
-    """The reason for the phase's outcome, or else what the node is waiting for."""
+    """The label of this timeline segment: why the node's phase ended, or what the node is waiting
+    for.
+    """
 
 
 class Timeline(Struct, frozen=True):
-    """The phases that each requested node has gone through."""
+    """The data for the dashboard's timeline: each node's phases, such as booting and running, over
+    time.
+    """
 
     now: datetime
     nodes: dict[str, list[Span]]
     dropped: bool
-    """Whether earlier phases are missing because they are no longer kept."""
+    """Whether the beginning of the timeline is missing because old events were discarded."""
 
 
 class History:
@@ -67,7 +73,10 @@ class History:
         return [*islice(matching, tail)][::-1]
 
     def timeline(self, folder: Path, names: Sequence[str], status: RunStatus) -> Timeline:
-        """Return the phases of the named nodes.  An unknown node has none."""
+        """Return the timeline of phases, such as booting and running, for each named node.
+
+        An unknown node's timeline is empty.
+        """
         self._read(folder)
         views, dropped = {node.node: node for node in status.nodes}, self._has_dropped
         jobs = {group.group for group in status.groups if group.is_job}
@@ -118,10 +127,10 @@ def _from_status(node: NodeView) -> list[Span]:
 
 
 def spans_of(events: Iterable[RunEvent], *, is_job: bool) -> list[Span]:
-    """Convert a node's events to its phases, oldest first.  Only the last phase may be open.
+    """Convert a node's events to timeline segments, oldest first.  Only the last may be unfinished.
 
-    The earliest events may be missing.  A service counts as running once it is ready.  A job counts
-    from the start of its command, since it may end before it is ready.
+    The earliest events may be missing.  A service is shown as running once it is ready.  A job is
+    shown as running once its command starts, because it may end without ever being ready.
     """
     track = _Track(is_job)
     for event in events:
@@ -167,7 +176,11 @@ class _Track:
         return None
 
     def _take_turn(self, event: RunEvent) -> None:
-        """Apply a queue event, unless the node's own events, recorded separately, are newer."""
+        """Update the node's timeline for an event that says that it has entered or left the job
+        queue.
+
+        Such events can arrive late, so they are ignored if the timeline has already moved on.
+        """
         if event.step == Step.UNQUEUED:
             if self._phase == "queued" and self.spans[-1].attempt is None:
                 self._end(event, "stopped", event.text)
@@ -175,8 +188,10 @@ class _Track:
             self._begin("queued", event, event.text)
 
     def _take_step(self, event: RunEvent) -> None:
-        """Apply a progress event, ignoring start steps that a takeover repeats for a
-        running node.
+        """Update the node's timeline for a progress event.
+
+        Startup events for a node that is already running are ignored, because a restarted
+        reconciler repeats them.
         """
         step, text, phase = event.step, event.text, self._phase
         if step == Step.QUEUED and phase in {None, "booting"}:
@@ -206,7 +221,9 @@ class _Track:
             self._conclude(event, "succeeded")
 
     def _conclude(self, event: RunEvent, outcome: Outcome) -> None:
-        """End the current phase with this outcome, creating a phase if none is open."""
+        """End the node's current timeline segment with this outcome, first adding a "running"
+        segment if none is in progress.
+        """
         if self._phase is None:
             self._begin("running", event)
         self._end(event, outcome, event.text)
@@ -218,7 +235,9 @@ class _Track:
             self.spans.append(Span(phase, start, None, event.attempt, text=text))
 
     def _end(self, event: RunEvent, outcome: Outcome | None = None, text: str = "") -> None:
-        """End the open phase, never before its start even if the clock was set back."""
+        """End the node's current timeline segment at the event's time, but never before the
+        segment's start, in case the clock was set back.
+        """
         if self._phase is not None:
             last = self.spans[-1]
             end = max(event.at, last.start)

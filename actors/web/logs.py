@@ -17,19 +17,27 @@ from cluster_reconciler.actors.control.run_dir.journal import OutputReader
 
 LINES_MAX, TEXT_MAX = 1000, 512 * 1024
 READ_S = 0.3
-"""The seconds spent reading logs for one response.  Remaining nodes are read for the next."""
+"""The time limit, in seconds, for reading logs for one dashboard response.  Nodes that were not
+reached in that time are read for the next response.
+"""
 READERS_MAX = 16
 
 
 class Query(Struct, frozen=True):
-    """A selection of log lines.  By default it begins at the command's current start."""
+    """The dashboard's request for log lines.  By default it covers each node's output since its
+    last restart.
+    """
 
     names: tuple[str, ...]
     search: str
-    """Plain text to find, ignoring case, in all starts of the last three attempts."""
+    """The text that a log line must contain, ignoring case.  A search also covers output from
+    before restarts, on the node's last three machines.
+    """
     previous: bool
     tail: int | None = None
-    """The most lines to return.  If it is set, the returned cursor cannot be continued."""
+    """The maximum number of log lines to return.  If it is set, the request is one-off: the
+    response's cursor cannot be used to get later lines.
+    """
 
 
 class Lines(Struct, frozen=True):
@@ -42,14 +50,18 @@ class Lines(Struct, frozen=True):
     unread: int
     """The number of nodes whose logs are not read yet.  Later responses have their lines."""
     reset: bool
-    """Whether reading has started over, so that these lines replace those already shown."""
+    """Whether the logs were read from the beginning, so that the page must replace the lines that
+    it shows instead of appending.
+    """
 
 
 class _Reader:
     def __init__(self, query: Query, folder: Path) -> None:
         self.query, self._output = query, OutputReader(folder)
         self._starts: dict[str, tuple[int, int] | None] = {}
-        """The attempt and life whose output was requested, for each node read so far."""
+        """Maps each node read so far to the (attempt, restart number) at which its requested output
+        begins.
+        """
         self._round: deque[str] = deque()
 
     def read(self, folder: Path, nodes: Sequence[str], *, reset: bool) -> Lines:
@@ -98,7 +110,9 @@ class Logs:
 
     def __init__(self) -> None:
         self._readers: dict[str, _Reader] = {}
-        """The open readers by their latest cursor, least recently used first."""
+        """The log readers in use, keyed by the cursor that each last gave to a browser, least
+        recently used first.
+        """
 
     def read(self, folder: Path, query: Query, cursor: str, status: RunStatus) -> Lines:
         """Return the matching lines since `cursor`, which can be used only once.

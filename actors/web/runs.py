@@ -28,24 +28,35 @@ from cluster_reconciler.actors.web.logs import Lines, Logs, Query
 from cluster_reconciler.actors.web.thread_pools import Lane, Shared, in_thread
 
 INTERVAL_S, INTERVAL_MAX_S, PAUSE_FACTOR = 0.9, 30.0, 15
-"""The shortest and longest pause between status requests, in seconds, and the pause as a multiple
-of the response time.  This limits the load on the reconciler.
+"""The settings for how often the dashboard polls a run's status.
+
+It pauses for `PAUSE_FACTOR` times the response time, but at least `INTERVAL_S` and at most
+`INTERVAL_MAX_S` seconds, to limit the load on the reconciler.
 """
 DETAILS_S, DETAILS_MAX_S, DETAILS_FACTOR = 15.0, 120.0, 100
-"""The shortest and longest pause between detailed status requests, and its multiple of the response
-time.  These requests query the providers and read the project's files.
+"""The settings for how often the dashboard polls a run's detailed status, which queries providers
+and reads project files.
+
+It pauses for `DETAILS_FACTOR` times the response time, but at least `DETAILS_S` and at most
+`DETAILS_MAX_S` seconds.
 """
 TIMEOUT_S, LIST_TIMEOUT_S = 3.0, 0.2
-"""The seconds to wait for the reconciler: for a run's page, and for the list of runs."""
+"""The seconds that the dashboard waits for a reconciler's status: when showing one run, and when
+listing all runs.
+"""
 STALE_S = 10.0
 """The seconds for which a cached status is still shown after its refresh was due."""
 DOWN_S = 2.0
-"""The seconds after which a `down` that has not failed counts as accepted."""
+"""The seconds that the dashboard waits for a `down` request to fail before reporting it as
+accepted.
+"""
 
 _SLOW = "the reconciler has not answered yet; it may be busy or paused"
 
 RECENT = timedelta(seconds=60)
-"""How long a node counts as recently restarted, so that a crash loop never looks healthy."""
+"""How long after a failure the dashboard flags a node as restarted, so that a node which keeps
+crashing does not look healthy between crashes.
+"""
 
 _AT_REST = {"queued", "stopped", "unknown"}
 
@@ -102,7 +113,9 @@ class Listing(Struct, frozen=True, omit_defaults=True):
 
     runs: list[RunInfo]
     chosen: str | None
-    """The id of the run that the `dashboard` command selects, if any."""
+    """The id of the run that the dashboard shows first: the one named with `--run`, or else the
+    current project's, if any.
+    """
     troubles: dict[str, Trouble] = {}
     """The counts of nodes that need attention, by run id."""
 
@@ -113,7 +126,9 @@ class _End(Struct, frozen=True):
     notes: tuple[str, ...] = ()
     has_failed: bool = False
     has_ended: bool = False
-    """Whether the run has ended.  If not, the notes are hidden once it ends later."""
+    """Whether the run had ended when `down` returned.  If it had not, the warnings from that `down`
+    are shown only until the run does end.
+    """
 
 
 class Watched:
@@ -200,7 +215,7 @@ class Watched:
         return seen.status if seen and is_present and self._is_fresh(STALE_S) else self._stored("")
 
     async def timeline(self, names: Sequence[str]) -> Timeline:
-        """Return the phases that the named nodes have gone through."""
+        """Return the timeline of phases, such as booting and running, for each named node."""
         return await self._for_files.run(
             lambda: self._history.timeline(self._folder.path, names, self._known())
         )
@@ -230,7 +245,9 @@ class Watched:
         return await self._for_results.run(encoded)
 
     async def order(self, call: Callable[[Run], T]) -> T:
-        """Call `call` with the run in a thread, then expire the cached status.  Raises
+        """Run `call` on a worker thread, passing it a client for this run, and return its result.
+
+        The cached status is expired afterwards, because the call may have changed the run.  Raises
         ControlError.
         """
         try:
@@ -239,8 +256,10 @@ class Watched:
             self._seen.outdate()
 
     async def down(self) -> None:
-        """Start taking the run down.  An early failure raises Refusal, and a later one is a
-        warning.
+        """Start shutting the run down in the background.
+
+        A failure within `DOWN_S` seconds raises Refusal.  A later failure appears as a warning in
+        the run's status.
         """
         if self._ending is None or self._ending.done():
             self._ending = in_thread(self._down)
@@ -262,7 +281,11 @@ class Watched:
 
 
 def _with_details(status: RunStatus, detailed: RunStatus | None) -> RunStatus:
-    """Add the details of a slightly older status, where the shape and attempt still match."""
+    """Return `status` with the provider details copied from the slightly older status `detailed`.
+
+    Nothing is copied if the run's shape has changed since, nor for a node that has changed
+    machines.
+    """
     if detailed is None or status.run.state != "running":
         return status
     if _shape_of(detailed) != _shape_of(status):
@@ -293,7 +316,11 @@ def _notes_of(report: DownReport) -> tuple[str, ...]:
 
 
 class Runs:
-    """Tracks all runs of this user.  Among runs with one id, it shows the named or latest one."""
+    """Tracks all of this user's runs for the dashboard.
+
+    If several runs share an id, only one is shown: the one named on the command line, or else the
+    latest.
+    """
 
     def __init__(self, name: str | None) -> None:
         self._name = name
@@ -308,7 +335,10 @@ class Runs:
         return Listing([run for run, _ in entries], self._chosen.value, troubles)
 
     async def find(self, key: str) -> Watched:
-        """Return the run with this id, or raise Refusal.  The id is never used as a path."""
+        """Return the run whose id is `key`, or raise Refusal.
+
+        The key comes from the browser, so it is only looked up and never used as a file path.
+        """
         await self._look()
         if key not in self._watched:
             raise Refusal(404, "there is no such run any more; choose one from the list")
@@ -329,7 +359,8 @@ class Runs:
 
 
 def _folders(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]:
-    """Return each run's inode and folder by run id, and a cache time of zero.
+    """Return a map from each run's id to its folder's inode and the folder, and 0 as the seconds to
+    cache that map.
 
     The inode survives archiving, and distinguishes a run from a later one with the same id.
     """

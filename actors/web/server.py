@@ -25,11 +25,16 @@ from cluster_reconciler.actors.web.runs import Runs
 HOST = "127.0.0.1"
 BODY_MAX = 256 * 1024
 LINE_MAX, HEADER_MAX, HEADERS_MAX = 32 * 1024, 16 * 1024, 64
-"""The limits for the request line, one header, and the number of headers.  A request line can have
-200 node names, and browsers send the cookies of all ports of this host.
+"""The HTTP limits of the dashboard: the size of the request line, the size of one header, and the
+number of headers.
+
+They are generous, because a URL may list 200 nodes, and browsers also send the cookies of other
+servers on this host.
 """
 REQUEST_S = 90.0
-"""The time limit of a request, in seconds.  A change may wait for the reconciler to start."""
+"""The timeout of a dashboard request, in seconds.  It is long because a request that changes a run
+may have to wait for the reconciler to start.
+"""
 
 _TYPES = {
     ".html": "text/html; charset=utf-8",
@@ -38,14 +43,18 @@ _TYPES = {
     ".svg": "image/svg+xml",
 }
 _SILENT = logging.Logger("dashboard", logging.CRITICAL + 1)  # noqa: LOG001 - no handler may get it
-"""A logger that discards everything, since aiohttp would log bad requests with their token."""
+"""A logger that discards everything, so that aiohttp cannot leak the access token when it logs a
+malformed request.
+"""
 
 
 class Dashboard:
     """The dashboard's HTTP server.  It binds its port at once, and answers while `serve` runs."""
 
     def __init__(self, port: int = 0, run: str | None = None) -> None:
-        """Bind the port, or a free one for 0.  The page opens with `run`.  Raises OSError."""
+        """Bind `port`, or any free port if it is 0.  `run` names the run to show first.  Raises
+        OSError.
+        """
         self._assets = _assets()
         self._socket = socket.create_server((HOST, port))
         self._run = run

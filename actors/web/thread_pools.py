@@ -12,7 +12,8 @@ from typing import Generic, TypeVar
 from cluster_reconciler.actors.web.access import Refusal
 
 CALLS_MAX = 32
-"""The most calls that may be running or waiting in one `Lane`."""
+"""The maximum number of running and waiting calls in one of the dashboard's work queues (`Lane`).
+"""
 
 T = TypeVar("T")
 
@@ -36,7 +37,10 @@ def in_thread(call: Callable[[], T]) -> asyncio.Future[T]:
 
 
 class Lane:
-    """Runs one call at a time.  A call whose request is given up before its turn is not made."""
+    """A queue that runs blocking calls one at a time, outside the event loop.
+
+    A call is skipped if its caller is cancelled while it waits in the queue.
+    """
 
     def __init__(self) -> None:
         self._turn = asyncio.Lock()
@@ -64,7 +68,10 @@ class Lane:
 
 
 class Shared(Generic[T]):
-    """Caches a blocking call's result for all requests.  The call also returns the cache time."""
+    """Caches the result of a blocking function, so that concurrent requests share one call.
+
+    The function returns a pair: its result, and the seconds for which to cache it.
+    """
 
     def __init__(self, call: Callable[[], tuple[T, float]]) -> None:
         self.value: T | None = None
@@ -81,9 +88,10 @@ class Shared(Generic[T]):
         self.due = min(self.due, self._changed_at)
 
     async def refresh(self, seconds: float) -> None:
-        """Repeat the call if the result has expired, and wait until `seconds` after it began.
+        """Start recomputing the cached value if it has expired, and wait for the new value.
 
-        An exception of the call is raised here.
+        The wait ends at most `seconds` after the computation began.  An exception from the
+        computation is raised here.
         """
         if self._asking is None and monotonic() >= self.due:
             self._asked_at, self._asking = monotonic(), asyncio.ensure_future(self._ask())

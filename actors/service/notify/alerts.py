@@ -24,7 +24,7 @@ from cluster_reconciler.messages.uncoded import command_and_output, node_in_fail
 LOOP_FAILURES, LOOP_TIME = 3, timedelta(hours=1)
 """A node is in a crash loop if it fails `LOOP_FAILURES` times within `LOOP_TIME`."""
 REMOVAL_FAILURES = 5
-"""The number of failed calls to remove a machine that causes an alert.  A few are normal."""
+"""How many times the removal of a machine must fail before the user is alerted."""
 SILENCE_TIME = timedelta(minutes=10)
 """How long a host must be unreachable to cause an alert.  A shorter outage may be a reboot."""
 _HOUR_S = 3600.0
@@ -39,7 +39,9 @@ class _Failures(Struct):
     latest: deque[datetime] = field(default_factory=lambda: deque(maxlen=LOOP_FAILURES))
     count: int = 0
     in_loop: int = 0
-    """The number of failures that belong to the current crash loop, or lead up to it."""
+    """The number of the node's failures in its current series of crashes, including those before
+    the series counted as a crash loop.
+    """
     summary: str = ""
     details: str = ""
     """The command and last output of the latest failure."""
@@ -138,9 +140,9 @@ class Alerts:
             yield self._outcome(status, None)
 
     def of_end(self, results: RunStatus | None, error: str | None) -> Iterator[Alert]:
-        """Yield the alerts for a run that has drained.
+        """Yield the alerts for a run that has shut down.
 
-        `error` is the cause of an unrequested end.
+        `error` is the error that ended the run, if there was one.
         """
         if results is not None and is_spent(results):
             yield from of_budget(results.run.spend)
@@ -187,7 +189,10 @@ class Alerts:
 
 
 def _details(details: str, cause: str) -> list[str]:
-    """Return lines with the failed command and its last output, except what `cause` quotes."""
+    """Return the lines of an alert that show a failed command and its last output.
+
+    Anything that already appears in the error message `cause` is left out.
+    """
     command, lines = command_and_output(details, cause)
     lines = [f"  {_FOLDERS.sub('…', line)}" for line in lines]
     while len(lines) > 1 and sum(map(len, lines)) > _OUTPUT_MAX:
@@ -199,7 +204,8 @@ def _details(details: str, cause: str) -> list[str]:
 def of_budget(spend: SpendView | None) -> Iterator[Alert]:
     """Yield an alert if the budget is spent or running low.
 
-    The alert is keyed by `budget.total`, so it is sent again after the total was raised.
+    Each alert is sent once per value of `budget.total`, so it can recur after the user raises the
+    budget.
     """
     if spend is None or (total := spend.budget_total) is None:
         return

@@ -10,12 +10,14 @@ from cluster_reconciler.actors.shapes.schema.notify_targets import Event
 
 FIRST_PAUSE, LONGEST_PAUSE = timedelta(minutes=10), timedelta(hours=6)
 SETTLING = timedelta(minutes=30)
-"""How long sent alerts are remembered after a takeover, until they can be detected again."""
+"""How long a restarted reconciler assumes that previously notified problems persist.  It needs this
+time to detect them again, and would otherwise notify twice.
+"""
 
 LIMITED: frozenset[Event] = frozenset(
     {"job_failed", "crash_loop", "stalled", "no_machines", "idle", "machines_left"}
 )
-"""The events that are rate-limited, because they can recur without any action by the user."""
+"""The kinds of notification that are rate-limited, because they can recur without user action."""
 
 
 Passed = Iterator[tuple[Alert, Held]]
@@ -29,17 +31,26 @@ class _Gate(Struct):
 
 
 class Deduplicator(Struct):
-    """Remembers which alerts were sent.  It is stored, so that a takeover does not repeat them."""
+    """Remembers which alerts were sent.  It is saved to disk, so that a restarted reconciler does
+    not send them again.
+    """
 
     gates: dict[str, _Gate] = {}
     settles_at: datetime | None = None
 
     def take_over(self, now: datetime) -> None:
-        """Keep an earlier reconciler's sent alerts in memory until they can be detected again."""
+        """Start a grace period after a reconciler restart, in which alerts that were already sent
+        are not treated as resolved.  This prevents duplicates while the problems are detected
+        again.
+        """
         self.settles_at = now + SETTLING
 
     def passed(self, alerts: Iterable[Alert], now: datetime) -> Passed:
-        """Given all current alerts, yield those to send now, each with its suppressed count."""
+        """Given all alerts that apply now, yield those that are new and not rate-limited.
+
+        Each comes with the number of its occurrences that rate limiting has suppressed since it was
+        last sent.
+        """
         holding = {alert.event: alert for alert in alerts}
         if self.settles_at is None or now >= self.settles_at:
             for event in LIMITED.intersection(self.gates):
@@ -59,9 +70,11 @@ class Deduplicator(Struct):
                 yield alert, {event: suppressed} if suppressed else {}
 
     def passed_last(self, alerts: Iterable[Alert]) -> Passed:
-        """Yield the new alerts without rate limiting, for the end of a run or its jobs.
+        """Yield the alerts that were not sent yet, ignoring rate limits because the run or its jobs
+        have ended.
 
-        The first one carries the counts of everything that was suppressed.
+        The first alert comes with the counts of all occurrences that rate limiting suppressed
+        earlier.
         """
         for alert in alerts:
             if self._news(alert):
@@ -72,7 +85,9 @@ class Deduplicator(Struct):
 
     @property
     def held(self) -> Held:
-        """Return, by event, the number of suppressed occurrences that are not yet reported."""
+        """Return, for each kind of alert, how many occurrences rate limiting has kept from the user
+        so far.
+        """
         return {event: gate.held for event, gate in self.gates.items() if gate.held}
 
     def was_sent(self, event: Event) -> bool:
@@ -80,7 +95,9 @@ class Deduplicator(Struct):
         return event in self.gates and bool(self.gates[event].seen)
 
     def forget(self, *events: Event) -> None:
-        """Forget these events, so that their next occurrence is sent again."""
+        """Forget that alerts of these kinds were sent, so that the next one is not treated as a
+        duplicate.
+        """
         for event in events:
             self.gates.pop(event, None)
 

@@ -28,7 +28,11 @@ from cluster_reconciler.executors.redaction.secret_words import secrets_of, with
 _POST = sys.executable, "-I", str(Path(__file__).with_name("post.py"))
 _LIMITED = sys.executable, "-IS", str(Path(__file__).with_name("limited.py"))
 _LATER_S = 1.0
-"""The seconds by which a command's backup timer lags our timeout, which gives a clearer error."""
+"""The seconds past its timeout after which a notification command is killed by its own backup
+timer.
+
+The delay lets the reconciler's timeout fire first, which gives a clearer error message.
+"""
 _LOOK_S = 0.02
 _KEPT_BYTES = 4096
 
@@ -38,7 +42,8 @@ class Failure(Struct, frozen=True):
 
     cause: str
     may_pass: bool = False
-    """Whether a retry is safe and may succeed."""
+    """Whether the delivery failure may be temporary, and it is safe to send the notification again.
+    """
 
 
 def name_of(target: NotifyTarget, file: LoadedShape) -> str:
@@ -110,9 +115,10 @@ def deliver(
 
 
 def _as_written(target: NotifyTarget, file: str) -> NotifyTarget:
-    """Return the target with its URL, rereading the shape file if the stored copy hides it.
+    """Return the notification target with its webhook URL filled in.
 
-    Raises ReferenceUnresolved if the file no longer has this target.
+    Saved runs do not store URLs, so the URL may have to be read from the shape file again.  Raises
+    ReferenceUnresolved if the file no longer has this target.
     """
     if not target.is_hidden:
         return target
@@ -124,9 +130,10 @@ def _as_written(target: NotifyTarget, file: str) -> NotifyTarget:
 
 
 def _run_elsewhere(run_in: Callable[[str], tuple[int | None, str]], gone: str) -> Failure | None:
-    """Run a notification command in an empty temporary folder, because its own folder is gone.
+    """Run a notification command in an empty temporary folder, because its working directory `gone`
+    was deleted.
 
-    Most commands need no folder, and the others can harm no files there.
+    Return None on success, or a failure if the command fails or leaves files there.
     """
     with TemporaryDirectory(ignore_cleanup_errors=True) as empty:
         if run_in(empty)[0] == 0 and not os.listdir(empty):

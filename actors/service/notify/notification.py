@@ -13,14 +13,14 @@ from cluster_reconciler.actors.system.text import counted, one_line, printable
 
 LISTED_MAX = 20
 TEXT_MAX = 1900
-"""Discord refuses a message of more than 2000 characters."""
+"""The maximum length of a notification's chat text.  Discord rejects more than 2000 characters."""
 
 # Slack's mentions are `<!channel>` and `<@ID>`.  Discord's are `@everyone` and `<@ID>`, and it
 # knows no escape for them, so a space without width breaks them up.
 _HARMLESS = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;", "@": "@\u200b"})
 
 Held = Mapping[str, int]
-"""Maps each event to the number of occurrences that rate limiting has suppressed."""
+"""Maps each kind of notification to the number of occurrences that rate limiting has suppressed."""
 _OCCURRENCES = {
     "job_failed": "failed job",
     "crash_loop": "failed start",
@@ -55,7 +55,9 @@ class Notification(Struct, frozen=True, kw_only=True, tag_field="type", tag="not
     """The machines that could not be removed, up to `LISTED_MAX`."""
     spend: SpendView | None = None
     held_back: int = 0
-    """The number of earlier occurrences that rate limiting has suppressed."""
+    """The number of earlier problems, such as failed jobs, that got no notification because of rate
+    limiting.
+    """
 
 
 class Alert(Struct, frozen=True):
@@ -64,7 +66,9 @@ class Alert(Struct, frozen=True):
     event: Event
     lines: tuple[str, ...]
     counts: Mapping[str, int] = {}
-    """The occurrences by subject, such as a node.  A new key or higher count is sent again."""
+    """How often the problem has occurred for each subject, such as a node.  The alert is sent again
+    when a subject is added or a count rises.
+    """
     nodes: tuple[str, ...] = ()
     outputs: tuple[str, ...] = ()
     left: tuple[str, ...] = ()

@@ -30,14 +30,19 @@ from cluster_reconciler.actors.service.status_view import view_of_run
 FILE = "notifications.json"
 LOOK_S, LOOK_MAX_S = 1.0, 30.0
 LEAVING_S = 1.0
-"""The seconds to wait for deliveries when exiting without a drain.  The next reconciler retries."""
+"""The seconds to wait for pending notifications when the reconciler exits but the run continues.
+The next reconciler sends any that remain.
+"""
 _EVENTS_MAX = 50_000
-"""The most event reads in one check, so that a flood of output cannot make the check endless."""
+"""The maximum number of event batches read in one check for alerts, so that the check ends even if
+nodes print output nonstop.
+"""
 
 
 class _Stored(Struct):
     deduplicator: Deduplicator = field(default_factory=Deduplicator, name="flood")
-    """The record of sent alerts, stored under the key that earlier releases used."""
+    """The record of sent alerts.  Its JSON key is `flood`, for compatibility with earlier releases.
+    """
     waiting: Waiting = {}
 
 
@@ -54,9 +59,9 @@ class Notifier:
         folder: RunFolder | None,
         warn: Callable[[str], None],
     ) -> None:
-        """Load the stored notification state.
+        """Load the run's sent and pending notifications from `folder`.
 
-        `warn` reports failures after the cluster has ended.
+        `warn` is called for delivery failures that happen after the cluster has shut down.
         """
         self._desired, self._info, self._folder, self._warn_late = desired, info, folder, warn
         self._lock, self._ended = threading.RLock(), threading.Event()
@@ -83,7 +88,9 @@ class Notifier:
     def keep_trying(
         self, left: Sequence[object], results: RunStatus | None, lasts: float | None
     ) -> None:
-        """Notify that the drain has not removed these machines in time, and is still trying."""
+        """Send a notification that the machines in `left` were not removed within the shutdown
+        timeout, and that the reconciler is still trying.
+        """
         advice = "the reconciler keeps trying"
         self._send_last([alerts.machines_left([*map(str, left)], results, lasts, advice)], results)
 
@@ -97,8 +104,8 @@ class Notifier:
     ) -> None:
         """Send the final notifications, and wait for their delivery.  Later calls do nothing.
 
-        `left` has the machines that the drain left, or is None if there was no drain.  `down` is
-        the command to suggest for ending the run.
+        `left` lists the machines that could not be removed, or is None if the nodes were
+        deliberately left running.  `down` is the command to suggest for ending the run.
         """
         with self._lock:
             if self._ended.is_set():

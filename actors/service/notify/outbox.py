@@ -12,13 +12,17 @@ from cluster_reconciler.actors.shapes.schema.notify_targets import NotifyTarget
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 
 PAUSES_S = (1.0, 10.0, 60.0)
-"""The seconds between tries of a webhook.  Once the run ends, only the first value is used."""
+"""The successive delays, in seconds, before retrying a failed webhook.  While the run is ending,
+every retry uses the shortest delay.
+"""
 END_S = 10.0
-"""The seconds beyond its `timeout` that a target gets for pending notifications at the run's end.
+"""The extra seconds, on top of the longest delivery timeout, that an ending run waits for pending
+notifications.
 """
 
 Waiting = dict[str, list[Notification]]
-"""Maps each target's key to its undelivered notifications."""
+"""Maps the key of each notification target (a webhook or command) to its undelivered notifications.
+"""
 
 
 class Outbox:
@@ -32,9 +36,11 @@ class Outbox:
         save: Callable[[], None],
         warn: Callable[[str, str | None], None],
     ) -> None:
-        """Create an outbox that changes `waiting` and calls `save` while holding `lock`.
+        """Create an outbox that keeps its undelivered notifications in `waiting`.
 
-        `warn` receives a target's key with its error, or with None when the error has cleared.
+        It holds `lock` when it changes `waiting`, and when it calls `save` to persist it.  `warn`
+        is called with a target's key and its delivery error, or with None once the error has
+        cleared.
         """
         self._file, self._waiting, self._lock = file, waiting, lock
         self._save, self._warn = save, warn
@@ -42,7 +48,9 @@ class Outbox:
         self._ends, self._is_given_up = threading.Event(), threading.Event()
 
     def use(self, file: LoadedShape) -> None:
-        """Switch to this file's targets, dropping the notifications for removed targets."""
+        """Switch to this shape file's notification targets, dropping anything queued for removed
+        targets.
+        """
         with self._lock:
             before, self._file = self._file, file
             kept = {target.key for target in file.notify}
@@ -126,7 +134,9 @@ class Outbox:
         return failure
 
     def _is_in_the_way(self, notification: Notification) -> bool:
-        """Return whether retrying this recurring notification would delay the run's final ones."""
+        """Return whether to stop retrying this low-priority notification, because the run is ending
+        and more important ones are waiting.
+        """
         with self._lock:
             others = (other for waiting in self._waiting.values() for other in waiting)
             return self._ends.is_set() and _recurs(notification) and not all(map(_recurs, others))

@@ -15,7 +15,9 @@ from urllib.parse import unquote, urlsplit
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
 LIFE_S = 120
-"""The seconds after which this process exits if its reconciler was killed.  Above any `timeout`."""
+"""The seconds after which the process that posts a webhook kills itself, in case the reconciler has
+died.  This is longer than any allowed delivery timeout.
+"""
 
 
 class _NoRedirects(HTTPRedirectHandler):

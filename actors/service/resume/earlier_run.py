@@ -56,7 +56,9 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.matrix import identity_of
 
 RETRY_TIMEOUT_S = 10.0
-"""The seconds that a start waits for a reconciler that is retrying a failed drain."""
+"""The seconds that `up` waits for the previous run's reconciler, if that is still failing to remove
+machines, before replacing it.
+"""
 
 
 def complete_ending(
@@ -67,14 +69,15 @@ def complete_ending(
     reruns: bool,
     timeout: timedelta | None = None,
 ) -> RunStatus | None:
-    """Finish the teardown of the file's previous run, and return its unreported results, if any.
+    """Finish shutting down the shape file's previous run, and return its results if the user has
+    not seen them.
 
-    This applies if the reconciler was killed after the jobs had ended or the budget was spent.  The
-    caller shows them and then calls `mark_reported`.  Otherwise, warn if this start would repeat
-    work of the last run.
+    This is needed if the reconciler was killed after the jobs ended or the budget ran out.  The
+    caller must show any returned results, and then call `mark_reported`.  If there are none, this
+    warns when a new start would repeat finished work.
 
-    With `reruns` (`up --failed`), any teardown is finished and None is returned.  `named` is the
-    run that the user has asked to take over.  Raises ControlError.
+    With `reruns` (`up --failed`), always return None.  `named` is the run that the user has asked
+    to take over.  Raises ControlError.
     """
     try:
         folder = run_identity.folder_of(loaded)
@@ -245,7 +248,8 @@ def carry_over(
 def _copy_of(job: NodeView) -> str:
     """Return the checkpoint folder from which an unfinished job resumes, or "" if none exists.
 
-    Without one, the job gets its fetched outputs back, unless those may be incomplete.
+    A job without a checkpoint resumes from its fetched outputs instead, provided that they are
+    complete.
     """
     folder = job.checkpoint or ""
     return folder if job.state != "succeeded" and os.path.isdir(folder) else ""
@@ -254,8 +258,9 @@ def _copy_of(job: NodeView) -> str:
 def _done(results: RunStatus, shape: ClusterShape) -> set[str]:
     """Return the successful jobs that `up --failed` need not run again.
 
-    A gang counts only if all its members do.  A job with `after` counts only if no job before it
-    has to run, and each `matrix` before it has the same rows.
+    A job that runs together with others (a gang) is included only if they all succeeded.  A job
+    that depends on other groups (`after`) is included only if those need no rerun and their
+    `matrix` rows are unchanged.
     """
     tasks = {group.group_id: shape.tasks_of(group) for group in shape.groups}
     values = {str(name): row for some in tasks.values() for name, row in some.items()}
@@ -335,7 +340,9 @@ def finish_down(
 
 
 def _retrying(folder: RunFolder) -> int | None:
-    """Return the reconciler's pid if it is only retrying a failed drain, or else None."""
+    """Return the reconciler's pid if it is retrying to remove machines after a failed shutdown, or
+    else None.
+    """
     record = folder.record()
     return folder.pid() if record and record.keeps_trying else None
 
@@ -359,20 +366,26 @@ def _spent_mark(record: RunRecord) -> Path:
 
 
 def remember_spent(record: RunRecord, spend: SpendView) -> None:
-    """Write the marker that says that this run has used up its budget.  Raises OSError."""
+    """Write a file which records that this run has used up its budget, so that an automatic restart
+    does not spend it again.  Raises OSError.
+    """
     mark = _spent_mark(record)
     mark.parent.mkdir(0o700, exist_ok=True)
     RunFolder(mark.parent).write(mark.name, msgspec.json.encode(spend), durable=True)
 
 
 def forget_spent(record: RunRecord) -> None:
-    """Remove the marker for a used-up budget, once the user has started the run again."""
+    """Delete the file which records that this run used up its budget, because it has been started
+    again.
+    """
     with suppress(OSError):
         _spent_mark(record).unlink()
 
 
 def why_repeated(record: RunRecord, shape: ClusterShape) -> str | None:
-    """Return a message if the last run used up the same budget that this start would spend."""
+    """Return a warning if the previous run used up its budget and `budget.total` is unchanged, so
+    that starting would spend the same amount again.  Otherwise return None.
+    """
     try:
         spend = msgspec.json.decode(_spent_mark(record).read_bytes(), type=SpendView)
     except (OSError, msgspec.DecodeError):
@@ -395,9 +408,10 @@ def stored_in(folder: RunFolder) -> Stored | None:
 
 
 def _end_if_spent(folder: RunFolder) -> bool:
-    """Return whether the budget has begun to end this run, and if so, mark the run as ending.
+    """Return whether the run was shutting down because its budget ran out.
 
-    The reconciler may have been killed before it could write that marker.
+    If so, record a `down` request in its folder, in case the reconciler was killed before it did
+    that itself.
     """
     stored = stored_in(folder)
     is_spent = bool(stored and stored.used_up and stored.draining)

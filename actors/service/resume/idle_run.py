@@ -18,7 +18,8 @@ from cluster_reconciler.executors.provider import ProviderError
 
 
 def idle_run(loaded: LoadedShape, named: str | None) -> Connection | None:
-    """Connect to the file's run if only `idle_timeout` has kept it up, or else return None.
+    """Connect to the shape file's run if its jobs have ended and it only keeps idle machines for
+    reuse.  Otherwise return None.
 
     The run may already be ending.  `named` is the run that the user has asked to take over.
     """

@@ -30,10 +30,10 @@ class _Success(Struct):
 
 
 def restore_results(folder: RunFolder, shape: ClusterShape, inform: Callable[[str], None]) -> None:
-    """Write the successes that the events prove, but the store has lost, back into the store.
+    """Repair a damaged or outdated state file by restoring job successes from the run's event log.
 
-    Call it with the folder locked, before the cluster reads the store.  `shape` is the run's last
-    shape, which is used if the whole store is lost.
+    Call it with the folder locked, before the cluster reads the state file.  `shape` is the run's
+    last shape, which is used if the whole file is lost.
     """
     store = RunStore(folder.store)
     stored = None
@@ -88,7 +88,10 @@ def _successes(events: Iterable[RunEvent]) -> dict[str, _Success]:
 
 
 def _lacking(stored: Stored, successes: dict[str, _Success]) -> dict[str, _Success]:
-    """Return the successes that the store lacks, except where outputs may be unfetched."""
+    """Return those job successes that are missing from the run's saved state.
+
+    Jobs whose outputs may not have been fetched yet are left out.
+    """
     known: dict[str, int] = {entry.node: entry.attempt for entry in stored.resting}
     for entry in stored.attempts:
         has_result = entry.life and entry.life.result
@@ -107,7 +110,7 @@ def _lacking(stored: Stored, successes: dict[str, _Success]) -> dict[str, _Succe
 
 
 def _with(stored: Stored, lost: dict[str, _Success], folder: RunFolder) -> Stored:
-    """Return the stored state with the lost successes added."""
+    """Return the run's saved state with the jobs in `lost` recorded as succeeded."""
     status = folder.last_status()
     outputs_to = {group.group: group.outputs_to for group in status.groups}
     values = {node.node: node.values for node in status.nodes}

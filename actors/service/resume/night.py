@@ -15,9 +15,10 @@ from cluster_reconciler.messages.codes import FOR_CAPACITY, WaitKind
 
 
 def offline_warning(loaded: LoadedShape, record: RunRecord) -> str:
-    """Return a line about the work that is lost if the reconciler goes offline, or "" if none is.
+    """Return a warning about the work that would be lost if the reconciler went offline, or "" if
+    there is nothing to report.
 
-    Rented machines are left out, because the price quote covers them.
+    Rented machines are left out, because their price quote has its own warning.
     """
     period = timedelta(seconds=record.unattended)
     pods = outputs_in_pods(loaded)
@@ -51,8 +52,8 @@ def offline_warning(loaded: LoadedShape, record: RunRecord) -> str:
 
 
 def offline_queue_warning(loaded: LoadedShape, record: RunRecord, status: RunStatus) -> str:
-    """Return a warning if queued jobs need this computer to stay on despite "finish", or
-    else "".
+    """Return a warning that queued jobs will not start while this computer is off, even with
+    `unattended = "finish"`.  Return "" if no job is affected.
     """
     queued = [
         node.node

@@ -44,7 +44,9 @@ def folder_of(loaded: LoadedShape) -> RunFolder:
 
 
 def _stored_run_of(file: str) -> RunFolder | None:
-    """Return the folder of the stored run with this file's name or number, if there is one."""
+    """Return the folder of the existing run with the name or run id that this shape file declares,
+    or None.
+    """
     loaded = load(file).loaded if run_folders() else None
     if loaded is None:
         return None
@@ -53,9 +55,9 @@ def _stored_run_of(file: str) -> RunFolder | None:
 
 
 def may_be_up_here() -> bool:
-    """Return whether a run of unknown origin could belong to the current project.
+    """Return whether the current project might have an active run that cannot be traced to it.
 
-    Such a run has no stored directory, or its shape file is gone or unknown.
+    That happens if a run's start directory was not recorded, or its shape file is gone or unknown.
     """
     if selection.may_have_started_here():
         return True
@@ -88,10 +90,11 @@ def is_foreign(loaded: LoadedShape, record: RunRecord) -> bool:
 
 
 def is_of_another_project(file: str, folder: RunFolder, *, applies: bool = False) -> bool:
-    """Return whether the run in this folder belongs to another project than the file.
+    """Return whether the run in this folder belongs to a different project than the shape file.
 
-    An equal name proves nothing, because projects get copied.  With `applies`, the file was given
-    to `apply`, so it need not be in the same directory as the run's own file.
+    Paths are compared instead of run names, because a copied project has the same name.  The file
+    must be in the same directory as the run's own, unless `applies` is set because it was given to
+    `apply`.
     """
     origin = folder.origin()
     path = Path(full_name(file))
@@ -153,13 +156,17 @@ def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) 
 
 
 def settled(loaded: LoadedShape) -> LoadedShape:
-    """Normalize a loaded file for storing: make its path absolute, and drop its source details."""
+    """Normalize a loaded shape file for storing: make its path absolute, and drop parsing details
+    such as line numbers and warnings.
+    """
     return replace(loaded, file=full_name(loaded.file), groups=(), run_id_line=None, warnings=())
 
 
 def stored_file(record: RunRecord, file: str | None = None) -> LoadedShape | None:
-    """Return the record's copy of a shape file, by default the current one, or None if
-    unreadable.
+    """Return the copy of the shape file `file` that is saved in the run's record, or None if it is
+    missing or unreadable.
+
+    The default is the file that was applied last.
     """
     content = record.files.get(file or record.file)
     try:
@@ -169,7 +176,9 @@ def stored_file(record: RunRecord, file: str | None = None) -> LoadedShape | Non
 
 
 def as_started(record: RunRecord) -> LoadedShape | None:
-    """Return the run's stored shape file, with the provider settings that its machines have."""
+    """Return the run's saved shape file, with the provider settings under which its machines were
+    created, or None if it is unreadable.
+    """
     try:
         providers = msgspec.convert(
             record.providers, dict[ProviderKind, ProviderEntry], dec_hook=ProviderEntry.restored
@@ -194,12 +203,17 @@ def is_same(stored: LoadedShape, given: LoadedShape) -> bool:
 
 
 def places_of(loaded: LoadedShape) -> tuple[str, ...]:
-    """Return the sorted locations of the file's providers, which distinguish runs with one id."""
+    """Return the sorted locations at which the shape file's providers create machines.
+
+    Runs that have the same id are told apart by these locations.
+    """
     return tuple(sorted(entry.place(name) for name, entry in loaded.providers.items()))
 
 
 def outputs_in_pods(loaded: LoadedShape) -> dict[str, timedelta]:
-    """Map each Kubernetes group with outputs to how long its pods keep them after `unattended`."""
+    """Map each Kubernetes group that has outputs to how long its pods keep those outputs after
+    their commands are stopped for lack of a reconciler.
+    """
     pods = {name for name, entry in loaded.providers.items() if entry.kind == "kubernetes"}
     return {
         group.group_id: lifecycle.fetch_timeout
@@ -215,9 +229,10 @@ def engine_variables() -> dict[str, str]:
 
 
 def use_engine(variables: dict[str, str], names: Iterable[str]) -> None:
-    """Set each environment variable in `names` to its stored value, or unset it if it has none.
+    """Set each environment variable in `names` to its value in `variables`, or unset it if absent.
 
-    The current shell may point to another Docker engine than the one with the run's machines.
+    This restores settings such as `DOCKER_HOST`, so that providers connect to where the run's
+    machines are.
     """
     for name in names:
         if name in variables:
@@ -227,9 +242,11 @@ def use_engine(variables: dict[str, str], names: Iterable[str]) -> None:
 
 
 def use_engine_of(loaded: LoadedShape, stored: dict[str, str]) -> None:
-    """Restore the environment variables that lead this run's providers to its machines.
+    """Restore the saved environment variables, such as `DOCKER_HOST`, that this run's providers
+    need to reach its machines.
 
-    All stored variables are set, because an older run's plug-in may read those of a cloud.
+    Variables of provider kinds that the run does not use are restored too, because a plug-in may
+    read them.
     """
     used = {entry.kind for entry in loaded.providers.values()}
     kinds = (kind for name, kind in built_in().items() if name in used or not kind.rents)

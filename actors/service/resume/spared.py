@@ -30,17 +30,19 @@ from cluster_reconciler.messages.matrix import Row, identity_of
 from cluster_reconciler.messages.spec_changes import COPY
 
 _Task = str | tuple[str, frozenset[tuple[str, str]]]
-"""Identifies a job across runs: by name, or by group and values, as matrix rows get renumbered."""
+"""A key that identifies a job across runs.  It is the node name or, for a `matrix` task, the group
+and parameter values, because such a task's name can change.
+"""
 
 
 def with_spared(
     runs: Sequence[RunFolder], results: RunStatus, shape: ClusterShape
 ) -> tuple[RunStatus, dict[str, RunFolder]]:
-    """Add the still valid successes of older runs to the latest run's results.
+    """Add the jobs that succeeded in older runs, and need no rerun, to the latest run's results.
 
-    `runs` is latest first.  Returns the merged results, and the run that each added success came
-    from.  A success keeps its name, which is also its folder's, and replaces any job with that name
-    or those values.
+    `runs` is latest first.  Return the merged results, and a map from each added job to its run.
+    An added job keeps its node name, because its output folder has that name.  It replaces any job
+    with the same name or `matrix` values.
     """
     taken: set[_Task] = set()
     sources: dict[str, RunFolder] = {}
@@ -69,10 +71,11 @@ def with_spared(
 
 
 def _same_work(earlier: RunStatus, shape: ClusterShape, taken: set[_Task]) -> list[NodeView]:
-    """Return the earlier run's successes that are intact and that this shape would only repeat.
+    """Return the earlier run's successful jobs that `shape` can reuse: their code and command are
+    unchanged, and their outputs are still in place.
 
-    A job counts only if its gang and the steps before it do too, and without a `matrix`, only if
-    its group's `count` is unchanged.
+    The jobs that they depend on or run together with must be reusable too.  A group without a
+    `matrix` must also have the same `count` as before.
     """
     groups = {group.group_id: group for group in shape.groups}
     reusable: list[NodeView] = []
@@ -101,9 +104,10 @@ def _same_work(earlier: RunStatus, shape: ClusterShape, taken: set[_Task]) -> li
 
 
 def _version(group: RunNodeGroupSpec, shape: ClusterShape) -> tuple[str | None, str] | None:
-    """Return the group's code fingerprint and command digest, or None if they are unknown.
+    """Return hashes of the group's source code and of its command, or None if the code cannot be
+    hashed.
 
-    They are unknown with a `workdir`, where an edit may be the very reason for the plain `up`.
+    A group with a `workdir` gives None, because edits to that folder are not tracked.
     """
     if group.shape.options.get("workdir"):
         return None

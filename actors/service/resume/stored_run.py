@@ -56,7 +56,7 @@ BACKGROUND_UNATTENDED = timedelta(hours=1)
 
 
 class RunKept(RequestRefused):
-    """Another reconciler has the lock."""
+    """Raised when a run cannot be locked because another reconciler is managing it."""
 
 
 class StoredRun:
@@ -84,9 +84,10 @@ class StoredRun:
         self._lock = threading.RLock()
 
     def to_finish(self) -> LoadedShape:
-        """Return the run's shape without groups, to start a cluster that only tears it down.
+        """Return the run's shape with all groups removed, so that a cluster started from it
+        destroys the remaining machines.
 
-        Raises RequestRefused if the record is damaged.
+        Raises RequestRefused if `run.json` is damaged.
         """
         if self.record is None or (loaded := run_identity.as_started(self.record)) is None:
             raise RequestRefused(damaged(self.folder))
@@ -99,10 +100,11 @@ class StoredRun:
         return replace(loaded, unattended=unattended, finishes_jobs=self.record.finishes_jobs)
 
     def replace_lost_store(self) -> None:
-        """Rebuild a missing or damaged store from the last shape, before the teardown.
+        """Rebuild a missing or damaged state file from the run's last shape, before shutting the
+        run down.
 
-        The machines can be found without a store, but only their specs say which outputs must be
-        fetched first.
+        Without that file the machines would still be found, but be destroyed without fetching their
+        outputs.
         """
         last = run_identity.stored_file(self.record) if self.record else None
         if last is None or stored_in(self.folder) is not None:
@@ -121,10 +123,10 @@ class StoredRun:
         *,
         background: bool,
     ) -> tuple[LoadedShape, LoadedShape]:
-        """Merge the given file with the stored run, and write the record for this start.
+        """Merge the given shape file with the run's saved state, and write `run.json`.
 
-        Returns the shape file that is in effect, and the version of it to start the cluster with.
-        Raises RequestRefused.
+        Return the shape file in effect, and a copy to start the cluster with, which includes
+        earlier changes such as `scale`.  Raises RequestRefused.
         """
         typed = projects.typed_name(given.file)
         given = run_identity.settled(given)
@@ -209,9 +211,10 @@ class StoredRun:
         return file, start
 
     def _directory(self, file: str) -> str:
-        """Return the start directory to record: the current one, or the original after a takeover.
+        """Return the directory to record as the one in which the run was started.
 
-        A takeover from inside another project must not give the run to that project.
+        A resumed run keeps its original directory, so that it stays with its project.  A new run
+        gets the current directory.
         """
         if self._earlier is not None and file in self._earlier.files:
             return self._earlier.directory
@@ -226,7 +229,9 @@ class StoredRun:
         *,
         finishes_jobs: bool = False,
     ) -> None:
-        """Store a run whose shape and providers only a Python program can make."""
+        """Write `run.json` for a run that a Python program has defined in code, without a shape
+        file.
+        """
         self.record = RunRecord(
             3 if finishes_jobs else 1,
             name,
@@ -246,7 +251,7 @@ class StoredRun:
         self.update()
 
     def note_file(self, file: LoadedShape, drain: timedelta, machines_last: float | None) -> None:
-        """Update the record after the cluster has accepted this shape file."""
+        """Update the run's `run.json` after this shape file has been applied to the cluster."""
         if self.record and self.record.version < _version_for(Stored(file.shape)):
             self.update(version=2)
         if commands := tuple(filter(None, (_shown(group.boot) for group in file.shape.groups))):
@@ -305,9 +310,10 @@ class StoredRun:
                     self.fault = f"{self.folder.path}/run.json cannot be written: {error.strerror}"
 
     def end(self, left: Sequence[object] | None, error: str | None) -> None:
-        """Release the lock, first archiving the run if its drain removed all machines.
+        """Release the run's lock, first archiving the run if all its machines were removed.
 
-        `left` has the machines that the drain left, or is None if there was no drain.
+        `left` lists the machines that could not be removed, or is None if the nodes were
+        deliberately left running.
         """
         if left is not None and not left:
             archive(self.folder)
@@ -339,17 +345,18 @@ def _shown(boot: BootSpec) -> str:
 
 
 def _version_for(*states: Stored | None) -> int:
-    """Return the version for `run.json`: 2 if release 0.2.0 cannot read any one of these,
-    else 1.
+    """Return the format version for `run.json`: 1 if release 0.2.0 can read all these saved states,
+    and otherwise 2.
     """
     return min(2, max(version_of(state) for state in states if state))
 
 
 def _background_unattended(loaded: LoadedShape) -> timedelta:
-    """Return a background run's default `unattended`: an hour, or the longest job time limit.
+    """Return how long a background run's nodes outlive the reconciler by default: one hour, or the
+    longest job time limit if that is longer.
 
-    Jobs on rented machines are ignored.  They get their time limit anyway, and the machine would
-    then bill idly for as long again.
+    Jobs on rented machines are not considered.  They may use their full time limit anyway, so a
+    longer period would only add paid idle time.
     """
     unrented = {name for name, entry in loaded.providers.items() if not kind_of(entry.kind).rents}
     lifecycles = (
@@ -369,10 +376,11 @@ def _resumed(
     was: Stored | RunStatus,
     inform: Callable[[str], None],
 ) -> tuple[LoadedShape, LoadedShape]:
-    """Return the shape file in effect after a takeover, and the version of it to start with.
+    """Return the shape file in effect for a resumed run, and a copy of it to start the cluster
+    with.
 
-    Changes by `apply`, `scale` and `stop` are kept, unless an edit of the file overrides them.
-    `was` is the store, or else the last stored status.
+    Earlier changes by `apply`, `scale` and `stop` are kept, unless an edit of the file overrides
+    them.  `was` is the run's saved state, or its last saved status if that state is lost.
     """
     last = (record and run_identity.stored_file(record)) or given
     file = given
@@ -422,7 +430,8 @@ def _refuse_without_secrets(start: LoadedShape, stored: Stored) -> None:
 def _with_earlier_providers(
     start: LoadedShape, record: RunRecord, stored: Stored | None
 ) -> LoadedShape:
-    """Add the earlier providers that may still have machines, even if the file has dropped them.
+    """Return the shape file `start`, plus any providers that were removed from it but may still
+    have machines of the run.
 
     Raises RequestRefused if the file's changes would make those machines impossible to find.
     """

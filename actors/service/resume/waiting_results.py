@@ -18,9 +18,11 @@ from cluster_reconciler.messages.pools import is_pooled
 
 
 def with_waiting_results(folder: RunFolder, status: RunStatus) -> RunStatus:
-    """Update the status of an unattended run with the job outcomes on the shared disk.
+    """Update the status of a run without a reconciler, from the exit records that its jobs have
+    written to a shared file system.
 
-    Only the state is updated.  A job gets its `result` once its outputs have been fetched.
+    This sets each ended job's state, exit code and duration.  Its `result` stays unset until a
+    reconciler has fetched its outputs.
     """
     try:
         ends = dict(_ends(folder))
