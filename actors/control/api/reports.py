@@ -334,7 +334,9 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     """The ways in which the run differs from its shape file."""
     warnings: tuple[str, ...] = ()
     stalled: str | None = None
-    """The reason why a rolling update or restart of the nodes is stuck, or None if it is not."""
+    """The reason why the run is stuck, or None: a rolling update cannot continue, or nodes cannot
+    get machines.
+    """
     found: str | None = None
     """A message about the nodes that this reconciler found when it took over from an earlier one.
     """

@@ -531,7 +531,7 @@ class Run:
     def complete_ending(self) -> RunStatus:
         """Finish an interrupted shutdown of the run, and return its final status.
 
-        The results are flagged as not yet shown to the user.  Call `mark_reported` after showing
+        The results are flagged as not yet shown to the user, until `wait` or `up` has reported
         them.
         """
         return teardown.complete_teardown(self._run)

@@ -191,7 +191,7 @@ class Alerts:
 def _details(details: str, cause: str) -> list[str]:
     """Return the lines of an alert that show a failed command and its last output.
 
-    Anything that already appears in the error message `cause` is left out.
+    The final line of output is left out if the error message `cause` already quotes it.
     """
     command, lines = command_and_output(details, cause)
     lines = [f"  {_FOLDERS.sub('…', line)}" for line in lines]

@@ -104,8 +104,8 @@ class Notifier:
     ) -> None:
         """Send the final notifications, and wait for their delivery.  Later calls do nothing.
 
-        `left` lists the machines that could not be removed, or is None if the nodes were
-        deliberately left running.  `down` is the command to suggest for ending the run.
+        `left` lists the machines that could not be removed, or is None if no removal was attempted.
+        `down` is the command to suggest for ending the run.
         """
         with self._lock:
             if self._ended.is_set():

@@ -312,8 +312,7 @@ class StoredRun:
     def end(self, left: Sequence[object] | None, error: str | None) -> None:
         """Release the run's lock, first archiving the run if all its machines were removed.
 
-        `left` lists the machines that could not be removed, or is None if the nodes were
-        deliberately left running.
+        `left` lists the machines that could not be removed, or is None if no removal was attempted.
         """
         if left is not None and not left:
             archive(self.folder)
