@@ -23,7 +23,6 @@ _COLOURS = {"failed": 31, "expired": 31, "warning": 31, "retry": 33, "ready": 32
 _CODES = {str(code): text for codes in (STAGES, OPERATIONS) for code, text in codes.items()}
 """The text to display for each code of a phase or a kind of operation."""
 _CODES |= {"ready": "running", "deleting": "stopping", "gone": "stopped"}
-"""What people read for a phase or a kind of operation."""
 
 Row = dict[str, object]
 """A row of a table as a JSON object.  The code that builds a row chooses its keys."""
