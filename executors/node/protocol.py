@@ -322,7 +322,9 @@ class NodeDirectoryInfo(TypedDict):
     tags: dict[str, str]
     slot: int
     counts: bool
-    """Whether the directory counts against its host's `slots` limit."""
+    """Whether this node counts against the maximum number of nodes on its host (`slots`)."""
     alive: bool
     taken: bool
-    """Whether the directory is alive, or reserved for a reconciler that may take over its run."""
+    """Whether the node's directory still occupies a slot on the host: it is in use, or reserved for
+    a reconciler that may continue its run.
+    """

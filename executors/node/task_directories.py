@@ -29,26 +29,34 @@ if TYPE_CHECKING:
 
 SETUP_FILE = "setup.json"
 _CODE_RECORDS = f"{CODE}.list", f"{CODE}.entries", f"{CODE}.name"
-"""The files that describe the code in the working folder.  They are passed from task to task."""
+"""The metadata files that record which code was uploaded to the working folder.  On a reused
+machine, each task inherits them from the previous task.
+"""
 _BYTECODE = "__pycache__"
 _FOLDER = [0, 0, 0]
-"""The value that `_signature` returns for every folder."""
+"""The placeholder for a folder's mode, size and mtime in change detection, so that folders always
+compare equal.
+"""
 
 
 def machine_of(name: str) -> str:
-    """Return the machine's part of a task directory name `NAME/task-N`.  Other names are
-    unchanged."""
+    """Return `NAME`, the machine's directory, for a task directory `NAME/task-N`.  A name without a
+    slash is returned unchanged.
+    """
     return name.partition("/")[0]
 
 
 def current_task_in(folder: str) -> str | None:
-    """Return the name of the task directory that is currently using this node directory, if any."""
+    """Return the subdirectory name of the task that is now using the reused machine in `folder`, or
+    None if there is no such task.
+    """
     tasks = (name for name in names_in(folder) if name.startswith(TASK_PREFIX))
     return next((name for name in tasks if os.path.islink(f"{folder}/{name}/work")), None)
 
 
 def begin_turn(folder: str) -> None:
-    """Create the task directory and link it to the machine's working folder, unless that is done.
+    """Give a task the use of a reused machine: create the task's directory `folder`, and link it to
+    the machine's working folder.  A second call does nothing.
 
     Raises OSError if another task is using the machine.
     """
@@ -72,11 +80,12 @@ def forget_setup(machine: str) -> None:
 
 
 def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
-    """End the task's turn, and restore the working folder to its state after the setup.
+    """Clean up after a task on a reused machine, by restoring the working folder to the state in
+    which the setup script left it.
 
     `take` is called with the relative paths of the task's files and folders, and must remove them.
-    Changed code is delivered again for the next task.  If the folder cannot be restored, OSError is
-    raised first, and the files are later removed or kept together with the machine.
+    Code that the task changed is uploaded again for the next task.  If the folder cannot be
+    restored, OSError is raised before anything is removed.
     """
     machine = os.path.dirname(folder)
     work, code = f"{machine}/work", _code_in(folder)
@@ -121,10 +130,10 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
 
 
 def _left_by_setup(machine: str) -> dict[str, object]:
-    """List the changes that the setup has made to the working folder.
+    """Return the changes that the setup script has made to the machine's working folder.
 
-    `files` has each file's signature, or None for a code file that the setup has removed.  `modes`
-    has the mode of each folder.
+    In the result, `files` has each file's mode, size and mtime, or None for an uploaded file that
+    the script removed.  `modes` has the mode of each folder.
     """
     work, code = f"{machine}/work", _code_in(machine)
     listed: dict[str, list[int] | None] = dict.fromkeys(code)

@@ -92,10 +92,11 @@ def note_job(seconds: float) -> None:
 
 
 def hold_result(seconds: float | None) -> None:
-    """Record that the machine holds a result, so that its timer stops it instead of destroying it.
+    """Record that the rented machine has unfetched results.  Its self-destruct timer then only
+    powers it off, which preserves the disk.
 
-    The machine first waits `seconds` for a reconciler.  None clears the record.  This does nothing
-    if the timer cannot stop the machine.  Raises OSError.
+    The machine first waits `seconds` for a reconciler.  Passing None clears the record.  This does
+    nothing on machines that cannot be powered off that way.  Raises OSError.
     """
     with suppress(FileNotFoundError), opened(OWED, os.O_WRONLY | os.O_NOFOLLOW) as mark:
         if seconds is None:

@@ -56,7 +56,9 @@ def brought(folder: str, kind: str) -> list[str]:
 
 
 def unchanged_files(folder: str, work: str, kind: str) -> set[Entry]:
-    """Return the entries of the latest delivery whose files in `work` are still unchanged."""
+    """Return the files of the node's latest upload that are still unchanged in its working folder,
+    `work`.
+    """
     unchanged, folders = set(), {""}
     with suppress(BadStream):
         for entry in unpacked([read_file(os.path.join(folder, f"{kind}.entries"))]):

@@ -23,7 +23,9 @@ OWNER, RUN, NODE, ATTEMPT, DIGEST, NAME = (
 or slashes, which some clouds forbid.
 """
 STARTER = "cluster-reconciler-starter"
-"""The key of the machine tag that identifies who started the machine.  See `Starter.tag`."""
+"""The key of the tag on a queued job that identifies the environment variables submitted with it,
+with which it can start without a reconciler.  See `Starter.tag`.
+"""
 
 
 class Ownership:

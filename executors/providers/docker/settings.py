@@ -40,7 +40,9 @@ class DockerOptions(Options, frozen=True):
 
 
 OPTIONS = ("gpus", "memory", "cpus", "network", "shm_size", "user", "ipc")
-"""The string options for which the provider can set defaults.  It can for all `LISTS` too."""
+"""The names of the single-valued container options that can have a default for the whole provider.
+`LISTS` names the list-valued ones.
+"""
 LISTS = tuple(name for name, default in asdict(DockerOptions()).items() if default == ())
 
 _NAME = r"[a-zA-Z0-9][\w.-]*"
@@ -92,8 +94,10 @@ def port(text: str) -> tuple[str, str, str]:
 
 
 def device(text: str) -> tuple[str, str, str]:
-    """Parse a device into its host path, container path and permissions, or a CDI name and
-    two ""."""
+    """Parse a device mapping into its host path, container path and permissions.
+
+    For a CDI name such as "amd.com/gpu=0", return the name and two empty strings.
+    """
     if re.fullmatch(r"[\w.-]+/[\w.-]+=[\w.:-]+", text, re.ASCII):
         return text, "", ""
     wanted = 'a device such as "/dev/fuse", "/dev/sdb:/dev/data:r" or "amd.com/gpu=0"'
@@ -154,7 +158,8 @@ _READERS: dict[str, Callable[[str], object]] = {
 
 
 def expected(key: str, text: str) -> str | None:
-    """Return a description of the valid values if `text` is invalid for `key`, and otherwise None.
+    """Validate `text` as a value of the Docker setting `key`.  Return None if it is valid, and
+    otherwise a description of the valid values.
 
     For a list, pass one entry.  An empty text means that the key is not set, and unknown keys may
     have any value.

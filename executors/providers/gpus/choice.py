@@ -61,7 +61,8 @@ def requirement_of(spec: LogicalNodeSpec | RunNodeGroupSpec) -> Requirement | No
 
 
 def requirement_in(options: GpuOptions, env: Mapping[str, str]) -> Requirement | None:
-    """Build a GPU requirement from a spec's options and `env`, or return None without `gpu`.
+    """Build a node's GPU requirement from its options and environment variables.  Return None if
+    the option `gpu` is not set.
 
     Raises ProviderError.
     """
@@ -100,8 +101,8 @@ def _allowed_by(limit: str | None, devices: Sequence[Device]) -> list[Device]:
 
 
 def _why_unusable(device: Device, requirement: Requirement, survey: Survey) -> str:
-    """Return why the GPU is faulty or excluded for this node, whatever its model, or "" if it is
-    not.
+    """Return the GPU's fault, or a phrase saying that CUDA_VISIBLE_DEVICES excludes it, or else "".
+    Its model is not checked.
     """
     limits = (
         limit for limit in (survey["limit"], requirement.limit) if not _allowed_by(limit, [device])
@@ -110,8 +111,10 @@ def _why_unusable(device: Device, requirement: Requirement, survey: Survey) -> s
 
 
 def why_not(device: Device, requirement: Requirement, survey: Survey) -> str:
-    """Return why the node cannot use the GPU even if it is free, worded to follow "is", or
-    else ""."""
+    """Return why the GPU does not meet the requirement, even if it is free, or "" if it does.
+
+    The text completes the sentence "The GPU is ...".
+    """
     model = requirement.model
     fits = model is None or is_model(model, device["name"], device["memory"])
     return _why_unusable(device, requirement, survey) or ("" if fits else "another model")
@@ -123,12 +126,16 @@ def fitting(requirement: Requirement, survey: Survey) -> list[Device]:
 
 
 def new_holder(key: str, title: str, state: Literal["ends", "stays"]) -> Holder:
-    """Build the `Holder` of a GPU for a node that is known from outside the ledger."""
+    """Build the `Holder` of a GPU for a node that is known from another source than the GPU's claim
+    file, such as a container's labels.
+    """
     return {"key": key, "title": title, "home": "", "is_there": True, "state": state, "way_out": ""}
 
 
 def is_used(device: Device, requirement: Requirement) -> bool:
-    """Return whether the node must avoid the GPU because a program without a claim is using it."""
+    """Return whether the node must avoid the GPU because a program that belongs to no node is using
+    it.
+    """
     return bool(device["user"]) and not (device["holder"] or requirement.ignores_use)
 
 
@@ -145,10 +152,10 @@ def held_by(key: str, survey: Survey) -> list[str]:
 def choose(
     requirement: Requirement, survey: Survey, key: str, given: Collection[str]
 ) -> list[Device]:
-    """Choose GPUs for the node with this key, or return an empty list if too few are available.
+    """Choose GPUs for the node `key`, or return an empty list if too few are available.
 
-    The UUIDs in `given` are excluded.  The node first gets those that it already holds.  Then GPUs
-    of one model are preferred, and then unused ones.
+    The UUIDs in `given` are excluded.  GPUs that the node already holds come first.  Among the
+    others, the choice prefers GPUs that are all the same model, and then idle ones.
     """
     candidates = [device for device in fitting(requirement, survey) if device["uuid"] not in given]
     already_held = [device for device in candidates if holder_of(device) == key]
@@ -175,8 +182,8 @@ def choose(
 def why_never(
     requirement: Requirement, nodes: int, surveys: Mapping[str, Survey]
 ) -> tuple[str, str] | None:
-    """Return a cause and a remedy if the machines can never serve `nodes` nodes at once, or else
-    None.
+    """Return a cause and a remedy if the machines lack the GPUs to run `nodes` such nodes at once,
+    even when all GPUs are free.  Otherwise return None.
     """
     if any(survey["fault"] and not survey["lasts"] for survey in surveys.values()):
         return None
@@ -224,10 +231,11 @@ def shortage(
     barred: Mapping[str, str] | None = None,
     own: Collection[str] = (),
 ) -> str:
-    """Describe the GPUs that the nodes need and who occupies them, worded to follow "waits for".
+    """Describe the GPUs that waiting nodes need, and who occupies or has reserved them.  The text
+    completes the sentence "The node waits for ...".
 
-    `barred` says why a machine takes no nodes.  `own` has the keys of their gang's other members.
-    A reserved GPU is described as kept for the group that reserved it.
+    `barred` maps a machine's name to the reason why it accepts no nodes.  `own` has the ids of
+    nodes that start together with these, and already hold GPUs.
     """
     barred = barred or {}
     helpful = (name for name, survey in surveys.items() if may_serve(requirement, survey))

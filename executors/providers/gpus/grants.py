@@ -17,20 +17,22 @@ from cluster_reconciler.messages.addresses import group_of
 
 
 class Grant(Struct):
-    """The GPUs that are assigned to one attempt."""
+    """The GPUs that are assigned to one node, for one attempt to run it on a machine."""
 
     identity: AttemptIdentity
     site: Site
     uuids: Sequence[str]
     until: float | None = None
-    """The time at which this unused grant expires, or None while a lease is using it."""
+    """The time at which the GPUs are released unless the node has begun to use them, or None while
+    it uses them.
+    """
     is_lent: bool = False
 
 
 class Grants:
-    """Tracks the GPUs assigned to one provider's nodes, and writes their claims to the ledgers.
+    """Tracks the GPUs assigned to one provider's nodes, and claims them on their machines.
 
-    Hold `lock` for any change.  `GpuQueue` describes the arguments.
+    Hold `lock` for any change.  The constructor's arguments are those of `GpuQueue`.
     """
 
     def __init__(
@@ -41,14 +43,12 @@ class Grants:
         self.lock, self.surveys = threading.RLock(), Surveys()
         self.by_key: dict[str, Grant] = {}
         self.leased: dict[str, AttemptIdentity] = {}
-        """The attempts that have been given GPUs, by this or an earlier process, by their node's
-        key.
+        """The nodes that have been given GPUs, by this reconciler or an earlier one, keyed by the
+        id that their GPU claims use.
         """
 
     def key(self, identity: AttemptIdentity) -> str:
-        """Return the key that identifies the node in GPU claims.  All its attempts have the same
-        key.
-        """
+        """Return the id of the node in GPU claims.  It stays the same when the node is replaced."""
         return self.names(identity.run_id, identity.node)[0]
 
     def title(self, identity: AttemptIdentity) -> str:
@@ -56,32 +56,41 @@ class Grants:
         return self.names(identity.run_id, identity.node)[1]
 
     def names(self, run_id: RunId, subject: str) -> tuple[str, str]:
-        """Return the ledger key and the display name of a node or group."""
+        """Return the id and the display name under which `subject`, a node or group, claims or
+        reserves GPUs.
+        """
         key = sha256(ascii((self._scope, run_id, subject)).encode()).hexdigest()
         return key, f"{subject} of run {self._run_name or run_id}"
 
     def groups(self) -> Sequence[RunNodeGroupSpec]:
-        """Return the groups of the run's shape, or none if the shape is not known yet."""
+        """Return the run's configured groups of nodes, or an empty sequence if they are not known
+        yet.
+        """
         return self.demand.groups() if self.demand else ()
 
     def group(self, identity: AttemptIdentity) -> RunNodeGroupSpec | None:
-        """Return the spec of the attempt's group, or None if the shape lacks it or is not known."""
+        """Return the configuration of the node's group, or None if the group was removed or is not
+        known yet.
+        """
         name = group_of(identity.node)
         return next((group for group in self.groups() if group.group_id == name), None)
 
     def is_needed(self, identity: AttemptIdentity) -> bool:
-        """Return whether the run still needs a slot for this node at this provider."""
+        """Return whether the run still wants this node to run at this provider, so that its GPUs
+        are worth keeping.
+        """
         return self.demand is not None and self.demand.needs_slot(identity.node, self._kind)
 
     def of(self, identity: AttemptIdentity) -> Grant | None:
-        """Return the grant of exactly this attempt, or None.  Other attempts of its node do not
-        count.
+        """Return the GPUs assigned to this attempt of the node, or None.  GPUs that are assigned to
+        another attempt of the same node do not count.
         """
         grant = self.by_key.get(self.key(identity)) if self.by_key else None
         return grant if grant and grant.identity == identity else None
 
     def take(self, grant: Grant) -> bool:
-        """Record the grant and claim its GPUs.  Return False if another node holds any of them.
+        """Record the assignment of GPUs to a node, and claim them on their machine.  Return False
+        if another node holds any of them.
 
         Raises ProviderError.
         """
@@ -94,15 +103,17 @@ class Grants:
         return grant.site.take(self._claim(grant), grant.uuids)
 
     def lend(self, grant: Grant) -> None:
-        """Let other nodes use the grant's GPUs.  If that fails, the grant is not marked as lent."""
+        """Let other nodes use the GPUs of an idle node for now.  Errors are ignored, and leave
+        `grant.is_lent` unchanged.
+        """
         with suppress(ProviderError):
             grant.site.lend(self._claim(grant), grant.uuids)
             grant.is_lent = True
         self.surveys.outdate(grant.site)
 
     def drop(self, key: str) -> None:
-        """Forget the node's grant, and unlock its claims.  They then count only while the node
-        exists.
+        """Forget the GPUs assigned to the node `key`, and unlock its claims on them.  The GPUs
+        become free as soon as the node no longer exists.
         """
         if grant := self.by_key.pop(key, None):
             self.leased.pop(key, None)
@@ -110,8 +121,8 @@ class Grants:
             self.surveys.outdate(grant.site)
 
     def added_to(self, survey: Survey) -> Survey:
-        """Return the survey with the current grants shown as holders, since it may be older than
-        they are.
+        """Return a machine's list of GPUs, updated with this provider's current assignments, which
+        may be newer than the list.
         """
         devices = {device["uuid"]: device for device in survey["devices"]}
         for key, grant in [*self.by_key.items()]:
@@ -124,7 +135,9 @@ class Grants:
         return {**survey, "devices": [*devices.values()]}
 
     def _claim(self, grant: Grant) -> Claim:
-        """Build the ledger claim for the grant.  A container engine's site adds its own fields."""
+        """Build the record with which the grant's node claims its GPUs.  For containers, the Docker
+        provider adds more fields later.
+        """
         identity, group = grant.identity, self.group(grant.identity)
         claim: Claim = {
             "key": self.key(identity),

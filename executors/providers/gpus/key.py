@@ -36,7 +36,7 @@ class Model(NamedTuple):
 
     words: tuple[str, ...]
     variants: frozenset[str]
-    """The words in the name that make it a different model, such as "ti"."""
+    """The words in a GPU's name that set it apart from the base model, such as "ti" or "super"."""
     form: str
     memory_gb: int
 
@@ -49,8 +49,8 @@ class Model(NamedTuple):
 
     @property
     def memory_mib(self) -> tuple[float, float]:
-        """Return the range of memory in MiB that a matching GPU may report.  Error correction uses
-        some.
+        """Return the lowest and highest memory in MiB that a GPU of this model may report.  The
+        lowest is below the nominal size, because ECC takes up some memory.
         """
         most = math.inf if self.is_memory_alone else self.memory_gb * 1024 * 1.05
         return self.memory_gb * 1024 * 0.9, most
@@ -94,11 +94,12 @@ def model_in(name: str) -> Model:
 
 
 def is_model(wanted: str, name: str, memory_mib: float = 0) -> bool:
-    """Return whether a GPU with this name and memory is the wanted model.  All providers use this
+    """Return whether a GPU with this name and memory is the `wanted` model.  All providers use this
     rule.
 
     `wanted` must consist of whole words of the name, in order: "A100" matches "NVIDIA
-    A100-SXM4-80GB", and "A10" does not.  Form factor and memory count only if it names them.
+    A100-SXM4-80GB", and "A10" does not.  Form factor and memory are compared only if `wanted` names
+    them.
     """
     requirement, device = model_in(wanted), model_in(name)
     least, most = requirement.memory_mib

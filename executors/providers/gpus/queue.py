@@ -44,12 +44,14 @@ from cluster_reconciler.messages.boot import port_of
 SURVEY_S, START_S = 2.0, 15.0
 """How long to wait for `nvidia-smi` when reserving GPUs, and when starting a command."""
 KEPT_S = 600.0
-"""How long a node's GPUs stay reserved for its next attempt."""
+"""The seconds for which a removed node's GPUs stay reserved for its replacement."""
 TIDY_S = 0.5
 
 
 class GpusLost(ProviderError):
-    """Raised when a node's lease has lost its GPUs, so that the node needs a new lease."""
+    """Raised when the GPUs assigned to a node are no longer available, so the node must be created
+    anew.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason, Disposition.ATTEMPT_ENDING)
@@ -72,10 +74,11 @@ class GpuQueue:
         notices: Callable[[], Notices],
         why_barred: Callable[[str], str] = lambda _site: "",
     ) -> None:
-        """Create the queue.  `scope` must be unique among the user's providers.
+        """Create the queue.  `scope` is a name that must be unique among the user's providers.
 
-        `capacities` returns the machines that a node may use, `home` its `Claim.home`, and
-        `why_barred` the reason why a named site takes no nodes, or "".
+        Three callbacks describe the provider.  `capacities` returns the machines that a node may
+        use.  `home` returns the node's folder or container name.  `why_barred` returns why the
+        named machine accepts no nodes, or "".
         """
         self._grants = Grants(kind, scope, run_name, home)
         self._line, self.surveys = Line(self._grants, notices, why_barred), self._grants.surveys
@@ -101,7 +104,9 @@ class GpuQueue:
         return CreateDeferred(timedelta(seconds=pause)) if wait else None
 
     def _forget_kept(self, identity: AttemptIdentity) -> None:
-        """Free the GPUs kept from the node's previous attempt, now that its spec has no `gpu`."""
+        """Free any GPUs that were reserved for the node's restart.  Call this if the node no longer
+        asks for GPUs.
+        """
         if self._grants.by_key:
             with self._grants.lock:
                 key = self._grants.key(identity)
@@ -131,7 +136,9 @@ class GpuQueue:
         return grant.site if grant else None
 
     def give_up(self, identity: AttemptIdentity) -> None:
-        """Release the attempt's GPUs, because it cannot get a lease on their machine."""
+        """Release the GPUs assigned to the node, because it cannot be created or started on their
+        machine.
+        """
         if self._grants.of(identity):
             with self._grants.lock:
                 self._grants.drop(self._grants.key(identity))
@@ -140,7 +147,8 @@ class GpuQueue:
 
     @contextmanager
     def creating(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Iterator[Sequence[str]]:
-        """Yield the UUIDs of the node's GPUs for a block that creates its lease.
+        """Yield the UUIDs of the node's GPUs, for a `with` block that creates the node's folder or
+        container.
 
         The GPUs are released if the block fails.  Raises Throttled if the node has to wait for
         them.
@@ -166,13 +174,17 @@ class GpuQueue:
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Record that a node from an earlier reconciler already has a lease with GPUs."""
+        """Record that an earlier reconciler has already given this node its GPUs, if the node
+        exists and asks for any.
+        """
         if spec is not None and lease_id is not None and needs_gpu(spec):
             with self._grants.lock:
                 self._grants.leased[self._grants.key(identity)] = identity
 
     def note(self, identity: AttemptIdentity, site: Site, uuids: Sequence[str]) -> None:
-        """Record that the attempt's existing lease has these GPUs.  This does not block."""
+        """Record that an existing node has these GPUs on the machine `site`.  This does
+        not block.
+        """
         if uuids and not self._grants.of(identity):
             self._grants.by_key[self._grants.key(identity)] = Grant(identity, site, uuids)
             self.surveys.of([site], 0)  # For the status.
@@ -209,10 +221,11 @@ class GpuQueue:
         return variables(uuids, survey)
 
     def resumed(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Return the GPU variables for a life that has already begun, and claim its GPUs if
-        possible.
+        """Return the GPU environment variables for a command that was started earlier, and claim
+        its GPUs again if possible.
 
-        Losing them is not an error: the life may have ended, and its result must still be fetched.
+        Losing them is not an error: the command may have ended, and its result must still be
+        fetched.
         """
         if (grant := self._grants.of(identity)) is None:
             return {}
@@ -238,8 +251,8 @@ class GpuQueue:
         return {"gpus": f"{indexes} ({models})", "gpu_uuids": uuids}
 
     def release(self, identity: AttemptIdentity) -> None:
-        """Free the GPUs of a destroyed lease, or keep them for the node's next attempt if it needs
-        one.
+        """Free the GPUs of a removed node, or keep them reserved for a while if the node is going
+        to be replaced.
         """
         if not (self._grants.by_key or self._grants.leased):
             return

@@ -13,14 +13,17 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 
 FRESH_S = 1.0
-"""The minimum pause between two surveys of a machine.  A slow survey lengthens the pause."""
+"""The minimum seconds between two queries of a machine's GPUs.  A slow query lengthens the pause.
+"""
 USABLE_S = 30.0
-"""How long a survey's result is still used while the next survey has not finished."""
+"""The seconds for which the last list of a machine's GPUs is still used while a new query has not
+finished.
+"""
 
 
 class Site(Protocol):
-    """A machine whose GPUs can be surveyed and claimed.  Methods mirror `Ledger`, and raise
-    ProviderError.
+    """A machine whose GPUs can be listed and claimed.  The methods correspond to those of `Ledger`,
+    but raise ProviderError.
     """
 
     @property
@@ -43,20 +46,24 @@ class Site(Protocol):
         """
 
     def queue(self, reservation: Reservation, uuids: Sequence[str]) -> None:
-        """Reserve the next turn on these GPUs for a waiting group.  This must return within
+        """Make a waiting group of nodes the next in line for these GPUs.  This must return within
         seconds.
         """
 
     def let_go(self, key: str) -> None:
-        """Release the locks of the claim or reservation `key`.  This must not block or raise."""
+        """Release the file locks of the GPU claim or reservation `key`.  This must not block or
+        raise.
+        """
 
 
 Capacities = Sequence[tuple[Site, int | None]]
-"""The machines that a node may use, best first, each with its free slots (None for no limit)."""
+"""The machines that a node may use, best first.  Each comes with the number of further nodes that
+it has room for, or None for no limit.
+"""
 
 
 class ThisMachine:
-    """The `Site` for the GPUs of the machine on which the reconciler runs."""
+    """Lists and claims the GPUs of the machine on which the reconciler runs."""
 
     name = THIS_MACHINE
 
@@ -68,28 +75,28 @@ class ThisMachine:
         return self._ledger.survey()
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
-        """Claim all these GPUs or none in the local ledger, and return whether it succeeded."""
+        """Claim all these local GPUs for a node, or none, and return whether that succeeded."""
         try:
             return self._ledger.take(claim, uuids)
         except OSError as error:
             raise ProviderError(f"the claim on a GPU cannot be written: {error}") from error
 
     def queue(self, reservation: Reservation, uuids: Sequence[str]) -> None:
-        """Reserve the next turn on these GPUs in the local ledger."""
+        """Make a waiting group of nodes the next in line for these local GPUs."""
         try:
             self._ledger.queue(reservation, uuids)
         except OSError as error:
             raise ProviderError(f"the turn at a GPU cannot be written: {error}") from error
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
-        """Withdraw the claim on these GPUs from the local ledger."""
+        """Withdraw an idle node's claim on these local GPUs, so that other nodes can use them."""
         try:
             self._ledger.lend(claim["key"], uuids)
         except OSError as error:
             raise ProviderError(f"the claim on a GPU cannot be removed: {error}") from error
 
     def let_go(self, key: str) -> None:
-        """Release this process's locks on the claim or reservation `key`."""
+        """Release this process's file locks on the GPU claim or reservation `key`."""
         self._ledger.let_go(key)
 
 
@@ -98,7 +105,9 @@ class _SurveyTask:
 
     def __init__(self, site: Site, good: Survey | None) -> None:
         self.good = good
-        """The latest survey that found any GPUs, which may be an earlier one."""
+        """The latest non-empty list of the machine's GPUs, from this query or an earlier one, or
+        None.
+        """
         self.began, self.ended, self.is_outdated = monotonic(), math.inf, False
         self.result = failed(f"{site.name} has not listed its GPUs yet", lasts=False)
         self.thread = threading.Thread(target=self._run, args=[site], name="gpus", daemon=True)
@@ -125,10 +134,10 @@ class _SurveyTask:
 
 
 class Surveys:
-    """Runs and caches GPU surveys, so that waiting nodes share them and a slow machine delays no
-    other.
+    """Queries the GPUs of machines, and caches the results for all nodes that wait for GPUs.
 
-    It is thread-safe.
+    Each query has its own thread, so a slow machine does not delay the others.  This class is
+    thread-safe.
     """
 
     def __init__(self) -> None:
@@ -137,9 +146,9 @@ class Surveys:
         self._earlier: dict[str, _SurveyTask] = {}
 
     def of(self, sites: Iterable[Site], timeout: float) -> dict[str, Survey]:
-        """Return a recent survey of each machine, by its name.
+        """Return a recent list of each machine's GPUs, keyed by the machine's name.
 
-        A survey in progress is awaited until `timeout` seconds after it began.
+        A query in progress is awaited until `timeout` seconds after it began.
         """
         with self._lock:
             looks = {site.name: self._latest(site) for site in sites}
@@ -165,6 +174,8 @@ class Surveys:
         return look.good if look else None
 
     def outdate(self, site: Site) -> None:
-        """Mark the machine's survey as stale, because the holders of its GPUs have changed."""
+        """Mark the cached list of the machine's GPUs as stale, because their holders have
+        changed.
+        """
         if look := self._looks.get(site.name):
             look.is_outdated = True

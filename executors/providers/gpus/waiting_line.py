@@ -32,23 +32,30 @@ from cluster_reconciler.messages import AttemptIdentity, LogicalNodeSpec, WaitKi
 from cluster_reconciler.messages.addresses import group_of, references_in
 
 Plan = list[tuple[Site, list[str]]]
-"""A machine and UUIDs for each node."""
+"""An assignment of GPUs to several nodes: for each node, a machine and the UUIDs of GPUs on it."""
 PAUSE_S, LONG_PAUSE_S, PAUSE_MAX_S, ASKS_A_SECOND = 0.5, 3.0, 60.0, 10
-"""The retry timing of waiting nodes: the shortest pause, the pause in a long wait, the longest
-pause, and the target rate of retries for all nodes together.
+"""How often nodes that wait for GPUs ask again: the shortest pause, the pause after a long wait,
+the longest pause, and the target number of requests per second of all nodes together.
 """
 LATE_S = 15.0
-"""How long a node's next retry may be overdue before the node is dropped from the queue."""
+"""The seconds by which a waiting node may be late in asking for GPUs again before it is dropped
+from the queue.
+"""
 LEND_S = 60.0
-"""How long a gang waits for missing GPUs before it lends out those that it holds."""
+"""The seconds that nodes which must start together wait for their missing GPUs before they let
+others use the GPUs that they already hold.
+"""
 RESERVE_AFTER_S = 60.0
-"""How long a node or gang waits for several GPUs before it reserves them against later jobs."""
+"""The seconds that a request for several GPUs waits before it reserves them, so that newer, smaller
+jobs cannot keep taking them first.
+"""
 
 
 def behind(reservation: Reservation | None, survey: Survey) -> Survey:
-    """Return the survey with only those reservations that rank before `reservation`.
+    """Return a copy of the GPU list that shows only the reservations with priority over
+    `reservation`.
 
-    If that is None, all reservations are removed.
+    If `reservation` is None, the copy shows no reservations.
     """
     devices: list[Device] = [
         device
@@ -66,10 +73,11 @@ def plan_now(
     surveys: Mapping[str, Survey],
     owed: Mapping[str, str],
 ) -> Plan | None:
-    """Choose a machine and GPUs for each node in `keys`, or return None if they do not all fit now.
+    """Choose a machine and free GPUs for each node in `keys`, or return None if they do not all fit
+    now.
 
-    `owed` maps lent GPUs, which must be free too, to the keys of their lenders.  Free GPUs that
-    have a reservation are not used.
+    GPUs that are reserved for others are not used.  `owed` has the GPUs that other nodes of the
+    same group have lent out, mapped to those nodes' ids.  They must be available again too.
     """
     devices = [device for survey in surveys.values() for device in survey["devices"]]
     for device in (device for device in devices if device["uuid"] in owed):
@@ -104,11 +112,11 @@ def plan_later(
     owed: Mapping[str, str],
     members: Collection[str],
 ) -> Plan | None:
-    """Choose GPUs for the nodes that become free once running jobs end, waiting for as few as
-    possible.
+    """Choose which GPUs to reserve for the nodes in `keys`, so that they have to wait for as few
+    running jobs as possible.
 
-    Returns None if no job's end would help, so that no GPU is worth keeping idle.  `members` has
-    the keys of the gang members that wait with these nodes.
+    Returns None if the nodes would not fit even after all running jobs have ended.  `members` has
+    the ids of nodes that start together with these, and so will not free their GPUs.
     """
     all_holders = (device["holder"] for survey in surveys.values() for device in survey["devices"])
     ended = {holder["key"] for holder in all_holders if holder and holder["state"] == "ends"} - {
@@ -159,7 +167,9 @@ class _Waiter(Struct):
     identity: AttemptIdentity
     since: float
     began: float
-    """The wall-clock time at which the node began to wait, which other runs can compare."""
+    """The time at which the node began to wait for GPUs.  It is wall-clock time, so that waits can
+    be compared across runs.
+    """
     until: float
 
 
@@ -171,11 +181,13 @@ class Line:
     ) -> None:
         self._grants, self._notices, self._why_barred = grants, notices, why_barred
         self._waiters: dict[str, _Waiter] = {}
-        """The waiting nodes, by their keys."""
+        """The nodes that wait for GPUs, keyed by the id that their GPU claims use."""
         self._reservations: dict[str, tuple[Reservation, Plan]] = {}
         """Each group's reservation and the GPUs that it covers, by the group's name."""
         self._reported: set[str] = set()
-        """The groups whose current wait has already been reported to the user."""
+        """The names of the groups whose current wait for GPUs has already been reported to the
+        user.
+        """
 
     def ask(
         self,
@@ -201,10 +213,11 @@ class Line:
         return self._serve(waiter, spec, requirement, capacities, surveys), pause
 
     def tidy(self) -> None:
-        """Drop nodes that have stopped asking, and cancel the reservations of groups without
-        waiting nodes.
+        """Drop the nodes that have stopped asking for GPUs, and cancel the reservations of groups
+        that have no waiting node left.
 
-        A provider is not notified when a node without a lease leaves the shape.
+        This is needed because the provider is not told when the user removes a node that is still
+        waiting.
         """
         for key, waiter in [*self._waiters.items()]:
             if monotonic() > waiter.until:
@@ -280,10 +293,10 @@ class Line:
     def _party(
         self, waiter: _Waiter, spec: LogicalNodeSpec
     ) -> tuple[int, list[_Waiter], int, set[str]]:
-        """Describe the nodes that must get their GPUs together with this waiter.
+        """Describe the nodes that must get their GPUs at the same time as this waiting node.
 
-        Returns their total number, those that are asking, how many have not asked yet, and the keys
-        of those that already have GPUs.
+        Returns their total number, those that are waiting in the queue, the number that have not
+        asked for GPUs yet, and the ids of those that already have GPUs.
         """
         group, lifecycle = self._grants.group(waiter.identity), spec.boot.lifecycle
         if group is None or lifecycle is None or not lifecycle.together:
@@ -324,11 +337,11 @@ class Line:
     def _lend(
         self, spec: LogicalNodeSpec, capacities: Capacities, surveys: Mapping[str, Survey]
     ) -> None:
-        """Lend out the GPUs of this gang's idle members, to avoid a deadlock.
+        """Let others use the GPUs of this group's idle nodes while the group waits for more GPUs.
 
-        Two gangs that have each lost a member, or grown, may each need what the other holds.  The
-        members keep their leases and files, and the gang waits until the same GPUs are back.  The
-        surveys also reveal the GPUs of members that an earlier process created.
+        That avoids a deadlock between two groups whose nodes must start together, and that each
+        need GPUs that the other holds.  The nodes keep their files, and wait until the same GPUs
+        are free again.  `surveys` also shows the GPUs of nodes that an earlier reconciler created.
         """
         demand = self._grants.demand
         for key, identity in [*self._grants.leased.items()]:
@@ -341,10 +354,12 @@ class Line:
                         self._grants.lend(grant)
 
     def _yields(self, spec: LogicalNodeSpec) -> bool:
-        """Return whether the node must wait behind older reservations.  Only jobs do.
+        """Return whether the node must leave GPUs that older requests have reserved.  Only jobs
+        must.
 
-        Services do not keep arriving, so they cannot starve others.  A job whose address another
-        group uses is exempt too, because the job that blocks a reservation may be waiting for it.
+        Services are exempt because they do not keep arriving, and so cannot starve others.  So is a
+        job that other nodes connect to, because they may be unable to finish and free their GPUs
+        without it.
         """
         envs = (group.boot.env for group in self._grants.groups())
         named = {group_of(node) for env in envs for _, node in references_in(env)}
@@ -352,8 +367,9 @@ class Line:
         return lifecycle is not None and lifecycle.is_job and spec.group_id not in named
 
     def _reservation_of(self, waiter: _Waiter, spec: LogicalNodeSpec) -> Reservation:
-        """Build the reservation of the waiter's group, dated by its node that has waited
-        longest."""
+        """Build the GPU reservation for the waiting node's group.  Its priority comes from the
+        longest wait among the group's nodes.
+        """
         key, title = self._grants.names(waiter.identity.run_id, f"group {spec.group_id}")
         since = min(other.began for other in self._waiters.values() if _is_of(spec, other.identity))
         return {"key": key, "title": title, "since": since}
@@ -361,7 +377,8 @@ class Line:
     def _has_reservation(self, spec: LogicalNodeSpec, began: float) -> bool:
         """Return whether GPUs are reserved for the node that began to wait at `began`.
 
-        They stand idle for it, so it retries often however many nodes wait.
+        Such a node asks again quickly even in a long queue, because its reserved GPUs stand idle
+        meanwhile.
         """
         reserved = self._reservations.get(spec.group_id)
         return reserved is not None and reserved[0]["since"] == began
@@ -397,10 +414,10 @@ def _in_line(what: str, kind: WaitKind = WaitKind.OTHER) -> Wait:
 
 
 def _pause(waited: float, waiters: int) -> float:
-    """Return the seconds until a node's next retry, which grow with its wait and the queue's
-    length.
+    """Return the seconds until a node asks for GPUs again.
 
-    In a long queue, some node still asks soon.
+    The pause grows with the time already `waited` and with the number of `waiters`.  A free GPU is
+    still noticed soon, because the nodes ask at different times.
     """
     pause = max(PAUSE_S, min(waited / 30, LONG_PAUSE_S), min(waiters / ASKS_A_SECOND, PAUSE_MAX_S))
     return pause * random.SystemRandom().uniform(0.5, 1.5)  # Two runs must not keep colliding.

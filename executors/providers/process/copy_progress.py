@@ -13,8 +13,8 @@ LOOK_S = 0.5
 
 @contextmanager
 def copying(context: BootstrapContext, notices: Notices) -> Iterator[None]:
-    """Show the node as copying during the `with` block, and renew `operation_timeout` as it
-    progresses.
+    """Show in the node's status that its files are being copied during the `with` block, and
+    restart the timeout `operation_timeout` whenever the copy progresses.
 
     Progress is measured by this thread's CPU time.  That grows while files are listed, hashed or
     copied, even within one large file, and stands still on a hung disk.  Raises RuntimeError if no

@@ -17,15 +17,18 @@ from cluster_reconciler.executors.providers.process.files import remove_tree
 
 LIVES_MAX = 5
 BYTES_MAX = 32 * 1024 * 1024
-"""The size limit for all kept logs of one node.  The logs of a single life never exceed it."""
+"""The size limit for all archived logs of one node.  The logs of its latest attempt always fit."""
 DAYS_MAX = 7
 AGES_EVERY_S = 3600.0
 LISTING_S = 5.0
-"""How long a listing of the `ended` folder is cached.  After a sweep it has thousands of entries.
+"""The seconds for which the listing of the folder with ended nodes' logs is cached.  After a run
+with many tasks, that folder has thousands of entries.
 """
 
 KEPT = ("stdout.log", "stdout.log.1", "stderr.log", "stderr.log.1", KEEPER_LOG, "shim.log")
-"""The names of the log files that are kept.  Only version 0.1.0 wrote `shim.log`."""
+"""The names of the log files that are archived when a node ends.  Only version 0.1.0 wrote
+`shim.log`.
+"""
 
 
 class EndedLogs:
@@ -41,16 +44,17 @@ class EndedLogs:
         self._lock = threading.Lock()
 
     def path_for(self, name: str) -> Path:
-        """Return a new path for a lease's logs.  It includes the time, since attempt numbers may be
-        reused.
+        """Return a new folder path for archiving the logs of the node directory `name`.  It
+        includes the current time, because a later run may use the same name.
         """
         self.folder.mkdir(exist_ok=True, mode=0o700)
         return self.folder / f"{name}-{_ended_at()}"
 
     def keep(self, lease: Path, names: set[str]) -> None:
-        """Move the lease's logs to the `ended` folder, and delete old logs there.  Raises OSError.
+        """Move the logs from the node directory `lease` to the archive, and delete old logs there.
 
-        `names` is the listing of the lease's folder, and the moved files are removed from it.
+        `names` has the file names in `lease`, and those of the moved files are removed from it.
+        Raises OSError.
         """
         if time.monotonic() >= self._next_look_at_ages:
             self._next_look_at_ages = time.monotonic() + AGES_EVERY_S
@@ -69,8 +73,8 @@ class EndedLogs:
             self._limit(name.rpartition("-")[0], kept)
 
     def _limit(self, node: str, newest: Path) -> None:
-        """Delete the node's oldest logs beyond the limits.  `newest` stays even if the clock was
-        set back.
+        """Delete the node's oldest archived logs until their number and size are within the limits.
+        The folder `newest` always stays, even if the clock was set back.
         """
         with self._lock:
             if time.monotonic() >= self._next_listing:

@@ -24,8 +24,8 @@ _INHERITED = re.compile(rb"\n(?:Umask|[UG]id|Groups|Cap|NoNewPrivs|Seccomp|Cpus_
 def inheritance() -> Hashable:
     """Return the settings that a child would inherit from this thread now, such as user and limits.
 
-    A program may change them while it runs, for example by dropping root, and its later nodes must
-    not get the old ones.
+    Callers compare them to detect a change, such as dropping root.  New nodes must then not come
+    from a process that still has the old settings.
     """
     settings: list[object] = [os.getpid(), os.getpriority(os.PRIO_PROCESS, 0)]
     settings += map(resource.getrlimit, _LIMITS)
@@ -42,10 +42,10 @@ class ForkServer:
     def __init__(
         self, command: Sequence[str], env: Mapping[str, str], namespaces: int, owner: int | None
     ) -> None:
-        """Start the server with `command`, which reads its program from standard input.
+        """Start the fork server with `command`, which reads its program from standard input.
 
-        `owner` is a pidfd of this process, which each keeper inherits under the same number.
-        Raises OSError.
+        `owner` is a pidfd of this process.  Each forked child inherits it, to notice when this
+        process exits.  Raises OSError.
         """
         self.owner = owner
         self.inheritance = inheritance()
@@ -74,7 +74,9 @@ class ForkServer:
         return self._process.poll() is not None
 
     def ask(self, directory: str, connection: int, log: int) -> None:
-        """Ask the server to fork a keeper with these descriptors.  Raises OSError."""
+        """Ask the server to fork a supervisor for the node in `directory`, and pass it the file
+        descriptors of its `connection` and `log`.  Raises OSError.
+        """
         passed = socket.SOL_SOCKET, socket.SCM_RIGHTS, DESCRIPTORS.pack(connection, log)
         self.requests.sendmsg([os.fsencode(directory)], [passed], socket.MSG_NOSIGNAL)
 
@@ -87,10 +89,11 @@ class ForkServer:
 
 
 def await_fork(connection: socket.socket) -> "Fork":
-    """Wait for a forked keeper to answer on the connection, and return its process.
+    """Wait for a newly forked node supervisor to answer on the connection, and return its process.
 
-    The socket needs SO_PASSCRED: only the kernel can report the pid, which is 1 in the keeper's own
-    namespace.  Raises OSError, without an `errno` if there is no answer.
+    The socket needs SO_PASSCRED, so that the kernel reports the child's pid.  The child itself only
+    knows its pid in its own namespace, which is 1.  Raises OSError, without an `errno` if there is
+    no answer.
     """
     connection.settimeout(ANSWER_SECONDS)
     data, sender, _, _ = connection.recvmsg(ANSWER.size, socket.CMSG_LEN(_CREDENTIALS.size))
@@ -106,7 +109,9 @@ def await_fork(connection: socket.socket) -> "Fork":
 
 
 class Fork:
-    """A child of this process that `subprocess` has not started.  Safe for threads."""
+    """A thread-safe, `Popen`-like handle for a child process that was not started with
+    `subprocess`.
+    """
 
     def __init__(self, pid: int, code: int | None = None) -> None:
         """Wrap the child `pid`.  If `code` is given, the child counts as already reaped."""

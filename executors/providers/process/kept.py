@@ -31,7 +31,7 @@ from cluster_reconciler.messages.uncoded import split_reason
 
 START_FILE = "start.json"
 LISTEN_SECONDS = 10.0
-"""How long a keeper that has just been started may take to open its socket."""
+"""The seconds to wait for a node's newly started supervisor (keeper) to open its socket."""
 
 T = TypeVar("T")
 
@@ -46,8 +46,8 @@ class Order(Struct, frozen=True):
 
     @classmethod
     def of(cls, spec: Spec, boot_digest: str, address: str) -> "Order":
-        """Extract the facts to store from the spec.  The whole spec is not stored, because it has
-        secrets.
+        """Extract from a node's spec what a later reconciler needs to take the node over.  The
+        whole spec cannot be stored, because it has secrets.
         """
         if (life := spec.get("life")) is not None:
             return cls(life["digest"], address, spec["stop_time"], life["number"])
@@ -55,19 +55,21 @@ class Order(Struct, frozen=True):
 
 
 class Start(Struct, frozen=True):
-    """The record of a keeper's start in `start.json`.  Later releases read it, so new fields need
-    defaults.
+    """The record in `start.json` of which process supervises a local node, and how it was started.
+
+    Later releases read old records, so new fields need defaults.
     """
 
     protocol: int
     process: ProcessIdentity
-    """The keeper's process, or that of a wrapper which exits together with it."""
+    """The process of the node's supervisor (keeper), or of a wrapper that exits together with it.
+    """
     has_namespace: bool
     order: Order
 
     def runs(self) -> bool:
-        """Return whether the recorded keeper is still alive.  Raises OSError if that cannot be
-        checked now.
+        """Return whether the node's supervisor process is still alive.  Raises OSError if that
+        cannot be checked now.
         """
         if boot_id() not in ("", self.process.boot_id):
             return False
@@ -78,7 +80,9 @@ class Start(Struct, frozen=True):
         return bool(fields) and fields[0] not in b"ZX" and int(fields[19]) == self.process.started
 
     def misfit(self, wanted: Order) -> str | None:
-        """Return why the running node cannot be taken over as `wanted`, or None if it can."""
+        """Return why this reconciler cannot take over the running node, such as settings that
+        differ from `wanted`, or None if it can.
+        """
         if self.protocol > VERSION:
             return "it was started by a later release"
         if self.order.address != wanted.address:
@@ -89,9 +93,9 @@ class Start(Struct, frozen=True):
 
 
 def write_start(folder: Path, keeper: KeeperProcess, order: Order) -> None:
-    """Record the keeper's start in the node's `start.json`.  Raises OSError.
+    """Record the node's supervisor process and start settings in `start.json`.  Raises OSError.
 
-    No sync is needed, because no keeper outlives a crash of the machine.
+    The file is not synced, because a crash of the machine would end that process anyway.
     """
     keeper.identity = process = keeper.identity or identify(keeper.process.pid)
     if process is None:
@@ -109,7 +113,8 @@ def read_start(folder: Path) -> Start | None:
 
 
 def read_state(folder: Path) -> State | None:
-    """Read the keeper's last saved state, or return None if it is missing or damaged.
+    """Read the state that the node's supervisor last saved, or return None if it is missing or
+    damaged.
 
     Raises OSError if this process has run out of descriptors or memory.
     """
@@ -117,7 +122,8 @@ def read_state(folder: Path) -> State | None:
 
 
 def forget_start(folder: Path) -> None:
-    """Delete an exited keeper's socket and records, so that the next keeper is not mistaken for it.
+    """Delete the socket and state files of a node's exited supervisor, so that they are not
+    mistaken for those of the next one.
 
     Raises OSError.
     """
@@ -133,7 +139,9 @@ def has_exited(folder: Path) -> bool:
 
 
 def why_ended(folder: Path, start: Start) -> str:
-    """Return why the node has ended, given that its keeper is no longer running."""
+    """Return why the node in `folder` has ended.  Call this only after its supervisor has
+    exited.
+    """
     if end := end_in(read_state(folder) or {}):
         return split_reason(end.reason).cause
     has_booted = start.process.boot_id != boot_id()
@@ -143,10 +151,11 @@ def why_ended(folder: Path, start: Start) -> str:
 
 
 def reach(folder: Path, start: Start) -> KeeperProcess | None:
-    """Connect to the recorded keeper, or return None if it exited before starting anything.
+    """Connect to the node supervisor that `start` records.  Return None if it exited before
+    starting any command.
 
-    If it exited later or does not listen, the returned connection is already closed, and the reader
-    reports that as for any other keeper.  Raises OSError.
+    If it exited later or does not listen, the result has a closed connection, so that its end is
+    handled in the usual way.  Raises OSError.
     """
     process, deadline = _Adopted(start), time.monotonic() + LISTEN_SECONDS
     process.wake()
@@ -168,7 +177,9 @@ def reach(folder: Path, start: Start) -> KeeperProcess | None:
 
 
 class _Adopted:
-    """A `Process` that is not our child, so its exit code is not known."""
+    """A handle for a node supervisor that an earlier reconciler started.  It is not a child of this
+    process, so its exit code is not known.
+    """
 
     def __init__(self, start: Start) -> None:
         self.pid = start.process.pid

@@ -48,31 +48,39 @@ from cluster_reconciler.messages import AttemptIdentity, RunId
 
 SLUG_MAX = 60
 MACHINE_FACTS_S = 5.0
-"""How long the machine's name and hardware facts are cached for new leases."""
+"""The seconds for which this machine's name and hardware details are cached.  They are written into
+each new node directory.
+"""
 
 
 class LeaseRecord(Struct, frozen=True):
-    """The description of a local lease, as stored in its `identity.json`."""
+    """The record of whom a local node's directory (its lease) belongs to, as stored in
+    `identity.json`.
+    """
 
     identity: AttemptIdentity
     owner: ProcessIdentity
-    """The reconciler process that created the lease."""
+    """The reconciler process that created the node's directory."""
     created_at: datetime
     options: dict[str, str] = {}
     instance: str = ""
-    """The id of the provider object that created the lease.  One process may have several."""
+    """The id of the provider object that created the node's directory.  One process may have
+    several providers.
+    """
     machine: str = ""
-    """The machine that created the lease, since several may share a home folder.  Empty in version
-    0.1.0.
+    """The name of the machine that created the node's directory, since several may share a home
+    folder.  Version 0.1.0 left it empty.
     """
     digest: str = ""
-    """The digest of the spec for which the lease was created.  Empty in version 0.1.0."""
+    """The hash of the node configuration for which the directory was created.  Version 0.1.0 left
+    it empty.
+    """
     hardware: Hardware = Hardware()
 
     @property
     def is_elsewhere(self) -> bool:
-        """Return whether another machine created the lease, so that its node cannot be checked from
-        here.
+        """Return whether the node belongs to another machine that shares this state directory.  Its
+        processes cannot be checked from here.
         """
         return self.owner.boot_id != boot_id() and not is_this_machine(self.machine, self.hardware)
 
@@ -85,7 +93,9 @@ def _path_of(state_dir: Path, identity: AttemptIdentity) -> Path:
 
 
 class LeaseDirectories:
-    """All leases below one state directory."""
+    """Creates, lists and removes the directories of local nodes (their leases) below one state
+    directory.
+    """
 
     def __init__(self, state_dir: Path, instance: str = "") -> None:
         self.state_dir = state_dir
@@ -94,14 +104,14 @@ class LeaseDirectories:
         self._maker: tuple[float, ProcessIdentity, str, Hardware] | None = None
 
     def path(self, identity: AttemptIdentity) -> Path:
-        """Return the directory of the attempt's lease.  Every node name maps to a safe, unique
-        path.
+        """Return the directory for this attempt of the node.  Every node name maps to a safe,
+        unique path.
         """
         return _path_of(self.state_dir, identity)
 
     def create(self, identity: AttemptIdentity, options: dict[str, str], digest: str) -> Path:
-        """Create the lease's directory and return its path.  Call this only if `read` finds no
-        lease there.
+        """Create the node's directory and return its path.  Call this only if `read` finds no valid
+        record there.
         """
         path = self.path(identity)
         try:
@@ -138,8 +148,8 @@ class LeaseDirectories:
         return self._maker[1:]
 
     def has(self, path: Path) -> bool:
-        """Return whether anything exists at this path, even if the node has changed a parent
-        folder's mode.
+        """Return whether anything exists at this path.  If a node's command has made a parent
+        folder inaccessible, its permissions are restored first.
         """
         if os.path.lexists(path):
             return True
@@ -182,10 +192,11 @@ class LeaseDirectories:
         return [(path, record) for path, record in records if record is not None]
 
     def remove(self, path: Path) -> list[str]:
-        """Move the lease's logs to `ended` and delete the rest.  Return some of the command's
-        deleted files.
+        """Archive the logs in the node's directory, and delete the directory.  Return the names of
+        a few deleted files that the command had created, for a warning.
 
-        Raises OSError if the lease still exists.  If the logs cannot be moved, they are removed.
+        Raises OSError if the directory still counts as a node's.  Logs that cannot be archived are
+        deleted.
         """
         for directory in (path.parent, path):
             regain(directory)
@@ -244,10 +255,12 @@ class LeaseDirectories:
         return lock
 
     def _sweep(self, run_id: RunId) -> None:
-        """Clean up after a killed process, while the run is locked.
+        """Clean up the run's invalid node directories, such as a killed reconciler leaves.  The run
+        must be locked.
 
-        Half leases are removed, and folders that a node has damaged are moved to `ended`.  No
-        listing shows them, so what still runs there is killed.  A new attempt may need their names.
+        Half-created directories are removed, and damaged ones are moved to the folder `ended`,
+        because new nodes may need their names.  Their processes are killed, since nothing else
+        would find them.
         """
         run = self.state_dir / f"run-{run_id}"
         regain(run)

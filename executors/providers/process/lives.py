@@ -20,7 +20,8 @@ from cluster_reconciler.messages import AttemptIdentity, EndCause, LifeEnd
 
 
 class Lives:
-    """Starts, attaches to and stops the lives of local nodes.
+    """Starts, attaches to and stops the commands of local nodes whose directories are kept between
+    restarts.  Each start of such a command is called a life.
 
     Calls for one attempt must not overlap.  Methods raise the same errors as those of `Sessions`.
     """
@@ -28,11 +29,13 @@ class Lives:
     def __init__(self, sessions: Sessions) -> None:
         self._sessions = sessions
         self._answered: dict[AttemptIdentity, Reporter] = {}
-        """The reporters of sessions that were answered at once with a life's end, and so have no
-        keeper.
+        """The reporter of each node whose latest start request launched no process, because the
+        command had already ended or could not start.
         """
         self._stopped: dict[AttemptIdentity, LifeEnd | None] = {}
-        """Leases on which certainly nothing runs, with the end that their last keeper reported."""
+        """The nodes that are known to have no process left, each with how its last command ended,
+        if that was reported.
+        """
         self._followed: set[AttemptIdentity] = set()
         self.unread: Callable[[AttemptIdentity, str, int, str], None] | None = None
 
@@ -44,8 +47,9 @@ class Lives:
         order: kept.Order,
         prepare: Callable[[], None],
     ) -> None:
-        """Start the spec's life, attach to it, or report its end.  `prepare` copies its files
-        before a start.
+        """Start the node's command, attach to it if it is already running, or report how it ended.
+
+        `prepare` is called before a new start, to copy the node's files.
         """
         identity, number = context.identity, spec["life"]["number"]
         self._followed.add(identity)
@@ -88,8 +92,8 @@ class Lives:
                 self._answer(context, self._end(identity, path) or lost)
 
     def stop(self, identity: AttemptIdentity, path: Path, number: int) -> LifeEnd | None:
-        """Stop the node's command, block all lives up to `number`, and return how the latest life
-        ended.
+        """Stop the node's command, and return how it ended, or None if none has started.  Starts of
+        the command up to `number` are refused from now on.
         """
         try:
             life.fence(str(path), number)
@@ -109,14 +113,14 @@ class Lives:
         return identity in self._stopped
 
     def answered(self, identity: AttemptIdentity) -> Reporter | None:
-        """Return the reporter of the attempt's latest session, if that session ended without a
-        keeper.
+        """Return the reporter of the node's latest start request if that launched no process,
+        because the command had already ended or could not start.  Otherwise return None.
         """
         return self._answered.get(identity)
 
     def pass_on_unread(self, identity: AttemptIdentity, path: Path) -> None:
-        """Send a stopped life's saved output to the `unread` callback, unless it was already
-        followed.
+        """Send a stopped node's saved output to the callback `self.unread`, unless this process has
+        already been reading that node's output.
         """
         if self.unread is not None and identity not in self._followed and life.read_life(str(path)):
             for report in life.unread_output(str(path)):
@@ -124,7 +128,7 @@ class Lives:
                     self.unread(identity, report["stream"], number, line)
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Discard all state about an attempt whose lease is gone."""
+        """Discard all state about a node whose directory has been removed."""
         self._followed.discard(identity)
         self._sessions.jobs.discard(identity)
         self._answered.pop(identity, None)
@@ -152,9 +156,10 @@ class Lives:
         return self._stopped.get(identity)
 
     def _best(self, identity: AttemptIdentity, recorded: LifeEnd) -> LifeEnd:
-        """Return the recorded end, or the end that the keeper reported if the record lacks it.
+        """Return the most accurate account of how the node's command ended.
 
-        On a full disk, a keeper may report an end that it cannot record.
+        That is `recorded`, from the disk, unless it only says "lost" and the node's supervisor has
+        reported the real end.  A full disk can cause that.
         """
         session = self._sessions.get(identity)
         reported = session.life_end if session else self._stopped.get(identity)
@@ -163,9 +168,10 @@ class Lives:
 
 
 def _running(path: Path) -> kept.Start | None:
-    """Return the start record of an earlier provider's keeper, if that is still running.
+    """Return the start record of the node in `path` if its supervisor, started by an earlier
+    reconciler, is still running.
 
-    A keeper that is just starting is awaited, because its life is not recorded yet.
+    If the supervisor is just starting, this waits until it has recorded its command.
     """
     start = kept.read_start(path)
     if start is None or not start.runs():

@@ -11,11 +11,17 @@ from collections.abc import Hashable
 from cluster_reconciler.executors.provider import ProviderError
 
 FILES_A_NODE = 3
-"""The open files that each node needs: its keeper connection, a pidfd and its swarm connection."""
+"""The number of file descriptors that each local node needs: a connection to its supervisor, a
+pidfd, and a connection for its heartbeats.
+"""
 FILES_A_KEPT_NODE = 2
-"""The open files for a node that can be taken over, which has no swarm connection."""
+"""The number of file descriptors for a local node that a later reconciler can take over.  Such a
+node needs no separate connection for heartbeats.
+"""
 SPARE = 32
-"""The number of descriptors left free for starts, listings and the host program."""
+"""The number of file descriptors that are not given to nodes, but left for temporary use and for
+the program that embeds this library.
+"""
 RAISED = 65_536
 
 
@@ -24,10 +30,14 @@ class OpenFiles:
 
     def __init__(self) -> None:
         self.callers_limit: int | None = None
-        """The soft limit before `raise_limit` was called, or None if it was not raised."""
+        """The soft limit on open files before `raise_limit` raised it, or None if it was not
+        raised.
+        """
         self._nodes: set[tuple[Hashable, Hashable]] = set()
         self._others = 0
-        """The number of files that were open before the first node was reserved."""
+        """The number of files that this process had open before its first node, which nodes cannot
+        use.
+        """
         self._lock = threading.Lock()
 
     def raise_limit(self) -> None:
@@ -44,9 +54,11 @@ class OpenFiles:
                 return
 
     def reserve(self, provider: Hashable, node: Hashable, files: int = FILES_A_NODE) -> None:
-        """Reserve open files for a node, or raise ProviderError if the limit has no room for them.
+        """Reserve file descriptors for a node, or raise ProviderError if the limit on open files
+        has no room for them.
 
-        A node that got only some would fail, while holding what others need.  Also raises OSError.
+        This keeps a node from starting halfway and tying up descriptors that others need.  May also
+        raise OSError.
         """
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         with self._lock:

@@ -29,8 +29,10 @@ from cluster_reconciler.executors.node.machine import (
 KILL_SECONDS = 3.0
 PROCESSES_FILE = "processes.json"
 PARTS = ("keeper", "command", "shim", "agent")
-"""The keys of `processes.json`.  Scripts for version 0.1.0 read "shim" (the first process) and
-"agent" (the keeper).
+"""The roles of a node's processes, as keys of `processes.json`.
+
+Two exist only for scripts written for version 0.1.0: "shim" is the node's topmost process, and
+"agent" is its supervisor, the "keeper".
 """
 _NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "lustre", "gpfs", "beegfs", "ceph", "wekafs", "afs")
 
@@ -63,7 +65,7 @@ class Hardware(Struct, frozen=True):
 
 
 def hardware(state_dir: Path) -> Hardware:
-    """Collect the `Hardware` facts of this machine."""
+    """Return this machine's MAC address, and whether `state_dir` is on a network file system."""
     mounts = (line.split() for line in read_text("/proc/mounts").splitlines())
     folder = Path(os.path.realpath(state_dir))
     kinds = {mount[1]: mount[2] for mount in mounts if folder.is_relative_to(mount[1])}
@@ -75,8 +77,8 @@ def is_this_machine(name: str, recorded: Hardware) -> bool:
     """Return whether a machine name and hardware recorded in an earlier boot belong to this
     machine.
 
-    A different MAC address alone matters only in a shared folder, because a laptop's address
-    changes with its network.
+    A laptop's MAC address changes with its network.  So if the name matches, another address means
+    another machine only if the state directory is on a network disk.
     """
     own_name, address = machine_name(), hardware_address()
     if name and address and recorded.address == address:
@@ -95,9 +97,11 @@ def identify(pid: int) -> ProcessIdentity | None:
 def parts_of(
     first: int, pids: dict[str, int], *, has_namespace: bool
 ) -> dict[str, tuple[int, int]]:
-    """Return the pid and start time of each of the node's living processes, by its role in `PARTS`.
+    """Return the pid and start time of each of a node's main processes, keyed by role, such as
+    "command".
 
-    `first` is the process that the provider started, and `pids` are those that the keeper reported.
+    `first` is the process that the provider started.  `pids` are those that the node reported,
+    which may be from its own pid namespace.
     """
     if has_namespace:
         keepers = [first] if _inner_pid(first) == 1 else children(first)  # Or it is `unshare`.
@@ -115,15 +119,18 @@ def _inner_pid(pid: int) -> int | None:
 
 
 def processes_of_lease(directory: str) -> list[int]:
-    """Return the pids of all living processes that have the lease's marker variable."""
+    """Return the pids of all processes whose environment marks them as belonging to the node in
+    `directory`.
+    """
     return marked({directory}).get(directory, [])
 
 
 def kill_leases(directories: Collection[str], seconds: float) -> frozenset[str]:
-    """Kill all processes that have the marker variable of these leases, and their descendants.
+    """Kill all processes whose environment marks them as belonging to the nodes in `directories`,
+    and their descendants.
 
-    Returns the leases that still have processes after `seconds`.  It stops when it finds nothing
-    twice in a row, because a process has no environment for a moment during exec.
+    Returns the directories that still have processes after `seconds`.  Two searches in a row must
+    find nothing, because a process has no environment for a moment during exec.
     """
     deadline = time.monotonic() + seconds
     quiet = 0
@@ -141,5 +148,7 @@ def kill_leases(directories: Collection[str], seconds: float) -> frozenset[str]:
 
 
 def kill_lease(directory: str, seconds: float) -> bool:
-    """Kill all processes of one lease, and return whether they were gone within `seconds`."""
+    """Kill all processes of the node in `directory`, and return whether they were gone within
+    `seconds`.
+    """
     return not kill_leases((directory,), seconds)

@@ -93,9 +93,10 @@ from cluster_reconciler.messages.addresses import LOOPBACK, is_host
 from cluster_reconciler.messages.uncoded import split_cause
 
 _OPEN_INSTANCES: set[str] = set()
-"""The providers of this process that are not closed."""
+"""The ids of the `ProcessProvider` objects in this process that have not been closed."""
 _FREE_MIN = 100_000_000
-"""The free disk space in bytes below which `doctor` warns.  The logs of a few nodes take as much.
+"""The free disk space in bytes below which the `doctor` command warns.  The logs of just a few
+nodes can fill that much.
 """
 
 
@@ -108,8 +109,8 @@ class ProcessProvider:
     machine_prices = "free"
     boot_options = ("ready.http", "stop_signal", "before_stop", "inputs")
     settle_time = timedelta(0)
-    """The time until a new lease is sure to be listed.  It is zero, because a lease is a local
-    directory.
+    """The time until a newly created node is sure to appear in `list_leases`.  It is zero, because
+    creating a node only makes a local directory.
     """
 
     def __init__(
@@ -125,14 +126,16 @@ class ProcessProvider:
         unattended: timedelta | float = 0,
         finishes_jobs: bool = False,
     ) -> None:
-        """Make a provider.  Durations are timedeltas or seconds.
+        """Create a provider for local nodes.  Durations are timedeltas or seconds.
 
-        A node without `ready` joins once its command has run for `join_after`;
-        `shape.options["join_after"]` replaces it for a group.  `verify_timeout` is for groups
-        without `verify_time`.  `containment` is the best that the machine allows if None.  Nodes
-        find `run_name` in their environment.  `address` is the host name or IP address at which
-        other nodes reach this machine; None: 127.0.0.1.  Nodes go on for `unattended` after this
-        provider has ended, and the next one can take them over.  Raises ProviderError.
+        A node without a `ready` check counts as up once its command has run for `join_after`.  A
+        group can override that with `shape.options["join_after"]`.  `verify_timeout` limits the
+        `verify` commands of groups that set no `verify_time`.  `containment` defaults to the best
+        method that the machine allows.  Nodes find `run_name` in their environment.
+
+        `address` is the host name or IP address at which other nodes reach this machine, by default
+        127.0.0.1.  `unattended` is how long nodes keep running after this provider has ended, so
+        that the next one can take them over.  Raises ProviderError.
         """
         self._launcher = Launcher(containment)
         self._unattended = duration("unattended", unattended)
@@ -195,7 +198,7 @@ class ProcessProvider:
 
     @property
     def ended_dir(self) -> Path:
-        """Return the folder in which the logs of ended leases are kept for a while."""
+        """Return the folder in which the logs of removed nodes are kept for a while."""
         return self._leases.ended.folder
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
@@ -209,10 +212,10 @@ class ProcessProvider:
         self._notices = notices
 
     def send_unread_to(self, sink: Callable[[AttemptIdentity, str, int, str], None]) -> None:
-        """Send `sink` the saved output of nodes that are removed without this process having
-        followed them.
+        """Set the callback that receives a node's saved output if the node is removed before this
+        process has read any of it.
 
-        That happens when `down` finds no reconciler.
+        That happens when the `down` command ends a run that has no reconciler.
         """
         self._lives.unread = sink
 
@@ -241,7 +244,7 @@ class ProcessProvider:
         return self._gpus.prepare(identity, spec)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Make the attempt's directory."""
+        """Create the directory in which this attempt of the node runs, and return it as a lease."""
         self._sessions.refuse_if_closed()
         with self._gpus.creating(identity, spec):
             options = ProcessOptions.of(spec.shape.options)
@@ -262,7 +265,9 @@ class ProcessProvider:
             return self._created(path)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Return the attempt's lease if its directory exists and belongs to this machine."""
+        """Return the node's directory as a lease, or None unless it exists and belongs to this
+        machine.
+        """
         path = self._leases.path(identity)
         record = self._leases.read(path)
         return None if record is None or record.is_elsewhere else self._created(path)
@@ -272,7 +277,9 @@ class ProcessProvider:
         identity: AttemptIdentity,
         lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
     ) -> EndpointLookup | LeaseAbsent:
-        """Return the lease's directory as its endpoint, or `LeaseAbsent` if it does not exist."""
+        """Return the node's directory, which serves as a local node's address, or `LeaseAbsent` if
+        it does not exist.
+        """
         created = self.find_lease(identity)
         return LeaseAbsent() if created is None else EndpointLookup(created.endpoint)
 
@@ -307,7 +314,9 @@ class ProcessProvider:
         return True
 
     def _has_run(self, identity: AttemptIdentity) -> bool:
-        """Return whether this provider has followed or stopped the attempt's command."""
+        """Return whether this provider instance has started, attached to or stopped the node's
+        command.
+        """
         return self._sessions.get(identity) is not None or self._lives.is_stopped(identity)
 
     def _refuse_elsewhere(self, identity: AttemptIdentity) -> None:
@@ -328,11 +337,11 @@ class ProcessProvider:
         return record
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """List all lease directories of the run, each as live or dead.
+        """List the directories of the run's nodes, each as live or dead.
 
-        A lease is dead if the provider that created it has exited or closed, and no keeper has
-        outlived it.  A lease in which a life has begun stays live, because its result and files are
-        still needed.
+        A node is dead if the provider that created it has exited or closed, and its supervisor no
+        longer runs.  A directory that is kept between restarts stays live once a command has
+        started in it, because the result and files are still needed.
         """
         return [self._listed(path, record) for path, record in self._leases.listing(run_id)]
 
@@ -421,7 +430,9 @@ class ProcessProvider:
     # -- sessions ---------------------------------------------------------------------------------
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the node's keeper, or attach to the one that an earlier provider has left."""
+        """Start the node's command under a supervisor process, or attach to the supervisor that an
+        earlier reconciler left running.
+        """
         self._sessions.refuse_if_closed()
         identity, path = context.identity, self._leases.path(context.identity)
         record = self._local_record(identity, Disposition.ATTEMPT_ENDING)
@@ -486,8 +497,8 @@ class ProcessProvider:
         return with_variables(context, self._gpus.variables(identity, requirement))
 
     def _take_over(self, record: LeaseRecord, context: BootstrapContext, order: kept.Order) -> bool:
-        """Attach to the command that an earlier provider started.  Return False if none runs or
-        will run.
+        """Attach to the node's command if an earlier reconciler has started it.  Return False if
+        there is nothing to attach to, so that the caller must start the command.
         """
         identity, path = record.identity, self._leases.path(record.identity)
         if self._sessions.get(identity) is not None:
@@ -501,9 +512,10 @@ class ProcessProvider:
         return False
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """Return the id of the attempt's session, if any, and repeat its latest reports.
+        """Return the id of the session that runs the node's command, and send its latest status
+        reports again.
 
-        A node of an earlier process has no session until this provider attaches to it.
+        Returns None if this provider has neither started the command nor attached to it.
         """
         session = self._lives.answered(identity) or self._sessions.get(identity)
         if session is None:
@@ -519,7 +531,9 @@ class ProcessProvider:
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Do nothing when the node has joined, because its keeper must keep running."""
+        """Do nothing when a node has finished starting, because its supervisor must keep
+        running.
+        """
 
     def cancel_bootstrap(
         self,
@@ -542,8 +556,10 @@ class ProcessProvider:
         lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
         life: int,
     ) -> LifeEnd | None:
-        """Stop the node's command, and return how its latest life ended, if any.  See
-        `RunsLives`."""
+        """Stop the node's command, and return how it ended, or None if none has started.
+
+        Starts of the command up to the number `life` are refused from now on.  See `RunsLives`.
+        """
         self._refuse_elsewhere(identity)
         end_commands(str(self._leases.path(identity)), is_removed=False)
         try:
@@ -579,13 +595,15 @@ class ProcessProvider:
         return self._exec_sessions.open(identity, request)
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
-        """Cap the default stop time at `limit`, from the named setting.  A node still gets at least
-        1.5 s.
+        """Cap at `limit` the default grace period that nodes get to stop, but not below 1.5 s.
+        `setting` names the option that imposes the cap, for messages.
         """
         self._sessions.limits.set(limit.total_seconds(), setting)
 
     def close(self) -> None:
-        """Release threads and files.  Nodes that still run are killed, or go on `unattended`."""
+        """Release threads and files.  Running nodes are killed, unless the setting `unattended`
+        lets them outlive the reconciler.
+        """
         _OPEN_INSTANCES.discard(self._instance)
         self._fetches.close()
         self._exec_sessions.close(ends_nodes=not self._unattended)

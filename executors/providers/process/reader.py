@@ -20,27 +20,32 @@ from cluster_reconciler.executors.providers.process.spawning import collect_left
 
 READ_BYTES = 64 * 1024
 BEATS_BYTES = 32
-"""The size up to which a read is assumed to hold only heartbeats.  Other reports are longer."""
+"""The size up to which data read from a node is assumed to be only heartbeats.  Every other message
+is longer.
+"""
 LAST_BYTES_MAX = 4 * 1024 * 1024
-"""How much is read at most from a node that has ended."""
+"""The maximum bytes of pending messages that are read from a node's connection after it has ended.
+"""
 
 SWEEP_SECONDS = 2.0
 POLL_SECONDS = 0.05
-"""How often keepers without a pidfd are checked."""
+"""The seconds between checks whether a node's supervisor has exited, where no pidfd can signal
+that.
+"""
 MANY, GATHER_SECONDS = 50, 0.02
-"""The number of keepers from which heartbeats are read in batches, and the pause between batches.
-Waking up costs more than reading.
+"""The number of local nodes from which their heartbeats are read in batches, and the seconds
+between batches.  Waking up for each heartbeat takes more CPU time than reading it.
 """
 MISSED_BEATS_MAX = 10
 MISSED_BEATS_MAX_IF_BUSY = 60
-"""How many heartbeats a keeper may miss while its node is starting, or while most keepers are
-silent.  The machine may be overloaded then.
+"""The number of missed heartbeats after which a node counts as hung when the machine may be
+overloaded: while the node is starting, or while most nodes are silent.
 """
 
 
 class Reader:
-    """Reads the reports of all local keepers in one thread, which runs from the first `add` to
-    `close`.
+    """Reads the messages of all local nodes' supervisors (keepers) in one thread.  The thread
+    starts with the first call of `add`, and ends with `close`.
     """
 
     def __init__(self) -> None:
@@ -51,13 +56,16 @@ class Reader:
         self._fresh: deque[Session] = deque()
         self._heard: set[Session] = set()
         self._polled: set[Session] = set()
-        """Sessions whose keeper has no pidfd."""
+        """The sessions whose supervisor process must be polled for its exit, because it has no
+        pidfd.
+        """
         self._beating: set[Session] = set()
         self._count_at = 0.0
         self._has_news = False
         """Whether the last pass of the loop read anything besides heartbeats."""
         self._ended: list[Session] = []
-        """Sessions whose keeper has just ended."""
+        """The sessions whose supervisor process has just exited, and whose end is not handled yet.
+        """
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._closing = False
@@ -77,7 +85,9 @@ class Reader:
             self._wake()
 
     def close(self, seconds: float) -> None:
-        """End the thread.  May be called again."""
+        """Stop the reading thread, and wait up to `seconds` for it.  It is safe to call
+        this twice.
+        """
         with self._lock:
             if self._closing:
                 return
@@ -111,7 +121,8 @@ class Reader:
         self._let_go()
 
     def _count_beats(self) -> None:
-        """Count a missed heartbeat for each keeper, and report those that seem to hang.
+        """Advance each node's count of missed heartbeats, which any message resets, and report the
+        nodes that seem to hang.
 
         A pause of this process counts as only one missed heartbeat, however long it is.
         """
@@ -169,8 +180,8 @@ class Reader:
         return False
 
     def _hear(self, session: Session) -> None:
-        """Read the keeper's reports.  If it offers itself for reuse, end the session as if it had
-        exited.
+        """Read the messages of the session's supervisor process.  If that process offers to run
+        another task, end the session, and keep the process for reuse if possible.
         """
         if not (self._read(session) and session.has_left_node):
             return

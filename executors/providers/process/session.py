@@ -35,18 +35,20 @@ LINE_BYTES_MAX = 1024 * 1024
 LAST_WORDS_MAX = 400
 BEAT_SECONDS = 1.0
 HELLO: Hello = {"t": "hello", "owner": "its parent", "epoch": 1, "position": 0, "silence": None}
-"""The message that attaches to a local keeper.  It sets no timeout, so that a reconciler which is
-suspended with Ctrl-Z keeps its nodes.
+"""The first message to a local node's supervisor (keeper).  It sets no idle timeout, so that the
+nodes survive when the reconciler is suspended with Ctrl-Z.
 """
 
 KILLED_BELOW_UNSHARE = "unshare: sigprocmask unblock failed"
-"""The message with which `unshare` exits (code 1) when its child was killed.  It is reported as
-SIGKILL.
+"""The misleading error that `unshare` prints, exiting with code 1, when its child was killed.  A
+node with this error is reported as killed by SIGKILL.
 """
 
 
 class Session(KeeperReports):
-    """Follows the keeper of one local node, and reports the node's progress and end."""
+    """Reads the messages of one local node's supervisor (keeper), and reports the node's progress
+    and end.
+    """
 
     def __init__(
         self,
@@ -57,9 +59,11 @@ class Session(KeeperReports):
         *,
         is_kept: bool,
     ) -> None:
-        """Follow `keeper`.  `is_kept` is true for a life, or a node that can outlive this process.
+        """Prepare to read the messages of the node's supervisor, `keeper`.
 
-        Such a node counts as a member by being attached, and does not join the swarm.
+        `is_kept` is true if the node's directory is kept between restarts, or the node can outlive
+        this process.  Such a node sends its heartbeats over this connection, not to the membership
+        server.
         """
         super().__init__(context, life=order.life)
         self.is_kept = self.joins_when_ready = is_kept
@@ -69,18 +73,24 @@ class Session(KeeperReports):
         self.directory = directory
         self.order = order
         self.ended = threading.Event()
-        """The event that is set once the keeper has exited and was reaped, or was left to run
-        unattended.
+        """The event that is set once the node's supervisor has exited, or has been left to run on
+        without this reconciler.
         """
         self.is_left = False
         self.clean = False
         """Whether it is known that no process of the node is left."""
         self.verifies = True
-        """Whether the node has `verify` commands.  Without them, its first stage ends at once."""
+        """Whether the node has `verify` commands.  Without them, the stage "verifying" is over at
+        once.
+        """
         self.kind: Hashable = None
-        """The key that another task must share with this one to reuse its keeper, or None."""
+        """A key for this task's group and process settings.  Only a task with an equal key may
+        reuse its supervisor process.  None forbids reuse.
+        """
         self.has_left_node = False
-        """Whether the keeper has reported that it is done with this node and can be reused."""
+        """Whether the supervisor process has reported that it is done with this node, and can be
+        reused for another.
+        """
         self._buffer = b""
         self._is_visited = False
         self._namespace: int | None = None
@@ -89,7 +99,9 @@ class Session(KeeperReports):
         self._noting = threading.Lock()
 
     def ask_to_end(self) -> None:
-        """Ask the keeper to stop the node with SIGTERM, then SIGKILL.  That end is not reported."""
+        """Ask the node's supervisor to stop it with SIGTERM, then SIGKILL.  The resulting end is
+        not reported as a failure.
+        """
         self.asked_to_end = True
         self.keeper.write(encoded({"t": "stop"}))
 
@@ -101,7 +113,9 @@ class Session(KeeperReports):
         self.keeper.end()
 
     def kill(self) -> None:
-        """Kill the keeper, which may be stopped or stuck."""
+        """Send SIGKILL to the node's supervisor process.  This works even if it is suspended or
+        stuck.
+        """
         self.asked_to_end = True
         self.keeper.process.kill()
 
@@ -126,8 +140,9 @@ class Session(KeeperReports):
                 logger.debug("{}: a broken report: {}", self.context.identity, error)
 
     def take_state(self, state: State) -> None:
-        """Report the keeper's state, and save the node's pids unless it is a life that may end at
-        once.
+        """Report the node's new state to the reconciler, and save its pids to disk.
+
+        For a command that may be short, such as a job, the pids are saved only once it is ready.
         """
         self.clean = state["clean"]
         if self.end is None and self.clean and "end" in state:
@@ -142,7 +157,9 @@ class Session(KeeperReports):
         super().take_state(state)
 
     def note_processes(self) -> None:
-        """Update the node's `processes.json`.  Any thread may call this."""
+        """Save the pids of the node's processes in its `processes.json`.  Any thread may
+        call this.
+        """
         with self._noting:
             pids, keeper = self._pids, self.keeper
             if pids != self._noted_pids and not self.ended.is_set():
@@ -153,25 +170,27 @@ class Session(KeeperReports):
                 replace_file(os.path.join(self.directory, PROCESSES_FILE), encoded(parts))
 
     def visit(self) -> int | None:
-        """Record that an exec session is entering the node.  Return the keeper's pid if it has its
-        own namespaces to join, and otherwise None.
+        """Record that an `exec` session is entering the node.  Return the pid of the process whose
+        Linux namespaces the session should join, or None if there is none.
         """
         self.note_processes()
         self._is_visited = True
         return None if self.has_left_node or self.ended.is_set() else self._namespace
 
     def may_hand_on(self) -> bool:
-        """Return whether the keeper can be reused: it is idle, and no exec session can be entering
-        its namespace.
+        """Return whether the node's supervisor process can be reused for another task: it is idle,
+        and no `exec` session has entered the node.
 
-        The reader and `visit` each set their own flag before they read the other's.
+        No lock is needed.  `has_left_node` is set before this check, and an `exec` session sets its
+        own flag before it reads that one.
         """
         return self.has_left_node and self.clean and not self._is_visited
 
     def read_last_state(self) -> None:
-        """Read an exited keeper's last output and state from the node's folder.
+        """Read the node's last output and state from its folder, after its supervisor has exited.
 
-        They may not have fitted into the connection if this process was suspended.
+        The supervisor may have been unable to send them, if this process was suspended and the
+        connection was full.
         """
         if self.life is not None and self.end is None:
             self.take_unread(self.directory)
@@ -181,8 +200,8 @@ class Session(KeeperReports):
     def exit_code(self) -> int | None:
         """Return the command's exit code if it exited by itself.  Any thread may call this.
 
-        The keeper saves its state before it leaves the swarm, so that may be ahead of the
-        connection.
+        If no end has been reported yet, the node's state file is read, which may be more up to
+        date.
         """
         end = self.end or end_in(self._saved_state() or {})
         return end.exit_code if end else None
@@ -207,8 +226,8 @@ class Session(KeeperReports):
             self.vanish(f"its keeper {how_it_ended(code) if code else 'has ended'}{words}")
 
     def _take_recorded_end(self) -> None:
-        """Report the life's end from its record, in case the keeper was killed before it could
-        report it.
+        """Report how the command ended from the record on disk, in case its supervisor was killed
+        before it could send that.
         """
         if self.life is not None and self.end is None:
             with suppress(OSError, KeyError, TypeError, ValueError):
@@ -227,15 +246,20 @@ class Session(KeeperReports):
 
 
 def kept_hello(its_terms: bytes) -> bytes:
-    """Return the messages that attach to a keeper, set its terms, and request heartbeats."""
+    """Return the messages that connect to a node's supervisor (keeper) and request heartbeats.
+
+    `its_terms` is included, and says how long the node may run without a reconciler.
+    """
     beat = encoded({"t": "beat", "seconds": BEAT_SECONDS})
     return encoded(HELLO) + its_terms + beat
 
 
 def terms(unattended: float, *, finishes: bool) -> bytes:
-    """Return the messages that tell a keeper how long to run without a reconciler.
+    """Return the messages that tell a node how long to run without a reconciler: `unattended`
+    seconds, or without a limit if `finishes`.
 
-    Keepers of earlier releases obey `hold` only with a time limit, so `orphan_after` repeats it.
+    "No limit" is sent both as `hold` and as `orphan_after`, because nodes of earlier releases obey
+    `hold` only if their command has a time limit.
     """
     hold = FOREVER if finishes else 0
     limit = {"t": "orphan_after", "seconds": hold or unattended}

@@ -34,9 +34,11 @@ from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionId
 from cluster_reconciler.messages.addresses import group_of
 
 END_SECONDS = 0.5
-"""How long a keeper gets to end its node immediately, before the keeper itself is killed."""
+"""The seconds that a node's supervisor gets to kill the node's processes, before it is killed
+itself.
+"""
 LOOK_SECONDS = 0.1
-"""The interval at which a stop in progress checks for a new time limit."""
+"""The seconds between checks whether a stopping node's grace period has been shortened."""
 
 DEVICE_LIMITS = (
     "CUDA_VISIBLE_DEVICES",
@@ -70,13 +72,16 @@ INHERITED = (
     "TZ",
     *DEVICE_LIMITS,
 )
-"""The variables that a command inherits without `inherit_env`.  Others may contain secrets."""
+"""The environment variables that a local node inherits by default.  Others may contain secrets, and
+are inherited only with the option `inherit_env`.
+"""
 NEVER_INHERITED = re.compile(r"CLUSTER_RECONCILER_.*|PWD|OLDPWD|SHLVL|_")
 """The variables that no node inherits, because they describe the reconciler's own shell or node."""
 
 
 class Sessions:
-    """Starts, attaches to and stops the keepers of one provider.  It is thread-safe.
+    """Starts, attaches to and stops the supervisor processes (keepers) of one provider's nodes.  It
+    is thread-safe.
 
     Methods raise OSError, ProviderError, or RuntimeError if no thread can be started.
     """
@@ -89,8 +94,8 @@ class Sessions:
         self._kind, self._launcher, self._unattended = kind, launcher, unattended.total_seconds()
         self._lock = threading.Lock()
         self._sending = threading.Lock()
-        """The lock which ensures that a keeper gets its first message before any change of its
-        terms.
+        """The lock that keeps `finish_jobs` from sending an update to a node's supervisor before
+        that has got its first message.
         """
         self._latest: dict[AttemptIdentity, Session] = {}
         self._stopping: dict[Session, float] = {}
@@ -118,12 +123,16 @@ class Sessions:
         return terms(self._unattended, finishes=self._finishes(identity))
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Discard the attempt's session, once its lease is gone or its life was stopped."""
+        """Discard the node's session, once its directory is removed or its command has been
+        stopped.
+        """
         with self._lock:
             self._latest.pop(identity, None)
 
     def start(self, path: Path, context: BootstrapContext, spec: Spec, order: kept.Order) -> None:
-        """Start a keeper and send it the spec."""
+        """Start a supervisor process for the node in `path`, or reuse an idle one, and send it the
+        node's configuration.
+        """
         kept.forget_start(path)
         kind = _kind_of(context.identity, spec) if context.identity in self.jobs else None
         keeper = self._reader.spares.take(kind) or self._launcher.start(str(path))
@@ -142,8 +151,10 @@ class Sessions:
     def attach(
         self, path: Path, context: BootstrapContext, start: kept.Start, misfit: str | None = None
     ) -> Session | None:
-        """Attach to a keeper that an earlier provider started.  Return None if it never started a
-        command.
+        """Connect to a node's supervisor that an earlier reconciler started.  Return None if it
+        never started a command.
+
+        If `misfit` is given, the node is reported as failed for that reason.
         """
         if (keeper := kept.reach(path, start)) is None:
             return None
@@ -194,7 +205,9 @@ class Sessions:
                 self._stopping.pop(session, None)
 
     def end_leftover(self, identity: AttemptIdentity, path: Path) -> bool:
-        """Stop a node that has no session in this provider.  Return whether no process is left."""
+        """Stop a node that an earlier reconciler left, and that this provider is not connected to.
+        Return whether no process is left.
+        """
         start = kept.read_start(path)
         if start and start.runs() and (session := self.attach(path, _unheard(identity), start)):
             return self.end(session)
@@ -208,7 +221,7 @@ class Sessions:
             )
 
     def close(self) -> None:
-        """Kill the nodes, unless they may go on unattended."""
+        """Kill all nodes, except those that are allowed to keep running without a reconciler."""
         with self._lock:
             self._closed = True
             sessions, stopping = list(self._latest.values()), self._stopping.copy()
@@ -229,8 +242,8 @@ class Sessions:
             session.leave()
 
     def _add(self, session: Session, spec: Spec | None = None) -> None:
-        """Start reading the session's reports, and send its keeper the hello.  A new keeper also
-        gets `spec`.
+        """Start reading the messages of the session's supervisor, and send it the handshake.  A
+        newly started supervisor first gets the node's configuration, `spec`.
         """
         identity = session.context.identity
         with self._sending if identity in self.jobs else nullcontext():
@@ -243,9 +256,10 @@ class Sessions:
 
 
 def _kind_of(identity: AttemptIdentity, spec: Spec) -> Hashable:
-    """Return the key that tasks must share to reuse one keeper.
+    """Return a key that must be equal for two tasks to run in the same supervisor process, one
+    after the other.
 
-    It includes the secrets, because the keeper's memory may still hold an earlier spec.
+    It includes the task's secrets, because they may remain in that process's memory.
     """
     return group_of(identity.node), tuple(spec["secrets"]), spec["open_files"], inheritance()
 
@@ -282,9 +296,10 @@ def _all_ended(sessions: Sequence[Session], seconds: float) -> bool:
 def local_spec(
     spec: Spec, context: BootstrapContext, path: Path, address: str, *, inherits_all: bool
 ) -> Spec:
-    """Complete the spec for a local node with its folder, inherited variables and swarm.
+    """Complete a local node's spec with its folder, its inherited environment variables, and the
+    server to which it sends heartbeats.
 
-    `path` is the lease's directory, and `address` is where other nodes reach this machine.
+    `path` is the node's directory, and `address` is where other nodes reach this machine.
     """
     identity, ticket = context.identity, context.ticket
     inherited = {name: os.environ[name] for name in INHERITED if name in os.environ}

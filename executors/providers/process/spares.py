@@ -13,8 +13,8 @@ from cluster_reconciler.executors.providers.process.spawning import KeeperProces
 
 WAIT_SECONDS = 1.0
 SPARES_MAX, FILES_FOR_ONE = 64, 128
-"""The limits on idle keepers: at most `SPARES_MAX`, and one for each `FILES_FOR_ONE` of the limit
-on open files, because their descriptors are not budgeted elsewhere.
+"""The limits on idle supervisor processes that wait for reuse: at most `SPARES_MAX`, and at most
+the limit on open files divided by `FILES_FOR_ONE`, since each keeps descriptors open.
 """
 
 
@@ -26,7 +26,9 @@ class _Spare(Struct, frozen=True, eq=False):
 
 
 class Spares:
-    """A thread-safe pool of idle keepers that can be reused for further tasks."""
+    """A thread-safe pool of idle supervisor processes (keepers) that can be reused for further
+    tasks.
+    """
 
     def __init__(self) -> None:
         self._waiting: list[_Spare] = []
@@ -36,20 +38,23 @@ class Spares:
         return bool(self._waiting)
 
     def has_room(self) -> bool:
-        """Return whether the pool can take another keeper."""
+        """Return whether the pool has room for another idle supervisor process."""
         files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         return len(self._waiting) < min(SPARES_MAX, files // FILES_FOR_ONE)
 
     def add(self, keeper: KeeperProcess, kind: Hashable, directory: str) -> None:
-        """Add an idle keeper whose last task had this `kind` and ran in `directory`."""
+        """Add an idle supervisor process to the pool.  Its last task ran in `directory`, and only
+        tasks with an equal `kind` may reuse it.
+        """
         with self._lock:
             self._waiting.append(_Spare(keeper, kind, directory, monotonic()))
 
     def take(self, kind: Hashable) -> KeeperProcess | None:
-        """Remove and return an idle keeper of this kind, or None if there is none.
+        """Remove and return an idle supervisor process for a task of this `kind`, or None if there
+        is none.
 
-        A keeper is skipped while its previous folder still records it.  The next reconciler would
-        otherwise attribute it to that folder, and might stop it.
+        A process is skipped while its previous task's folder still names it.  A later reconciler
+        would take it for that task's process, and might stop it.
         """
         for spare in tuple(self._waiting):
             is_free = spare.kind == kind and not os.path.lexists(f"{spare.directory}/{START_FILE}")

@@ -47,7 +47,9 @@ WRITE_SECONDS = 30.0
 
 
 class Containment(StrEnum):
-    """How the end of all processes of a node is ensured."""
+    """The method that ensures that all processes of a local node end with it: a pid namespace, or a
+    supervisor that adopts orphaned processes.
+    """
 
     NAMESPACE = auto()
     SUBREAPER = auto()
@@ -90,9 +92,10 @@ _connections: WeakSet[socket.socket] = WeakSet()
 
 
 def _close_in_a_fork() -> None:
-    """Close all keeper connections in a forked child of this process.
+    """Close all connections to node supervisors in a forked child of this process.
 
-    Otherwise a keeper without a pidfd would stay alive for as long as that child.
+    A supervisor without a pidfd notices this process's exit only when its connection closes, which
+    the child's copy would prevent.
     """
     for connection in tuple(_connections):
         connection.close()
@@ -102,7 +105,7 @@ os.register_at_fork(after_in_child=_close_in_a_fork)
 
 
 class Process(Protocol):
-    """The part of `subprocess.Popen` that is needed here."""
+    """The subset of `subprocess.Popen` that is needed to watch, reap and kill a process."""
 
     pid: int
 
@@ -117,7 +120,9 @@ class Process(Protocol):
 
 
 _left: set[Process] = set()
-"""Children that have outlived their provider.  They are collected when a later keeper ends."""
+"""The supervisor processes that kept running after their provider was closed.  They are still
+children of this process, so `collect_left` reaps them later.
+"""
 
 
 def collect_left() -> None:
@@ -126,7 +131,7 @@ def collect_left() -> None:
 
 
 class KeeperProcess:
-    """A started keeper, and the connection to it."""
+    """A handle for a local node's supervisor process (keeper), with the connection to it."""
 
     def __init__(
         self,
@@ -136,15 +141,19 @@ class KeeperProcess:
         has_namespace: bool,
     ) -> None:
         self.process = process
-        """The keeper's process, or that of a wrapper which exits together with it."""
+        """The process of the node's supervisor, or of a wrapper that exits together with it."""
         self.connection = connection
         self.owner_pidfd = owner_pidfd
-        """The number under which the keeper has a pidfd of this process."""
+        """The file descriptor number, in the supervisor process, of the pidfd through which it
+        notices this process's exit.  None if it has no such pidfd.
+        """
         self.has_namespace = has_namespace
         self.identity: ProcessIdentity | None = None
-        """The identity of `process`, cached once it has been looked up."""
+        """The boot id, pid and start time of `process`, or None until they have been looked up."""
         self.exited: int | None = None
-        """A pidfd, readable once the process has ended; None if there is none."""
+        """A pidfd that becomes readable when the supervisor process exits, or None if no pidfd is
+        available.
+        """
         with suppress(OSError):
             self.exited = _pidfd(process.pid)
         self._writing = threading.Lock()
@@ -152,7 +161,9 @@ class KeeperProcess:
         connection.settimeout(WRITE_SECONDS)
 
     def write(self, data: bytes) -> None:
-        """Send the data.  If the keeper does not take it, the connection is ended."""
+        """Send data to the node's supervisor.  If that fails or times out, the connection is shut
+        down.
+        """
         with self._writing:
             try:
                 self.connection.sendall(data, socket.MSG_NOSIGNAL)
@@ -160,8 +171,8 @@ class KeeperProcess:
                 self.end()
 
     def end(self) -> None:
-        """Close the sending side of the connection, which leaves the node unattended.  It may be
-        repeated.
+        """Close the sending side of the connection, so that the node's supervisor sees its
+        reconciler as gone.  It is safe to call this twice.
         """
         with suppress(OSError):
             self.connection.shutdown(socket.SHUT_WR)
@@ -174,8 +185,8 @@ class KeeperProcess:
         self.close_pidfd()
 
     def hand_on(self) -> "KeeperProcess":
-        """Return a new handle to this keeper for its next task.  This handle then shows it as
-        exited.
+        """Return a new handle to this supervisor process, for its next task.  The old handle then
+        behaves as if the process had exited.
         """
         with self._writing:
             later, old = copy.copy(self), self.connection
@@ -205,11 +216,11 @@ class KeeperProcess:
 
 
 class Launcher:
-    """Starts keepers.  Safe for threads."""
+    """Starts the supervisor processes (keepers) of local nodes.  It is thread-safe."""
 
     def __init__(self, containment: Containment | None) -> None:
-        """Prepare to start keepers.  A `containment` of None picks the best one that the machine
-        allows.
+        """Prepare to start node supervisors.  `containment` is the method for keeping track of a
+        node's processes, and None picks the best that the machine allows.
 
         Raises ProviderError.
         """
@@ -240,14 +251,18 @@ class Launcher:
         self._may_fork = True
         self._prefix: tuple[str, ...] | None = None
         self._lock = threading.Lock()
-        """The lock that serializes starts, because each briefly needs several extra descriptors."""
+        """The lock that lets only one node start at a time, because each start briefly needs
+        several extra file descriptors.
+        """
 
     def describe(self) -> str:
         """Describe how the processes of nodes are contained on this machine.  Raises OSError."""
         return _described(_prefix_for(self._containment))
 
     def start(self, directory: str) -> KeeperProcess:
-        """Start a keeper, which then waits for its spec.  Raises OSError."""
+        """Start the supervisor process for the node in `directory`.  It then waits to be sent the
+        node's configuration.  Raises OSError.
+        """
         with self._lock:
             if self._prefix is None:
                 self._prefix = _prefix_for(self._containment)
@@ -329,7 +344,9 @@ class Launcher:
         return keeper
 
     def start_exec_process(self, connection: socket.socket) -> subprocess.Popen[bytes]:
-        """Start a Python that waits for the exec program on this socket.  Raises OSError."""
+        """Start a Python process for an `exec` session.  It reads the code to run from
+        `connection`.  Raises OSError.
+        """
         return subprocess.Popen(
             [self._python, *ARGUMENTS[:-1], "visitor"],
             stdin=connection.fileno(),
@@ -344,8 +361,8 @@ class Launcher:
 def _descriptors(
     directory: str, handed_down: ExitStack, on_failure: ExitStack
 ) -> tuple[socket.socket, int, int]:
-    """Open a new keeper's connection and log.  Return our socket, and the two descriptors for the
-    keeper.
+    """Create the socket pair and open the log file for a new node supervisor.  Return this
+    process's socket, and the descriptors of the supervisor's socket and log.
     """
     ours, theirs = socket.socketpair()
     _connections.add(on_failure.enter_context(ours))
@@ -361,7 +378,8 @@ def _own_pidfd(handed_down: ExitStack) -> int | None:
 
 
 def _prefix_for(containment: Containment | None) -> tuple[str, ...]:
-    """Return the command prefix that gives a keeper this containment, or () for no namespace.
+    """Return the `unshare` command prefix that isolates a node as `containment` asks, or () if the
+    node gets no namespace.
 
     A namespace without its own /proc misleads `ps` and psutil, so it is used only on request.
     """

@@ -29,7 +29,9 @@ from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpe
 LINK_BYTES_MIN = 1024 * 1024
 """The size from which a local output is hard-linked instead of copied."""
 LINKED_FILE = "linked.list"
-"""The file that lists the outputs which are hard-linked to fetched files, each ended by a NUL."""
+"""The file that lists which of a node's outputs were fetched as hard links instead of copies.  Each
+path in it ends with a NUL.
+"""
 
 _SHARED = threading.Lock()
 """The lock for writing into a `workdir`, which several nodes may share."""
@@ -47,7 +49,8 @@ class ProcessOptions(Options, frozen=True):
 
 
 class WorkingFolder:
-    """Fills the working folder of one local lease, and fetches its outputs.
+    """Copies code and inputs into a local node's working folder, and fetches its outputs from
+    there.
 
     Methods raise OSError or ProviderError.
     """
@@ -55,7 +58,8 @@ class WorkingFolder:
     def __init__(self, lease: Path, options: ProcessOptions) -> None:
         self._lease, self._copy = str(lease), options.copy
         self.workdir = os.path.expanduser(options.workdir)
-        """The user's folder in which the command runs, or "" if it runs in the lease's own folder.
+        """The user's existing folder in which the command runs, or "" if the node gets a folder of
+        its own.
         """
         self.path = self.workdir or f"{lease}/work"
 
@@ -103,9 +107,10 @@ class WorkingFolder:
         files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
 
     def bring(self, paths: Sequence[str], transfer: Transfer) -> Sequence[str]:
-        """Pass the outputs to `transfer`, and return the patterns that matched nothing.
+        """Pass the node's output files to `transfer`, and return the patterns that matched nothing.
 
-        A large file that would be deleted with the lease is hard-linked instead of copied.
+        A large file is hard-linked instead of copied if the original will be deleted with the
+        node's folder.
         """
         transfer.kept_on = THIS_MACHINE
         return transfer.until_steady(lambda as_it_is: self._copy_out(paths, transfer, as_it_is))
@@ -131,8 +136,8 @@ class WorkingFolder:
     def _untouched(self, paths: Sequence[str], outputs: files.Outputs) -> list[str]:
         """Return the output patterns whose matching files are all older than the command's start.
 
-        Existing shape files may rely on fetching those, so unlike on remote machines they only
-        cause a warning.
+        A remote node's fetch would skip such files.  Local ones are fetched with a warning, because
+        existing configurations may rely on that.
         """
         with suppress(OSError):
             begun = os.stat(f"{self._lease}/{files.BEGUN}").st_mtime_ns
@@ -162,9 +167,10 @@ class WorkingFolder:
         deliver(tree, self._lease, self.path, fingerprint + code.SUFFIX)
 
     def _bring_inputs(self, life: LifeSpec) -> None:
-        """Copy the life's inputs into the folder, except those that are already there.
+        """Copy the command's input files into the working folder, except those that are already
+        there.
 
-        A `workdir` beside the shape file already contains the fetched outputs of other jobs.
+        A node that runs in the user's project folder already has the fetched outputs of other jobs.
         """
         here = os.path.join(self.path, "outputs")
         absent = [
@@ -197,10 +203,10 @@ class WorkingFolder:
         return large
 
     def _unshare(self) -> None:
-        """Replace hard-linked outputs with copies, so that another life cannot change a fetched
-        result.
+        """Replace the output files that were fetched as hard links with copies, so that a rerun of
+        the command cannot change the fetched results.
 
-        A life can follow a fetch if the state file was lost.
+        A command can run again after a fetch if the run's state file was lost.
         """
         if os.path.exists(f"{self._lease}/{LINKED_FILE}"):
             noted, new = Path(self._lease, LINKED_FILE), os.path.join(self._lease, "unshared.new")

@@ -32,7 +32,9 @@ from cluster_reconciler.messages import AttemptIdentity
 
 _STOPPED = "its container has stopped"
 _HARMLESS = re.compile(r"changed as we read it|removed before we read it")
-"""The warnings for which GNU tar exits with 1, but which are normal in a running node."""
+"""The warnings of GNU tar about files that change while they are read.  They make tar exit with 1,
+but are normal when copying from a running node.
+"""
 
 
 class ExecSessions:
@@ -60,8 +62,8 @@ class ExecSessions:
             ) from error
 
     def end(self, identity: AttemptIdentity) -> None:
-        """Cancel the node's copies, which would delay a stop.  The container ends the other
-        sessions.
+        """Cancel the node's `cp` transfers in progress, because they would delay its stop.  Other
+        sessions end with the container's processes.
         """
         for event, other in self._cancelled.copy().items():
             if other == identity:
@@ -177,11 +179,11 @@ class _ExecSession:
         reaper.ask(exec_scripts.UNSTAGE)
 
     def _read_by_engine(self, path: str, shown: str) -> None:
-        """Send `path` through the engine's archive API, for a container that has stopped or lacks
-        tar.
+        """Send the files at `path` to the client through the engine's archive API, for a container
+        that has stopped or lacks tar.
 
-        The engine answers nothing else about the container meanwhile, so a stalled client times
-        out.
+        That blocks all other requests about the container, so a stalled client is disconnected
+        after a timeout.
         """
         self._client.connection.settimeout(ANSWER_S)
         info = self._disk.stat(path)
@@ -242,8 +244,8 @@ def _cause(stderr: str, code: int) -> str:
 
 
 def _first_of(pieces: Iterator[bytes]) -> tuple[tarfile.TarInfo, Iterator[bytes]]:
-    """Return the first member of a tar stream, and the still complete stream.  Raises
-    ProviderError.
+    """Peek at the first member of a tar stream.  Return it, and an iterator over the whole stream
+    from its beginning.  Raises ProviderError.
     """
     seen: list[bytes] = []
 

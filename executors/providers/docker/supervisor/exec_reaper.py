@@ -35,13 +35,13 @@ from cluster_reconciler.executors.providers.docker.scripts import node as node_s
 from cluster_reconciler.executors.providers.docker.supervisor.shell import Shell
 
 ASK_S = 0.5
-"""How often the reaper is asked whether the job still runs."""
+"""The seconds between checks whether an `exec` command in a container is still running."""
 STDERR_BYTES_MAX = 4096
 REST_BYTES_MAX = 16 * 1024 * 1024
-"""How much output of a finished command is buffered for a slow client.
+"""The maximum bytes of a finished `exec` command's output that are buffered for a slow client.
 
-The engine drops output that is not read soon after the exit.  This size exceeds all buffers on the
-way.
+The engine drops output that is not read soon after the exit.  This size is enough for all output
+that can still be in transit.
 """
 _LATER = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
 
@@ -66,8 +66,10 @@ class Exec:
                 self._early = response.fp.read1(DATA_BYTES_MAX)  # It came with the headers.
 
     def output(self) -> Iterator[tuple[Kind, bytes]]:
-        """Yield the program's output with its frame type, and an empty piece after each short
-        silence.
+        """Yield the program's output in chunks, each marked as stdout (DATA) or STDERR.
+
+        While the program is silent, empty chunks are yielded so that the caller can do periodic
+        work.
         """
         frames = Frames()
         data = self._early or self._receive()
@@ -131,9 +133,11 @@ class Reaper:
     """
 
     def __init__(self, disk: Disk, client: Client, stack: ExitStack) -> None:
-        """Start the reaper shell in the container.  Closing the exit stack hangs up the job."""
+        """Start the shell in the container that cleans up after the `exec` command.  Closing
+        `stack` ends that shell, which then signals the command to stop.
+        """
         self.has_sent = False
-        """Whether the job has printed something for the client."""
+        """Whether the `exec` command has produced any output for the client."""
         self._disk, self._client, self._stack = disk, client, stack
         self._key, self._asking = secrets.token_hex(8), threading.Lock()
         self._has_left = False
@@ -149,7 +153,9 @@ class Reaper:
             raise ProviderError("its command is just being stopped", advice="try again") from None
 
     def ask(self, code: str) -> str:
-        """Run code in the reaper shell and return its answer.  Any thread may call this."""
+        """Run `code` in the session's cleanup shell, and return its answer.  Any thread may call
+        this.
+        """
         with self._asking:
             with suppress(ConnectionError):
                 if not self._has_left and (answer := self._shell.ask(code)) != exec_scripts.LEAVES:

@@ -26,11 +26,15 @@ class Probe:
         self._is_over, self._has_answer = False, threading.Event()
         self._fault: str | None = "the check has failed"
         self._broken: str | None = None
-        """Why an exec session has failed.  The request itself sees only a closed connection."""
+        """The error of the exec session that carries the HTTP request into the container, if any.
+        It says more than the HTTP client's error, which is only a closed connection.
+        """
 
     def fault(self, shell: Shell, seconds: float) -> str | None:
-        """Run the check, and return why it failed, or None if it passed.  Raises OSError if the
-        shell ends.
+        """Run the HTTP check, and return why it failed, or None if it passed.
+
+        Heartbeats go to the container through `shell` meanwhile.  Raises OSError if that shell
+        ends.
         """
         end = monotonic() + seconds
         try:

@@ -19,7 +19,7 @@ from cluster_reconciler.messages import EndCause, LifeEnd
 from cluster_reconciler.messages.lives import ANY_LIFE
 
 LOG_S = 0.5
-"""How long to wait for the last lines of a life to reach the engine's log."""
+"""The seconds to wait for an ended command's last lines to appear in the container's log."""
 
 _NOT_BEGUN = {
     lives.NO_SLEEP: CAUSES["no-sleep"],
@@ -28,9 +28,11 @@ _NOT_BEGUN = {
 
 
 class LifeSession:
-    """Starts or attaches to one life in a container, and reports how it ends.
+    """Starts or attaches to one execution of a command in a reusable container, and reports its
+    end.
 
-    It runs in the container's thread.  A stop calls `let_go`, `finish` and `end_in` from outside.
+    It runs in the thread that watches the container.  A thread that stops the node may also call
+    `let_go`, `finish` and `end_in`.
     """
 
     def __init__(self, session: Session) -> None:
@@ -41,7 +43,7 @@ class LifeSession:
 
     @property
     def is_over(self) -> bool:
-        """Return whether the life has ended or has been asked to stop."""
+        """Return whether the command has ended or has been asked to stop."""
         return self.session.end is not None or self.session.asked_to_end
 
     def let_go(self) -> None:
@@ -49,8 +51,9 @@ class LifeSession:
         self.session.asked_to_end = self.session.uploader.is_cancelled = True
 
     def live(self, shell: Shell) -> None:
-        """Start the life if necessary, and supervise it.  Raises OSError when the shell ends with
-        the life.
+        """Start the command unless it is already running, and supervise it.
+
+        The command's end also ends `shell`, which raises OSError.
         """
         if not self._begin(shell):
             return
@@ -60,7 +63,9 @@ class LifeSession:
             shell.wait(1)
 
     def _begin(self, shell: Shell) -> bool:
-        """Start the life unless it has already begun, and return whether it is running now."""
+        """Start the command unless it has already been started, and return whether it is running
+        now.
+        """
         since, is_given = monotonic(), False
         while not self.is_over:
             stage, fence, line = (shell.ask(lives.STATE) + " ").split(" ", 2)
@@ -91,15 +96,19 @@ class LifeSession:
         return self._number <= (latest.number if latest else ANY_LIFE)
 
     def _find_output(self) -> None:
-        """Find where this life begins in the engine's log, which has the lines of all lives."""
+        """Make the log reader begin at this start of the command, because the container's log also
+        has the output of earlier starts.
+        """
         if not self._has_output and (began := self._disk.note("began")):
             self._output.start_at(began.changed)
             self._has_output = True
 
     def conclude(self, container: Json | None, *, is_idle: bool = False) -> None:
-        """Report the life's end, if it has ended.
+        """Report to the reconciler how the command ended, if it has.
 
-        The caller must have read the container's details and `is_idle` before this call.
+        `container` has the container's details, and `is_idle` says that no command was running in
+        it.  Both must be read before this call, so that the end recorded in the container is at
+        least as recent.
         """
         if container is None or container["State"]["Status"] == "removing":
             self.session.fail("its container was removed")
@@ -132,14 +141,14 @@ class LifeSession:
                 self._output.finish()
 
     def finish(self) -> None:
-        """Forward the rest of the life's output, unless that was already done."""
+        """Forward the rest of the command's output, unless that was already done."""
         if self._has_output:
             self._has_output = False
             self._output.finish()
 
     def end_in(self, latest: ContainerLife, container: Json, late: float = 0.0) -> LifeEnd:
-        """Convert the life's record to a `LifeEnd`, with a reason that uses this session's spec and
-        output.
+        """Convert the container's record of how the command ended to a `LifeEnd`.  For an exit or a
+        timeout, the reason is explained with the help of the command's last output.
         """
         end, session = latest.as_end(late), self.session
         if end.cause is EndCause.TIME_LIMIT:

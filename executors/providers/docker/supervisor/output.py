@@ -45,25 +45,29 @@ from cluster_reconciler.executors.providers.docker.scripts.first_process import 
 from cluster_reconciler.executors.providers.docker.supervisor.record import CAUSES
 
 FOLLOWED_COST, BURST_COST = 256 * 1024, 16 * 1024 * 1024
-"""The burst allowances for following the log live, and for catching up on it in bulk.  Following
-handles each line alone, so most of a burst is left to the cheaper catch-ups.
+"""The burst sizes, in bytes, of the rate limits for streaming a container's log and for reading it
+in batches.  Streaming takes more CPU time per line, so its burst is smaller.
 """
 COUNTED_COST = 16
-"""The rate limit's charge for each line that a catch-up reads, on top of that for forwarding it."""
+"""The bytes that the log's rate limit charges for each line that a batch read scans.  Lines that
+are also forwarded are charged again for that.
+"""
 TAIL, TAIL_AT_TAKEOVER = 2000, 100
-"""How many lines are read from the end of the log if the previous position is lost: normally, and
-after a takeover.
+"""The number of lines to read from the end of a container's log when reading cannot continue where
+it stopped.  `TAIL_AT_TAKEOVER` applies if this process has read nothing yet.
 """
 PAUSE_MIN_S, PAUSE_MAX_S = 0.2, 5.0
-"""The bounds of the pause between reads of the log.  If the rate limit would need a longer pause,
-only the tail is read.
+"""The shortest and longest pause between reads of a container's log.  If the rate limit would need
+a longer pause, the reader skips to the log's last lines.
 """
 FIRST_LINE_S = 0.25
-"""The time after a container's start within which a line is assumed to be the first of its log."""
+"""The tolerance for detecting a truncated container log.  The log counts as complete if its oldest
+line is from within this many seconds of the container's start.
+"""
 
 _TURN = threading.Lock()
-"""The lock with which nodes forward output one piece at a time.  Threads that compete for each line
-are several times slower.
+"""The lock that lets only one container's thread forward log lines at a time.  That is several
+times faster than threads that compete for each line.
 """
 _STREAMS = {1: Stream.STDOUT, 2: Stream.STDERR}
 _WORDS = rb"(verifying|running|killed|out-of-memory|shm-full|before-stop \w+|ended (\S+) (\d+))\n"
@@ -78,24 +82,32 @@ class Output:
     ) -> None:
         self._engine, self._container, self._context = engine, container["Id"], context
         self._since = _start_of(container["State"])
-        """The time from which the log is read.  Older lines belong to an earlier session, or were
-        skipped.
+        """The time from which the container's log is read.  Older lines belong to an earlier start
+        of the command, or were skipped.
         """
         self._awaited = spec["ready"]["output"].encode() if spec["ready"] else b""
         self._before_stop_s = spec["before_stop"]["seconds"] if "before_stop" in spec else 0.0
         self.has_printed = not self._awaited
-        """Whether the text of `ready.output` was seen."""
+        """Whether the command has printed the text that its readiness check (`ready.output`) waits
+        for.  It is true if there is no such check.
+        """
         self.end: tuple[str, int] | None = None
-        """The stage or cause of the command's end and its exit code, once the log has shown them.
+        """How the command ended according to the log, or None so far.  The pair has a word (the
+        stage in which it exited, or why it was stopped) and the exit code.
         """
         self.ran: float | None = None
-        """For how long the command ran, by the log's clock.  Set with `end`."""
+        """The seconds for which the command ran, from the log's timestamps, or None until it has
+        ended.
+        """
         self.has_ended = threading.Event()
         self.was_killed = False
         self.lacked_memory = False
-        """Whether a process of the job was killed for memory.  Set before `end`."""
+        """Whether the kernel killed one of the command's processes for lack of memory.  The value
+        is final once `end` is set.
+        """
         self.filled_shm = False
-        """Whether /dev/shm was full when the job failed.  Set before `end`."""
+        """Whether /dev/shm was full when the command failed.  The value is final once `end` is set.
+        """
         self.numbers: Counter[Stream] = Counter()
         self.last: dict[Stream, deque[str]] = {
             stream: deque(maxlen=LAST_LINES) for stream in Stream
@@ -105,15 +117,15 @@ class Output:
         for stream, lines in self._lines.items():
             lines.whole.append(partial(self._keep, stream))
         self._read_to = dict.fromkeys(Stream, (b"", 0))
-        """For each stream, the timestamp of the last frame read, and how many frames had that
-        timestamp.
+        """The read position in the log for stdout and stderr: the timestamp of the last entry read,
+        and how many entries with that timestamp were read.
         """
         self._started = _seconds(container["State"]["StartedAt"])
         self._command_began = self._started
         self._recent, self._position = RecentOutput(), 0
         self._allowance, self._catch_ups = Allowance(FOLLOWED_COST), Allowance(BURST_COST)
         self._whole = SPOOL_COST if "life" in spec and spec["life"]["may_end"] else 0
-        """How much more of a job's output is forwarded before the rate limit applies."""
+        """The remaining bytes of a job's output that are forwarded without a rate limit."""
         self._is_behind = False
         self._connection: Connection | None = None
         self._stop, self._finishing = threading.Event(), threading.Lock()
@@ -294,10 +306,10 @@ class Output:
         self._recent.add(stream, lines)
 
     def _pass_on_if_allowed(self) -> bool:
-        """Forward the new lines if the rate limit allows, and return whether it did.
+        """Forward the new log lines if the rate limit allows, and return whether it did.
 
-        The limit uses the log's timestamps, so that a burst counts as one even if it is read
-        slowly.
+        The rate is measured by the log's timestamps, so it reflects how fast the lines were
+        printed, not how fast they are read.
         """
         latest = self._latest()
         now = _seconds(latest.decode()) if latest else 0.0
@@ -306,7 +318,9 @@ class Output:
         return is_allowed
 
     def _pass_on(self) -> int:
-        """Report the new lines, and return their cost."""
+        """Forward the new log lines to the reconciler, and return their size as the rate limit
+        counts it.
+        """
         cost = 0
         while piece := self._recent.next_piece(self._position):
             stream, text = Stream(piece.stream), piece.text
@@ -350,10 +364,10 @@ def _seconds(stamp: str) -> float:
 
 
 def _start_of(state: Json) -> float:
-    """Return the time from which to read the log: the start time of a restarted container, or else
-    0.
+    """Return the time from which to read a container's log: its latest start if it was restarted,
+    and otherwise 0.
 
-    A container's first lines may be older than its reported start.
+    The first start time is not used, because the first lines may have earlier timestamps.
     """
     started = _seconds(state["StartedAt"])
     return started if 0 < _seconds(state["FinishedAt"]) < started and state["Running"] else 0.0

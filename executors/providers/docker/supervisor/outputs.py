@@ -28,8 +28,8 @@ from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, N
 
 LISTING_S = 5.0
 SINGLY_MAX = 32
-"""The most matches in one folder that are requested one by one.  Requests are slow, so with more
-the whole folder is read and filtered.
+"""The maximum number of output files in one folder that are downloaded from a container one by one.
+Each request is slow, so above this the whole folder is read and filtered.
 """
 LINK_MODE = 1 << 27
 """The bit that marks a symbolic link in the file modes of Go, which the engine reports."""
@@ -76,10 +76,10 @@ class Outputs:
         folder: str,
         find: Callable[[], Disk | None],
     ) -> FetchAnswer:
-        """Start or continue fetching the attempt's outputs, and return the progress or result.
+        """Start or continue fetching the node's outputs, and return the progress or result.
 
-        `find` is called only when a fetch begins, because an engine answers nothing about a
-        container while it sends files from it.
+        `find` looks up the container.  It is called only when a fetch begins, because the engine
+        blocks such requests while it sends the container's files.
         """
         self.missing[identity] = None
         if (disk := self._disks.pop(identity, None) or find()) is None:
@@ -108,8 +108,8 @@ class Outputs:
         self._disks.pop(identity, None)
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Discard the attempt's fetch state, because its container is gone or is starting another
-        life.
+        """Cancel and forget the fetch of the node's outputs, because its container is gone or its
+        command is starting again.
         """
         self.cancel(identity)
         self.missing.pop(identity, None)
@@ -123,11 +123,15 @@ class _Part(Struct, frozen=True):
     """A file or folder that is fetched with one request to the engine."""
 
     name: str
-    """The part's path relative to the working folder."""
+    """The path of the file or folder to fetch, relative to the working folder."""
     source: str
-    """The part's absolute path in the container.  Behind a link, it need not end in `name`."""
+    """The absolute path in the container from which the file or folder is read.  It may not end in
+    `name` if symbolic links were followed.
+    """
     above: tuple[str, ...]
-    """The folders of the links that were followed to get here, for detecting cycles."""
+    """The folders that contain the symbolic links followed to reach this path.  They are used to
+    detect cycles.
+    """
     is_filtered: bool = False
 
 
@@ -252,17 +256,19 @@ class Fetch:
 
 
 def declares_nothing(disk: Disk) -> bool:
-    """Return whether the container ran a job with no `outputs` but a summary.  Raises
-    ProviderError.
+    """Return whether the container ran a job that declares no output files, apart from an optional
+    summary file.  Raises ProviderError.
     """
     note = disk.note("owed")
     return note is not None and note.data.startswith((b"job", b"sum"))
 
 
 def _is_summary(disk: Disk, path: str) -> bool:
-    """Return whether a job's only output path is its summary.
+    """Return whether `path`, the only path that is fetched from the job, is its summary file rather
+    than a declared output.
 
-    The job may have started with other outputs, which the user has since removed from the shape.
+    This also holds if the job started with other outputs, which the user has since removed from the
+    configuration.
     """
     if declares_nothing(disk):
         return True

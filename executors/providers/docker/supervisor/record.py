@@ -15,7 +15,9 @@ CAUSES = {
     "raise lost_after",
     "no-sleep": "the image has no `sleep`; use one that has it",
 }
-"""The message for each cause for which a first process stops its own container."""
+"""The user-facing message for each reason for which a container's entrypoint script stops the
+container.
+"""
 
 _ENDS = {
     "": (EndCause.LOST, "its container was killed, or its engine has restarted"),
@@ -33,30 +35,36 @@ _EXITS = {
 
 
 class ContainerLife(Struct, frozen=True):
-    """The record of a container's latest life, parsed from the line that its first process
-    writes."""
+    """The record of the latest start of a command in a container, as its entrypoint script writes
+    it.
+    """
 
     number: int
     digest: str
     stop_time: float
     end: str
-    """The stage in which the command exited, or why it was stopped, or "" if no end is recorded."""
+    """A word for how the command ended: the stage in which it exited, such as "running", or why it
+    was stopped, such as "time-limit".  It is "" if no end is recorded.
+    """
     code: int
     ran: float | None
     reason: str
-    """The reason that the provider gave if it ended the life, and otherwise ""."""
+    """The explanation that the provider gave when it stopped the command, or "" if it gave none."""
     age: float = 0.0
     """The seconds since the record was written."""
 
     @property
     def is_exit(self) -> bool:
-        """Return whether the command or one of its preparations exited by itself."""
+        """Return whether the command, or a check that runs before it, exited without
+        being stopped.
+        """
         return self.end not in _ENDS
 
     def as_end(self, late: float = 0.0) -> LifeEnd:
-        """Convert the record, which was read `late` seconds ago, to a `LifeEnd`.
+        """Return how the command ended, as a `LifeEnd`.  `late` is the seconds since this record
+        was read.
 
-        Call this only if `end` is set or no process of the life is left.
+        Call this only if `end` is set or none of the command's processes is left.
         """
         code = None
         if self.end == "running":
@@ -74,7 +82,9 @@ class ContainerLife(Struct, frozen=True):
 
 
 def parse(line: str, age: float = 0.0) -> ContainerLife | None:
-    """Parse the line of a life record, or return None if no life has begun."""
+    """Parse the line in which a container records its latest command's start and end.  Return None
+    if no command has started.
+    """
     try:
         number, digest, grace, end, code, ran, *reason = line.strip().split(" ", 6)
         seconds = int(ran) / 100 if int(ran) >= 0 else None
@@ -87,8 +97,8 @@ def parse(line: str, age: float = 0.0) -> ContainerLife | None:
 
 
 def read(disk: Disk) -> ContainerLife | None:
-    """Read the record of the container's latest life, even if it has stopped.  Raises
-    ProviderError.
+    """Read the record of the latest command in the container, or return None if none has started.
+    This also works on a stopped container.  Raises ProviderError.
     """
     if (note := disk.note("life")) is None:
         return None

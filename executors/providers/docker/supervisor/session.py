@@ -48,15 +48,15 @@ _LACKS_SHM = re.compile(
     r"(?i)bus error|sigbus|creating shared memory segment"
     r"|^(?=.*no space left).*(?:/dev/shm|</torch_)"
 )
-"""Matches the errors of PyTorch and NCCL when /dev/shm is too small.  They delete their segments,
-so it is no longer full afterwards.
+"""A pattern for the errors that PyTorch and NCCL print when /dev/shm is too small.  Checking the
+free space afterwards would miss that, because they delete their files there.
 """
 
 
 class Session(Reporter):
-    """Starts a node's command in its container, checks its readiness, and explains its end.
+    """Starts a node's command in its container, checks its readiness, and explains why it ended.
 
-    It runs in the container's thread.  Any thread may call `repeat`.
+    It runs in the thread that watches the container.  Only `repeat` may be called from any thread.
     """
 
     def __init__(
@@ -73,10 +73,10 @@ class Session(Reporter):
         """The image's entrypoint if the node's command replaces it, and otherwise empty."""
 
     def run(self, shell: Shell) -> str:
-        """Upload the files, start the command and supervise it.  Return why the node has to be
-        stopped.
+        """Upload the files, start the command and supervise it.  Return only if something fails,
+        with the reason for stopping the node.
 
-        Raises OSError when the shell ends.
+        Raises OSError when the connection to `shell` ends, as it does when the command exits.
         """
         if self.uploader.is_wanted and shell.ask(node_scripts.STAGE) == "idle":
             if fault := self.uploader.bring(shell, self.copying):
@@ -315,8 +315,8 @@ def _memory_advice(container: Json) -> str:
 
 
 def _image_advice(replaced: Iterable[str], code: int, ran: float, lines: Iterable[str]) -> str:
-    """Return a hint if a command failed at once because it needs process 1 or the image's
-    entrypoint.
+    """Return a hint for a command that failed at once, apparently because it must run as process 1
+    or needs the image's entrypoint.  Otherwise return "".
 
     `replaced` is the entrypoint that the group's command has replaced, if any.
     """

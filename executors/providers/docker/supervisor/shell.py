@@ -21,8 +21,8 @@ class Shell:
     def __init__(
         self, connection: Connection, exec_id: str, beat: Callable[[], str], every: float
     ) -> None:
-        """Start the shell.  The heartbeat code from `beat` is run at intervals of at most `every`
-        seconds.
+        """Start the shell in the container.  `beat` returns shell code for a heartbeat, which is
+        sent at least once in `every` seconds.
 
         Raises the errors of `api.send`.
         """
@@ -36,7 +36,9 @@ class Shell:
         self.ask(node_scripts.SECOND_SHELL)
 
     def ask(self, code: str = "") -> str:
-        """Run a short piece of shell code, and return the value that it leaves in `cr_answer`."""
+        """Run a short piece of shell code in the container, and return the value that it assigns to
+        the shell variable `cr_answer`.
+        """
         self._asked_at = monotonic()
         self._socket.settimeout(ANSWER_S)
         self._socket.sendall(os.fsencode(node_scripts.question(f"{self._beat()}\n{code}")))

@@ -34,15 +34,17 @@ from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpe
 NOTE = "supplied"
 PATHS_AT_ONCE, REPORT_S = 500, 0.5
 RECENT_S = 2
-"""The age below which a file is never assumed to be unchanged later, because a container reports
-mtimes only in whole seconds.
+"""The minimum age in seconds that a file must have at its upload for the next upload to skip it as
+unchanged.  A container reports mtimes only in whole seconds, which could hide a change.
 """
 
 T = TypeVar("T")
 
 
 class Uploader:
-    """Uploads the code and inputs that one session needs.  It runs in the container's thread."""
+    """Uploads a node's code and input files into its container before the command starts.  It runs
+    in the thread that watches the container.
+    """
 
     def __init__(
         self, disk: Disk, start: BootstrapSessionSpec, waits: Callable[[Wait | None], None]
@@ -155,9 +157,11 @@ class Uploader:
                     raise ProviderError(cause, advice="keep one of them, or move the mount")
 
     def _put(self, kind: str, name: str, tree: Tree) -> None:
-        """Upload the tree's changed files, and delete those that it no longer has.
+        """Upload the changed files of `tree` to the container, and delete those that only the
+        previous upload had.
 
-        The container's record stays correct at each step, so an interrupted upload can be repeated.
+        The container's list of uploaded files stays correct at each step, so an interrupted upload
+        can be repeated.
         """
         mounts, previous = self._disk.mounts_in_folder(), self._has.get(kind, {})
         entries = [item for item in tree.entries if not any(_is_in(item.path, m) for m in mounts)]
@@ -255,9 +259,10 @@ class Uploader:
 
 
 def uploaded(disk: Disk) -> Json:
-    """Read the container's record of its uploads.
+    """Read the container's record of what has been uploaded to it.
 
-    For "code" and "inputs", it has the `name` of the latest complete tree, `paths` and `files`.
+    For each of "code" and "inputs", it has the version of the last complete upload (`name`), the
+    uploaded `paths`, and a hash of each file's metadata (`files`).
     """
     if note := disk.note(NOTE):
         with suppress(ValueError, TypeError):

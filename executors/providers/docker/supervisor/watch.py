@@ -24,13 +24,15 @@ from cluster_reconciler.executors.providers.docker.supervisor.shell import Shell
 BEAT_S = 5.0
 RETRY_S = 1.0
 RETRY_MIN_S = 0.1
-"""The shortest pause before reconnecting to a container.  Its shell ends with each life, and the
-next life needs a new one soon.
+"""The shortest pause before reconnecting to a container, in seconds.  It is short because the
+connection closes whenever the command ends, and a restart needs a new one.
 """
 
 
 class Contact:
-    """The connection to a container's shell, and the session that it serves."""
+    """Maintains the connection to a helper shell in a container, through which the node's command
+    is started and supervised.
+    """
 
     def __init__(
         self,
@@ -40,12 +42,14 @@ class Contact:
         alone_max: float,
         waits: Callable[[Wait | None], None],
     ) -> None:
-        """Prepare the contact.  The container stops itself after `alone_max` seconds without a
-        heartbeat.
+        """Prepare to connect to the container that `details` describes.  The container stops itself
+        after `alone_max` seconds without a heartbeat.
         """
         self.container: str = details["Id"]
         self.details = details
-        """The container's details at the time when the watch began."""
+        """The engine's description of the container from when its supervision began.  It is not
+        updated.
+        """
         self.session: Session | None = None
         self.engine, self.waits = engine, waits
         self.every = min(BEAT_S, lost_after / 4)
@@ -106,8 +110,8 @@ class Contact:
         return node_scripts.beat(secrets.token_hex(4), math.ceil(self.alone_max), stop_time)
 
     def silence(self, details: Json, fault: str) -> End | None:
-        """Record that the container does not answer, and return an `End` once that lasts
-        `lost_after`.
+        """Record that the container does not answer.  Once that has lasted for the timeout
+        `lost_after`, return an `End` that declares the node lost.
         """
         if self.silent_since is None:
             self.silent_since = monotonic()
@@ -162,7 +166,9 @@ class NodeWatch:
         return End(contact.session.run(shell)) if contact.session else None
 
     def _look(self, fault: str) -> End | None:
-        """Find out why the shell is gone."""
+        """Find out why the connection to the container's shell broke with the error `fault`.
+        Return why the node has ended, or None if it may still be running.
+        """
         contact = self.contact
         if (session := contact.session) is None:
             return None
@@ -190,20 +196,22 @@ class LifeWatch:
         self.thread.start()
 
     def begin(self, session: Session) -> None:
-        """Start the session's life or attach to it, and stop supervising any earlier life."""
+        """Start the session's command or attach to it, and stop supervising any earlier command in
+        this container.
+        """
         self.let_go()
         self.contact.session, self.life = session, LifeSession(session)
         self.contact.wake.set()
 
     def let_go(self) -> None:
-        """Stop supervising the current life: cancel its upload, start and checks."""
+        """Stop supervising the container's current command: cancel its upload, start and checks."""
         if life := self.life:
             life.let_go()
             if self._served is life:
                 self.contact.cut()
 
     def finish(self) -> None:
-        """Forward the rest of the current life's output."""
+        """Forward the rest of the current command's output to the reconciler."""
         if life := self.life:
             life.finish()
 

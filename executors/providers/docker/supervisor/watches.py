@@ -39,7 +39,9 @@ from cluster_reconciler.messages import AttemptIdentity
 
 CLOSE_S = 1.5
 OVERDUE_S = 2.0
-"""How long after the stop time a container is killed, if its first process has not enforced it."""
+"""The extra seconds, after a node's grace period for stopping, before its whole container is
+killed.  The container's entrypoint has normally killed the command by then.
+"""
 KILL_S = 10.0
 
 
@@ -66,8 +68,8 @@ class Watches:
         return identity in self._watches
 
     def watch(self, identity: AttemptIdentity, container: Json) -> Watch:
-        """Return the container's watch, and start one if it has none.  Raises NoAnswer after
-        `close`.
+        """Start supervising the container unless that has begun, and return the object that does
+        it.  Raises NoAnswer after `close`.
         """
 
         def waits(wait: Wait | None) -> None:
@@ -103,17 +105,23 @@ class Watches:
             self._guard.release(contact.container)
 
     def session(self, identity: AttemptIdentity) -> Session | None:
-        """Return the latest session that this process has begun for the attempt, if any."""
+        """Return the object that supervises the node's latest command, or None if this process has
+        neither started nor attached to one.
+        """
         watch = self._watches.get(identity)
         return watch.contact.session if watch else None
 
     def life(self, identity: AttemptIdentity) -> LifeSession | None:
-        """Return the attempt's latest `LifeSession`, if its container is kept between commands."""
+        """Return the object that supervises the latest command in the node's reusable container.
+        Return None if there is none, or the container is not reusable.
+        """
         watch = self._watches.get(identity)
         return watch.life if isinstance(watch, LifeWatch) else None
 
     def containers(self, identities: Iterable[AttemptIdentity]) -> dict[AttemptIdentity, Json]:
-        """Return the container details of those attempts that are being watched."""
+        """Return the engine's description of each node's container, omitting nodes that are not
+        supervised.
+        """
         return {
             identity: watch.contact.details
             for identity in identities
@@ -121,7 +129,9 @@ class Watches:
         }
 
     def describe(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Return the node's image id for display, and its code fingerprint if it has no lives."""
+        """Return the node's image id for display.  For a container that ends with its command, also
+        return the fingerprint of the uploaded code.
+        """
         if (watch := self._watches.get(identity)) is None:
             return {}
         session = watch.contact.session
@@ -131,14 +141,14 @@ class Watches:
         return described
 
     def let_go(self, identity: AttemptIdentity) -> None:
-        """Stop supervising the attempt's current life: cancel its upload, start and checks."""
+        """Stop supervising the node's current command: cancel its upload, start and checks."""
         watch = self._watches.get(identity)
         if isinstance(watch, LifeWatch):
             watch.let_go()
 
     def halt(self, identity: AttemptIdentity, disk: Disk, fence: int) -> None:
-        """Stop the current life, wait for its processes, and block the start of all lives up to
-        `fence`.
+        """Stop the container's current command, and wait for its processes to exit.  Starts of the
+        command up to the number `fence` are refused from now on.
         """
 
         def is_idle() -> bool:
@@ -164,7 +174,7 @@ class Watches:
             _warn_if_killed(life.session)
 
     def stop(self, identity: AttemptIdentity, name: str) -> None:
-        """End the attempt's watch, and stop the container called `name`."""
+        """Stop supervising the node, and stop its container, which is called `name`."""
         watch, session = self._watches.get(identity), self.session(identity)
         if watch:
             watch.contact.stop()
@@ -193,7 +203,8 @@ class Watches:
         is_idle: Callable[[], bool],
         stop_time: Callable[[], float],
     ) -> bool:
-        """Poll `is_idle` until it is true, and kill the container if its stop time passes first.
+        """Poll `is_idle` until it is true, and kill the container if the grace period that
+        `stop_time` returns passes first.
 
         Returns False if the container has stopped.  Raises ProviderError.
         """
@@ -219,11 +230,11 @@ class Watches:
         return True
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Discard the attempt's watch.  Call this after `stop`."""
+        """Remove the node from the set of supervised containers.  Call this after `stop`."""
         self._watches.pop(identity, None)
 
     def close(self) -> None:
-        """End all watches.  Without `unattended`, their containers are killed."""
+        """Stop supervising all containers, and kill those that may not run without a reconciler."""
         with self._lock:
             self._closed = True
         for watch in self._watches.copy().values():
@@ -231,7 +242,9 @@ class Watches:
         self._guard.close(CLOSE_S)
 
     def join(self, end: float) -> None:
-        """Wait for the watch and output threads until the time `end`.  Call this after `close`."""
+        """Wait, at most until the time `end`, for the threads that supervise containers and read
+        their logs.  Call this after `close`.
+        """
         watches = self._watches.copy().values()
         for watch in watches:
             watch.thread.join(max(0.0, end - monotonic()))
