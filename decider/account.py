@@ -26,7 +26,7 @@ def hours_between(start: datetime, end: datetime) -> float:
 
 
 class Quote(Struct, frozen=True, gc=False):
-    """The hourly price of the machine that an attempt would get."""
+    """A provider's hourly price for the machine that a node would rent next."""
 
     price: float
     until: datetime
@@ -34,7 +34,9 @@ class Quote(Struct, frozen=True, gc=False):
 
 
 class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
-    """The costs of a machine that exists or may exist."""
+    """The running cost of one rented machine, in US dollars.  A machine whose creation is not
+    confirmed yet has a bill too.
+    """
 
     price: float
     """The hourly price of the running machine, which counts against the budget's `per_hour`."""
@@ -42,12 +44,12 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     """The machine's current hourly cost, which is lower than `price` while it is stopped."""
     since: datetime
     before: float = 0.0
-    """The machine's total cost up to the time `since`."""
+    """What the machine had cost in total, in dollars, at the time stored in `since`."""
     is_certain: bool = False
-    """Whether the machine is known to exist.
+    """Whether the billed machine is known to exist.
 
-    This is False while the create is in flight or its outcome is unknown.  If the create turns out
-    to have made nothing, the bill is dropped.
+    This is False while the request to create it is running or has an unknown outcome.  If that
+    request turns out to have created nothing, the bill is dropped.
     """
     fetch_s: int = 0
     """The estimated number of seconds needed to fetch the machine's outputs."""
@@ -68,7 +70,8 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     def at_rate(self, rate: float, now: datetime, unseen: timedelta = timedelta(0)) -> "Bill":
         """Return the bill with a new hourly rate from `now` on.
 
-        `unseen` is additional time in which the machine was not observed.  It costs the full price.
+        `unseen` is a past period in which nobody observed the machine.  It is added to the bill at
+        the full hourly price.
         """
         before = self.cost(now) + self.price * (unseen / HOUR)
         return replace(self, price=max(self.price, rate), rate=rate, since=now, before=before)
@@ -76,10 +79,11 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     def after_absence(
         self, now: datetime, lasts: timedelta | None, then: float = 0.0, *, keeps_rate: bool = False
     ) -> "Bill":
-        """Return the bill with a charge for the time in which no reconciler was running.
+        """Return the bill with a charge for the time from `self.since` to `now`, in which no
+        reconciler was running.
 
-        That time began at `since`.  If `lasts` is given, the machine ended or stopped within that
-        duration, and has cost `then` per hour afterwards.
+        If `lasts` is given, the machine can have run for at most that long, and the remaining time
+        is charged at `then` dollars per hour.
         """
         away = hours_between(self.since, now)
         hours = away if lasts is None else min(away, lasts / HOUR)
@@ -114,19 +118,24 @@ class Account(Struct, frozen=True, gc=False):
     """The costs of the machines that still exist, as of the time `at`."""
     at: datetime | None = None
     rate: int = 0
-    """The sum of the current hourly rates.  Like `prices`, it is in millionths of a dollar."""
+    """What all machines together cost per hour now, in millionths of a dollar."""
     prices: int = 0
     groups: dict[NodeGroupId, Share] = {}
     stop: Stop | None = None
     used_up: float = 0.0
-    """The budget `total` that has stopped the run, possibly under an earlier reconciler.
+    """The spending limit (`total`) at which the budget has stopped this run, or 0 if it has not.
 
-    The run can continue only with a higher total.
+    The run can continue only with a higher limit, even under a new reconciler.
     """
     fetch_s: int = 0
-    """The seconds needed to fetch all outputs.  It is a sum, as fetches share one network link."""
+    """The estimated seconds needed to download the outputs of all machines.  Their times are added
+    up, because the downloads share one network link.
+    """
     doubt: float = 0.0
-    """The sum of all unconfirmed costs, set only while the estimate would stop the run."""
+    """The dollars charged for periods in which unobserved machines may have been switched off.
+
+    This is 0 unless the estimated spend is high enough to stop the run.
+    """
 
     def spent(self, now: datetime) -> float:
         """Return the estimated cost of the run up to `now`."""
@@ -135,8 +144,9 @@ class Account(Struct, frozen=True, gc=False):
     def changed(
         self, group: NodeGroupId, old: Bill | None, new: Bill | None, now: datetime
     ) -> "Account":
-        """Return the account after a node's bill has changed from `old` to `new` (None:
-        no bill)."""
+        """Return the cost totals after one node's bill has changed from `old` to `new`.  None
+        stands for a node without a bill.
+        """
         share = self.groups.get(group, Share())
         closed = self.closed
         running = self.spent(now) - closed

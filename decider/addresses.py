@@ -48,19 +48,20 @@ def value_for(reference: str, record: NodeRecord) -> str:
 def addresses_for(
     spec: LogicalNodeSpec, references: References, observed: ClusterState
 ) -> Addresses:
-    """Resolve the `address:` values in a spec's `env`.  The referenced nodes need endpoints."""
+    """Return (variable, address) for each environment variable of `spec` that refers to another
+    node with `address:`.  The machines of those nodes must already have addresses.
+    """
     env, nodes = spec.boot.env, observed.nodes
     return tuple((name, value_for(env[name], nodes[named].record)) for name, named in references)
 
 
 def address_of(named: LogicalNodeId, observed: ClusterState, desired: ExpandedShape) -> str | None:
-    """Return a node's host, or None if the node is not ready or is about to be replaced.
+    """Return the host name or IP address of the node `named`, or None if that node is not ready or
+    is about to be replaced.
 
-    A node with an old spec counts while it waits for its turn in a rolling update, because two
-    nodes could otherwise wait for each other.
-
-    `incremental.py` watches only the host.  A node's ports change only with its machine, and the
-    node is not ready in between.
+    A node that still waits to be replaced in a rolling update keeps its address, because two nodes
+    could otherwise wait for each other.  Ports are left out: they change only with the machine, and
+    the result is None in between.
     """
     node = observed.nodes.get(named)
     spec = desired.nodes.get(named)
@@ -92,13 +93,19 @@ def decide_with_addresses(
 def awaited(
     node: ManagedNode, observed: ClusterState, desired: ExpandedShape
 ) -> list[LogicalNodeId]:
-    """Return the sorted ids of the nodes that must become ready before this node can go on."""
+    """Return the sorted ids of the nodes that this node waits for, because it needs their addresses
+    and they are not ready.
+    """
     others = {named for _, named in _needed(node, desired)} - {node.record.logical_node_id}
     return sorted(named for named in others if address_of(named, observed, desired) is None)
 
 
 def why_replaced(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> str:
-    """Return why the node must restart because of a node whose address it uses, or else ""."""
+    """Return the reason to restart this node if another node, whose address it was given, has
+    moved.  Return "" if there is no reason.
+
+    For a node that is lost, it is reason enough that the other node is not running.
+    """
     if not node.addresses:
         return ""
     addresses = dict(node.addresses)
@@ -117,17 +124,19 @@ def why_replaced(node: ManagedNode, observed: ClusterState, desired: ExpandedSha
 
 
 def _references(node: ManagedNode, desired: ExpandedShape) -> References:
-    """Return the node's address references, or none if it is being deleted or replaced."""
+    """Return the `address:` references to other nodes in this node's environment.  The result is
+    empty if this node is being deleted or replaced.
+    """
     record = node.record
     stays = node.intent is ACTIVE and record.desired == desired.nodes.get(record.logical_node_id)
     return desired.references.get(record.group_id, ()) if stays else ()
 
 
 def _needed(node: ManagedNode, desired: ExpandedShape) -> References:
-    """Return the address references that must be resolved before the node's next step.
+    """Return the `address:` references to other nodes that must be resolved before this node's next
+    step.
 
-    Only a new machine and the first start need them.  The search for a machine that may already
-    exist does not.
+    The result is empty unless that step creates a machine or starts the command for the first time.
     """
     if node.pending is not None or node.addresses or steps.has_failed(node):
         return ()

@@ -29,9 +29,11 @@ _VERIFIED = frozenset({BootstrapStage.SWACTOR_STARTING, BootstrapStage.WAITING_F
 
 
 def start_allowance(node: ManagedNode) -> timedelta:
-    """Return the extra start time that the node gets for its setup, checks or wait in a queue.
+    """Return how much to extend the node's startup deadline for its setup, its readiness checks or
+    its wait in a queue.
 
-    Every step counts that is not known to be done, because a provider need not report stages.
+    Each of these is included unless it is known to be over, because providers need not report
+    progress.
     """
     record = node.record
     boot = record.desired.boot
@@ -47,13 +49,17 @@ def start_allowance(node: ManagedNode) -> timedelta:
 
 
 def stop_allowance(node: ManagedNode) -> timedelta:
-    """Return the extra time that a cancel or destroy gets because of a custom `stop_time`."""
+    """Return how much to extend the timeout for stopping the node or destroying its machine.  This
+    is zero unless the node has a custom `stop_time`.
+    """
     stop_time = node.record.desired.boot.stop_time
     return NO_TIME if stop_time == DEFAULT_STOP_TIME else stop_time + KILL_TIME
 
 
 def join_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ProgressDeadline:
-    """Return a new deadline by which the node must have joined the swarm."""
+    """Return a new deadline by which the starting node must have joined the swarm (the set of nodes
+    known to be alive).
+    """
     deadline, more = deadline_after(now, retry.join_timeout, retry), start_allowance(node)
     at = later(deadline, more) if more else deadline
     return ProgressDeadline(JOIN, max(at, node.attach_until or at))

@@ -19,18 +19,26 @@ from cluster_reconciler.messages import ClusterShape, CreateLease, LogicalNodeSp
 from cluster_reconciler.messages.money import MARGIN, MAX_PRICE, as_price
 
 MARGIN_SHARE = 1 / 5
-"""The largest fraction of the budget's `total` that is reserved by default to stop the run."""
+"""The largest fraction of the run's total budget that is set aside, by default, to pay for machines
+while the run shuts down.
+"""
 FETCHES_SHARE = 1 / 4
-"""The largest additional fraction of the budget's `total` that is reserved for large outputs."""
+"""The largest fraction of the run's total budget that is set aside to pay for machines while large
+outputs are downloaded.  It comes on top of `MARGIN_SHARE`.
+"""
 FETCH_SHARE = 9 / 10
-"""The fraction of the budget's margin for stops and fetches.  The rest is to destroy machines."""
+"""When the budget ends a run, the fraction of the shutdown time that is spent on stopping commands
+and downloading outputs.  The rest is for destroying the machines.
+"""
 _HOURS_MAX = 1_000_000.0
 
 
 def price_asked(
     action: NodeAction, node: ManagedNode, shape: ClusterShape, account: Account
 ) -> float:
-    """Return the hourly price that the action would add, or 0 if the budget does not limit it."""
+    """Return the hourly price of the machine that `action` would rent, to be checked against the
+    budget.  Return 0 if it rents no new machine, or if no hourly limit applies.
+    """
     if shape.budget is None or (shape.budget.per_hour is None and not account.doubt) or node.bill:
         return 0.0
     command = action.effect.command if type(action) is Dispatch else None
@@ -38,10 +46,10 @@ def price_asked(
 
 
 class HourlyBudget:
-    """Tracks how much of the budget's `per_hour` is left during one pass.
+    """Tracks how much of the hourly spending limit is left while one plan is made.
 
-    A gang is useless until it is complete.  So it begins to rent only if all its members fit, and
-    money is reserved for the members that it still lacks.
+    A gang (nodes that must run together) begins to rent only if all its machines fit the limit, and
+    money is then reserved for those that it still lacks.
     """
 
     def __init__(self, account: Account, desired: ExpandedShape) -> None:
@@ -90,15 +98,14 @@ def price_share(
 ) -> float:
     """Return the highest hourly price that the budget allows for each machine of this spec.
 
-    All groups of the `paid` providers must still fit into `per_hour`.  Other machines count at
-    their `max_price`; if they have none, nothing is known to be left.
+    The limit `per_hour` must also cover the other groups on the `paid` providers, each at its
+    `max_price`.  If one of them sets none, the result is 0.
 
-    Time without a reconciler is charged at this price.  So the rest of `total` must pay for
-    `alone`, the time that a machine lasts without one, unless the user has set `max_price`.  It
-    must also pay for twice the `margin`, which would otherwise stop the run at once.
+    The unspent part of `total` must pay for twice the shutdown time (`margin`), or the run would
+    stop at once.  Unless the user has set `max_price`, it must also pay for `alone`, the time for
+    which machines keep running without a reconciler.
 
-    The result is in whole cents, so that an order that is repeated after a lost answer has the same
-    limit.
+    The price is rounded down to whole cents, so that a repeated rental request has the same limit.
     """
     if (budget := shape.budget) is None:
         return inf
@@ -126,15 +133,16 @@ class BudgetStep(Enum):
     STOP = auto()
     """Drain: stop the commands, fetch their outputs and destroy the machines."""
     GIVE_UP = auto()
-    """The time for fetching is over: destroy the machines without their outputs."""
+    """Destroy the machines without their outputs, because the budget leaves no more time to
+    download them.
+    """
 
 
 def budget_step(
     account: Account, shape: ClusterShape, now: datetime
 ) -> tuple[BudgetStep, datetime | None]:
-    """Return the action that the budget's `total` requires now, and when to check again.
-
-    The time assumes that no bill changes.
+    """Return what the run must do now to stay within its total budget, and the time at which to
+    check again if the machines' hourly costs stay the same.
     """
     if shape.budget is None or (total := shape.budget.total) is None:
         return BudgetStep.GO_ON, None
@@ -169,9 +177,11 @@ def with_unconfirmed_costs(observed: ClusterState, shape: ClusterShape, now: dat
 def stopped_in_time(
     observed: ClusterState, shape: ClusterShape, now: datetime, was_draining: bool
 ) -> ClusterState:
-    """Return the state in which the budget has stopped the run.
+    """Return the cluster state with a record that the run is now shutting down to stay within its
+    budget.
 
-    The waits of nodes that stop last are shortened to fit into the budget's margin.
+    Nodes that wait for others to stop first get a deadline, so that the shutdown ends before the
+    money does.
     """
     account = observed.account
     margin = _margin_at(account, shape, account.prices / MICRO, now)
@@ -183,7 +193,7 @@ def stopped_in_time(
 
 
 def margin_of(shape: ClusterShape, prices: float, fetch_s: int = 0) -> timedelta:
-    """Return how long before the budget's `total` is reached the run must begin to stop.
+    """Return the time to reserve for shutting the run down before its total budget is spent.
 
     `prices` is the hourly cost of all machines, and `fetch_s` the seconds needed to fetch outputs.
     """
@@ -200,17 +210,17 @@ def margin_of(shape: ClusterShape, prices: float, fetch_s: int = 0) -> timedelta
 
 
 def _margin_at(account: Account, shape: ClusterShape, prices: float, now: datetime) -> timedelta:
-    """Return the time reserved for stopping the run, given what has been spent by `now`.
+    """Return the time to reserve for shutting the run down before its total budget is spent.
 
-    A total that was lowered below the spend cannot be kept anyway, so it does not shorten this
-    time.
+    A small budget normally shortens this time, but not if it is already exceeded at `now`.
     """
     is_beyond = shape.budget is not None and account.spent(now) >= (shape.budget.total or 0.0)
     return margin_of(shape, 0.0 if is_beyond else prices, account.fetch_s)
 
 
 def time_left(observed: ClusterState, shape: ClusterShape, now: datetime) -> timedelta | None:
-    """Return the shortest time in which the budget's `total` can be spent, or None for never.
+    """Return the shortest time in which the run could spend the rest of its total budget, or None
+    if it has no such limit or no costs.
 
     The machines' shutdown timers are set from this.  Nodes that wait for a machine count as if they
     had one, because the timer of a machine that still boots cannot be shortened.

@@ -60,7 +60,9 @@ def decide_paced(
 
 
 def is_outdated(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
-    """Return whether the attempt has an old spec or address, or its restart was requested."""
+    """Return whether the node must be restarted: its spec has changed, another node whose address
+    it uses has moved, or the user has asked for it.
+    """
     return is_asked_to_restart(node, desired.shape) or _differs(node, observed, desired)
 
 
@@ -70,7 +72,7 @@ def _differs(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) 
 
 
 def is_spared(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
-    """Return whether an outdated node may keep running until its turn in a rolling update."""
+    """Return whether an outdated node may keep running until a rolling update reaches it."""
     may_run = node.attach_until is not None and not steps.holds_nothing(node)
     if not (node.record.ready or may_run) or is_evicted(node, desired.shape):
         return False
@@ -81,9 +83,10 @@ def is_spared(node: ManagedNode, observed: ClusterState, desired: ExpandedShape)
 
 
 def _lacks_addresses(node: ManagedNode, desired: ExpandedShape) -> bool:
-    """Return whether the node needs other nodes' addresses, but none are recorded for it.
+    """Return whether the node uses other nodes' addresses, but the state does not record which ones
+    it was given.
 
-    This happens if the node is known only from a provider's listing.
+    This happens if the node was rediscovered from a provider's list of machines.
     """
     if node.addresses or not (env := node.record.desired.boot.env):
         return False
@@ -93,9 +96,8 @@ def _lacks_addresses(node: ManagedNode, desired: ExpandedShape) -> bool:
 def trial_end(
     node: ManagedNode | None, observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> datetime | None:
-    """Return when a newly ready node will have run long enough to count as available.
-
-    Return None for a node that is not in such a trial period.
+    """Return the time at which a restarted node will have been ready long enough for a rolling
+    update to move on.  Return None if the node is not in such a waiting period.
     """
     if node is None or not node.trial_time or node.ready_at is None or not node.record.ready:
         return None
@@ -106,7 +108,9 @@ def trial_end(
 def is_unavailable(
     node: ManagedNode | None, observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> bool:
-    """Return whether the node counts against `max_unavailable`."""
+    """Return whether a rolling update counts the node as down: it is absent, not ready, possibly
+    lost, or only just restarted.
+    """
     if node is None or not node.record.ready or node.missing is not None:
         return True
     return trial_end(node, observed, desired, now) is not None
@@ -115,7 +119,9 @@ def is_unavailable(
 def unavailable(
     observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> dict[NodeGroupId, list[LogicalNodeId]]:
-    """Return the nodes that count against `max_unavailable`, by group."""
+    """Return, by group, the nodes that a rolling update counts as down under its `max_unavailable`
+    limit.
+    """
     by_group: dict[NodeGroupId, list[LogicalNodeId]] = {}
     for node_id, group in desired.paced.items():
         if is_unavailable(observed.nodes.get(node_id), observed, desired, now):

@@ -63,7 +63,9 @@ from cluster_reconciler.messages.pools import is_pool, served_by
 Key = TypeVar("Key", datetime, Turn)
 
 STALE_MIN = 64
-"""Stale heap entries are purged once a heap has two entries per cached decision plus this many."""
+"""The slack before a heap of nodes is purged of stale entries: that happens when its size reaches
+twice the number of cached decisions plus this number.
+"""
 
 
 class _Heap(Generic[Key]):
@@ -90,7 +92,9 @@ class _Heap(Generic[Key]):
         return None
 
     def take(self) -> LogicalNodeId:
-        """Remove the entry whose key `first` has returned."""
+        """Remove and return the node with the smallest key.  Call `first` just before, which
+        discards stale entries.
+        """
         return heapq.heappop(self._entries)[2]
 
 
@@ -109,45 +113,60 @@ class IncrementalReconciler:
         """The dict of nodes for which decisions are cached.  A different dict resets the cache."""
         self._desired: ExpandedShape | None = None
         self._open: dict[LogicalNodeId, None] = {}
-        """The nodes to decide about in the next pass.  Unlike a set it keeps their order, so that
-        their actions are nearly sorted."""
+        """The nodes whose next step must be recomputed for the next plan.  This is a dict used as
+        an ordered set, which makes sorting their actions cheap.
+        """
         self._kept: dict[LogicalNodeId, NodeDecision] = {}
-        """The latest decision about each node that is not steady."""
+        """The cached decision about each node that still has something to do or to wait for."""
         self._alarms: _Heap[datetime] = _Heap(self._kept)
-        """The nodes by their `requeue_at`.  An overdue entry stays until its node is decided."""
+        """A heap of nodes ordered by the wake-up time in their cached decision.  An entry whose
+        time has passed stays until the node is re-evaluated.
+        """
         self._moments: _Heap[datetime] = _Heap(self._kept)
-        """The nodes by the time at which their cached decision may become out of date."""
+        """A heap of nodes ordered by the time at which their cached decision may become out of
+        date.
+        """
         self._queues: defaultdict[Gate, _Heap[Turn]] = defaultdict(lambda: _Heap(self._kept))
-        """The nodes whose effect waits because of a limit, in the order of their turns."""
+        """For each concurrency limit, the priority queue of the nodes that wait for a free slot."""
         self._contended: set[Gate] = set()
-        """The gates (concurrency limits) whose queue may hold a node.  Each group has gates."""
+        """The concurrency limits under which some node may be waiting for a free slot."""
         self._purchases: dict[NodeGroupId, _Heap[Turn]] = {}
-        """For each group, the queue of nodes that need room in the budget's `per_hour`."""
+        """For each group, the queue of nodes that wait to rent a machine until the hourly budget
+        allows it.
+        """
         self.waiting: set[LogicalNodeId] = set()
         """All nodes that are queued because of a concurrency limit or the budget."""
         self._occupied: dict[LogicalNodeId, tuple[Gate, ...]] = {}
         """For each node, the gates (concurrency limits) at which it holds a slot."""
         self._in_flight: defaultdict[Gate, int] = defaultdict(int)
         self._addresses: dict[LogicalNodeId, str | None] = {}
-        """The host of each referenced node, as it was when the cached decisions were made."""
+        """The address of each node that other nodes refer to, as last seen.  A change invalidates
+        the cached decisions of those other nodes.
+        """
         self._unavailable: defaultdict[NodeGroupId, set[LogicalNodeId]] = defaultdict(set)
         self._on_trial: dict[LogicalNodeId, NodeDecision] = {}
-        """The wake-up times of newly ready nodes that do not count as available yet.
-
-        They are not in `_kept`, because these nodes are steady.
+        """For each just restarted node, a decision to wake up when it has been ready long enough
+        for a rolling update to move on.
         """
         self._trials: _Heap[datetime] = _Heap(self._on_trial)
         self._order, self._ordered_until = StopOrder(), END_OF_TIME
         self._stopping: dict[LogicalNodeId, NodeDecision] = {}
-        """For each stopping node that others wait for, the time at which that wait ends."""
+        """For each node that must stop before others may, a decision to wake up when those others
+        give up waiting for it.
+        """
         self._stops: _Heap[datetime] = _Heap(self._stopping)
         self._groups = Groups()
         self._views: dict[NodeGroupId, tuple[GangStep, bool, bool]] = {}
-        """The state of each group with a lifecycle, as it was when its decisions were cached."""
+        """For each group, the group-wide facts on which its nodes' cached decisions rest: the
+        gang's next step, whether all prerequisite jobs are done, and whether checkpoints remain to
+        be downloaded.
+        """
         self._kept_lives: set[LogicalNodeId] = set()
-        """The nodes whose cached decision was made by `LifeRules`."""
+        """The nodes whose cached decision comes from `LifeRules`, the rules for jobs, gangs and
+        restarts on the same machine.
+        """
         self._now = END_OF_TIME
-        """The time of the latest pass."""
+        """The time at which the latest plan was made for nodes with a `Lifecycle`."""
 
     def touch(self, node_id: LogicalNodeId) -> None:
         """Report that the node was added, changed or removed."""
@@ -201,9 +220,9 @@ class IncrementalReconciler:
         return ReconcilePlan(tuple(numbered), generation, requeue_at, (), exhausted)
 
     def groups(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> Groups:
-        """Bring the counts of node conditions up to date for the next plan, and return them.
+        """Update and return the per-group summary of node states that the next plan will use.
 
-        Their `changed` holds the groups that have changed since the latest plan.
+        Its `changed` attribute holds the groups that have changed since the latest plan.
         """
         if observed.nodes is not self._nodes or desired is not self._desired:
             self._open_what_is_new(observed, desired)
@@ -221,15 +240,17 @@ class IncrementalReconciler:
         }
 
     def changes_that_wait(self) -> dict[NodeGroupId, set[LogicalNodeId]]:
-        """Return the groups with running nodes that wait to be replaced, and their unavailable
-        nodes.
+        """Return the groups whose rolling update is blocked, each with the unavailable nodes that
+        block it.
         """
         gates = (g for g in self._contended if g[1] == CHANGE and self._queues[g].first())
         groups = (NodeGroupId(gate[0]) for gate in gates)
         return {group: self._unavailable[group] for group in groups}
 
     def overdue(self, observed: ClusterState, now: datetime) -> list[LogicalNodeId]:
-        """Return the sorted ids of the nodes whose operation or join has passed its deadline."""
+        """Return the sorted ids of the nodes whose provider call has timed out, or that have missed
+        their deadline for joining the cluster.
+        """
         nodes = observed.nodes
         if nodes is not self._nodes:
             self._open |= dict.fromkeys(nodes)
@@ -238,7 +259,9 @@ class IncrementalReconciler:
         return sorted(n for n in self._open if n in nodes and is_overdue(nodes[n], now))
 
     def is_converged(self, observed: ClusterState, desired: ExpandedShape) -> bool:
-        """Return whether the cluster is as desired.  Call this after a pass with this shape."""
+        """Return whether the cluster has reached its desired state.  Call `reconcile` with the same
+        `desired` first.
+        """
         nodes, specs = observed.nodes, desired.nodes
         if nodes is not self._nodes:
             return is_converged(observed, desired)
@@ -265,7 +288,9 @@ class IncrementalReconciler:
         return sum(n in self._kept and n not in self._kept_lives for n in opened) == kept
 
     def have_finished(self, observed: ClusterState, desired: ExpandedShape) -> bool:
-        """Return whether all jobs have ended or are skipped.  Call after a pass with this shape."""
+        """Return whether all jobs have ended or are skipped.  Call `reconcile` with the same
+        `desired` first.
+        """
         self._groups.update(self._open, observed, desired, self._now)
         return self._groups.have_finished(desired)
 
@@ -353,7 +378,9 @@ class IncrementalReconciler:
         *,
         rules: LifeRules | None,
     ) -> NodeAction | None:
-        """Decide about the node, keep the decision, and return its action."""
+        """Compute and cache the node's next step.  Return its action, or None if there is nothing
+        to do now.
+        """
         self._count(node_id, node)
         self.waiting.discard(node_id)
         if paced := node_id in desired.paced:
@@ -389,7 +416,9 @@ class IncrementalReconciler:
         observed: ClusterState,
         desired: ExpandedShape,
     ) -> Iterable[LogicalNodeId]:
-        """Return the nodes that may act under all limits, from both new and queued requests."""
+        """Return the nodes that the concurrency limits and the budget allow to act now, chosen from
+        `asking` and from the nodes that were already waiting.
+        """
         if self._contended:
             # A gate where nobody waits any more may be that of a group that was removed.
             self._contended = {gate for gate in self._contended if self._queues[gate].first()}
@@ -403,8 +432,9 @@ class IncrementalReconciler:
     def _admit(
         self, gate: Gate, new: list[LogicalNodeId], observed: ClusterState, desired: ExpandedShape
     ) -> list[LogicalNodeId]:
-        """Return the nodes that get the free slots under one limit,
-        and queue the other new ones."""
+        """Return the nodes that get the free slots of the concurrency limit `gate`.  Nodes in `new`
+        that get no slot are queued.
+        """
         taken = self._in_flight[gate]
         none_waits = gate not in self._contended
         if gate[1] == CHANGE:
@@ -429,7 +459,9 @@ class IncrementalReconciler:
     def _queue_purchase(
         self, action: NodeAction, node: ManagedNode, observed: ClusterState, desired: ExpandedShape
     ) -> bool:
-        """Queue the node if its action needs room in the budget, and return whether it does."""
+        """Queue the node for a budget check if its action would rent a machine under an hourly
+        spending limit.  Return whether it was queued.
+        """
         if price := price_asked(action, node, desired.shape, observed.account):
             queue = self._purchases.setdefault(node.record.group_id, _Heap(self._kept))
             queue.put(purchase_turn(price, node), action.node, self._kept[action.node])
@@ -482,9 +514,10 @@ class IncrementalReconciler:
 
 
 def _next_moment(node: ManagedNode, decision: NodeDecision, now: datetime) -> datetime | None:
-    """Return when the node's cached decision may become out of date through time alone.
+    """Return the next time at which the node's cached decision must be recomputed even if no event
+    arrives, or None.
 
-    For a pool's node this includes the end of `idle_timeout`, which only the decision knows.
+    For a machine that tasks reuse, this includes the end of its `idle_timeout`.
     """
     moment, until = next_moment(node, now), decision.requeue_at
     if until is None or until <= now or not is_pool(node.record.desired):

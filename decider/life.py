@@ -24,7 +24,7 @@ class JobResult(StrEnum):
 
 
 class Ending(Struct, frozen=True, gc=False, omit_defaults=True):
-    """The cause, time and result of the end of one start of a command."""
+    """Records when, why and with what result a node's command has ended."""
 
     cause: EndCause
     at: datetime
@@ -37,9 +37,13 @@ class Ending(Struct, frozen=True, gc=False, omit_defaults=True):
     A service never succeeds.
     """
     is_unfit: bool = False
-    """Whether the machine could not take the node, which then moves on without losing a try."""
+    """Whether the command could not run because the machine was unsuitable.  The node then moves to
+    another machine without using up a retry.
+    """
     is_last: bool = False
-    """Whether the machine itself is ending, as at a wall time, so that the node must move."""
+    """Whether the machine itself is going away, for example at a scheduler's time limit, so that
+    the node needs another one.
+    """
 
 
 class Version(Struct, frozen=True, gc=False):
@@ -61,22 +65,27 @@ class Setback(Struct, frozen=True, gc=False):
 
 
 class Life(Struct, frozen=True, gc=False, omit_defaults=True):
-    """The state of the latest start of a node's command,
-    with data carried over from earlier ones."""
+    """The state of the latest execution ("life") of a node's command or setup, plus the history
+    that outlasts restarts, such as failed tries and checkpoints.
+    """
 
     number: int = 0
-    """The life's sequence number, which grows across attempts.  The members of a gang share it."""
+    """The sequence number of this start of the node's command or setup.  It keeps growing when the
+    node changes machines, and all members of a gang start their commands with the same number.
+    """
     is_setup: bool = False
     began_at: datetime | None = None
     may_run: bool = False
-    """Whether the command may be running: from `NextLife` until a stop or the machine's end."""
+    """Whether the command may be running.  This is True from the decision to start it until it is
+    confirmed stopped or its machine is gone.
+    """
     end: Ending | None = None
     next_at: datetime | None = None
-    """The end of the backoff before the next life may start."""
+    """The earliest time at which the command may start again after a failure."""
     tries: int = 0
     """The number of failed tries since the job was last changed or restarted on request."""
     size: int = 0
-    """The number of nodes that the group had when this life started."""
+    """The number of nodes that the group had when the command was started."""
     peers: tuple[str, ...] = ()
     """The hosts of all members of the node's gang, in order of rank."""
     code: str = ""
@@ -88,11 +97,14 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     They are copied to the new machine, so that the command finds its checkpoints there.
     """
     set_up: str = ""
-    """The `setup` that has succeeded on this machine."""
+    """The text of the `setup` command that has succeeded on the node's machine, or "" if none has.
+    """
     has_run: bool = False
     """Whether the command has begun on this machine, so that there may be outputs."""
     result: JobResult | None = None
-    """The job's final result.  Once it is set, only a change or a restart runs the job again."""
+    """The job's final result.  Once it is set, the job runs again only if the user changes or
+    restarts it, or if its failure is blamed on a host.
+    """
     verdict: str = ""
     """Why the job has failed.  In a gang it names the member that failed first."""
     fetch: FetchAnswer | None = None
@@ -102,26 +114,33 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     In the latter case the node's folder may still hold the results of an earlier run.
     """
     fetched_most: int = 0
-    """The most bytes fetched so far.  A restarted fetch counts as progress only beyond this."""
+    """The highest byte count that the download of the node's outputs has reached.  A download that
+    starts over makes progress only once it exceeds this count.
+    """
     stuck_since: datetime | None = None
-    """The time since which stops have kept failing, or the fetch has made no progress."""
+    """The time since which requests to stop the command have kept failing, or the download of its
+    outputs has made no progress.
+    """
     unwatched_s: int = 0
     """The seconds for which the reconciler was suspended during the node's cleanup."""
     origin: str = ""
-    """The id of the fetch that filled `fetched_to`, or else `resumes`.
+    """The id of the download that brought the node's outputs to the local folder `fetched_to` (or
+    `resumes`, if that is empty).
 
     It is used to find the files after another run has moved them.  It is empty for a fetch by an
     older release.
     """
     version: Version | None = None
-    """The code and command of an earlier success that `up --failed` has kept.
+    """The code and command with which the job succeeded in an earlier run, if `up --failed` has
+    carried that result into this run.
 
     The node's spec cannot show them, because it is the spec of the new run.
     """
     saved_to: str = ""
-    """The folder with the newest copy of the checkpoints, until a fetch brings complete ones.
+    """The local folder with the newest checkpoints that were copied while the command ran.  It is
+    cleared once the final outputs arrive with complete checkpoints.
 
-    It becomes `resumes` only on the next machine.  On the same machine it would overwrite newer
+    The copy is restored only on a new machine, because on the same machine it would overwrite newer
     files.
     """
     saved_at: datetime | None = None
@@ -132,33 +151,45 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     Such checkpoints are not restored on the next machine.
     """
     shared: tuple[str, ...] = ()
-    """The folders with the checkpoints of all gang members, from which this life resumes."""
+    """The local folders with the checkpoints of all members of the node's gang, from which the
+    command resumes.
+    """
     has_progress: bool = False
     """Whether checkpoints were copied from the machine since the command last started."""
     was_preempted: bool = False
     """Whether a node with `checkpoints` has lost its machine since the command last started."""
     preemptions: int = 0
-    """How many earlier starts lost their machine, since the last change or requested restart."""
+    """How often the node has lost its machine while its command ran, since the user last changed or
+    restarted it.  Each loss is added when the command next starts.
+    """
     host: str = ""
-    """The physical host on which this life runs.  `lives/hosts.py` uses it to find bad hosts."""
+    """The name of the physical host on which the command runs, recorded to detect faulty hosts."""
     setbacks: tuple[Setback, ...] = ()
-    """The job's failures by host since its last change or requested restart, the latest last."""
+    """The job's failures since the user last changed or restarted it, with one entry per host.  The
+    host of the most recent failure comes last.
+    """
     returned: int = 0
-    """The number of tries that the job has got back because a host may have been at fault."""
+    """The number of the job's failed tries that were refunded, because the host may have been at
+    fault.
+    """
     leaves: bool = False
     """Whether the node must give up its machine because the host is suspected to be faulty."""
     is_overtaken: bool = False
-    """Whether the job must run again because the jobs in its `after` have changed.
+    """Whether the job must run again because the jobs that it depends on (`after`) have changed.
 
     It needs a new machine for that, because a machine gets their outputs only once.  See
     `lives/overtaken.py`.
     """
     place: Place | None = None
-    """The pool machine assigned to a task with `reuse`, until the task's attempt is destroyed."""
+    """The reusable machine that is assigned to this task, if its group sets `reuse`.  The
+    assignment lasts until the task is cleaned up.
+    """
     idle_since: datetime | None = None
-    """When the latest task left this machine.  Only the nodes of a pool have this."""
+    """For a machine that tasks reuse, the time at which the latest task left it."""
     billed: float = 0.0
-    """A pool machine's total cost at the moment when its latest task was assigned to it."""
+    """For a machine that tasks reuse, the dollars that it had cost when its latest task was
+    assigned.  That task's own cost is measured from here.
+    """
 
     @property
     def runs(self) -> bool:
@@ -167,12 +198,16 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def may_be_excused(self) -> bool:
-        """Return whether the machine was lost, and the node has free tries for that left."""
+        """Return whether the node was preempted, and has not yet reached the limit on preemptions
+        that may be retried without using up `retries`.
+        """
         return self.was_preempted and self.preemptions < FREE_TRIES
 
     @property
     def is_misplaced(self) -> bool:
-        """Return whether the machine could not take the node, so that there is nothing to fetch."""
+        """Return whether the command could not run because the machine was unsuitable.  There are
+        then no outputs to download.
+        """
         return self.end is not None and self.end.is_unfit
 
     @property
@@ -182,7 +217,9 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def is_done(self) -> bool:
-        """Return whether the job has succeeded, as far as is known now."""
+        """Return whether the job's command has exited with 0, and nothing has failed the job since,
+        such as the loss of its outputs.
+        """
         return self.has_succeeded and self.outcome is not JobResult.FAILED
 
     @property
@@ -211,7 +248,9 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def outputs(self) -> str:
-        """Return the folder of the fetched outputs, or else the one that `up --failed` resumes."""
+        """Return the local folder with the job's downloaded outputs.  Without those, return the
+        folder of unfinished work from which `up --failed` would resume, or "".
+        """
         if self.fetched_to or not self.resumes:
             return self.fetched_to
         is_awaited = self.result is not None and self.has_run and self.fetch is None

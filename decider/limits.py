@@ -58,8 +58,9 @@ def gate_of(
 ) -> Gate | None:
     """Return the concurrency limit that applies to the action, or None if none does.
 
-    An attempt counts for its own provider, even when the latest spec names another.  A lost node
-    that the shape removes or changes is not repaired, and needs no slot.
+    A provider call counts against the provider of the node's current machine, even if `desired`
+    names another.  The limit on repairs does not apply to a lost node that is being removed or
+    changed anyway.
     """
     if node is None or type(action) is Restart:
         has_lives = desired is not None and desired.boot.lifecycle is not None
@@ -76,9 +77,9 @@ def gate_of(
 
 
 def purchase_turn(price: float, node: ManagedNode) -> Turn:
-    """Return the node's sort key in its group's queue for the budget's `per_hour`.
+    """Return the sort key of a node that waits for the hourly budget to allow its rental.
 
-    The cheapest goes first, so that no node waits behind one that does not fit.
+    The cheapest rental goes first, so that an unaffordable one blocks no other.
     """
     node_id = node.record.logical_node_id
     return micros(price), len(node_id), node_id
@@ -97,11 +98,11 @@ def occupied_gates(node: ManagedNode) -> tuple[Gate, ...]:
 def turn_at(
     gate: Gate, node_id: LogicalNodeId, node: ManagedNode | None, desired: ExpandedShape
 ) -> Turn:
-    """Return the node's sort key in the queue of a concurrency limit.
+    """Return the node's sort key in the queue of the concurrency limit `gate`.
 
-    A rolling update begins with the nodes whose addresses others use, so that those others restart
-    only once.  Nodes that have failed lately are next, then the rest by number.  Jobs get their
-    machines by number.
+    A rolling update first replaces the nodes whose addresses others use, so that those others
+    restart only once.  Recently failed nodes are next.  The remaining nodes, and jobs that wait for
+    a machine, go in the order of the numbers in their names.
     """
     if node is None or gate[1] == PARALLEL:
         return 0, len(node_id), node_id

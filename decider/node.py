@@ -35,7 +35,9 @@ from cluster_reconciler.messages import LogicalNodeSpec
 
 
 class Phase(Flag):
-    """The phase of an attempt, which selects the rows of the decision table that can apply."""
+    """The coarse state of a node: active, being deleted, or destroyed.  It selects the decision
+    rules that can apply to the node.
+    """
 
     ACTIVE = auto()
     DELETING = auto()
@@ -51,7 +53,7 @@ class Row(Struct, frozen=True, gc=False):
 
     name: str
     phases: Phase
-    """The phases of an attempt in which this rule can apply."""
+    """The node states (active, deleting, destroyed) in which this decision rule can apply."""
     facts: str
     """The rule's condition in words, as printed in docs/design.md."""
     action: str
@@ -62,7 +64,9 @@ class Row(Struct, frozen=True, gc=False):
 
 
 def reconcile_node(node: ManagedNode, desired: Desired, now: datetime) -> NodeDecision:
-    """Return the node's next step.  A Restart has the attempt id `UNASSIGNED`."""
+    """Return the node's next step.  If that is a `Restart`, the caller must fill in the new
+    attempt's id, which is left as `UNASSIGNED`.
+    """
     record = node.record
     if not (
         record.desired is desired
@@ -100,9 +104,10 @@ def row_of(node: ManagedNode, desired: Desired, now: datetime) -> Row:
 
 
 def is_steady(node: ManagedNode, desired: LogicalNodeSpec) -> bool:
-    """Return whether the node is ready with this spec, and has no pending operation.
+    """Return whether the node needs no action: it is ready, has the desired spec, and has no
+    provider call running.
 
-    This is a shortcut past the decision table, since most nodes are steady.
+    Most nodes are in this state, and this test is faster than trying all decision rules.
     """
     record = node.record
     return (
@@ -311,7 +316,9 @@ ROWS: tuple[Row, ...] = (
         steps.start,
     ),
 )
-"""The decision table.  The first matching row is used, and each phase ends with a catch-all."""
+"""The ordered rules that decide a node's next step.  The first rule that matches is used, and some
+rule always matches.
+"""
 
 _ACTIVE_ROWS, _DELETING_ROWS, _DESTROYED_ROWS = (
     tuple(row for row in ROWS if phase in row.phases) for phase in Phase

@@ -29,7 +29,7 @@ UNASSIGNED = NodeAttemptId(0)
 
 @final
 class Insert(Struct, frozen=True, gc=False, tag=True):
-    """Start the first attempt of a desired node."""
+    """The action that adds a desired node to the cluster state, so that it gets its first machine."""
 
     attempt: NodeAttemptId
     desired: LogicalNodeSpec
@@ -42,23 +42,27 @@ class Insert(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class BeginDelete(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Start to clean the attempt up.  This is never undone: a node that is wanted again gets a new
-    attempt after the cleanup."""
+    """The action that begins to stop a node and destroy its machine.  It is never undone: a node
+    that is wanted again starts on a new machine after the cleanup.
+    """
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
     reason: str = ""
-    """The cause, if it is another node's address or the requested restart of a lost node.
+    """The explanation for the deletion in two cases: a node whose address this node uses has moved
+    or is down, or the user has restarted this node while it was lost.  Otherwise it is "".
 
     A deletion with a reason does not count against the limit on repairs.
     """
     in_turn: bool = False
-    """Whether the node is running, so that its deletion needs a slot under `max_unavailable`."""
+    """Whether this deletion takes down a running node in a rolling update or restart, and so must
+    wait until `max_unavailable` allows it.
+    """
 
 
 @final
 class MarkDestroyed(Struct, frozen=True, gc=False, tag=True):
-    """Mark the attempt as destroyed: nothing of it is left."""
+    """The action that marks a node as destroyed, once its machine and command are gone."""
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
@@ -66,22 +70,26 @@ class MarkDestroyed(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class Restart(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Replace a destroyed attempt by a new one with the latest spec."""
+    """The action that starts a destroyed node again, on a new machine and with the latest spec."""
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
     new_attempt: NodeAttemptId
     desired: LogicalNodeSpec
     cause: Literal["", "change", "repair"] = ""
-    """Why the node restarts: "change" if the old attempt was outdated, or else "repair".
+    """Why the node restarts: "change" after a changed configuration or a user's request, or else
+    "repair".
 
-    It is set only for nodes that are replaced a few at a time or have a lifecycle.
+    It is "" where the difference does not matter: outside rolling updates and restarts, unless a
+    node with a `Lifecycle` was changed.
     """
 
 
 @final
 class Reap(Struct, frozen=True, gc=False, tag=True):
-    """Remove a destroyed node that is not desired."""
+    """The action that removes a destroyed node from the cluster state, because it is no longer
+    desired.
+    """
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
@@ -89,7 +97,9 @@ class Reap(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class Dispatch(Struct, frozen=True, gc=False, tag=True):
-    """Record the operation as pending, then submit its effect."""
+    """The action that makes a provider call for a node.  The call is recorded as pending in the
+    state before it is submitted.
+    """
 
     effect: PlannedEffect
 
@@ -101,7 +111,9 @@ class Dispatch(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class NextLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Start the command or setup of an idle node.  The fields are copied into its new `Life`."""
+    """The action that starts the command or setup of an idle node on its current machine.  Its
+    fields initialise the node's new `Life` record.
+    """
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
@@ -119,7 +131,9 @@ class NextLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
 
 @final
 class EndLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Start to stop the running life, and keep the machine.  See also `BeginDelete`."""
+    """The action that begins to stop a node's running command.  Unlike `BeginDelete`, it keeps the
+    machine.
+    """
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
@@ -130,19 +144,21 @@ class EndLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
 
 @final
 class Amend(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Change an attempt's spec without replacing its machine."""
+    """The action that changes a node's spec without replacing its machine."""
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
     expected_life: int
     desired: LogicalNodeSpec
     renews: bool = False
-    """Whether the idle node also starts afresh, with all its tries and the latest code."""
+    """Whether the spec change also resets the idle node, so that its command starts again with all
+    its retries and the latest code.
+    """
 
 
 @final
 class Conclude(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Record a job's final result, after which its machine is released."""
+    """The action that records a job's final result, after which its machine is released."""
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
@@ -167,13 +183,15 @@ class NodeDecision(Struct, frozen=True, gc=False):
 
 
 class ReconcilePlan(Struct, frozen=True, gc=False):
-    """What one pass has decided."""
+    """The next actions that move the cluster towards its desired state, and the time at which to
+    plan again.
+    """
 
     actions: tuple[NodeAction, ...]
     """The actions to apply: at most one per node, sorted by node id."""
     observed_generation: int
     requeue_at: datetime | None = None
-    """When the next pass is due if nothing happens before."""
+    """The time at which to make a new plan if no event arrives before then."""
     held_back: tuple[LogicalNodeId, ...] = ()
     """The sorted ids of the nodes whose next action must wait because of a limit."""
     allocator_exhausted: bool = False
@@ -181,7 +199,9 @@ class ReconcilePlan(Struct, frozen=True, gc=False):
 
 
 class ExpandedShape(Struct, frozen=True, gc=False):
-    """A checked shape and the spec of each node that is not stopped."""
+    """A validated description of the desired cluster (a shape), with its groups expanded into one
+    spec per node.
+    """
 
     shape: ClusterShape
     nodes: dict[LogicalNodeId, LogicalNodeSpec]
@@ -199,20 +219,27 @@ class ExpandedShape(Struct, frozen=True, gc=False):
     jobs and gangs.
     """
     lives: dict[NodeGroupId, RunNodeGroupSpec] = {}
-    """The groups that have a lifecycle."""
+    """The specs of the groups that have a `Lifecycle`, such as jobs and gangs, by group name."""
     followers: dict[NodeGroupId, tuple[NodeGroupId, ...]] = {}
-    """For each job, the groups that list it in their `after`."""
+    """For each job, the groups that wait for it to succeed because they list it in `after`."""
     members: dict[NodeGroupId, tuple[LogicalNodeId, ...]] = {}
     """The nodes of each group in the order of their indexes, also the stopped ones."""
     removed: frozenset[LogicalNodeId] = frozenset()
-    """The tasks whose rows were taken out of a `matrix`."""
+    """The ids of the tasks whose parameter combinations the user has removed from a job's `matrix`.
+    """
     pools: dict[NodeGroupId, NodeGroupId] = {}
-    """The name of the pool of each group with `reuse`.  The other fields list pools as groups."""
+    """Maps each group with `reuse` to the name of its pool, a generated group whose nodes stand for
+    the reusable machines.
+    """
 
 
 def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> ExpandedShape:
-    """Check the shape and expand its groups.  Raises ShapeError.  A spec that equals the previous
-    one is the same object, so that unchanged nodes are recognised by identity, which is fast."""
+    """Validate the desired cluster, and expand its groups into one spec per node.  Raise ShapeError
+    if it is invalid.
+
+    Unchanged spec objects are reused from `previous`, so that they can be compared quickly by
+    identity.
+    """
     nodes = shape.expand()
     if previous is not None:
         for node_id, spec in nodes.items():

@@ -72,7 +72,9 @@ def reconcile(
 def _decisions(
     observed: ClusterState, expanded: ExpandedShape, now: datetime
 ) -> list[NodeDecision]:
-    """Return the decision of every node that is not steady, desired or not."""
+    """Return the next steps of all desired and existing nodes, before limits are applied.  Nodes
+    that already run as desired may be left out.
+    """
     nodes, specs = observed.nodes, expanded.nodes
     references, paced = expanded.references, expanded.paced
     groups = Groups.of(observed, expanded, now)
@@ -117,7 +119,9 @@ def _decisions(
 def _in_order(
     decisions: list[NodeDecision], observed: ClusterState, now: datetime
 ) -> list[NodeDecision]:
-    """Hold back the stops that must wait for other nodes, and add wake-ups for those waits."""
+    """Return the decisions, adjusted so that no node stops before the nodes that use its address.
+    A wake-up is added for the deadline of each such wait.
+    """
     if not decisions or not (order := StopOrder.of(observed, now)).until:
         return decisions
     nodes = observed.nodes
@@ -133,8 +137,9 @@ def _in_order(
 def _admit(
     decisions: list[NodeDecision], observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> tuple[list[NodeAction], list[LogicalNodeId]]:
-    """Return the actions that may run now, and the nodes whose effect must wait because of
-    a limit."""
+    """Apply the concurrency limits and the hourly budget.  Return the actions that may run now, and
+    the nodes that must wait.
+    """
     admitted: list[NodeAction] = []
     contenders: dict[Gate, list[tuple[Turn, NodeAction]]] = {}
     purchases: list[tuple[NodeGroupId, Turn, float, NodeAction]] = []
@@ -190,10 +195,9 @@ def in_flight(observed: ClusterState) -> dict[Gate, int]:
 def number(
     actions: list[NodeAction], next_attempt_id: NodeAttemptId
 ) -> tuple[list[NodeAction], bool]:
-    """Return the actions sorted by node id, with attempt ids filled in, and whether the ids ran
-    out.
+    """Sort the actions by node id, and give each `Insert` and `Restart` the next free attempt id.
 
-    An action that gets no id is left out; the others go on.
+    Return the actions and whether the ids ran out.  An action for which no id was left is dropped.
     """
     numbered: list[NodeAction] = []
     exhausted = False

@@ -26,7 +26,7 @@ def later(moment: datetime, wait: timedelta) -> datetime:
 
 
 def deadline_after(moment: datetime, wait: timedelta, policy: RetryPolicy) -> datetime:
-    """Return the time `wait` after `moment`, but at least the policy's `least_delay` after it."""
+    """Return `moment` plus the longer of `wait` and the policy's `least_delay`."""
     if wait < policy.least_delay:
         return later(moment, policy.least_delay)
     return later(moment, wait)

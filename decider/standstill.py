@@ -9,7 +9,9 @@ from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import ManagedNode, may_stop_unseen, owes_outputs
 
 LATE = timedelta(seconds=5)
-"""The delay of a timer above which the reconciler is assumed to have been suspended."""
+"""If a timer fires more than this much too late, the reconciler is assumed to have been suspended,
+as on a sleeping laptop.
+"""
 
 
 def standstill(seen_at: datetime, wake_at: datetime | None, now: datetime) -> timedelta:

@@ -52,8 +52,9 @@ DORMANT, FAILED, DESTROYED = NodeStage.DORMANT, NodeStage.FAILED, NodeStage.DEST
 
 
 class PendingOperation(Struct, frozen=True, gc=False):
-    """An operation that is running.  It is recorded before its effect is submitted, so that no
-    effect runs unknown to the state."""
+    """A provider call whose result has not arrived yet.  It is recorded before the call is
+    submitted, so that the state knows of every running call.
+    """
 
     id: OperationId
     kind: OperationKind
@@ -70,24 +71,33 @@ class RetryState(Struct, frozen=True, gc=False):
     """
 
     consecutive_failures: int = 0
-    """The number of failures in a row.  It survives a restart, and resets at readiness ‡."""
+    """The number of the node's failures in a row.  The count survives restarts, and is reset when
+    the node becomes ready ‡.
+    """
     next_effect_at: datetime | None = None
     """The earliest time for the node's next provider call.  A success clears it."""
     restart_at: datetime | None = None
-    """The earliest time at which a new attempt may replace this failed one."""
+    """The earliest time at which the failed node may restart on a new machine."""
     last_error: str | None = None
-    """The latest counted failure; cleared when the node becomes ready."""
+    """The message of the node's latest failure.  It is cleared when the node becomes ready."""
     ambiguous_operation: OperationId | None = None
-    """A create (no lease is known) or a start (a lease is known) whose outcome is unknown.  It
-    stays until its result is found, or is known not to exist ‡."""
+    """The id of a provider call that may or may not have taken effect, for example after a timeout.
+
+    The call was to create the node's machine or, if the node has one, to start its command.  The id
+    is cleared once a search settles what happened ‡.
+    """
     ambiguous_since: datetime | None = None
     """The time since which the outcome of `ambiguous_operation` has been unknown."""
     last_error_attempt: NodeAttemptId | None = None
-    """The attempt that had `last_error`; it may be an earlier one."""
+    """The id of the attempt (a node's time on one machine) in which `last_error` occurred.  That
+    may be earlier than the current attempt.
+    """
 
 
 class ProgressWait(StrEnum):
-    """What a node waits for with a deadline."""
+    """The event that a starting node must reach by a deadline: getting an address, or joining the
+    cluster.
+    """
 
     ENDPOINT = auto()
     JOIN = auto()
@@ -97,10 +107,10 @@ JOIN = ProgressWait.JOIN
 
 
 class ProgressDeadline(Struct, frozen=True, gc=False):
-    """The deadline by which an attempt must get its endpoint or join the swarm.
+    """The deadline by which a starting node must get an address or join the cluster.
 
-    While no session is known, it is checked only when a look-up or start is answered, because a
-    node that waits for its turn under a limit must not fail ‡.
+    Until the node's command has started, the deadline is checked only when the provider answers a
+    call, so that a node cannot fail just by waiting under a concurrency limit ‡.
     """
 
     wait: ProgressWait
@@ -108,14 +118,17 @@ class ProgressDeadline(Struct, frozen=True, gc=False):
 
 
 class InQueue(StrEnum):
-    """How far a machine has come in its provider's queue."""
+    """The status of a request for a machine in a scheduler's queue: still waiting, or already
+    placed on a host.
+    """
 
     WAITING = auto()
     PLACED = auto()
 
 
 class Missing(Struct, frozen=True, gc=False):
-    """Records that a provider's listing lacks a node's machine, or that the node is silent.
+    """Records the suspicion that a node's machine is gone, because the provider no longer lists it
+    or the node has stopped responding.
 
     The machine counts as gone only when a direct look-up does not find it either.
     """
@@ -125,35 +138,50 @@ class Missing(Struct, frozen=True, gc=False):
 
 
 class ManagedNode(Struct, frozen=True, gc=False):
-    """One node: its current attempt, what is known of it, and its pending operation."""
+    """The reconciler's complete state for one node, including its machine, its command, its retries
+    and any running provider call.
+    """
 
     attempt: NodeAttemptId
     intent: NodeIntent
     record: NodeRecord
     active_bootstrap: BootstrapSessionId | None = None
-    """The running session.  `record.bootstrap` keeps its facts after it has ended."""
+    """The id of the session that is starting the node's command, or None if no startup is under
+    way.  The details in `record.bootstrap` outlast the session.
+    """
     pending: PendingOperation | None = None
-    """The operation that is running, at most one."""
+    """The provider call that is running for this node, if any.  A node has at most one at a time.
+    """
     next_operation_sequence: int = FIRST_SEQUENCE
     retry: RetryState = RetryState()
     progress: ProgressDeadline | None = None
-    """The deadline for the endpoint or the join, set only while the node is starting."""
+    """The deadline by which the node must get an address or join the cluster.  It is set only while
+    the node is starting.
+    """
     kept: tuple[SessionObservation, ...] = ()
-    """Session reports that arrived before the start's result, buffered until that result comes."""
+    """The node's startup reports that arrived early, buffered until the provider confirms the start
+    of its command.
+    """
     ready_at: datetime | None = None
     failures_before_ready: int = 0
-    """The failures before the node became ready.  If it is lost soon after, the count continues
-    from here: a command that crashes after joining must back off too."""
+    """The node's count of consecutive failures just before it became ready.  If it is lost soon
+    after, counting continues from here, so that a command that keeps crashing early backs off.
+    """
     deleting_since: datetime | None = None
     cancel_deadline: datetime | None = None
-    """The time after which the machine is destroyed even if cancelling its session keeps failing.
+    """The time after which the machine of a node that is being deleted is destroyed, even if
+    requests to stop its command keep failing.
     """
     started_at: datetime | None = None
-    """When this attempt began."""
+    """The time at which the node began its current attempt to get a machine and run on it."""
     cancel_failures: int = 0
-    """How often, during this cleanup, a cancel or the search for a session has failed."""
+    """How many calls to find or stop the node's command have failed since the node's deletion
+    began.
+    """
     missing: Missing | None = None
-    """The suspicion that the machine is gone, until a look-up settles it.  The node runs on."""
+    """The reason to suspect that the node's machine is gone, if any.  The node is left running
+    until the provider has been asked about that machine.
+    """
     under_repair: bool = False
     """Whether the node was lost after being ready, and is now being replaced.
 
@@ -173,22 +201,31 @@ class ManagedNode(Struct, frozen=True, gc=False):
     A `Restart` with a cause sets it.
     """
     exited: bool = False
-    """Whether the attempt failed because its command was seen to exit, so the loss is certain."""
+    """Whether the node failed because its command was seen to exit, rather than because it stopped
+    responding.
+    """
     life: Life | None = None
-    """The state of the command's latest start, or None if the node's spec has no lifecycle."""
+    """The state of the latest execution of the node's command, or None if the node's spec has no
+    `Lifecycle`.
+    """
     quote: Quote | None = None
     bill: Bill | None = None
     """The machine's costs, set while a machine with a known price exists or may exist."""
     failed_rentals: int = 0
-    """How many rented machines in a row have failed before their first login, or were taken back
-    before their command began.  A change, a requested restart and a takeover reset it."""
-    stopped_by: datetime | None = None
-    """The time after which the nodes whose addresses this node uses no longer wait for its stop.
+    """How many of the node's rented machines in a row were unusable: they never became reachable,
+    or were reclaimed before the command began.
 
-    It is set when the stop begins.
+    The count is reset when the user changes or restarts the node, or a new reconciler takes over.
+    """
+    stopped_by: datetime | None = None
+    """The time by which this node's command should have stopped, set when the stop is requested.
+
+    The nodes whose addresses it uses delay their own stop until then at the latest.
     """
     in_queue: InQueue | None = None
-    """The last reported queue status of a gang member's machine that has no endpoint yet."""
+    """For a gang member that waits for a machine, the last reported status of its request in the
+    scheduler's queue.
+    """
 
 
 class Gathering(Struct, frozen=True, gc=False, omit_defaults=True):
@@ -198,30 +235,43 @@ class Gathering(Struct, frozen=True, gc=False, omit_defaults=True):
     """
 
     since: Annotated[datetime, Meta(tz=True)] | None = None
-    """When the gang began to hold only some of its machines, or finished releasing them."""
+    """The start of the gang's current wait: the time since which it has held an incomplete set of
+    machines or, after it has released them, the time at which the last one was gone.
+    """
     is_overlong: bool = False
     """Whether the gang has waited for its remaining machines longer than a normal start takes."""
     rounds: int = 0
-    """How often the gang has given its machines back since it last ran or was changed."""
+    """How often the gang has released its machines because it could not get a full set, since it
+    last ran or was changed.
+    """
     released: frozenset[LogicalNodeId] = frozenset()
-    """The members that must give their machines back, and may not request new ones for now."""
+    """The gang members that must release their machines, and may not request new ones for now,
+    because the gang did not get a full set in time.
+    """
     pause: timedelta | None = None
-    """How long the released members wait, or None to wait until another member gets a machine."""
+    """How long gang members that have released their machines wait before requesting new ones.
+    None means that they wait until another member gets a machine.
+    """
 
 
 class ClusterState(Struct, frozen=True, gc=False):
     """Everything that is known of the cluster."""
 
     observed_generation: int = 0
-    """The latest generation that a pass has planned for.  Its nodes need not be ready."""
+    """The latest version number of the desired cluster for which a plan has been made.  The cluster
+    may not have reached that version yet.
+    """
     next_attempt_id: NodeAttemptId = NodeAttemptId(1)
     """The id for the next new attempt.  It only grows, so no id is used twice."""
     nodes: dict[LogicalNodeId, ManagedNode] = {}
     account: Account = Account()
     ordered_until: datetime = END_OF_TIME
-    """The time after which nodes stop without waiting for each other, so a drain ends in time."""
+    """The deadline for stopping nodes in dependency order.  Afterwards no node waits for another to
+    stop, so that a shutdown ends in time.
+    """
     gatherings: dict[NodeGroupId, Gathering] | None = {}
-    """Each incomplete gang's wait for machines, or None in old traces, where it had no limit.
+    """For each gang that lacks some machines, the state of its wait for them.  This is None when
+    replaying a trace of an older release, in which gangs waited without a timeout.
 
     Like `nodes`, this dict is changed in place, and only by the driver.
     """
@@ -233,22 +283,27 @@ class ClusterState(Struct, frozen=True, gc=False):
 
 
 def has_ambiguous_create(node: ManagedNode) -> bool:
-    """Return whether a create may have made a lease that is not known."""
+    """Return whether a request to create the node's machine has an unknown outcome, so that an
+    unrecorded machine may exist.
+    """
     return node.retry.ambiguous_operation is not None and node.record.lease is None
 
 
 def has_ambiguous_start(node: ManagedNode) -> bool:
-    """Return whether a start may have made a session that is not known."""
+    """Return whether a request to start the node's command has an unknown outcome, so that the
+    command may be running unrecorded.
+    """
     return node.retry.ambiguous_operation is not None and node.record.lease is not None
 
 
 def is_lost(node: ManagedNode) -> bool:
-    """Return whether the attempt has failed after being ready, and its cleanup has not begun."""
+    """Return whether the node has failed after being ready, and its cleanup has not begun."""
     return node.intent is ACTIVE and node.record.failed_at is not None and node.ready_at is not None
 
 
 def needs_repair(node: ManagedNode) -> bool:
-    """Return whether the node is lost, and its replacement is limited by `repair_share`.
+    """Return whether the node is lost, and falls under `repair_share`, the limit on how much of a
+    group is replaced at once.
 
     That limit protects services against false reports of losses.  It does not apply to jobs, gangs
     or commands that have exited, whose nodes may wait for each other.
@@ -259,12 +314,14 @@ def needs_repair(node: ManagedNode) -> bool:
 
 
 def is_live(node: ManagedNode) -> bool:
-    """Return whether the attempt is neither failed nor being deleted."""
+    """Return whether the node is starting or running: it has not failed, and is not being deleted."""
     return node.intent is ACTIVE and node.record.failed_at is None
 
 
 def lifecycle_of(node: ManagedNode) -> Lifecycle:
-    """Return the lifecycle in the node's current spec, or that of a service if it has none."""
+    """Return the node's `Lifecycle` settings.  If its spec has none, return the defaults, which
+    describe a service that always restarts.
+    """
     return node.record.desired.boot.lifecycle or _SERVICE
 
 
@@ -274,7 +331,9 @@ def assignment_of(node: ManagedNode) -> Place | None:
 
 
 def is_spoiled(node: ManagedNode) -> bool:
-    """Return whether a pooled task can be cleaned up only by destroying its machine."""
+    """Return whether the task could not be cleaned off its reusable machine, so that the machine
+    must be destroyed.
+    """
     assignment = assignment_of(node)
     return assignment is not None and bool(assignment.spoiled)
 
@@ -298,7 +357,9 @@ def hardware_of(node: ManagedNode) -> str:
 
 
 def is_asked_to_restart(node: ManagedNode, shape: ClusterShape) -> bool:
-    """Return whether a requested restart is still to come."""
+    """Return whether the user has requested a restart of the node that has not been carried out
+    yet.
+    """
     node_id, life = node.record.logical_node_id, node.life
     if shape.restarts.get(node_id) != node.attempt:
         return False
@@ -312,13 +373,17 @@ def is_asked_to_move(node: ManagedNode, shape: ClusterShape) -> bool:
 
 
 def is_evicted(node: ManagedNode, shape: ClusterShape) -> bool:
-    """Return whether the attempt must give up its machine now."""
+    """Return whether `shape` marks the node as evicted from its current machine, which it must then
+    leave at once.
+    """
     node_id = node.record.logical_node_id
     return shape.restart_lives.get(node_id) == EVICTED and shape.restarts[node_id] == node.attempt
 
 
 def is_released(node: ManagedNode, state: ClusterState) -> bool:
-    """Return whether the node must give up its machine because its gang stayed incomplete."""
+    """Return whether the node must give up its machine because the other members of its gang did
+    not get theirs in time.
+    """
     gathering = state.gatherings.get(node.record.group_id) if state.gatherings else None
     return gathering is not None and node.record.logical_node_id in gathering.released
 
@@ -332,22 +397,26 @@ def owes_outputs(node: ManagedNode) -> bool:
 
 
 def keeps_disk(node: ManagedNode) -> bool:
-    """Return whether the node's machine can be stopped with its disk kept.
+    """Return whether the node's machine keeps its disk when it is switched off.
 
-    Only the user gives up the results on such a machine.
+    Results on such a machine are never abandoned after a timeout, only at the user's request.
     """
     lease = node.record.lease
     return lease is not None and lease.metadata.stopped_price is not None
 
 
 def may_stop_unseen(node: ManagedNode) -> bool:
-    """Return whether the machine may stop while unobserved, and report its lower cost later."""
+    """Return whether the node's machine can switch itself off while no reconciler watches it, and
+    so may turn out to have cost less than estimated.
+    """
     lease = node.record.lease
     return lease is not None and bool(lease.metadata.stopped_price)
 
 
 def owes_result(node: ManagedNode) -> bool:
-    """Return whether the job's result is still to be read from a machine that keeps its disk."""
+    """Return whether the job's result has yet to be read from its machine, and would survive there
+    if the machine were switched off.
+    """
     life = node.life
     if life is None or not life.may_run or life.is_setup or type(life.fetch) is NotFetched:
         return False
@@ -373,9 +442,9 @@ def copies_folder(node: ManagedNode) -> str:
 
 
 def without_session(node: ManagedNode) -> ManagedNode:
-    """Clear the session state of a node whose life has ended.
+    """Return the node with its startup session forgotten, after its command has ended.
 
-    The stop that follows covers every session, known or not.
+    That is safe because the stop request that follows needs no session id.
     """
     retry = node.retry
     if has_ambiguous_start(node):

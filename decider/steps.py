@@ -59,7 +59,9 @@ def due(deadline: datetime | None, now: datetime) -> bool:
 
 
 def holds_nothing(node: ManagedNode) -> bool:
-    """Return whether the attempt has no machine, no session, and no call of unknown outcome."""
+    """Return whether the node has nothing to clean up: no machine, no startup session, and no
+    provider call of unknown outcome.
+    """
     return (
         node.record.lease is None
         and node.active_bootstrap is None
@@ -68,9 +70,10 @@ def holds_nothing(node: ManagedNode) -> bool:
 
 
 def has_failed(node: ManagedNode) -> bool:
-    """Return whether the attempt has failed, according to its `failed_at` or its stage.
+    """Return whether the node has failed on its current machine.
 
-    A record that a caller built may have only the stage.
+    Both `failed_at` and the stage are checked, because a node built by a library user may set only
+    the stage.
     """
     return node.record.failed_at is not None or node.record.stage is FAILED
 
@@ -90,10 +93,11 @@ def is_deleting(node: ManagedNode) -> bool:
 
 
 def cancel_gave_way(node: ManagedNode, now: datetime) -> bool:
-    """Return whether cancels have failed for so long that the machine is destroyed anyway.
+    """Return whether requests to stop the node's command have failed for so long (`cancel_timeout`)
+    that its machine is destroyed anyway.
 
-    A machine that does not answer must not be paid for ever.  The limit is `cancel_timeout`, and
-    does not apply while `owes_result` holds.
+    This ends the cost of a machine that does not answer.  It does not apply while a job's result
+    can still be read from the machine's disk.
     """
     return (
         node.record.lease is not None
@@ -105,7 +109,9 @@ def cancel_gave_way(node: ManagedNode, now: datetime) -> bool:
 
 
 def next_moment(node: ManagedNode, now: datetime) -> datetime | None:
-    """Return the node's next deadline, at which its decision may change through time alone."""
+    """Return the node's earliest future deadline, such as the end of a backoff, or None.  Its next
+    step must be decided again at that time.
+    """
     retry, earliest = node.retry, None
     next_life = None if node.life is None else node.life.next_at
     requote = None if node.quote is None else node.quote.until
@@ -119,9 +125,11 @@ def next_moment(node: ManagedNode, now: datetime) -> datetime | None:
 
 
 def _progress_alarm(node: ManagedNode) -> datetime | None:
-    """Return the deadline for the join, once a session is known.
+    """Return the deadline by which the node must join the cluster, or None if its startup is not
+    running.
 
-    Before that a node may be waiting for its turn under a limit, and must not fail for it.
+    Before the startup the node may be waiting under a concurrency limit, which must not make it
+    fail.
     """
     if node.progress is None or node.active_bootstrap is None:
         return None
@@ -141,7 +149,9 @@ def dispatch(node: ManagedNode, command: NodeManagerCommand) -> NodeDecision:
 
 
 def insert(desired: LogicalNodeSpec) -> NodeDecision:
-    """Decide to start a node's first attempt.  `reconcile` fills in the attempt's id."""
+    """Decide to add a new node to the cluster.  The action's attempt id is a placeholder that
+    `reconcile` fills in.
+    """
     return NodeDecision(Insert(UNASSIGNED, desired))
 
 
@@ -151,20 +161,23 @@ def reap(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
 
 
 def restart(node: ManagedNode, desired: Desired, _now: datetime) -> NodeDecision:
-    """Decide to start a new attempt.  `reconcile` fills in the attempt's id."""
+    """Decide to start a destroyed node again on a new machine.  The action's attempt id is a
+    placeholder that `reconcile` fills in.
+    """
     assert desired is not None, f"{node.record.logical_node_id}: a restart needs a desired spec"
     return NodeDecision(Restart(node.record.logical_node_id, node.attempt, UNASSIGNED, desired))
 
 
 def begin_delete(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Decide to start the cleanup of the node's attempt."""
+    """Decide to begin stopping the node and destroying its machine."""
     return NodeDecision(BeginDelete(node.record.logical_node_id, node.attempt))
 
 
 def replace_failed(node: ManagedNode, desired: Desired, now: datetime) -> NodeDecision:
-    """Decide to start the cleanup of a failed attempt.
+    """Decide to begin deleting a failed node.
 
-    The limit on repairs may delay it, so the decision keeps the deadline of a pending operation.
+    The limit on concurrent repairs may delay the deletion, so the decision also asks for a wake-up
+    when the node's running provider call times out.
     """
     decision = begin_delete(node, desired, now)
     if node.pending is None or not needs_repair(node):
@@ -173,39 +186,41 @@ def replace_failed(node: ManagedNode, desired: Desired, now: datetime) -> NodeDe
 
 
 def mark_destroyed(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Decide to mark the attempt as destroyed, which ends its cleanup."""
+    """Decide to mark the node as destroyed, which ends its cleanup."""
     return NodeDecision(MarkDestroyed(node.record.logical_node_id, node.attempt))
 
 
 def wait_restart(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Wait for the restart deadline."""
+    """Decide to wait until the failed node's backoff is over and it may restart."""
     return NodeDecision(None, node.retry.restart_at)
 
 
 def wait_pending(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Wait for the result of the operation, or its deadline."""
+    """Decide to wait until the node's running provider call returns or times out."""
     assert node.pending is not None, f"{node.record.logical_node_id}: nothing is pending"
     return _wait(node, node.pending.deadline)
 
 
 def wait_backoff(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Wait until the next effect may start."""
+    """Decide to wait until the backoff before the node's next provider call is over."""
     assert node.retry.next_effect_at is not None, f"{node.record.logical_node_id}: no backoff"
     return _wait(node, node.retry.next_effect_at)
 
 
 def wait_join(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Wait until the node joins, or for the join deadline."""
+    """Decide to wait until the node joins the cluster, or its deadline for joining passes."""
     return NodeDecision(None, _progress_alarm(node))
 
 
 def nothing(_node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Do nothing."""
+    """Decide that the node needs no action."""
     return NOTHING
 
 
 def price_max(node: ManagedNode, now: datetime) -> float:
-    """Return the highest hourly price for the node's next create.  0 only requests a quote."""
+    """Return the highest hourly price to accept in the node's next request for a machine.  With 0,
+    a provider of paid machines only quotes its price.
+    """
     if node.bill is not None:
         return node.bill.price
     if node.quote is None or node.quote.until <= now or node.retry.ambiguous_operation:
@@ -214,7 +229,9 @@ def price_max(node: ManagedNode, now: datetime) -> float:
 
 
 def create(node: ManagedNode, _desired: Desired, now: datetime) -> NodeDecision:
-    """Rent a machine; while deleting, only look for one."""
+    """Decide to request a machine for the node.  If the node is being deleted, only search for a
+    machine that an earlier request may have created.
+    """
     price = price_max(node, now)
     command = CreateLease(node.record.desired, is_deleting(node), price, assignment_of(node))
     decision = dispatch(node, command)
@@ -224,18 +241,24 @@ def create(node: ManagedNode, _desired: Desired, now: datetime) -> NodeDecision:
 
 
 def look_up(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Ask for the machine's endpoint, or only whether the machine is there."""
+    """Decide to ask the provider for the address of the node's machine, which also shows whether
+    the machine still exists.
+    """
     assert node.record.lease is not None, f"{node.record.logical_node_id}: a look-up needs a lease"
     return dispatch(node, LookupEndpoint(node.record.lease))
 
 
 def start(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Start a session; while deleting, only look for one."""
+    """Decide to start the node's command on its machine.  If the node is being deleted, only search
+    for a command that an earlier request may have started.
+    """
     return dispatch(node, StartBootstrap(_session_of(node), adopt_only=is_deleting(node)))
 
 
 def hand_over(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Tell the session that its node has joined."""
+    """Decide to notify the provider that the node has joined the cluster, which completes the
+    node's startup.
+    """
     swactor, session = node.record.swactor, node.active_bootstrap
     assert swactor is not None, f"{node.record.logical_node_id}: a hand-over needs a join"
     assert session is not None, f"{node.record.logical_node_id}: a hand-over needs a session"
@@ -243,13 +266,13 @@ def hand_over(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecis
 
 
 def cancel(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Cancel the session."""
+    """Decide to cancel the node's running startup session."""
     assert node.active_bootstrap is not None, f"{node.record.logical_node_id}: no session to cancel"
     return dispatch(node, CancelBootstrap(node.active_bootstrap))
 
 
 def destroy(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Destroy the lease."""
+    """Decide to destroy the node's machine."""
     assert node.record.lease is not None, f"{node.record.logical_node_id}: no lease to destroy"
     return dispatch(node, DestroyLease(node.record.lease.handle))
 
@@ -276,7 +299,9 @@ def _session_of(node: ManagedNode) -> BootstrapSessionSpec:
 
 
 def _boot_of(life: Life, boot: BootSpec) -> BootSpec:
-    """Return `boot`, with the setup in place of the command if this life runs the setup."""
+    """Return the start settings `boot`, changed to run the `setup` command instead of the main
+    command if `life.is_setup` is set.
+    """
     if not life.is_setup or boot.lifecycle is None:
         return boot
     return replace(
@@ -291,7 +316,9 @@ def _boot_of(life: Life, boot: BootSpec) -> BootSpec:
 
 
 def _life_spec(life: Life, spec: LogicalNodeSpec) -> LifeSpec:
-    """Build the `LifeSpec` for a provider from stored state alone, so that retries get the same."""
+    """Build the parameters that a provider needs for one start of the node's command.  They depend
+    only on stored state, so a repeated request is identical.
+    """
     variables = {
         "CLUSTER_RECONCILER_COUNT": str(life.size),
         "CLUSTER_RECONCILER_TRY": str(life.tries + 1),

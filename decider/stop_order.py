@@ -32,13 +32,14 @@ STOPS = frozenset({CancelBootstrap, StopCommand, DestroyLease})
 """The types of provider calls that can end a node's running command."""
 
 NO_ORDER = datetime.min.replace(tzinfo=UTC)
-"""The value of `ClusterState.ordered_until` with which no stop waits for another."""
+"""A time in the distant past.  As the value of `ClusterState.ordered_until`, it makes nodes stop
+without waiting for each other.
+"""
 
 
 class Gang(Struct, frozen=True, gc=False):
-    """A gang as one unit of the stop order.
-
-    Its members may need each other to save a checkpoint.
+    """Identifies a group whose nodes are stopped at the same time, because they may need each other
+    to save a checkpoint.
     """
 
     group: NodeGroupId
@@ -64,7 +65,9 @@ def others_named(node: ManagedNode) -> set[LogicalNodeId]:
 
 
 def stopping_since(node: ManagedNode) -> datetime | None:
-    """Return when it was decided to stop the node's command, or None if no stop is under way."""
+    """Return the time at which the reconciler decided to stop the node's command, or None if no
+    stop is under way.
+    """
     life, facts = node.life, node.record.bootstrap
     if (life is None and node.intent is ACTIVE) or has_failed(node) or holds_nothing(node):
         return None
@@ -82,7 +85,9 @@ def end_of_stop(node: ManagedNode, begun: datetime) -> datetime:
 
 
 def awaited_until(node: ManagedNode, observed: ClusterState, now: datetime) -> datetime | None:
-    """Return until when the nodes whose addresses this node uses wait for it to stop, or None."""
+    """Return the time until which other nodes wait for this node to stop first, because it uses
+    their addresses.  Return None if no node waits for it.
+    """
     if (since := stopping_since(node)) is None or not others_named(node):
         return None
     if node.stopped_by is not None:
@@ -96,9 +101,11 @@ def awaited_until(node: ManagedNode, observed: ClusterState, now: datetime) -> d
 
 
 def longest_wait(limit: timedelta, boots: Iterable[BootSpec]) -> timedelta:
-    """Return how long nodes may wait for others to stop, and still be gone within `limit`.
+    """Return how long nodes with the settings `boots` may wait for other nodes to stop first, if
+    the whole shutdown must end within `limit`.
 
-    The remaining time is for their own stops, fetches and destroys.
+    The remaining time is needed to stop their own commands, download their outputs and destroy
+    their machines.
     """
     waits = [max(limit, NO_TIME)]
     for boot in boots:
@@ -111,7 +118,9 @@ def longest_wait(limit: timedelta, boots: Iterable[BootSpec]) -> timedelta:
 
 
 def with_wait_limit(observed: ClusterState, wait: timedelta, now: datetime) -> ClusterState:
-    """Return the state in which no stop waits for another beyond `wait` from now."""
+    """Return the cluster state with a deadline, at most `wait` from now, after which no node waits
+    for another to stop first.
+    """
     return replace(observed, ordered_until=min(observed.ordered_until, later(now, wait)))
 
 
@@ -122,20 +131,24 @@ def named_nodes(observed: ClusterState) -> list[ManagedNode]:
 
 
 class StopOrder:
-    """Tracks which nodes must delay their stop until the users of their address have stopped.
+    """Tracks which nodes must keep running until the nodes that use their addresses have stopped.
 
-    An event takes the same time however many nodes use an address.
+    The time for an update does not grow with the number of nodes that use an address.
     """
 
     def __init__(self) -> None:
         self.until: dict[LogicalNodeId, datetime] = {}
-        """For each stopping node that others wait for, the time at which that wait ends."""
+        """For each node that must stop before others may, the time at which those others give up
+        waiting for it.
+        """
         self._names: dict[LogicalNodeId, set[LogicalNodeId]] = {}
         """For each stopping node, the other nodes whose addresses it uses."""
         self._named_by: dict[LogicalNodeId, set[LogicalNodeId]] = {}
         """For each node, the stopping nodes that use its address."""
         self._held: dict[Unit, list[ManagedNode]] = {}
-        """The nodes and gangs whose stop must wait, with the members whose addresses are used."""
+        """The nodes and gangs that may not stop yet, each mapped to those of its nodes whose
+        addresses are still in use.
+        """
 
     @classmethod
     def of(cls, observed: ClusterState, now: datetime) -> "StopOrder":
@@ -147,7 +160,8 @@ class StopOrder:
     def update(
         self, changed: Iterable[LogicalNodeId], observed: ClusterState, now: datetime
     ) -> set[Unit]:
-        """Re-evaluate the changed nodes, and return the units that have begun or ceased to wait.
+        """Re-evaluate the `changed` nodes, and return the nodes and gangs whose stop has just
+        become blocked or unblocked.
 
         `changed` must include the nodes whose time in `until` has passed.
         """
@@ -170,7 +184,7 @@ class StopOrder:
         return before.keys() ^ self._held.keys()
 
     def holds(self, node: ManagedNode) -> bool:
-        """Return whether the node's stop must wait."""
+        """Return whether the node is due to stop, but must wait for other nodes to stop first."""
         return unit_of(node) in self._held and stopping_since(node) is not None
 
     def awaited(self, node: ManagedNode) -> set[LogicalNodeId]:
@@ -179,7 +193,9 @@ class StopOrder:
         return {node_id for name in named for node_id in self._named_by[name]}
 
     def revise(self, node: ManagedNode, decision: NodeDecision) -> NodeDecision:
-        """Return the decision, or a plain wait if it is a stop that must be held back."""
+        """Return the decision unchanged, unless it would stop a node that must wait for others to
+        stop first.  In that case return a decision to wait.
+        """
         action = decision.action
         is_stop = type(action) is Dispatch and type(action.effect.command) in STOPS
         return NodeDecision() if is_stop and self.holds(node) else decision
@@ -193,9 +209,10 @@ class StopOrder:
 
 
 def _is_circular(held: dict[Unit, list[ManagedNode]], observed: ClusterState) -> bool:
-    """Return whether the held-back stops wait for each other in a cycle.
+    """Return whether the nodes in `held` wait for each other to stop in a cycle.
 
-    No shape has a cycle, but attempts of an old and a new shape together may.
+    A valid configuration has no cycle, but nodes from an old and a new configuration together may
+    form one.
     """
     nodes, graph = observed.nodes, TopologicalSorter[Unit]()
     for unit, members in held.items():

@@ -63,7 +63,8 @@ from cluster_reconciler.messages.pools import is_pool
 from cluster_reconciler.messages.retry_policy import RetryPolicy
 
 TRIAL_TIME = timedelta(seconds=5)
-"""How long a node with a new spec must run before the next one is replaced."""
+"""In a rolling update, how long an updated node must stay ready before the next node is replaced.
+"""
 
 
 def refusal(state: ClusterState, action: NodeAction) -> str | None:
@@ -144,9 +145,9 @@ def _allocator_refusal(state: ClusterState, attempt: NodeAttemptId) -> str | Non
 def apply(
     node: ManagedNode | None, action: NodeAction, now: datetime, retry: RetryPolicy
 ) -> ManagedNode | None:
-    """Return the node after the action, or None when it is removed.
+    """Return the node after the action, or None if the action removes it.
 
-    The action must have no `refusal`.
+    The caller must have checked with `refusal` that the action is not stale.
     """
     if type(action) is Insert:
         return fresh_node(action.attempt, action.desired, now)
@@ -227,7 +228,9 @@ def _apply_to_life(
 
 
 def _carried_over(life: Life, *, renews: bool) -> Life:
-    """Return the parts of a life that the node keeps on its next machine."""
+    """Return the history that a node takes to its next machine, such as its saved checkpoints.
+    With `renews`, its failure counts and code snapshot are dropped.
+    """
     resumes = life.goes_on_from
     carried = Life(life.number, resumes=resumes, origin=resumes and life.origin)
     if resumes and life.saved_to:
@@ -241,7 +244,7 @@ def _carried_over(life: Life, *, renews: bool) -> Life:
 
 
 def fresh_node(attempt: NodeAttemptId, desired: LogicalNodeSpec, now: datetime) -> ManagedNode:
-    """Return a new attempt for this spec."""
+    """Return the initial state of a node that has this spec and no machine yet."""
     record = NodeRecord(
         desired.logical_node_id, desired.run_id, desired.group_id, desired.role, desired
     )
@@ -252,9 +255,8 @@ def fresh_node(attempt: NodeAttemptId, desired: LogicalNodeSpec, now: datetime) 
 def _begin_delete(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
     """Mark the node as being deleted.
 
-    The pending operation stays, so that its result is still applied.  An old backoff is dropped
-    because it must not delay the cleanup, except before the search for an operation's unknown
-    result.
+    A running provider call stays recorded, so that its result is still applied.  Any backoff is
+    dropped so that the cleanup starts at once, unless an earlier call has an unknown outcome.
     """
     if node.life is not None and node.life.runs:
         ended = replace(node.life, end=Ending(EndCause.STOPPED, now))
@@ -285,9 +287,8 @@ def _mark_destroyed(node: ManagedNode, now: datetime) -> ManagedNode:
 
 
 def _restart(node: ManagedNode, action: Restart, now: datetime) -> ManagedNode:
-    """Return a new attempt that keeps the old one's failure history and saved progress.
-
-    It also keeps a repair slot.
+    """Return the state with which a destroyed node starts again.  It keeps its failure history, its
+    saved progress and its slot under the limit on concurrent repairs.
     """
     retry = RetryState(
         node.retry.consecutive_failures,
@@ -310,10 +311,10 @@ def _restart(node: ManagedNode, action: Restart, now: datetime) -> ManagedNode:
 def _on_trial(
     new: ManagedNode, old: ManagedNode, action: Restart, retry: RetryPolicy
 ) -> ManagedNode:
-    """Set how long a new attempt must stay ready before a rolling update moves on.
+    """Set how long the restarted node `new` must stay ready before a rolling update moves on.
 
-    This keeps a command that crashes early from spreading through its group.  The failures of an
-    outdated attempt are dropped, because they say nothing about the new one.
+    This keeps a command that crashes early from being rolled out to the whole group.  If the
+    restart is due to a change, the node's earlier failures are also forgotten.
     """
     if action.cause == "change":
         time = _trial_of_change(old, action.desired, retry)
@@ -332,7 +333,9 @@ def _trial_of_change(old: ManagedNode, desired: LogicalNodeSpec, retry: RetryPol
 def _record_pending(
     node: ManagedNode, effect: PlannedEffect, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Record the operation; its effect is submitted afterwards."""
+    """Return the node with the provider call `effect` recorded as pending, with a deadline.  The
+    caller submits the call afterwards.
+    """
     command = effect.command
     assert node.next_operation_sequence >= FIRST_SEQUENCE, f"{node}: the sequence only grows"
     record, progress = node.record, node.progress

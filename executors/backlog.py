@@ -10,9 +10,10 @@ IDLE_S = 1.0
 
 
 class Backlog(Generic[Item]):
-    """Hands items to a function, in order.  Any thread may use it, and only `settle` waits.
+    """A bounded, thread-safe queue whose background thread passes the items to a handler, in order.
+    Adding an item never blocks.
 
-    Its thread starts with an item, and ends when there has been none for a second, or in `settle`.
+    The thread starts on demand, and ends after an idle second or when `settle` is called.
     """
 
     def __init__(
@@ -39,12 +40,12 @@ class Backlog(Generic[Item]):
         """Forget all items and the thread, as a forked child process must."""
         self._items: list[Item] = []
         self._sizes = [0, 0]
-        """The total sizes of the queued normal items and of the queued bulk items."""
+        """The used capacity of the queue, as [normal items, items added with `is_bulk`]."""
         self._dropped = 0
         self._is_settling = False
         self._thread: Thread | None = None
         self._is_idle = False
-        """Whether the thread must be woken."""
+        """Whether the handler thread is waiting for items, and must be woken when one is added."""
         self._change = Condition()
         """The lock for all fields.  It is reentrant, because a signal handler may call `put`."""
 

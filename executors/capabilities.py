@@ -90,18 +90,25 @@ class Capabilities(Struct, frozen=True):
     boot_options: Collection[str] = ()
     """The optional `BootSpec` settings that the provider implements, such as "stop_signal"."""
     prices: Prices = "unknown"
-    """Whether the provider's machines are free or have known prices.  A budget refuses "unknown".
+    """Whether the provider's machines are "free", or have "known" or "unknown" prices.  A run with
+    a budget cannot use a provider whose prices are unknown.
     """
     prepare_lease: (
         Callable[[AttemptIdentity, LogicalNodeSpec, float], CreateDeferred | None] | None
     ) = None
-    """The provider's `prepare_lease` method, which is used even without the rest of `Rents`."""
+    """The provider's optional hook that runs before a machine is created, and may postpone the
+    creation.  It is used even if the provider lacks the other methods of the `Rents` protocol.
+    """
     first_offers: Callable[[DesiredNodeShape, int], Sequence[Offer]] | None = None
     """The provider's method that lists offers, but may stop after the given number."""
     send_unread_to: Callable[[Callable[[AttemptIdentity, str, int, str], None]], None] | None = None
-    """Registers a callback for the last output lines of nodes that this process never followed."""
+    """The provider's optional method to register a callback, which receives the last log lines of
+    nodes whose output this reconciler has never streamed.
+    """
     reads_ended_machines: bool = False
-    """Whether `send_unread_to` also delivers the output of machines that have ended."""
+    """Whether the provider can deliver a node's unread log lines (through `send_unread_to`) even
+    after its machine has ended.
+    """
 
     @staticmethod
     def of(provider: object) -> "Capabilities":
@@ -125,8 +132,11 @@ class Capabilities(Struct, frozen=True):
 
 
 class MachinesCapabilities(Struct, frozen=True):
-    """Which optional methods a `Machines` has.  Without `Traits` only `diagnose` counts, because an
-    older plug-in may use the other names for something else."""
+    """Records which optional methods a cloud plug-in's `Machines` object has.
+
+    If the plug-in declares no `Traits`, only `diagnose` is detected, because an older plug-in may
+    use the other method names for something else.
+    """
 
     diagnose: bool
     account_keys: bool
@@ -174,6 +184,8 @@ def _implemented_by(provider: object) -> list[str]:
 def by_kind(
     providers: Iterable[Provider], part: Callable[[Capabilities], T | None]
 ) -> dict[str, T]:
-    """Return one capability of each provider that has it, by the provider's kind."""
+    """Map each provider's kind to the optional capability that `part` selects.  Providers without
+    that capability are left out.
+    """
     parts = {provider.kind: part(Capabilities.of(provider)) for provider in providers}
     return {kind: capability for kind, capability in parts.items() if capability is not None}

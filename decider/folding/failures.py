@@ -34,7 +34,9 @@ def fail_attempt(
     retry: RetryPolicy,
     retry_after: timedelta | None = None,
 ) -> ManagedNode:
-    """Mark the attempt as failed and set when the next one may start."""
+    """Mark the node as failed on its current machine, and set the earliest time at which it may
+    restart on a new one.
+    """
     if not is_live(node):
         return node
     failures = count_so_far(node, now, retry) + 1
@@ -58,10 +60,11 @@ def fail_attempt(
 
 
 def preempted(node: ManagedNode) -> ManagedNode:
-    """Mark a node that has checkpoints as having lost its machine while its command ran.
+    """Return the node marked as preempted, meaning that it lost its machine while its command ran.
+    A node without `checkpoints` is returned unchanged.
 
-    In a gang the loss may show only after the command was asked to stop, because another member
-    noticed it first.
+    A gang member may be marked after it was asked to stop, because another member can notice the
+    loss first.
     """
     if node.life is None or not lifecycle_of(node).checkpoints:
         return node
@@ -76,7 +79,8 @@ def is_rental(node: ManagedNode) -> bool:
 def _is_unused_rental(node: ManagedNode) -> bool:
     """Return whether the node has a rented machine that has never been reachable.
 
-    A machine that is lost during a takeover has no endpoint either, but was in use.
+    A machine that an earlier reconciler has used does not count, even if this reconciler has not
+    reached it.
     """
     was_used = node.attach_until is not None or (node.life is not None and node.life.has_run)
     return is_rental(node) and node.record.connection is None and not was_used
@@ -109,7 +113,9 @@ def _without_tries(node: ManagedNode, reason: str, now: datetime) -> ManagedNode
 def count_failure(
     node: ManagedNode, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Count a failed operation and set when the next one may start.  The attempt goes on."""
+    """Count a failed provider call for the node, and delay its next call by a backoff.  The node
+    itself is not marked as failed.
+    """
     failures = node.retry.consecutive_failures + 1
     node = with_failures(node, failures, error.reason)
     at = retry_at(node, failures, now, retry, error.retry_after)
@@ -117,7 +123,9 @@ def count_failure(
 
 
 def with_failures(node: ManagedNode, failures: int, reason: str) -> ManagedNode:
-    """Return the node with a new failure count and last error.  Any failure ends a repair."""
+    """Return the node with a new failure count and last error.  It also stops counting against its
+    group's limit on concurrent repairs.
+    """
     retry = replace(node.retry, last_error=reason, last_error_attempt=node.attempt)
     return replace(node, retry=replace(retry, consecutive_failures=failures), under_repair=False)
 
@@ -129,7 +137,8 @@ def retry_at(
     retry: RetryPolicy,
     retry_after: timedelta | None,
 ) -> datetime:
-    """Return when to try again: after the backoff, and not before the provider's `retry_after`.
+    """Return the time of the node's next retry: after its backoff, and not before the provider's
+    `retry_after` has passed.
 
     Jitter is added to `retry_after`, so that nodes with the same value do not retry together.
     """
@@ -155,9 +164,8 @@ def count_so_far(node: ManagedNode, now: datetime, retry: RetryPolicy) -> int:
 def probe_later(
     node: ManagedNode, now: datetime, retry: RetryPolicy, least: timedelta = timedelta(0)
 ) -> ManagedNode:
-    """Delay the node's next call by the probe interval, or by `least` if that is longer.
-
-    No failure is counted.
+    """Delay the node's next provider call by the policy's polling interval, or by `least` if that
+    is longer.  No failure is counted.
     """
     at = deadline_after(now, max(retry.endpoint_probe_interval, least), retry)
     return replace(node, retry=replace(node.retry, next_effect_at=at))
@@ -177,12 +185,14 @@ def look_later(
 
 
 def progress_is_due(node: ManagedNode, now: datetime) -> bool:
-    """Return whether the node has waited too long for its endpoint or join."""
+    """Return whether a starting node has missed its deadline for getting an address or joining the
+    cluster.
+    """
     return is_live(node) and node.progress is not None and node.progress.deadline <= now
 
 
 def fail_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """Fail the attempt because its endpoint or join did not come in time."""
+    """Mark a starting node as failed because it did not get an address or join the cluster in time."""
     assert node.progress is not None, f"{node.record.logical_node_id}: no wait to end"
     if node.progress.wait is ProgressWait.ENDPOINT:
         span = retry.endpoint_timeout.total_seconds()

@@ -46,25 +46,37 @@ from cluster_reconciler.messages import (
 )
 
 FETCH_POLL = timedelta(milliseconds=200)
-"""The pause between polls of a running fetch.  The provider also blocks for a few seconds."""
+"""The pause between progress checks while a node's outputs are downloaded.  Each check may itself
+block for a few seconds.
+"""
 OFF_POLL_MAX = timedelta(seconds=5)
 """The longest pause between polls of a stopped machine that is being started again."""
 AWAY_GRACE = timedelta(minutes=2)
-"""The minimum time that a fetch or a stop gets after an outage of the provider."""
+"""The minimum time allowed for stopping a command or downloading its outputs once an unreachable
+provider is back.
+"""
 BILLED_AWAY_MAX = timedelta(hours=24)
-"""How long beyond `fetch_timeout` a paid machine may be kept because its provider is down."""
+"""How long beyond `fetch_timeout` a paid machine is kept for its outputs, if they cannot be
+downloaded because its provider is unreachable.
+"""
 
 _OWN_ENDS = frozenset({EndCause.EXIT, EndCause.CHECK, EndCause.TIME_LIMIT})
 _UNCONFIRMED_ENDS = frozenset({EndCause.START, EndCause.LOST})
-"""The end causes where the command may in fact have exited without the reconciler hearing it."""
+"""The failure causes that leave a command's real result unknown: it may have run and exited without
+the reconciler being notified.
+"""
 _FAILURES = _OWN_ENDS | _UNCONFIRMED_ENDS
 _HOST_FAULTS = _OWN_ENDS | {EndCause.START}
-"""The end causes that may be the host's fault.  A lost machine was more likely preempted."""
+"""The causes of a command's failure that may be blamed on its host.  Losing the machine is not
+among them, because that is more likely a preemption.
+"""
 _STAYS_OFF = "its stopped machine does not start"
 
 
 def end_life(node: ManagedNode, life: Life) -> ManagedNode:
-    """Store the ended life in the node, and reset the node's session and readiness."""
+    """Return the node after its command has ended: not ready, with its startup state cleared, and
+    with `life` as the record of that command.
+    """
     record = replace(node.record, ready=False, bootstrap=None, swactor=None)
     progress = node.progress
     if record.connection is not None:
@@ -106,7 +118,9 @@ def fold_end(
 
 
 def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Life:
-    """Return the life with its end recorded, and with one more try counted if it has failed."""
+    """Return `life` updated with how the command has ended.  A failure also uses up one of the
+    node's tries.
+    """
     lifecycle = lifecycle_of(node)
     is_failure = end.cause in _FAILURES and not end.is_unfit
     runs_only_once = lifecycle.restart == "never" and not life.is_setup
@@ -150,7 +164,7 @@ def _is_preemption(node: ManagedNode, life: Life, end: LifeEnd) -> bool:
 
 
 def fold_saved(node: ManagedNode, life: Life, saved: Saved, now: datetime) -> ManagedNode:
-    """Record in the node that a new copy of its checkpoints has arrived."""
+    """Record in the node that its checkpoints have just been copied to the reconciler's disk."""
     at = now - max(timedelta(0), min(saved.ago, now - (life.began_at or now)))
     return replace(node, life=replace(life, saved_to=saved.folder, saved_at=at, has_progress=True))
 
@@ -172,8 +186,8 @@ def fold_stopped(node: ManagedNode, life: Life, end: LifeEnd | None, now: dateti
 def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -> ManagedNode:
     """Return the node after a request to stop its command has found the machine switched off.
 
-    The disk may hold a success.  In that case the request is repeated until the machine runs again,
-    so that the job is neither concluded nor retried before then.
+    If the job may have succeeded before that, the request is repeated until the machine is on again
+    and can report the result.  Until then the job is neither declared failed nor retried.
     """
     if not _may_have_succeeded(node, life):
         return fold_stopped(node, life, None, now)
@@ -208,9 +222,10 @@ def _may_have_succeeded(node: ManagedNode, life: Life) -> bool:
 
 
 def _caught_up(life: Life, end: LifeEnd | None) -> Life:
-    """Advance the life's number if the machine reports a later life than the state file knew.
+    """Update the count of command starts in `life` if the machine reports more starts than the
+    state file knew of.
 
-    Such a machine has run something, which may have left outputs.
+    The machine is then assumed to have outputs.
     """
     if end is None or end.life <= life.number:
         return life
@@ -218,7 +233,9 @@ def _caught_up(life: Life, end: LifeEnd | None) -> Life:
 
 
 def _corrects(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:
-    """Return whether the end that the machine reports should replace the known end."""
+    """Return whether the machine's report of how a command ended (`end`) should replace what the
+    reconciler had recorded (`known`).
+    """
     if end.is_last and not known.is_last and known.result is not JobResult.SUCCEEDED:
         return True
     if not lifecycle_of(node).is_job:
@@ -233,9 +250,10 @@ def _corrects(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:
 def fold_failed_stop(
     node: ManagedNode, life: Life, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Return the node after a failure to stop its command on a machine that it should keep.
+    """Return the node after a request to stop its command has failed.
 
-    The machine has the node's files, so the stop is retried for as long as `join_timeout`.
+    The request is retried for as long as `join_timeout` before the machine is given up, because the
+    machine has the node's files.
     """
     since = life.stuck_since or now
     node = replace(node, life=replace(life, stuck_since=since))
@@ -289,7 +307,9 @@ def _choose_resume_source(node: ManagedNode, life: Life, fetched: Fetched) -> Li
 def fold_failed_fetch(
     node: ManagedNode, life: Life, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Count a failed fetch, and keep the machine for a retry until `fetch_timeout` has passed."""
+    """Count a failed download of the node's outputs, and keep its machine for retries until
+    `fetch_timeout` has passed.
+    """
     if type(life.fetch) is NotFetched:
         return node
     reason = f"its outputs cannot be fetched: {error.reason}"
@@ -300,10 +320,9 @@ def fold_failed_fetch(
 
 
 def _with_grace(node: ManagedNode, life: Life, now: datetime) -> Life:
-    """Extend the time limit of a fetch while the provider is unreachable.
+    """Extend the deadline for downloading a node's outputs while its provider is unreachable.
 
-    Giving up now would free nothing.  The machine would only be destroyed as soon as it can be
-    reached again.
+    Giving up would gain nothing, because the machine cannot be destroyed during the outage either.
     """
     timeout = lifecycle_of(node).fetch_timeout
     watched = now - (node.deleting_since or now) - timedelta(seconds=life.unwatched_s)
@@ -322,7 +341,9 @@ def abandon_outputs(node: ManagedNode, life: Life, reason: str) -> ManagedNode:
 
 
 def _abandon_if_stalled(node: ManagedNode, life: Life, why: str, now: datetime) -> ManagedNode:
-    """Store the life in the node, and give up its outputs if the fetch has stalled too long."""
+    """Return the node with `life` stored in it.  Give up downloading its outputs if that has made
+    no progress for `fetch_timeout`, unless the machine can keep its disk while stopped.
+    """
     since, timeout = life.stuck_since or now, lifecycle_of(node).fetch_timeout
     if now < later(since, timeout) or keeps_disk(node):
         return replace(node, life=replace(life, stuck_since=since))

@@ -55,7 +55,9 @@ from cluster_reconciler.messages.money import DOLLARS_MAX
 from cluster_reconciler.messages.retry_policy import RetryPolicy
 
 KEPT_MAX = 16
-"""The most reports that are buffered for a node while its session's id is not known yet."""
+"""The maximum number of startup reports to buffer for a node until the provider confirms the start
+of its command.
+"""
 
 
 def observe(
@@ -68,7 +70,9 @@ def observe(
 def fold(
     node: ManagedNode, observation: NodeObservation, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Apply an observation that `refusal` has accepted, and return the updated node."""
+    """Return the node updated with an observation.  The caller must have checked with `refusal`
+    that the observation is not to be ignored.
+    """
     if type(observation) is OperationSucceeded:
         return fold_success(node, observation.outcome, now, retry)
     if type(observation) is OperationFailed:
@@ -198,7 +202,9 @@ def _session_refusal(node: ManagedNode, observation: SessionObservation) -> str 
 
 
 def _with_facts(node: ManagedNode, now: datetime) -> ManagedNode:
-    """Add default `BootstrapFacts` if a caller built the node with a session but no facts."""
+    """Give the node a default record of its startup progress if it has an active startup session
+    but no such record, as a node built by a library user may.
+    """
     if node.record.bootstrap is not None or node.active_bootstrap is None:
         return node
     facts = BootstrapFacts(node.active_bootstrap, last_observed_at=now)
@@ -210,15 +216,20 @@ def _is_copying(seen: SessionObservation) -> bool:
 
 
 def _renewed(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """Extend the deadline of a pending start, because the node's files are still being copied."""
+    """Extend the timeout of the provider call that starts the node, because files are still being
+    copied to its machine.
+    """
     assert node.pending is not None, "refusal lets it through only during a start"
     deadline = max(node.pending.deadline, deadline_after(now, retry.operation_timeout, retry))
     return replace(node, pending=replace(node.pending, deadline=deadline))
 
 
 def _keep(node: ManagedNode, observation: SessionObservation) -> ManagedNode:
-    """Keep the report until its session is known.  When there are too many, the oldest progress
-    report is dropped, so that much output never displaces a join or an end."""
+    """Buffer a startup report in the node until the provider confirms the start of its command.
+
+    A full buffer drops its oldest progress report first, so that reports that the node has joined
+    or ended are kept.
+    """
     kept = [*node.kept, observation]
     if len(kept) > KEPT_MAX:
         del kept[next((at for at, seen in enumerate(kept) if is_mere_news(seen)), 0)]
@@ -226,7 +237,9 @@ def _keep(node: ManagedNode, observation: SessionObservation) -> ManagedNode:
 
 
 def is_overdue(node: ManagedNode, now: datetime) -> bool:
-    """Return whether the deadline of the node's pending operation or of its join has passed."""
+    """Return whether the node's running provider call has timed out, or the node has missed its
+    deadline for joining the cluster.
+    """
     if node.pending is not None and node.pending.deadline <= now:
         return True
     return node.active_bootstrap is not None and progress_is_due(node, now)
@@ -235,10 +248,11 @@ def is_overdue(node: ManagedNode, now: datetime) -> bool:
 def expire(
     node: ManagedNode, now: datetime, retry: RetryPolicy, *, not_run: bool = False
 ) -> ManagedNode:
-    """Apply the node's passed deadlines as failures.  Return the same object if none has passed.
+    """Return the node with a failure recorded for a timed-out provider call or a missed deadline to
+    join the cluster.  Return the same object if neither has happened.
 
-    The join deadline comes first, so an operation that times out at the same moment counts as the
-    same failure.  `not_run` means that the executor withdrew the pending operation before it began.
+    If both have, they count as one failure.  `not_run` means that the provider call was withdrawn
+    before it began.
     """
     if node.active_bootstrap is not None and progress_is_due(node, now):
         node = fail_progress(node, now, retry)

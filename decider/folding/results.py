@@ -103,9 +103,9 @@ _RELEASING = frozenset({*_CANCELS, OperationKind.DESTROY_LEASE})
 def fold_success(
     node: ManagedNode, outcome: OperationOutcome, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Return the node after its pending operation has succeeded.
+    """Return the node updated with the result of its successful provider call.
 
-    An outcome of another kind of operation counts as a failure.
+    A result of the wrong type for that call is treated as a failure.
     """
     pending, state, life = node.pending, node.retry, node.life
     assert pending is not None, "refusal lets only the pending operation through"
@@ -180,10 +180,10 @@ def _lease_created(
 def _deferred(
     node: ManagedNode, outcome: CreateDeferred, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Schedule a new try of a deferred create, and store the quoted price.
+    """Return the node after the provider has postponed creating its machine: schedule another
+    request, and store the quoted price.
 
-    The executor defers only if it knows that no machine exists, so this also settles an earlier
-    create that timed out.
+    This answer proves that no machine exists, even if an earlier request has timed out.
     """
     node = _unambiguous(node)
     if not is_live(node):
@@ -216,7 +216,9 @@ def _endpoint_looked_up(
 
 
 def _look_again(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """Schedule another poll of the provider, or fail the attempt if its deadline has passed."""
+    """Schedule another poll of the provider, or mark the node as failed if its startup deadline has
+    passed.
+    """
     if progress_is_due(node, now):
         return fail_progress(node, now, retry)
     return probe_later(node, now, retry)
@@ -225,9 +227,9 @@ def _look_again(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Managed
 def _lease_gone(
     node: ManagedNode, conclusive: bool, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Return the node after a look-up has not found its machine.
+    """Return the node after the provider has failed to find its machine.
 
-    The lease stays in the record until a destroy confirms that it is gone.
+    The machine stays recorded until a request to destroy it confirms that it is gone.
     """
     if not is_live(node):
         return node
@@ -249,10 +251,11 @@ def _absent(
     now: datetime,
     retry: RetryPolicy,
 ) -> ManagedNode:
-    """Return the node after the search for its machine or session has found nothing.
+    """Return the node after the provider has searched for its machine or started command, and found
+    nothing.
 
-    The next step starts at once only if this settles an unknown outcome.  Otherwise an executor
-    that always answers "absent" would make the driver loop without a pause.
+    A starting node pauses before its next step, unless the search has settled an earlier call of
+    unknown outcome.  The pause prevents a busy loop if every search finds nothing.
     """
     was_ambiguous = node.retry.ambiguous_operation is not None
     if conclusive:
@@ -299,7 +302,8 @@ def _lease_destroyed(node: ManagedNode) -> ManagedNode:
 
 
 def _spoiled(node: ManagedNode, why: str) -> ManagedNode | None:
-    """Record why a pooled task can be cleaned up only by destroying its machine.
+    """Return the task marked so that its reused machine is destroyed, because the task cannot be
+    cleaned off it for the reason `why`.
 
     Return None if there is nothing new to record.
     """
@@ -314,8 +318,8 @@ def _still_there(
 ) -> ManagedNode:
     """Schedule the next check of a machine whose destruction is not confirmed yet.
 
-    The pause grows with the time since the request.  At `cancel_deadline` the node gives up its
-    repair slot, so that other lost nodes stop waiting for it.
+    The pause grows with the time since the request.  After `cancel_deadline` the node stops
+    counting against the limit on concurrent repairs, so that it blocks no other node.
     """
     if node.under_repair and due(node.cancel_deadline, now):
         node = replace(node, under_repair=False)
@@ -362,7 +366,9 @@ def _failure(
 def _failure_of_life(
     node: ManagedNode, kind: OperationKind, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode | None:
-    """Apply a failed operation to a node with a lifecycle, or return None for the usual rules."""
+    """Return the node after a failed provider call, under the special rules for nodes with a
+    `Lifecycle`, such as jobs.  Return None if no such rule applies.
+    """
     life = node.life
     assert life is not None, f"{node.record.logical_node_id} has no lives"
     if kind is OperationKind.FETCH_OUTPUTS:
@@ -388,10 +394,10 @@ def _failure_of_cleanup(
     now: datetime,
     retry: RetryPolicy,
 ) -> ManagedNode:
-    """Apply a failed operation to a node that has already failed or is being deleted.
+    """Record a failed provider call for a node that has already failed or is being deleted.
 
-    Only failures of operations that the cleanup needs are counted and delay it ‡.  A backoff after
-    any other, such as a look-up, would only keep the machine running longer.
+    The failure is counted, and causes a backoff, only if the cleanup needs that call ‡.  Any other
+    backoff would just keep the machine running longer.
     """
     kind = pending.kind
     leaves_ambiguity = kind in _CREATING and node.retry.ambiguous_operation is not None
@@ -413,7 +419,8 @@ def _failure_of_cleanup(
 
 
 def _until_it_gives_way(node: ManagedNode, now: datetime) -> RetryState:
-    """Shorten the backoff of a failed cancel so that it ends no later than `cancel_deadline`.
+    """Return the node's retry state after a failure to stop its command, with the backoff cut to
+    end by `cancel_deadline`.
 
     At that deadline the machine is destroyed instead.
     """
@@ -424,8 +431,11 @@ def _until_it_gives_way(node: ManagedNode, now: datetime) -> RetryState:
 
 
 def _ambiguous(node: ManagedNode, pending: PendingOperation, now: datetime) -> ManagedNode:
-    """Note that the operation's outcome is unknown.  The first such operation stays noted until it
-    is settled; a later failure proves nothing about it."""
+    """Record in the node that it is unknown whether the provider call `pending` took effect.
+
+    If an earlier call is already recorded as unknown, that record stays, because a later failure
+    proves nothing about it.
+    """
     if node.retry.ambiguous_operation is not None:
         return node
     retry = replace(node.retry, ambiguous_operation=pending.id, ambiguous_since=now)
@@ -439,7 +449,9 @@ def _unambiguous(node: ManagedNode) -> ManagedNode:
 
 
 def after_operation(node: ManagedNode, now: datetime) -> ManagedNode:
-    """Open, confirm or close the node's bill, so that it has one only while a machine may exist."""
+    """Update the node's cost record after a provider call: create or confirm it if the node has a
+    priced machine, and remove it if no machine can exist.
+    """
     lease, bill = node.record.lease, node.bill
     if lease is None:
         is_over = bill is not None and node.retry.ambiguous_operation is None
@@ -464,7 +476,8 @@ def _bill_of(lease: LeaseFacts, uncertain: Bill | None, now: datetime) -> Bill |
 
 
 def bill_in(lease: LeaseFacts) -> Bill | None:
-    """Rebuild a machine's bill from its lease, or return None if that lacks a price or start.
+    """Rebuild a machine's cost record from the price and rental time in its lease.  Return None if
+    either is missing.
 
     This is for machines that were found without the state file.
     """

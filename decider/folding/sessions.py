@@ -50,7 +50,7 @@ ORDERED_STAGES = (
     BootstrapStage.CONVERGED,
     BootstrapStage.CLOSED,
 )
-"""The stages of a session that succeeds, in order; the others are failures and interruptions."""
+"""The stages that a successful node startup goes through, in order."""
 
 _RANK = {stage: rank for rank, stage in enumerate(ORDERED_STAGES)}
 _CONVERGED, _COPYING = BootstrapStage.CONVERGED, BootstrapStage.COPYING
@@ -70,7 +70,7 @@ FAILED_STAGES = frozenset(
 def fold_session(
     node: ManagedNode, observation: SessionObservation, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Apply a report of the node's active session, and return the updated node."""
+    """Return the node updated with a report about the startup or end of its command."""
     if type(observation) is SwactorJoined:
         return _join(node, SwactorFacts(observation.swactor_id, now), now, retry)
     if type(observation) is BootstrapClosed:
@@ -84,10 +84,11 @@ def fold_session(
 
 
 def fold_kept(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """Apply the reports that were buffered before the id of the node's session was known.
+    """Apply the startup reports that were buffered until the provider confirmed the start of the
+    node's command.
 
-    The join comes first, so that an end that was reported earlier does not fail a node that has
-    joined.
+    A report that the node has joined the cluster is applied first, so that the order of arrival
+    cannot fail a node that has joined.
     """
     kept = [seen for seen in node.kept if seen.session_id == node.active_bootstrap]
     kept.sort(key=_fold_order)
@@ -100,14 +101,18 @@ def fold_kept(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNo
 
 
 def _fold_order(observation: SessionObservation) -> int:
-    """Return a sort key that puts a join first, then progress reports, then the session's end."""
+    """Return a sort key for a node's startup reports: joining the cluster first, then progress,
+    then the end of the startup.
+    """
     if isinstance(observation, SwactorJoined):
         return 0
     return 1 if is_mere_news(observation) else 2
 
 
 def is_mere_news(observation: SessionObservation) -> bool:
-    """Return whether the report is neither a join nor an end of the session."""
+    """Return whether a startup report only shows progress, rather than that the node has joined the
+    cluster or its startup has ended.
+    """
     if not isinstance(observation, BootstrapObserved):
         return False
     stage = observation.stage
@@ -154,7 +159,7 @@ def become_ready(node: ManagedNode, now: datetime) -> ManagedNode:
 
 
 def end_session(node: ManagedNode, stage: BootstrapStage, now: datetime) -> ManagedNode:
-    """Mark the node's session as ended at this stage, and keep what is known about it."""
+    """Mark the node's startup session as ended at `stage`, and keep the record of its progress."""
     return replace(_with_stage(node, stage, now), active_bootstrap=None)
 
 
@@ -215,7 +220,7 @@ def _with_stage(node: ManagedNode, stage: BootstrapStage, now: datetime) -> Mana
 
 
 def _moves_stage(facts: BootstrapFacts, stage: BootstrapStage) -> bool:
-    """Return whether a reported stage should replace the session's `last_stage`.
+    """Return whether a newly reported startup stage should replace `facts.last_stage`.
 
     It does if it is a later step, or a failure or interruption other than the one reported last.
     """
@@ -229,5 +234,7 @@ def _is_strictly_later(facts: BootstrapFacts, stage: BootstrapStage) -> bool:
 
 
 def _is_later(known: int | None, seen: int | None) -> bool:
-    """Return whether the line number `seen` is above `known`.  A negative one counts as None."""
+    """Return whether the output line number `seen` is higher than `known`.  None means that there
+    is no line yet, and so does a negative `seen`.
+    """
     return seen is not None and seen > (known if known is not None else -1)

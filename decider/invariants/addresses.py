@@ -38,8 +38,9 @@ def check_addresses(
 
 
 def must_end(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
-    """Return whether the node uses an old address, or is lost while a node that it needs
-    is down."""
+    """Return whether the node must be replaced because of another node whose address it uses:
+    either that address has changed, or both nodes are down.
+    """
     given = dict(node.addresses)
     return bool(given) and any(
         is_lost(node) if host is None else host != given[name]

@@ -66,7 +66,9 @@ def check_change(
 
 
 def _goes_on(old: ManagedNode, new: ManagedNode) -> bool:
-    """Return whether the same life is running with the same spec before and after the change."""
+    """Return whether the node's command is running in both `old` and `new`, with the same spec and
+    an unchanged `life` record.
+    """
     is_same = old.life == new.life and old.record.desired == new.record.desired
     return is_same and old.life is not None and old.life.runs
 
@@ -141,7 +143,9 @@ def _check_begin_delete(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNo
 
 
 def _check_mark_destroyed(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
-    """Check that a node was marked as destroyed only when nothing of its attempt could be left."""
+    """Check that a node was marked as destroyed only when it had no machine, startup session or
+    unresolved provider call left.
+    """
     left = (old.record.lease, old.active_bootstrap, old.pending, old.retry.ambiguous_operation)
     assert left == (None, None, None, None), f"{node_id}: marked destroyed, but it held {left}"
     at = new.record.destroyed_at
@@ -156,7 +160,9 @@ def _check_mark_destroyed(node_id: LogicalNodeId, old: ManagedNode, new: Managed
 def _check_recorded(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, pending: PendingOperation
 ) -> None:
-    """Check that a newly pending operation is the next in sequence, and changed nothing else."""
+    """Check that recording a new provider call in a node used the next sequence number, and changed
+    only the expected fields.
+    """
     assert old.pending is None, f"{node_id}: {pending.id} recorded, pending is {old.pending}"
     following = OperationId(old.attempt, old.next_operation_sequence)
     assert pending.id == following, f"{node_id}: {pending.id} is not the next operation {following}"
@@ -189,7 +195,9 @@ def _check_recorded(
 
 
 def _check_fold(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
-    """Check the change that a result, a report or a passed deadline has made to a node."""
+    """Check that a node has changed only in allowed ways after a provider call's result, a status
+    report or a timeout.
+    """
     answered = old.pending if new.pending is None else None
     before, after = _what_no_fold_changes(old), _what_no_fold_changes(new)
     assert after == before, f"{node_id}: an observation changed fixed values: {after}, was {before}"
@@ -251,8 +259,9 @@ def _check_lease(
 def _check_missing(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, kind: OperationKind | None
 ) -> None:
-    """Check that marking a machine as missing changes nothing else,
-    and only a look-up undoes it."""
+    """Check that marking a node's machine as missing changes no other field, and that the mark is
+    removed only after the provider has looked the machine up.
+    """
     if new.missing == old.missing:
         return
     if old.missing is None:
@@ -322,7 +331,9 @@ def _check_ready_move(
 def _check_ambiguity(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, answered: PendingOperation | None
 ) -> None:
-    """Check that only the result of a create, start or destroy settles an unknown outcome."""
+    """Check how the node's record of a provider call of unknown outcome has changed.  Only the
+    result of creating or destroying a machine, or of starting a command, may clear it.
+    """
     before, after = old.retry.ambiguous_operation, new.retry.ambiguous_operation
     if after == before:
         return
@@ -377,7 +388,9 @@ def _check_counts(
 def _check_repair(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, kind: OperationKind | None
 ) -> None:
-    """Check that a repair ends only with readiness, a failure, or a destroy that takes long."""
+    """Check that a node stops being `under_repair` only when it becomes ready, fails again, or gets
+    an answer to the request to destroy its machine.
+    """
     if new.under_repair == old.under_repair:
         return
     assert old.under_repair, f"{node_id}: an observation has begun its repair"
@@ -389,7 +402,9 @@ def _check_repair(
 def _check_no_spin(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, answered: PendingOperation
 ) -> None:
-    """Check that a result that changes nothing is followed by a wait, to prevent a busy loop."""
+    """Check that the node waits before it repeats a provider call that has made no progress, so
+    that there is no busy loop.
+    """
     looks = answered.kind is OperationKind.LOOKUP_ENDPOINT
     strives = is_live(old) and (looks or not old.record.ready)
     cancels = answered.kind is OperationKind.CANCEL_BOOTSTRAP

@@ -29,7 +29,9 @@ _ACQUIRING = frozenset(
 _HAND_OVER = OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED
 
 Gate = tuple[ProviderKind, bool] | tuple[NodeGroupId, None]
-"""The key of a limit: (provider, whether it is for cleanup calls), or (group, None) for repairs."""
+"""Identifies a concurrency limit.  (provider, True) limits a provider's cleanup calls, (provider,
+False) its other calls, and (group, None) the replacements of a group's lost nodes.
+"""
 
 
 def check_limits(observed: ClusterState, desired: ExpandedShape, plan: ReconcilePlan) -> None:
@@ -130,7 +132,9 @@ def check_account(state: ClusterState) -> None:
 def check_per_hour(
     observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
 ) -> set[LogicalNodeId]:
-    """Check that the plan stays within `per_hour`, and return the nodes subject to that limit."""
+    """Check that the plan stays within the hourly budget.  Return the nodes that rent a machine, or
+    wait to rent one, under that budget.
+    """
     budget, nodes, unconfirmed = desired.shape.budget, observed.nodes, observed.account.doubt
     if budget is None or (budget.per_hour is None and not unconfirmed):
         return set()
@@ -149,6 +153,8 @@ def check_per_hour(
 
 
 def would_buy(node: ManagedNode, now: datetime) -> bool:
-    """Return whether the node's next create would rent a new machine at the quoted price."""
+    """Return whether the node's next request for a machine would really rent one, because it has a
+    price quote that is still valid.
+    """
     is_new = node.bill is None and node.retry.ambiguous_operation is None and is_live(node)
     return is_new and node.quote is not None and now < node.quote.until

@@ -62,7 +62,9 @@ _ANEW = frozenset({SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE})
 
 
 def nodes_with_lives(observed: ClusterState, desired: ExpandedShape) -> set[LogicalNodeId]:
-    """Return all nodes of the groups that have a lifecycle, in the shape or in an existing node."""
+    """Return the ids of all existing and desired nodes in groups that have a `Lifecycle`, such as
+    jobs and gangs.
+    """
     groups = {n.record.group_id for n in observed.nodes.values() if n.life} | set(desired.lives)
     if not groups:
         return set()
@@ -71,7 +73,9 @@ def nodes_with_lives(observed: ClusterState, desired: ExpandedShape) -> set[Logi
 
 
 def check_life(node_id: LogicalNodeId, node: ManagedNode) -> None:
-    """Check that the node's life is consistent with its spec, session and stage."""
+    """Check that `node.life`, the state of the node's command, is consistent with the node's other
+    fields.
+    """
     life, record = node.life, node.record
     has_lifecycle = record.desired.boot.lifecycle is not None
     assert (life is not None) == has_lifecycle, f"{node_id}: life {life}, spec {record.desired}"
@@ -86,7 +90,9 @@ def check_life(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def check_life_change(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
-    """Check that a change of the node's life within one attempt is allowed."""
+    """Check that the state of the node's command (`life`) has changed only in ways that are allowed
+    while it stays on one machine.
+    """
     was, now = old.life, new.life
     assert was is not None, f"{node_id}: got lives within its attempt"
     assert now is not None, f"{node_id}: lost its lives within its attempt"
@@ -122,7 +128,9 @@ def check_life_change(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode
 
 
 def check_put_back(node_id: LogicalNodeId, was: Life | None, now: Life | None) -> None:
-    """Check that a new attempt resumes from the saved checkpoints, never from incomplete ones."""
+    """Check that a node that moves to a new machine resumes from its saved checkpoints, and never
+    from partly written ones.
+    """
     if was is not None and now is not None and was.saved_to and not was.has_succeeded:
         assert now.resumes == was.saved_to, f"{node_id}: gets {now.resumes!r}, not {was.saved_to}"
     if was is not None and now is not None and was.is_torn:
@@ -132,7 +140,7 @@ def check_put_back(node_id: LogicalNodeId, was: Life | None, now: Life | None) -
 def check_lives(
     observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
 ) -> None:
-    """Check a plan's actions for the nodes of groups that have a lifecycle."""
+    """Check a plan's actions for the nodes that have a `Lifecycle`, such as jobs and gangs."""
     groups: dict[NodeGroupId, list[ManagedNode]] = {name: [] for name in desired.lives}
     for member in observed.nodes.values():
         groups.setdefault(member.record.group_id, []).append(member)

@@ -29,7 +29,9 @@ from cluster_reconciler.messages import (
 )
 
 CREATING = frozenset({OperationKind.CREATE_LEASE, OperationKind.START_BOOTSTRAP})
-"""The operations that create a machine or session.  Only their outcome can be unknown."""
+"""The provider calls that create a machine or start a command.  After a timeout, only these may
+have left something that the reconciler does not know of.
+"""
 RELEASING = frozenset(OperationKind) - {
     *CREATING,
     OperationKind.LOOKUP_ENDPOINT,
@@ -285,9 +287,10 @@ def _check_stage(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def _stages_by_facts(node: ManagedNode) -> tuple[NodeStage, ...]:
-    """Return the stages at which a live attempt can be, given its lease, endpoint and session.
+    """Return the stages at which a starting or running node may be, judging by whether it has a
+    machine, an address and a started command, and has joined.
 
-    An attempt passes HANDED_OFF and reaches DORMANT in one step.
+    HANDED_OFF is never among them, because a node goes straight on to DORMANT.
     """
     record = node.record
     if record.lease is None:
@@ -311,7 +314,9 @@ def _check_progress(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def _waits_by_facts(node: ManagedNode) -> tuple[ProgressWait | None, ...]:
-    """Return what a live attempt can be waiting for, given its lease, endpoint and session."""
+    """Return the kinds of startup deadline that the node may have, judging by how far its startup
+    has come.  None stands for no deadline.
+    """
     record = node.record
     if record.lease is None or record.ready:
         return (None,)

@@ -14,8 +14,9 @@ from cluster_reconciler.messages.shape import EVICTED
 
 
 class Paced:
-    """Classifies the nodes of rolling updates and restarts,
-    and checks a plan's actions for them."""
+    """Checks a plan's actions for the nodes that are replaced a few at a time, in a rolling update
+    or a requested restart.
+    """
 
     def __init__(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> None:
         self._observed, self._desired = observed, desired
@@ -55,9 +56,10 @@ class Paced:
             self._down.remove(node_id)
 
     def exempt_from_addresses(self) -> set[LogicalNodeId]:
-        """Return the outdated nodes that `check_addresses` must skip.
+        """Return the nodes that are due for replacement, and whose use of other nodes' addresses is
+        therefore not checked.
 
-        Those that keep running and have no addresses yet are still checked.
+        A node that may stay for now and has yet to be given its addresses is not included.
         """
         nodes = self._observed.nodes
         return self.outdated - {n for n in self._spared - self._queued if not nodes[n].addresses}
@@ -82,7 +84,8 @@ class Paced:
     def for_the_table(
         self, plan: ReconcilePlan
     ) -> tuple[ClusterState, ExpandedShape, ReconcilePlan]:
-        """Return the state, shape and plan, adjusted for checks that know no rolling updates.
+        """Return copies of the observed state, desired state and plan with rolling updates hidden,
+        so that the general plan checks can be used.
 
         A node that stays appears as wanted with its old spec, a node that goes appears as unwanted,
         and the successor of an outdated node has no backoff.

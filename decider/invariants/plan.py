@@ -71,13 +71,15 @@ KIND_OF: dict[type, OperationKind] = {
     StopCommand: OperationKind.STOP_COMMAND,
     FetchOutputs: OperationKind.FETCH_OUTPUTS,
 }
-"""The kind under which each command is recorded."""
+"""Maps each class of provider command to its `OperationKind`."""
 
 
 def check_actions(
     observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
 ) -> None:
-    """Check every action, and every node without one."""
+    """Check that every action in the plan is allowed, and that every node without an action has a
+    reason to wait.
+    """
     planned, generation = plan.observed_generation, desired.shape.generation
     assert planned == generation, f"the plan is of generation {planned}, the shape of {generation}"
     _check_one_action_each(plan)
@@ -111,8 +113,8 @@ def check_actions(
 
 
 def _asks_provider(node_id: LogicalNodeId, observed: ClusterState) -> bool:
-    """Return whether a node that is held back waits for something other than `parallel` or its
-    turn.
+    """Return whether a node that the plan holds back waits for a provider call or a repair, rather
+    than for its group's `parallel` limit or rolling update.
     """
     node = observed.nodes.get(node_id)
     if node is None or _is_destroyed(node):
@@ -200,7 +202,9 @@ def _check_dispatch(
 def _check_cleanup_order(
     node: ManagedNode, command: NodeManagerCommand, now: datetime, message: str
 ) -> None:
-    """Check that the command is the next step of the cleanup: a session ends before its machine."""
+    """Check that `command` is the correct next step in deleting the node.  Its startup must be
+    cancelled before its machine is destroyed.
+    """
     assert _is_next_while_deleting(node, command, now), (
         f"{message} while deleting; {facts_of(node)}"
     )
@@ -226,7 +230,9 @@ def _is_next_while_active(node: ManagedNode, command: NodeManagerCommand) -> boo
 
 
 def _is_sought(node: ManagedNode) -> bool:
-    """Return whether a ready or joining node's machine is missing, and must be looked up."""
+    """Return whether the provider must be asked if the node's machine still exists: it was reported
+    missing while the node was ready or waiting to join the cluster.
+    """
     waits = node.active_bootstrap is not None and node.record.swactor is None
     return node.missing is not None and (node.record.ready or waits)
 
@@ -234,8 +240,9 @@ def _is_sought(node: ManagedNode) -> bool:
 def _is_next_while_deleting(node: ManagedNode, command: NodeManagerCommand, now: datetime) -> bool:
     """Return whether the command is the correct next step for a node that is being deleted.
 
-    Cleanup first searches for anything that an operation of unknown outcome has made, then ends the
-    session, then the lease.  A cancel that keeps failing is skipped.
+    Cleanup first searches for anything that a provider call of unknown outcome has created, then
+    cancels the node's startup, then destroys its machine.  Cancelling is skipped if it keeps
+    failing.
     """
     record, unsure = node.record, node.retry.ambiguous_operation is not None
     if record.lease is None:
@@ -351,8 +358,9 @@ def _check_allocated(observed: ClusterState, plan: ReconcilePlan) -> None:
 
 
 def _must_go(node: ManagedNode, spec: LogicalNodeSpec | None) -> bool:
-    """Return whether an active attempt must be deleted: not desired, with another spec,
-    or failed."""
+    """Return whether the deletion of an active node must begin, because the node is no longer
+    desired, its spec has changed, or it has failed.
+    """
     failed = node.record.failed_at is not None
     return node.intent is NodeIntent.ACTIVE and (node.record.desired != spec or failed)
 

@@ -76,7 +76,9 @@ def _check_same_plan(plan: ReconcilePlan, again: ReconcilePlan) -> None:
 
 
 def check_owner(observed: ClusterState, put: Mapping[LogicalNodeId, ManagedNode]) -> None:
-    """Check that only the driver has changed nodes.  `put` holds the values that it has written."""
+    """Check that nothing but the driver, which owns the cluster state, has changed the nodes.
+    `put` holds the value that the driver last wrote for each node.
+    """
     for node_id in {**observed.nodes, **put}:
         actual, written = observed.nodes.get(node_id), put.get(node_id)
         assert actual is written, (
@@ -98,7 +100,9 @@ def check_correlation(
 
 
 def check_dispatch(observed: ClusterState, effect: PlannedEffect) -> None:
-    """Check that an effect was recorded as pending before it is submitted."""
+    """Check that a provider call is recorded as pending in its node's state before the call is
+    submitted.
+    """
     node = observed.nodes.get(effect.node)
     assert node is not None, f"{effect.node}: {effect.operation} for a node that does not exist"
     pending = node.pending

@@ -33,12 +33,15 @@ ASKS = Gathering()
 
 
 def limit_of(group: RunNodeGroupSpec) -> timedelta:
-    """Return the group's `gather_timeout`, or the default if it sets none."""
+    """Return how long a gang may hold some machines while it waits for the rest: its
+    `gather_timeout`, or the default.
+    """
     return group.gather_timeout or GATHER_TIMEOUT
 
 
 def has_given_up(gathering: Gathering) -> bool:
-    """Return whether the gang has stopped renting, after too many paid rounds without a full set.
+    """Return whether a gang has stopped renting, because it has too often paid for some of its
+    machines without getting all of them.
 
     It rents again only when the user changes or restarts it.
     """
@@ -47,13 +50,18 @@ def has_given_up(gathering: Gathering) -> bool:
 
 
 def ends_at(gathering: Gathering, group: RunNodeGroupSpec) -> datetime | None:
-    """Return when an incomplete gang releases its machines or, if it has, requests them again."""
+    """Return the time at which a gang that lacks some machines releases those that it holds.  If it
+    has released them already, return the time at which it requests them again.  Return None if no
+    timer is running.
+    """
     wait = gathering.pause if gathering.released else limit_of(group)
     return None if gathering.since is None or wait is None else later(gathering.since, wait)
 
 
 def next_moment(gathering: Gathering, group: RunNodeGroupSpec) -> datetime | None:
-    """Return the next deadline in a gang's wait for machines, at which `advance` must run."""
+    """Return the next time at which a gang's wait for a full set of machines must be re-evaluated,
+    or None if no timer is running.
+    """
     if gathering.since is None or gathering.released or gathering.is_overlong:
         return ends_at(gathering, group)
     return later(gathering.since, _normal_start(group))
@@ -64,7 +72,8 @@ def _normal_start(group: RunNodeGroupSpec) -> timedelta:
 
 
 def taken_over(gathering: Gathering, group: RunNodeGroupSpec, now: datetime) -> Gathering:
-    """Adjust an incomplete gang's timer after a takeover.
+    """Adjust the timeout of a gang's wait for a full set of machines when a new reconciler takes
+    over the run.
 
     The time without a reconciler counts, but the gang gets a short grace period to find machines
     that have arrived meanwhile.
@@ -122,7 +131,9 @@ def _released(
 def _paused(
     old: Gathering, group: RunNodeGroupSpec, groups: Groups, now: datetime
 ) -> Gathering | None:
-    """Update a gang that has released its machines, or return None if its pause is over."""
+    """Return the new state of a gang that has released its incomplete set of machines and waits
+    before requesting them again.  Return None if that wait is over.
+    """
     name = group.group_id
     if groups.count(name, Condition.HOLDS):
         arrived = members_with(Condition.HOLDS, name, groups) - old.released
@@ -136,10 +147,11 @@ def _paused(
 
 
 def _shows_free_capacity(gathering: Gathering, now: datetime) -> bool:
-    """Return whether a member that gets a machine during the gang's pause proves free capacity.
+    """Return whether a machine that arrives now shows that the provider has free capacity again,
+    for a gang that has released its machines and is pausing.
 
-    Early in the pause it has probably got one that the gang has just released.  If it kept that,
-    two gangs could pass their machines around among their own members for ever.
+    Early in the pause the machine is probably one that the gang has just released.  Keeping it
+    could make two gangs block each other for ever.
     """
     if gathering.pause is None:
         return True
@@ -158,10 +170,11 @@ def members_with(
 def after_change(
     gatherings: dict[NodeGroupId, Gathering], old: ClusterShape, new: ClusterShape
 ) -> dict[NodeGroupId, Gathering]:
-    """Return the gangs' waits for machines, adjusted to a new shape.
+    """Return the state of each gang's wait for machines after the desired cluster has changed from
+    `old` to `new`.
 
-    A changed or restarted gang ends its pause at once.  If it still holds machines, its timer keeps
-    running.
+    A gang that was changed or restarted may request machines again at once.  If it still holds
+    some, its `gather_timeout` keeps running.
     """
     before, after = ({g.group_id: g for g in shape.groups} for shape in (old, new))
     ordered = {group_of(node) for node, _ in _restarts(new) - _restarts(old)}

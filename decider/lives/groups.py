@@ -44,28 +44,37 @@ class Condition(Enum):
     WANTED = auto()
     NEEDS_MACHINE = auto()
     HAS_SLOT = auto()
-    """The node counts against its group's `parallel`."""
+    """The node counts against `parallel`, the limit on how many nodes of its group may run at once.
+    """
     HAS_MACHINE = auto()
     """The node has a machine, or may have one."""
     AT_WORK = auto()
-    """The node has a machine, and is a wanted job or a task whose `matrix` row was removed."""
+    """The node is a job that still has a machine, so the run is not finished.  This includes a task
+    whose `matrix` row was removed.
+    """
     UNSETTLED = auto()
     """The node keeps the cluster from being converged."""
     OUTDATED = auto()
     BUSY = auto()
     """The node's command or setup may be running."""
     IN_STEP = auto()
-    """The gang member's command runs, has succeeded, or has left a result on a stopped machine."""
+    """The node gives its gang no reason to restart: its command is running, has succeeded, or may
+    have finished on a machine that is now switched off.
+    """
     DONE = auto()
     """The gang member's command has succeeded, and none of its processes is left."""
     MAY_BE_DONE = auto()
-    """The gang member's command has succeeded, or may have because it is not stopped yet."""
+    """The gang member's command has succeeded, or may yet turn out to have succeeded because its
+    end is not confirmed.
+    """
     PREPARED = auto()
     """The node's machine is set up and idle, so its command could start now."""
     EXHAUSTED = auto()
     """The gang member has used up its tries."""
     OVERDRAWN = auto()
-    """The gang member has used up its tries, even if one is not counted because of a preemption."""
+    """The gang member has failed so often that it would have no retry left even if one failure were
+    excused as a preemption.
+    """
     HAS_PROGRESS = auto()
     WAS_PREEMPTED = auto()
     OWES_CHECKPOINTS = auto()
@@ -77,11 +86,17 @@ class Condition(Enum):
     FAILED = auto()
     """The job has failed, and its machine is gone."""
     LEFT_OUT = auto()
-    """The job has failed and the user has stopped it, so later steps go on without it."""
+    """The task has failed and the user has stopped it, so the jobs that depend on its group go on
+    without it.
+    """
     HOLDS = auto()
-    """The gang member has a machine that it can give back."""
+    """The gang member has a machine, which it would release if the other members cannot get theirs
+    in time.
+    """
     KEEPS = auto()
-    """The gang member has run on the user's own machine, which may have the only copy of files."""
+    """The gang member keeps its machine even if the gang stays incomplete.  Its command has run
+    there, and the machine is the user's own, so it may hold the only copy of some files.
+    """
     LACKS = auto()
     """The gang member has no usable machine, or is queued for one."""
     MAY_HOLD = auto()
@@ -93,38 +108,47 @@ class Condition(Enum):
     HAS_FILES = auto()
     """The gang member holds a machine on which its command has run."""
     POOLED = auto()
-    """The node is a task with `reuse` that has a machine of its pool, or may get one."""
+    """The node is a task that uses, or waits for, one of its group's reusable machines."""
     WARM = auto()
-    """The node belongs to a pool, and its machine is set up."""
+    """The node stands for a machine that tasks reuse, and that machine's setup has succeeded."""
     GOES = auto()
-    """The node belongs to a pool, and its machine takes no further task."""
+    """The node stands for a machine that tasks reuse, and that machine is being given up, so it
+    takes no further task.
+    """
     UNACCOUNTED = auto()
-    """The pool machine has done more than the stored state knows, so a task may be running on it.
+    """The node stands for a machine that tasks reuse, and that machine may be running a task that
+    the state file does not record.
     """
 
 
 class GangStep(Enum):
-    """What a gang does next.  A group that is no gang is always WHOLE."""
+    """The next step of a gang, a group whose nodes start and fail together.  Other groups always
+    have the value WHOLE.
+    """
 
     WHOLE = auto()
-    """Each member runs or has succeeded."""
+    """The gang needs no action, because each member is running or has succeeded."""
     GATHER = auto()
-    """Members stop, and get their machines ready."""
+    """The gang prepares for a joint start: running commands are stopped, and each member gets a
+    machine and sets it up.
+    """
     START = auto()
     STOP = auto()
-    """The members stop, and none starts again for now.
+    """The commands of all gang members are stopped, and none starts again for now.
 
-    Either no try is left, or the stops may yet show that all members have succeeded.
+    Either the gang has no retry left, or stopping may reveal that all commands had already
+    succeeded.
     """
     FAIL = auto()
     SUCCEED = auto()
     REST = auto()
-    """All members have their result."""
+    """The gang has finished: the final result of every member is recorded."""
 
 
 def is_outdated(node: ManagedNode, spec: LogicalNodeSpec, desired: ExpandedShape) -> bool:
-    """Return whether a change or a requested restart makes the node run again with all
-    its tries."""
+    """Return whether the node must run again from its first try, because its configuration or
+    inputs have changed or the user has asked for a restart.
+    """
     if node.life is not None and node.life.is_overtaken:
         return True
     change = change_between(node.record.desired, spec)
@@ -137,22 +161,23 @@ def is_outdated(node: ManagedNode, spec: LogicalNodeSpec, desired: ExpandedShape
 
 
 def _success_holds(node: ManagedNode, spec: LogicalNodeSpec) -> bool:
-    """Return whether the job has succeeded, and the new spec changes only its resources.
-
-    More time or memory for the rest of a sweep is no reason to repeat the job.
+    """Return whether the job has succeeded, and `spec` differs from its old spec at most in
+    resources, such as time or memory.  Such a change does not repeat the job.
     """
     has_succeeded = node.life is not None and node.life.outcome is JobResult.SUCCEEDED
     return has_succeeded and is_same_work(node.record.desired, spec)
 
 
 def needs_setup(node: ManagedNode, life: Life) -> bool:
-    """Return whether the next life on this machine is the setup."""
+    """Return whether the node must run its `setup` on its machine before its command can start."""
     is_due = lifecycle_of(node).setup not in {"", life.set_up}
     return is_due and not (is_pooled(node.record.desired) or starts_alone(node))
 
 
 def must_move(node: ManagedNode, life: Life) -> bool:
-    """Return whether the next life needs another machine."""
+    """Return whether the node needs a new machine to start again, because it has used its current
+    one and sets `restart_on = "new-machine"`.
+    """
     is_used = life.has_run or (life.is_setup and not life.set_up)
     return is_used and lifecycle_of(node).restart_on == "new-machine"
 
@@ -181,13 +206,16 @@ def is_exhausted(node: ManagedNode, life: Life) -> bool:
 
 
 def is_excused(node: ManagedNode, life: Life) -> bool:
-    """Return whether the latest try is free, because it saved checkpoints and was then
-    preempted."""
+    """Return whether the job's latest failure does not count against `retries`, because the job
+    saved checkpoints and was then preempted.
+    """
     return life.has_progress and life.may_be_excused and lifecycle_of(node).restart != "never"
 
 
 class Groups:
-    """Tracks the conditions of all nodes that have a lifecycle, and counts them by group."""
+    """Summarises the state of each group that has a `Lifecycle`, by counting its nodes in each
+    `Condition`, such as having a machine or having succeeded.
+    """
 
     def __init__(self) -> None:
         self.members: defaultdict[NodeGroupId, dict[LogicalNodeId, frozenset[Condition]]] = (
@@ -204,14 +232,17 @@ class Groups:
         self._needy: set[NodeGroupId] = set()
         """The groups in which a node needs a machine."""
         self.pooled: defaultdict[NodeGroupId, set[LogicalNodeId]] = defaultdict(set)
-        """For each group with `reuse`, the tasks that have a pool machine or may get one."""
+        """For each group with `reuse`, the tasks that use or wait for one of its reusable machines.
+        """
         self.total: Counter[Condition] = Counter()
         self.changed: set[NodeGroupId] = set()
-        """The groups whose counts have changed since this was last cleared."""
+        """The groups in which some node's `Condition` values have changed since the caller last
+        cleared this set.
+        """
 
     @classmethod
     def of(cls, observed: ClusterState, desired: ExpandedShape, now: datetime) -> "Groups":
-        """Compute the conditions of all nodes from scratch."""
+        """Build the per-group summary of node states from scratch."""
         groups, nodes = cls(), observed.nodes
         having = [node_id for node_id, node in nodes.items() if node.life is not None]
         wanted = desired.nodes if desired.lives else ()
@@ -231,7 +262,9 @@ class Groups:
         desired: ExpandedShape,
         now: datetime,
     ) -> None:
-        """Recompute the conditions of these nodes."""
+        """Re-evaluate which `Condition` values hold for these nodes, and update the counts of their
+        groups.
+        """
         if desired is not self._desired:
             self._desired, self._seen = desired, {}
         for node_id in node_ids:
@@ -293,17 +326,17 @@ class Groups:
         return GangStep.START if is_quiet and is_prepared else GangStep.GATHER
 
     def is_excused(self, gang: NodeGroupId) -> bool:
-        """Return whether the gang's latest try is free, as it saved checkpoints and was preempted.
-
-        Often one member saves, another is lost, and a third exits.
+        """Return whether the gang's latest failure does not count against `retries`, because some
+        member saved checkpoints and some member, possibly another, was preempted.
         """
         counts = self._counts[gang]
         return bool(counts[Condition.HAS_PROGRESS] and counts[Condition.WAS_PREEMPTED])
 
     def awaited_jobs(self, group: NodeGroupId, desired: ExpandedShape) -> list[NodeGroupId]:
-        """Return the jobs in the group's `after` that have not succeeded.
+        """Return the jobs that this group depends on (`after`) and that have not succeeded yet.
 
-        The list includes the group's pool if the setup has failed for good on all its nodes.
+        The list also includes the group's pool of reusable machines if the setup has failed for
+        good on all of them.
         """
         pool = desired.pools.get(group)
         unfinished = [pool] if pool and self._has_pool_failed(pool, desired) else []
@@ -315,21 +348,26 @@ class Groups:
         return unfinished
 
     def _has_pool_failed(self, pool: NodeGroupId, desired: ExpandedShape) -> bool:
-        """Return whether tasks need the pool, but all its nodes have failed."""
+        """Return whether tasks still need this pool of reusable machines, but all its machines have
+        failed.
+        """
         tasks = self._counts[served_by(pool)]
         is_needed = bool(tasks[Condition.NEEDS_MACHINE] or tasks[Condition.POOLED])
         return is_needed and 0 < desired.lives[pool].count <= self.count(pool, Condition.FAILED)
 
     def _left_out(self, job: NodeGroupId, desired: ExpandedShape) -> int:
-        """Return how many failed and stopped tasks of the job the later steps ignore.
+        """Return how many tasks of `job` have failed and were then stopped by the user, so that
+        dependent jobs do not wait for them.
 
-        If that would be all tasks, return 0, because later steps would have no input.
+        If that is all of the tasks, return 0, because the dependent jobs would have no input.
         """
         count = self.count(job, Condition.LEFT_OUT)
         return count if count and count < desired.lives[job].count else 0
 
     def are_settled(self, desired: ExpandedShape) -> bool:
-        """Return whether each node runs, has its result, or is queued."""
+        """Return whether every tracked node is running, has finished, or is queued behind other
+        jobs.
+        """
         if self.total[Condition.UNSETTLED]:
             return False
         return all(self._is_queued(name, desired) for name in self._needy)
@@ -340,7 +378,9 @@ class Groups:
         return is_full or bool(self.awaited_jobs(name, desired))
 
     def skipped(self, desired: ExpandedShape) -> dict[NodeGroupId, NodeGroupId]:
-        """Return the groups that will get no machine, each with the failed job that is to blame."""
+        """Return the groups that will not run because a job that they depend on has failed, each
+        mapped to that job.
+        """
         blamed: dict[NodeGroupId, NodeGroupId] = {}
         if not self.total[Condition.FAILED]:
             return blamed

@@ -31,11 +31,15 @@ from cluster_reconciler.messages.pools import is_pool
 
 STRIKES = 3
 HOSTS_MAX = 2
-"""The most hosts for which a job gets its tries back, so that one that fails everywhere ends."""
+"""The maximum number of suspect hosts for which a job's failed tries are refunded.  The limit keeps
+a job that fails everywhere from retrying for ever.
+"""
 
 
 class Standing(Enum):
-    """Why a host is avoided."""
+    """The reason why a host gets no more jobs: several have failed there (FAILING), or have failed
+    there and then succeeded elsewhere (BAD).
+    """
 
     FAILING = auto()
     BAD = auto()
@@ -46,7 +50,9 @@ class _Host:
         self.succeeded_at: datetime | None = None
         """When a job last succeeded on this host."""
         self.failed: set[LogicalNodeId] = set()
-        """The jobs that have failed here since the host's latest success, and nowhere else."""
+        """The jobs that have failed on this host since a job last succeeded on it, and have failed
+        on no other host.
+        """
         self.proof: dict[LogicalNodeId, int] = {}
         """The failure counts of jobs that failed here and then succeeded on another host.
 
@@ -57,9 +63,10 @@ class _Host:
 
 
 class Judge:
-    """Decides which hosts a group should avoid, and which failed jobs get tries back.
+    """Detects faulty hosts from the results of a group's jobs, and refunds the tries that jobs have
+    lost on those hosts.
 
-    An event takes the same time in a group of any size, except for the few that change a judgement.
+    Recording a result takes constant time, unless it changes whether a host counts as faulty.
     """
 
     def __init__(self, lives: Mapping[LogicalNodeId, Life]) -> None:
@@ -67,11 +74,14 @@ class Judge:
         self._proven: set[str] = set()
         """The hosts on which a job has succeeded."""
         self._sound: set[str] = set()
-        """The hosts on which a job has begun, and none has failed since the latest success."""
+        """The hosts that look healthy: a job has started there, and any failure there was followed
+        by a success.
+        """
         self._failing: set[str] = set()
         self._bad: set[str] = set()
         self.due = {*lives}
-        """The jobs that may now be owed tries, to be checked by `revised`.  The caller clears it.
+        """The failed jobs that may have become eligible for extra tries because a host looks
+        faulty.  The caller passes each to `revised`, and then clears this set.
         """
         past: list[tuple[datetime, LogicalNodeId, Life, Setback | None]] = []
         for node_id, life in lives.items():
@@ -86,7 +96,9 @@ class Judge:
                 self._failed(node_id, life, setback.host)
 
     def note(self, node_id: LogicalNodeId, was: Life, now: Life) -> None:
-        """Record any start, failure or success between a job's old life and its new one."""
+        """Update the evidence about hosts with any start, failure or success of a job between its
+        states `was` and `now`.
+        """
         self._begun(now)
         if now.setbacks and now.setbacks != was.setbacks:
             self._failed(node_id, now, now.setbacks[-1].host)
@@ -144,9 +156,8 @@ class Judge:
                     self.due |= host.failed_jobs
 
     def standings(self) -> dict[str, Standing]:
-        """Return the hosts that get no more jobs, each with the reason.
-
-        Some host always remains.
+        """Return the hosts that look faulty and get no more jobs, each with the reason.  At least
+        one known host is always left usable.
         """
         failing = dict.fromkeys(self._failing if self._sound else (), Standing.FAILING)
         return failing | dict.fromkeys(self._bad, Standing.BAD)
@@ -160,7 +171,7 @@ class Judge:
         return {job for host in self._hosts.copy().values() for job in host.failed_jobs.copy()}
 
     def has_better(self, name: str) -> bool:
-        """Return whether a job has succeeded on another host."""
+        """Return whether any job has succeeded on a host other than `name`."""
         return len(self._proven) > (name in self._proven)
 
     def suspect_hosts(self, life: Life) -> list[str]:
@@ -174,7 +185,8 @@ class Judge:
         return may_be_bad and self.has_better(name)
 
     def revised(self, node: ManagedNode, life: Life, *, obeys_zero_retries: bool) -> Life | None:
-        """Return the life with the tries that the job gets back, or None if it gets none now.
+        """Return the state of a job that is out of retries, with the tries refunded that it lost on
+        suspect hosts.  Return None if no refund is due.
 
         `obeys_zero_retries` is False only to replay a trace of version 0.4.0.
         """
@@ -195,14 +207,17 @@ class Judge:
 
 
 def is_judged(node: ManagedNode) -> bool:
-    """Return whether the rules for faulty hosts apply to the node: it is a job,
-    and not in a gang."""
+    """Return whether the node's results are used to detect faulty hosts.  That is so for jobs that
+    are not part of a gang.
+    """
     lifecycle = lifecycle_of(node)
     return lifecycle.is_job and not lifecycle.together
 
 
 def unused_host(node: ManagedNode, life: Life) -> str:
-    """Return the host of the node's machine if that can be given back without loss, or else ""."""
+    """Return the physical host of the node's machine if the node has not run its command there yet,
+    and so could move without losing work.  Otherwise return "".
+    """
     is_unused = is_live(node) and not (life.has_run or life.may_run or life.leaves or life.result)
     return hardware_of(node) if is_unused else ""
 

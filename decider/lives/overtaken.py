@@ -23,7 +23,9 @@ _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
 
 def overtaken(nodes: _Nodes, old: ExpandedShape, new: ExpandedShape) -> list[LogicalNodeId]:
-    """Return the job nodes that must run again because the new shape changes jobs before them."""
+    """Return the job nodes that must run again because a `matrix` job that they depend on, directly
+    or not, has changed between `old` and `new`.
+    """
     grids = (job for job in new.followers if new.lives[job].matrix)
     owing = {job: owed for job in grids if (owed := _owed(job, nodes, new))}
     changed = set(map(group_of, old.removed ^ new.removed))
@@ -41,7 +43,9 @@ def overtaken(nodes: _Nodes, old: ExpandedShape, new: ExpandedShape) -> list[Log
 
 
 def marked(life: Life | None) -> Life | None:
-    """Return the life with `is_overtaken` set, which makes its job run again."""
+    """Return a job's state marked so that the job runs again, because the jobs that it depends on
+    have changed.
+    """
     return life and replace(life, is_overtaken=True)
 
 
@@ -52,7 +56,9 @@ def _is_open(node: ManagedNode | None) -> bool:
 
 
 def _owed(job: NodeGroupId, nodes: _Nodes, desired: ExpandedShape) -> set[LogicalNodeId]:
-    """Return the job's wanted tasks that have not succeeded under the desired shape."""
+    """Return the tasks of `job` that still have to run: they are not stopped, and have no success
+    that is valid for the desired configuration.
+    """
 
     def holds(node_id: LogicalNodeId) -> bool:
         node = nodes.get(node_id)

@@ -36,19 +36,24 @@ _Conditions = frozenset[Condition]
 
 
 class Pool(Struct, frozen=True, gc=False):
-    """The assignment of a group's tasks to the machines of its pool, computed for one pass.
+    """The assignment of a group's tasks to its pool of reusable machines, computed anew for each
+    plan.
 
     The work to compute it grows with `parallel`, not with the number of tasks.
     """
 
     tasks: dict[LogicalNodeId, ManagedNode]
-    """The task that currently occupies each machine, by the id of the pool's node."""
+    """Maps the node id of each occupied machine in the pool to the task that uses it."""
     offers: dict[LogicalNodeId, Place]
-    """The machine that each waiting task gets in this pass, by the id of the task."""
+    """Maps the ids of waiting tasks to the free machines that they are now given."""
     needed: frozenset[LogicalNodeId]
-    """The pool's nodes that have no task yet, but should keep or get a machine."""
+    """The node ids of the pool's machines that have no task yet, but must be kept or created for
+    upcoming tasks.
+    """
     refused: frozenset[LogicalNodeId] = frozenset()
-    """The pool's nodes whose machine is free, but on a host that all waiting tasks must avoid."""
+    """The node ids of the pool's free machines that no waiting task can use, because those tasks
+    have failed on the same hosts.
+    """
 
     @classmethod
     def of(
@@ -89,8 +94,9 @@ class Pool(Struct, frozen=True, gc=False):
 
 
 def machine_of(task: ManagedNode, observed: ClusterState) -> ManagedNode | None:
-    """Return the pool's node whose machine the task uses,
-    or None if it has none or that is gone."""
+    """Return the node that stands for the reusable machine assigned to `task`.  Return None if no
+    machine is assigned, or if it is gone.
+    """
     assignment = assignment_of(task)
     node = observed.nodes.get(assignment.node) if assignment else None
     is_there = node is not None and node.record.stage is not DESTROYED
@@ -98,7 +104,9 @@ def machine_of(task: ManagedNode, observed: ClusterState) -> ManagedNode | None:
 
 
 def _may_serve(conditions: _Conditions) -> bool:
-    """Return whether the pool's node has a machine for tasks, or may get one."""
+    """Return whether a reusable machine with these conditions can take tasks now or later: it is
+    wanted, has not failed for good, and is not being given up.
+    """
     return Condition.WANTED in conditions and conditions.isdisjoint(
         (Condition.CONCLUDED, Condition.GOES)
     )
@@ -107,7 +115,9 @@ def _may_serve(conditions: _Conditions) -> bool:
 def _rank(
     name: LogicalNodeId, node: ManagedNode | None, conditions: _Conditions
 ) -> tuple[object, ...]:
-    """Return a sort key that puts first the pool's nodes that could run a task soonest."""
+    """Return a sort key for reusable machines, lowest for the machine that could start a task
+    soonest.
+    """
     lacks = (
         condition not in conditions
         for condition in (Condition.PREPARED, Condition.WARM, Condition.BUSY)
@@ -131,10 +141,11 @@ def _offers(seekers: list[ManagedNode], ready: list[ManagedNode]) -> dict[Logica
 
 
 def _suits(machine: ManagedNode, task: ManagedNode) -> bool:
-    """Return whether the task may run on this pool machine.
+    """Return whether the task may run on this reusable machine.
 
-    A task that got a try back because of a suspect host needs another host.  A machine created
-    while the task waited always suits: it is on that host only if the provider has no other.
+    A task that is retried because a host looked faulty avoids the hosts on which it has failed.  A
+    machine created while the task waited is accepted anyway, because the provider would have chosen
+    another host if it had one.
     """
     life = task.life or Life()
     failed = (setback.host for setback in life.setbacks if life.returned)
@@ -150,7 +161,9 @@ def _assignment_to(node: ManagedNode) -> Place:
 
 
 def idle_until(node: ManagedNode, desired: ExpandedShape) -> datetime | None:
-    """Return until when the pool keeps this idle machine, or None if it is not worth keeping."""
+    """Return the time until which this idle reusable machine is kept for further tasks.  Return
+    None if it is not set up, or its group has no `idle_timeout`.
+    """
     life, timeout = node.life or Life(), desired.lives[node.record.group_id].idle_timeout
     since = life.idle_since or (life.end.at if life.end else node.started_at)
     return later(since, timeout) if since and timeout and not needs_setup(node, life) else None

@@ -20,7 +20,9 @@ from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, NotFetched
 
 
 class Result(Struct, frozen=True, gc=False):
-    """The final result of a job.  A success is safe only once the job's outputs are fetched."""
+    """The final result of a job.  A success still turns into a failure if the job's outputs cannot
+    be downloaded.
+    """
 
     outcome: JobResult
     cause: str | NotFetched | None = None
@@ -35,7 +37,8 @@ _Member = tuple[ManagedNode, Life]
 def result_to_record(
     node: ManagedNode, life: Life, step: GangStep, desired: ExpandedShape
 ) -> JobResult | None:
-    """Return the final result of a wanted node whose command has stopped, or None if it goes on.
+    """Return the final result of a job whose command has stopped, or None if the job will run again
+    or must wait for its gang.
 
     `step` is the next step of the node's group.
     """
@@ -49,13 +52,13 @@ def result_to_record(
 def results_of(
     nodes: Iterable[ManagedNode], desired: ExpandedShape, until: datetime
 ) -> dict[LogicalNodeId, Result]:
-    """Return the results of those nodes that are jobs and have ended for good.
+    """Return the final results of the finished jobs among `nodes`.
 
-    A job that `desired` would run again, or does not have, has no result.  A shape without groups
-    is that of a drain, and says nothing about that.
+    A job is left out if `desired` no longer has it or would run it again, unless `desired` is empty
+    because the run is shutting down.
 
-    A failure after `until`, the start of the drain, does not count: the command may only have lost
-    a peer or a service that was stopped before it.  A success counts at any time.
+    `until` is the time at which the shutdown began.  Later failures are ignored, because the
+    shutdown may have caused them.  Later successes count.
     """
     concluded: list[_Member] = []
     gangs: defaultdict[NodeGroupId, list[_Member]] = defaultdict(list)
@@ -80,8 +83,9 @@ def results_of(
 
 
 def result_of(life: Life) -> Result:
-    """Return the result of a life that is concluded or has succeeded,
-    ignoring other gang members."""
+    """Return the result of one job node that is known to have finished, without regard to the rest
+    of its gang.  Lost outputs count as a failure.
+    """
     if life.result is JobResult.FAILED:
         return Result(JobResult.FAILED, life.verdict)
     return Result(JobResult.FAILED, life.fetch) if type(life.fetch) is NotFetched else _SUCCESS
@@ -93,7 +97,9 @@ def _is_member(node_id: LogicalNodeId, desired: ExpandedShape) -> bool:
 
 
 def is_current(node: ManagedNode, desired: ExpandedShape) -> bool:
-    """Return whether the shape has the node, and would not run it again."""
+    """Return whether the node is still part of the desired cluster, and no change makes it run
+    again.  During a shutdown, when `desired` is empty, this is always True.
+    """
     node_id = node.record.logical_node_id
     if spec := desired.nodes.get(node_id) or desired.stopped.get(node_id):
         return not is_outdated(node, spec, desired)
@@ -103,7 +109,9 @@ def is_current(node: ManagedNode, desired: ExpandedShape) -> bool:
 def _concluded(
     members: Sequence[_Member], desired: ExpandedShape, until: datetime
 ) -> list[_Member]:
-    """Return a single job or a gang's members with their result set, or [] if there is none yet."""
+    """Return `members` with their final result filled in, or [] if that is not decided yet.
+    `members` is either one job node or all nodes of a gang.
+    """
     first, life = members[0]
     is_gang = lifecycle_of(first).together
     is_whole = not is_gang or len(members) == life.size

@@ -80,7 +80,9 @@ from cluster_reconciler.messages.pools import is_pool, is_pooled, served_by
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between
 
 WAITS = NodeDecision()
-"""The decision to wait for other nodes.  Unlike `NOTHING`, it does not mean the node is steady."""
+"""The decision that a node takes no action because it waits for other nodes.  In contrast,
+`NOTHING` means that a node has nothing left to do.
+"""
 
 
 class _Gang(Struct, frozen=True, gc=False):
@@ -94,9 +96,9 @@ class _Gang(Struct, frozen=True, gc=False):
 
 
 class LifeRules:
-    """Decides the next steps of nodes with a lifecycle in one pass.
+    """Decides the next steps of nodes that have a `Lifecycle`, such as jobs and gangs.
 
-    `groups` must be up to date.
+    Create an instance for each plan, with an up-to-date `Groups` summary.
     """
 
     def __init__(
@@ -147,13 +149,17 @@ class LifeRules:
     # -- with `reuse`: what becomes of the step that the node would take alone ---------------------
 
     def pool(self, group: NodeGroupId) -> Pool:
-        """Return the assignment of this group's tasks to pool machines, computed once per pass."""
+        """Return the assignment of this group's tasks to its reusable machines, computed once per
+        plan.
+        """
         if group not in self._pools:
             self._pools[group] = Pool.of(group, self._groups, self._observed, self._desired)
         return self._pools[group]
 
     def _as_pooled_task(self, task: ManagedNode, alone: NodeDecision) -> NodeDecision:
-        """Adjust a pooled task's decision, so that it gets a pool machine and rents none."""
+        """Return the next step of a task that uses one of its group's reusable machines instead of
+        creating its own.  `alone` is the step that it would take without reuse.
+        """
         group, action = task.record.group_id, alone.action
         if assignment_of(task) is not None:
             return WAITS if is_spoiled(task) and machine_of(task, self._observed) else alone
@@ -171,7 +177,9 @@ class LifeRules:
     def _of_a_pool(
         self, node: ManagedNode | None, spec: LogicalNodeSpec, alone: NodeDecision
     ) -> NodeDecision:
-        """Adjust the decision of a pool's node to the tasks that use or need its machine."""
+        """Return the next step of a node that stands for a reusable machine, given the tasks that
+        use or need it.  `alone` is the step that it would take without regard to tasks.
+        """
         pool = self.pool(served_by(spec.group_id))
         name, action = spec.logical_node_id, alone.action
         if type(action) is Insert or type(action) is Restart:
@@ -195,7 +203,9 @@ class LifeRules:
     # -- by the node's state ----------------------------------------------------------------------
 
     def _without_life(self, node: ManagedNode | None, spec: LogicalNodeSpec) -> NodeDecision:
-        """Decide the next step of a new node, or of one from before its group had a lifecycle."""
+        """Decide the next step of a node that does not exist yet, or that was created before its
+        group was given a `Lifecycle`.
+        """
         observed, desired = self._observed, self._desired
         if node is None or node.record.stage is DESTROYED:
             if self._groups.awaited_jobs(spec.group_id, desired):
@@ -307,10 +317,10 @@ class LifeRules:
         return reconcile_node(node, node.record.desired, self._now)
 
     def _was_to_stay(self, node: ManagedNode, life: Life) -> bool:
-        """Return whether a gang member gives up a working machine that it would normally keep.
+        """Return whether a gang member is releasing a healthy machine on which it would normally
+        restart.  All files that its command has made must then be saved for the next machine.
 
-        Its command then expects to find all its files again.  This does not use `is_released`,
-        which may become false before the fetch begins.
+        `is_released` cannot answer this, because it may become false before the download begins.
         """
         spec, lifecycle = self._desired.nodes.get(node.record.logical_node_id), lifecycle_of(node)
         if spec is None or self._observed.gatherings is None or not is_borrowed(node):
@@ -369,7 +379,9 @@ class LifeRules:
         return self._shared[group]
 
     def inputs(self, group: NodeGroupId) -> tuple[str, ...]:
-        """Return the output folders of the jobs in the group's `after`, except failed tasks."""
+        """Return the local output folders of the jobs that this group depends on (`after`), leaving
+        out those of failed tasks.
+        """
         if group not in self._inputs:
             jobs = self._desired.lives[group].after
             ids = (node_id for job in jobs for node_id in self._desired.members[job])
