@@ -159,11 +159,11 @@ def budget_step(
 
 
 def with_unconfirmed_costs(observed: ClusterState, shape: ClusterShape, now: datetime) -> Account:
-    """Return the account with its sum of unconfirmed costs brought up to date.
+    """Return the run's cost totals with an updated sum of unconfirmed costs: charges for time in
+    which unobserved machines may have been switched off.
 
-    Machines may have stopped while no reconciler observed them.  If `total` is reached only through
-    the charge for that time, the run goes on until they report when they stopped, and rents nothing
-    meanwhile.  A machine that is known to be working ends this wait.
+    If only those charges exhaust the budget, the run continues, without renting, until the machines
+    report how long they really ran.  The sum is 0 while any machine is known to be working.
     """
     account = replace(observed.account, doubt=0.0) if observed.account.doubt else observed.account
     if budget_step(account, shape, now)[0] is not BudgetStep.STOP:

@@ -29,7 +29,7 @@ UNASSIGNED = NodeAttemptId(0)
 
 @final
 class Insert(Struct, frozen=True, gc=False, tag=True):
-    """The action that adds a desired node to the cluster state, so that it gets its first machine."""
+    """The action that adds a new node to the cluster state, so that it gets a machine."""
 
     attempt: NodeAttemptId
     desired: LogicalNodeSpec

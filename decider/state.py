@@ -314,7 +314,7 @@ def needs_repair(node: ManagedNode) -> bool:
 
 
 def is_live(node: ManagedNode) -> bool:
-    """Return whether the node is starting or running: it has not failed, and is not being deleted."""
+    """Return whether the node is starting or running, rather than failed or being deleted."""
     return node.intent is ACTIVE and node.record.failed_at is None
 
 
@@ -326,7 +326,7 @@ def lifecycle_of(node: ManagedNode) -> Lifecycle:
 
 
 def assignment_of(node: ManagedNode) -> Place | None:
-    """Return the pool machine assigned to a task with `reuse`, or None if it has none."""
+    """Return the reusable machine that is assigned to this task, or None if none is."""
     return None if node.life is None else node.life.place
 
 

@@ -79,9 +79,10 @@ def has_failed(node: ManagedNode) -> bool:
 
 
 def is_suspected_gone(node: ManagedNode) -> bool:
-    """Return whether a ready or joining node's machine is missing, and must be looked up.
+    """Return whether the provider must be asked if the node's machine still exists: it was reported
+    missing while the node was ready or waiting to join the cluster.
 
-    A node that has another step to take learns the answer from that step.
+    In other states the node's next provider call reveals that anyway.
     """
     joins = node.active_bootstrap is not None and node.record.swactor is None
     return node.missing is not None and (node.record.ready or joins)

@@ -100,7 +100,9 @@ class Capabilities(Struct, frozen=True):
     creation.  It is used even if the provider lacks the other methods of the `Rents` protocol.
     """
     first_offers: Callable[[DesiredNodeShape, int], Sequence[Offer]] | None = None
-    """The provider's method that lists offers, but may stop after the given number."""
+    """The provider's optional method that lists machines for rent, and may stop searching once it
+    has found the given number.
+    """
     send_unread_to: Callable[[Callable[[AttemptIdentity, str, int, str], None]], None] | None = None
     """The provider's optional method to register a callback, which receives the last log lines of
     nodes whose output this reconciler has never streamed.

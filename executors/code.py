@@ -52,12 +52,14 @@ T = TypeVar("T")
 
 
 def fingerprint(folder: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None) -> str:
-    """Return a hash of the files that `copy` sends from the folder, except those in `left_out`."""
+    """Return a hash of the folder's files that would be copied to a node.  Paths that match
+    `left_out` are excluded.
+    """
     return tree_in(folder, left_out, stop=stop)[0]
 
 
 def fingerprint_in(name: str) -> str:
-    """Return the fingerprint in the path or name of a snapshot."""
+    """Return the content hash that is part of a code snapshot's file name or path."""
     return os.path.basename(name).removesuffix(SUFFIX)
 
 
@@ -73,10 +75,10 @@ def tree_in(
 def frozen_tree_in(
     folder: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None
 ) -> tuple[str, Tree]:
-    """Return the fingerprint and tree of a temporary snapshot of a folder that keeps changing.
+    """Copy the folder to a temporary snapshot, and return the snapshot's hash and file tree.
 
-    Use this after one of `CHANGES`, as when a log grows in the folder.  The snapshot is removed
-    when the tree's `sources` are garbage-collected.
+    Use this if reading the folder directly has failed because its files keep changing.  The
+    snapshot is removed when the tree's `sources` are garbage-collected.
     """
     with explained():
         into = tempfile.mkdtemp(prefix="cluster-reconciler-")
@@ -97,9 +99,11 @@ def _read(folder: Folder, left_out: Sequence[str], stop: Event | None) -> Readin
 def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None = None) -> Tree:
     """Return the tree of the files, apart from its code, that a node needs before it starts.
 
-    Later sources override earlier ones: first `resumes` merged with `shared`, then each existing
-    folder of `inputs` as `outputs/NODE`, then `named_inputs`.  With `are_linked`, the paths of the
-    named inputs are left free.  No file is read: a key stands for one version of one file.
+    These are its saved work and its gang's checkpoints, then the outputs of earlier jobs (as
+    `outputs/NODE`), then the user's `named_inputs`.  Later sources override earlier ones.  With
+    `are_linked`, the named inputs are omitted so that the caller can link them.
+
+    No file is read, so the tree's keys identify file versions and are not content hashes.
     """
     sources: dict[str, str] = {}
 
@@ -165,8 +169,11 @@ def until_steady(work: Callable[[], T]) -> T:
 def snapshot(
     folder: Folder, into: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None
 ) -> str:
-    """Save the folder unless it is saved already, and return the snapshot's path.  Its name is the
-    fingerprint of what was saved, also if the folder changes meanwhile."""
+    """Save a snapshot of `folder` in the directory `into`, unless an identical one is there, and
+    return its path.
+
+    The snapshot is named after the hash of the saved files, even if `folder` changes meanwhile.
+    """
     into = os.path.abspath(into)
     try:
         with snapshot_store.draft(into) as draft:
@@ -191,7 +198,7 @@ def snapshot(
 
 
 def _store_content(reading: Reading, draft: Draft, stop: Event | None) -> None:
-    """Copy the files that the snapshot store lacks into the draft.
+    """Copy the scanned files that are not stored yet into the unfinished snapshot `draft`.
 
     A file that may have changed since it was hashed is hashed again, and `reading` is corrected.
     """
@@ -225,7 +232,9 @@ def is_saved(path: str) -> bool:
 
 
 def saved_tree(path: str) -> Tree:
-    """Load the file tree of a code snapshot, which is not pruned while its `sources` are in use."""
+    """Load the file tree of the code snapshot at `path`.  The snapshot is protected from deletion
+    for as long as the tree's `sources` object is alive.
+    """
     with _unreadable():
         if not snapshot_store.has(path):
             _convert(path)
@@ -242,7 +251,9 @@ def _unreadable() -> Iterator[None]:
 
 
 def _convert(path: str) -> None:
-    """Import a tar.gz snapshot of an earlier release, and keep the file for that release."""
+    """Import a tar.gz code snapshot, as earlier releases wrote them, into the snapshot store.  The
+    archive is kept, so that those releases can still read it.
+    """
     folder, name = os.path.split(path)
     with open(path, "rb") as file, snapshot_store.draft(folder) as draft:
         if snapshot_store.has(path):

@@ -23,7 +23,9 @@ from cluster_reconciler.executors.provider import ProviderError
 
 GIT_S = 60.0
 MIRRORED, MIRRORED_COMMIT = ".git/mirrored-files", ".git/mirrored-commit"
-"""The files that hold the tracked paths and the commit of a folder mirrored to a controller."""
+"""The files that replace Git's metadata in a project folder that was mirrored to a controller host.
+One lists the tracked paths, and the other holds the commit.
+"""
 
 Folder = str | os.PathLike[str]
 
@@ -35,7 +37,9 @@ def paths_in(
     asks_git: bool = True,
     stop: Event | None = None,
 ) -> list[str]:
-    """Return the sorted relative paths of all that is copied, each folder before its content."""
+    """Return the sorted relative paths in `folder` that are copied to nodes, each folder before its
+    content.
+    """
     folder = os.path.abspath(folder)
     is_left_out = _matcher(folder, left_out)
 
@@ -110,7 +114,9 @@ def _globs_in(left_out: Sequence[str]) -> list[str]:
 
 
 def links_outside(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
-    """Return the relative paths of the links that will not lead to the same file in a copy."""
+    """Return the relative paths of the symbolic links that would break in a copy of `folder`,
+    because they are absolute or point outside it.
+    """
     with explained():
         real, links = os.path.realpath(folder), []
         for path in paths_in(folder, left_out):
@@ -135,7 +141,7 @@ def files_in(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
 
 
 def matching(paths: Iterable[str], outputs: Sequence[str]) -> list[str]:
-    """Return the paths that `copy` leaves out because they match these `outputs`."""
+    """Return those `paths` that match a job's `outputs` patterns, and so are not sent to nodes."""
     globs = _globs_in(outputs)
     return [path for path in paths if any(covers(glob, path) for glob in globs)]
 
@@ -144,7 +150,7 @@ def matching(paths: Iterable[str], outputs: Sequence[str]) -> list[str]:
 
 
 class _Refused(OSError):
-    """git does not read this repository, as when it is another user's."""
+    """Raised if git refuses to read a repository, for example because another user owns it."""
 
 
 class _Tracked:
@@ -178,9 +184,9 @@ class Differences(Struct, frozen=True):
 
 
 def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> Differences:
-    """Compare the copied files with git's view, using the innermost repository for each file.
+    """Compare the files that would be copied to nodes with those that git tracks or would add.
 
-    Without git there are no differences.
+    Each file is judged by its innermost repository.  If git is not installed, the result is empty.
     """
     folder = os.path.abspath(folder)
     differences, is_left_out = Differences([], [], []), _matcher(folder, left_out)

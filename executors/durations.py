@@ -8,14 +8,15 @@ from typing import Final, Literal
 EXPECTED = 'a duration such as "500ms", "10s", "2m" or "1h", or a number of seconds'
 
 DRAIN_TIMEOUT = timedelta(minutes=2)
-"""The default time limit of a drain.
+"""The default time limit for stopping all nodes and destroying their machines.
 
 Callers compare by identity: this object means that the user gave no limit, so it may be extended.
 """
 
 FINISH: Final = "finish"
 Unattended = timedelta | Literal["finish"]
-"""The type of the `unattended` setting as the user writes it: a duration, or "finish".
+"""The type of the `unattended` setting, which says how long nodes keep running without a
+reconciler: a duration, or "finish" to let jobs run to their end.
 
 Internally it is split into a duration and the flag `finishes_jobs`.
 """
@@ -65,7 +66,9 @@ def _seconds(value: object) -> timedelta | None:
 
 
 def parse_duration(value: object) -> timedelta:
-    """Parse a text with units, or a number.  Raises ValueError with what was expected."""
+    """Parse a duration such as "1m30s", or a number of seconds.  Raise ValueError if it is invalid
+    or negative.
+    """
     if isinstance(value, str) and value.strip() and not _PART.sub("", value).strip():
         value = sum(float(number) * _UNITS[unit] for number, unit in _PART.findall(value))
     span = _seconds(value)
@@ -75,7 +78,7 @@ def parse_duration(value: object) -> timedelta:
 
 
 def parse_text(text: str) -> timedelta:
-    """Parse a text that may also be a number of seconds.  Raises ValueError."""
+    """Parse a duration with units ("2m") or in seconds ("120").  Raise ValueError if invalid."""
     with suppress(ValueError):
         return parse_duration(float(text))
     return parse_duration(text)

@@ -28,7 +28,9 @@ from cluster_reconciler.executors.node.trees.listing import (
 )
 
 SETTLED_NS = 50_000_000
-"""The age below which a file's hash is not reused, as it could change with the same timestamp."""
+"""How many nanoseconds a file must have been unchanged before its hash is cached.  A newer file
+could change again without getting a new timestamp.
+"""
 SHAPE_FILE_BYTES_MAX = 1024 * 1024
 _SHAPE_FILE_SIGNS = (
     re.compile(rb"""^[ \t]*\[groups[.\]]|^groups\s*[:.=]|"groups"\s*:\s*\{""", re.MULTILINE),
@@ -39,13 +41,16 @@ LISTINGS_MAX, LISTED_PATHS_MAX = 16, 20_000
 """How many folder versions `changed_between` remembers, and the most paths that each may have."""
 
 _listings: dict[str, dict[str, int]] = {}
-"""For each recent fingerprint, a hash of each of its paths.  The least recently used is first."""
+"""A cache that maps the hash of each recently scanned folder version to the hashes of its files.
+The least recently used entry comes first.
+"""
 _listings_lock = Lock()
 
 shape_files: set[str] = set()
-"""The real paths of the shape files known to this process, which fingerprints leave out.
+"""The real paths of the cluster configuration (shape) files that this process knows.  They are
+excluded from code hashes, so that editing one is not a code change.
 
-This is global because providers take fingerprints too, and do not know the run's file.
+This is global because providers also hash code, and do not know the run's file.
 """
 
 
@@ -55,12 +60,13 @@ class Content(Struct, frozen=True, gc=False):
     digest: bytes
     is_like_shape: bool
     version: tuple[int, ...] = ()
-    """The `stat` values that identify this version, or empty if the file is too new to trust them.
+    """The file's `stat` values when it was hashed, used to detect changes.  This is empty if the
+    file was modified too recently for its timestamp to be reliable.
     """
 
     @property
     def key(self) -> str:
-        """Return the shortened hash under which trees store this content."""
+        """Return the short hash that identifies the file's content in listings and snapshots."""
         return self.digest.hex()[:32]
 
 
@@ -132,7 +138,9 @@ def writable(entry: Entry) -> Entry:
 
 
 class _Sum:
-    """Makes a fingerprint, and remembers what it was made of."""
+    """Computes a folder's hash from its entries, and caches each entry's hash so that changed files
+    can be named later.
+    """
 
     def __init__(self) -> None:
         self._total, self._paths = hashlib.sha256(), dict[str, int]()

@@ -14,7 +14,7 @@ from cluster_reconciler.messages import (
 )
 
 Cordon = Literal["drained", "gone"]
-"""A mark with which the user keeps new nodes off a host.
+"""A status that the user gives a host to keep new nodes off it.
 
 "gone" also declares that nothing runs there any more, so the reconciler stops waiting for the host.
 """
@@ -28,7 +28,7 @@ list, and is shown until its nodes are gone.
 
 
 class SshHost(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """An entry of `hosts` that has settings of its own."""
+    """An SSH host with its own settings, as an entry in a provider's `hosts` list."""
 
     host: str
     """The host as `ssh` takes it, or a range such as "gpu[01-16]"."""
@@ -40,7 +40,7 @@ class SshHost(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tru
 
 
 class HostGpu(Struct, frozen=True):
-    """One device of a host."""
+    """One GPU of a host, and who is using it."""
 
     index: int
     model: str
@@ -49,10 +49,12 @@ class HostGpu(Struct, frozen=True):
 
 
 class HostReport(Struct, frozen=True):
-    """One host, as it was last seen."""
+    """The last known state of one host, with its nodes, slots and GPUs."""
 
     name: str
-    """The host's name in the list `hosts`.  The ids of its leases are `NAME/SLOT`."""
+    """The host's name, as in the provider's `hosts` setting.  Machines on this host have ids of the
+    form `NAME/SLOT`.
+    """
     state: HostState
     cause: str = ""
     """Why the host does not answer, whatever its state is, or empty if it answers."""
@@ -63,39 +65,51 @@ class HostReport(Struct, frozen=True):
     nodes: tuple[AttemptIdentity, ...] = ()
     """The run's nodes that have a slot on this host."""
     kept_for: tuple[str, ...] = ()
-    """Nodes of the run that are restarting, and whose slots wait for them."""
+    """The names of the run's restarting nodes for which this host reserves a slot."""
     others: int = 0
-    """How many slots other runs hold."""
+    """The number of the host's slots that nodes of other runs occupy."""
     gpus: tuple[HostGpu, ...] = ()
     slots_taken: int = 0
-    """The number of slots used by all runs.  A node that is limited only by GPUs uses none."""
+    """The number of the host's slots that nodes of any run occupy.  Nodes that are placed by free
+    GPUs alone are not counted.
+    """
 
 
 @runtime_checkable
 class HasHosts(Protocol):
-    """Optional: a provider whose hosts can be shown, and taken out of use.
+    """Optional: a provider whose hosts can be listed, and taken out of use.
 
-    The provider stores the marks of each run, so they outlast the reconciler and `down`.  Its
-    methods may run beside any other call, and also in a process that has not locked the run.
+    The provider stores which hosts each run has taken out of use, so this outlasts the reconciler
+    and `down`.  The methods may run concurrently with any other call, even in a process that has
+    not locked the run.
     """
 
     def list_hosts(self, run_id: RunId) -> Sequence[HostReport]:
-        """Return a report for each host, in list order.  Wait only seconds for a silent host."""
+        """Return the state of each host, in the configured order.  Wait at most a few seconds for a
+        host that does not answer.
+        """
 
     def marks(self, run_id: RunId) -> Mapping[str, Cordon]:
-        """Return the "drained" or "gone" mark of each marked host, without blocking."""
+        """Return the hosts that the user has taken out of use for this run, each with its status
+        ("drained" or "gone").  Do not block.
+        """
 
     def removed_hosts(self) -> Collection[str]:
-        """Return the hosts that have left the list but still have nodes, without blocking."""
+        """Return the hosts that were removed from the provider's configuration but still have
+        nodes.  Do not block.
+        """
 
     def with_capacity(self, nodes: Mapping[AttemptIdentity, LogicalNodeSpec]) -> Collection[str]:
-        """Return which of these nodes would fit on the hosts now, in order.  Reserve nothing."""
+        """Return the names of the nodes that would fit on the hosts now, if they were placed in the
+        given order.  Reserve nothing.
+        """
 
     def mark_host(self, run_id: RunId, host: str, mark: Cordon | None) -> Sequence[str]:
-        """Set the mark of each host that matches this name, pattern or label; None puts them back
-        in use.  Returns their names.  It moves no node.
+        """Take the hosts that match a name, pattern or label out of use, or put them back if `mark`
+        is None.  Return their names.  Running nodes are not moved.
 
-        Raises ProviderError if no host matches, or if one that is to be gone answers.
+        Raise ProviderError if no host matches, or if `mark` is "gone" for a host that still
+        answers.
         """
 
 
@@ -117,10 +131,12 @@ class Demand(Protocol):
 
 @runtime_checkable
 class KeepsSlots(Protocol):
-    """Optional: a provider that keeps the slot of a node from one attempt to the next."""
+    """Optional: a provider that reserves a node's slot on its host while the node restarts."""
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:
-        """Receive the view of the run's needs.  This is called once, before the first create."""
+        """Store `demand`, through which the provider can ask which nodes the run still needs.  This
+        is called once, before any machine is created.
+        """
 
 
 Avoided = Callable[[LogicalNodeId], frozenset[str]]
@@ -129,16 +145,23 @@ Avoided = Callable[[LogicalNodeId], frozenset[str]]
 
 @runtime_checkable
 class AvoidsHosts(Protocol):
-    """Optional: a provider that names the host of each machine in `HostEndpoint.hardware`, and can
-    keep a new machine off some hosts.  It uses one of those only if it has no other to wait for."""
+    """Optional: a provider that can keep new machines off physical hosts that seem faulty.
+
+    It reports each machine's host in `HostEndpoint.hardware`, and uses an avoided host only if it
+    has no other host to wait for.
+    """
 
     def watch_avoided_hosts(self, avoided: Avoided) -> None:
-        """Receive the function that names hosts to avoid.  Called once, before the first create."""
+        """Store the function that returns the hosts that each node should avoid.  This is called
+        once, before any machine is created.
+        """
 
 
 @runtime_checkable
 class ChangesSettings(Protocol):
-    """Optional: a provider that takes some settings while it runs.  See `Key.is_live`."""
+    """Optional: a provider that can apply changed settings without being restarted.  `Key.is_live`
+    marks those settings.
+    """
 
     def change_settings(self, settings: Mapping[str, object]) -> None:
         """Apply the current values of all settings that can change at run time,

@@ -36,7 +36,9 @@ def kind_of(value: object) -> str:
 
 
 def field_fault(value: object) -> str | None:
-    """Return which field of a Struct is wrong, and how; None if each field alone is right."""
+    """Return a message about the first field of a Struct whose value does not fit its declared
+    type, or None if all fields fit.
+    """
     path: list[str] = []
     expected: object = None
     while isinstance(value, msgspec.Struct) and (wrong := _wrong_field(value)):
@@ -59,10 +61,10 @@ def _wrong_field(value: msgspec.Struct) -> tuple[str, object, object] | None:
 
 
 def misfit(value: object, expected: object) -> str:
-    """Describe a rejected value for an error message, without showing the value.
+    """Describe a value that has failed a type check by its class name, as the value may be secret.
 
-    If its class is right, the value itself cannot be encoded, like a lone surrogate or a huge
-    number.
+    If the class is the expected one, add that the value cannot be serialised, as happens with a
+    huge number.
     """
     name = kind_of(value)
     if name in (part.split(" (")[0] for part in named(expected).replace(" or ", ", ").split(", ")):

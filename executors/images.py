@@ -10,7 +10,7 @@ from cluster_reconciler.messages import NodeGroupId, RunNodeGroupSpec
 ImageId = NewType("ImageId", str)
 """An id for the content of a container image, which unlike its name never changes."""
 IMAGE = "image"
-"""The key under which `describe_node` gives a node's `ImageId`."""
+"""The key for a node's container image id in the dict that `describe_node` returns."""
 
 
 class Image(Struct, frozen=True):
@@ -21,7 +21,9 @@ class Image(Struct, frozen=True):
 
 
 class ImagePins(Protocol):
-    """Remembers the image with which each group with a lifecycle began.  It is thread-safe."""
+    """Remembers the container image that each group started with, so that its later containers get
+    the same one even if the tag has moved.  It is thread-safe.
+    """
 
     def choose(
         self, group: NodeGroupId, latest: ImageId, is_there: Callable[[ImageId], bool]
@@ -29,8 +31,9 @@ class ImagePins(Protocol):
         """Return the image for a new container of this group."""
 
     def adopt(self, group: NodeGroupId, used: ImageId) -> None:
-        """Pin the image of an existing container for its group,
-        unless the group has one already."""
+        """Record that an existing container of the group uses the image `used`, so that later
+        containers get it too.  Do nothing if the group's image is already recorded.
+        """
 
 
 @runtime_checkable
@@ -38,7 +41,11 @@ class RunsImages(Protocol):
     """Optional: a provider whose nodes start from images whose tags can point to new content."""
 
     def image_of(self, group: RunNodeGroupSpec) -> Image | None:
-        """Return the group's current image, or None if unknown.  Take seconds, and pull nothing."""
+        """Return the image that the group's tag refers to now, or None if that is unknown.  Return
+        within a few seconds, and do not pull the image.
+        """
 
     def pin_images_in(self, pins: ImagePins) -> None:
-        """Receive the store of pinned images.  This is called once, before the first create."""
+        """Store `pins`, which chooses the exact image for each group's new containers.  This is
+        called once, before any container is created.
+        """

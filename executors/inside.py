@@ -29,7 +29,7 @@ BROKEN = "the connection to the node has ended; see `status`"
 
 
 class Terminal(Struct, frozen=True):
-    """The client's terminal."""
+    """The size and type of the user's terminal, for an interactive command in a node."""
 
     rows: int = 24
     columns: int = 80
@@ -38,17 +38,20 @@ class Terminal(Struct, frozen=True):
 
 
 class Run(Struct, frozen=True, tag="run"):
-    """Run a program in the node's folder and environment.  When the client leaves, its process
-    group gets HUP.  What is left runs until the node is stopped or removed."""
+    """A request to run a program in a node's folder and environment.
+
+    When the client disconnects, the program's process group gets SIGHUP.  Processes that survive it
+    run until the node is stopped or removed.
+    """
 
     words: tuple[bytes, ...] = ()
-    """The program and its arguments, which no shell splits or expands.  Empty: a shell."""
+    """The program and its arguments, without shell expansion.  If empty, a shell is started."""
     terminal: Terminal | None = None
     """The terminal to allocate, if any.  With one, standard error is part of standard output."""
 
 
 class Connect(Struct, frozen=True, tag="connect"):
-    """Connect to a TCP port on the node's own loopback."""
+    """A request to connect to a TCP port on a node's loopback interface."""
 
     port: int
 
@@ -91,11 +94,12 @@ class OpensNodes(Protocol):
     """Optional: a provider whose nodes `exec`, `cp` and `port-forward` can reach."""
 
     def open_node(self, identity: AttemptIdentity, request: Request) -> socket.socket:
-        """Begin a session, and return a blocking Unix socket that the caller closes.
+        """Begin an exec, copy or port-forward session with a node, and return a blocking Unix
+        socket for it.  The caller closes the socket.
 
-        This may run beside any other call, and whenever the lease exists.  Return at once: raise
-        ProviderError for what is known already, and send later faults as a frame.  A session must
-        never fail the node or delay its end, however slow the client is.
+        This may be called whenever the node's machine exists, concurrently with any other call.
+        Return at once: raise ProviderError for errors that are already known, and send later ones
+        over the socket.  A slow client must never fail the node or delay its stop.
         """
 
 
@@ -112,7 +116,7 @@ class VisitFailed(PicklableError):
 
 
 class VisitBroken(VisitFailed):
-    """The connection of a session with a node has ended before its final frame."""
+    """Raised if the connection to a node breaks during an exec, copy or port-forward session."""
 
 
 class Visit:
@@ -124,7 +128,8 @@ class Visit:
 
     def __init__(self, connection: socket.socket) -> None:
         self.code: int | None = None
-        """The exit code, once `output` has ended; 128 + N after signal N."""
+        """The remote command's exit code, set once all its output is read.  Signal N gives 128 + N.
+        """
         self._connection, self._sending = connection, threading.Lock()
 
     def __enter__(self) -> Self:
@@ -146,7 +151,9 @@ class Visit:
         self._send(Kind.RESIZE, SIZE.pack(rows, columns))
 
     def signal(self, name: str) -> None:
-        """Signal the command, by a name such as "INT".  This waits behind unread input."""
+        """Send a signal, such as "INT", to the remote command.  It is delivered only after the
+        input that was sent before it.
+        """
         self._send(Kind.SIGNAL, name.encode())
 
     def output(self) -> Iterator[tuple[bool, bytes]]:

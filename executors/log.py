@@ -58,7 +58,9 @@ class Log:
     def __init__(self) -> None:
         self._messages = Backlog("log", _write_all, MESSAGES_MAX, _missing)
         self.first_sink_hides: tuple[str, ...] = ()
-        """The levels that loguru's first sink takes but doesn't show, while it is the only one."""
+        """The log levels that loguru's default sink accepts but does not display.  They are skipped
+        while no other sink exists.
+        """
         # A forked process has no thread of ours, and its parent writes what waits.
         os.register_at_fork(after_in_child=self._messages.reset)
         atexit.register(self._end)

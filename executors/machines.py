@@ -31,10 +31,11 @@ class SshAddress(Struct, frozen=True):
     key_file: str | None = None
     """The private key to log in with."""
     host_key: str | None = None
-    """The host's public key, as in `ssh-ed25519 AAAA...`.  With None it must be in `known_hosts`.
+    """The host's public key, such as `ssh-ed25519 AAAA...`.  If this is None, the host must be
+    listed in `known_hosts`.
     """
     trust_first_key: bool = False
-    """Whether to accept the first host key seen, and then only that, if the cloud reports none."""
+    """Whether to trust the SSH host key on first use, if the cloud does not report the key."""
     peer_host: str | None = None
     """The address at which other nodes reach the machine.  None means that of the SSH login."""
     ports: tuple[tuple[int, int], ...] = ()
@@ -43,10 +44,11 @@ class SshAddress(Struct, frozen=True):
 
 
 class CommandAddress(Struct, frozen=True):
-    """A machine that is reached by a program, such as `("lxc", "exec", name, "--")`.
+    """Describes how to reach a machine through a command prefix, such as `("lxc", "exec", name,
+    "--")`.
 
-    A command is appended to these words.  They must run it on the machine, without a terminal, and
-    pass standard input and output on.  With no words the machine is this one.
+    The prefix must run the command that is appended to it on the machine, without a terminal, and
+    forward standard input and output.  An empty prefix means the local machine.
     """
 
     words: tuple[str, ...]
@@ -55,23 +57,28 @@ class CommandAddress(Struct, frozen=True):
     name: str = ""
     """The machine's name in messages and the status, such as "pod web-0".  Default: `peer_host`."""
     login: SshAddress | None = None
-    """The host on which the program runs.  None: this machine."""
+    """The SSH host on which to run the command that connects to the machine, or None to run it
+    locally.
+    """
     is_relayed: bool = False
-    """Whether the program connects through a server, which may drop the connection.
+    """Whether the connection to the machine goes through a server that may drop it.
 
-    Its end then does not mean that the reconciler has died, so nodes wait for `lost_after`.
+    A lost connection then does not show that the reconciler has died, so nodes wait for
+    `lost_after` before they assume that.
     """
     unset: str = ""
-    """A regular expression for the whole names of variables that the program must not inherit."""
+    """A regular expression for the environment variables to remove before running the command that
+    connects to the machine.  It must match whole names.
+    """
     if_silent: str = ""
-    """The likely cause and advice to show if the program neither connects nor exits."""
+    """The likely cause and advice to show if the command that connects to the machine hangs."""
 
 
 Address = SshAddress | CommandAddress
 
 
 class Machine(Struct, frozen=True):
-    """One machine in a listing."""
+    """The state of one machine, as a cloud or scheduler lists it."""
 
     id: str
     name: str
@@ -81,32 +88,39 @@ class Machine(Struct, frozen=True):
     waiting: str = ""
     """Why the machine cannot be used yet, for the status, such as "the host pulls the image"."""
     is_queued: bool = False
-    """Whether the machine waits in the service's queue, which pauses `endpoint_timeout`."""
+    """Whether the machine waits in the service's queue.  That time does not count against the
+    timeout for getting an address.
+    """
     cause: str = ""
     """Why the machine is not alive, such as "it was outbid"."""
     address: Address | None = None
     """How to reach the machine.  This is used if `Traits.lists_addresses` is set."""
     host: str = ""
-    """The name of the physical host.  Avoiding it needs `Traits.sells` or the method of `Avoids`.
+    """The name of the physical host that the machine runs on.  Faulty hosts can be avoided if the
+    provider also implements `Sells` or `Avoids`.
     """
     price: float | None = None
-    """The running machine's price in US dollars per hour, or None for that of its offer."""
+    """The running machine's price in US dollars per hour.  If None, the price at which it was
+    offered is used.
+    """
     price_now: float | None = None
     """The current hourly price if it is lower than `price`, as while booting or stopped."""
     rented_at: datetime | None = None
     """When the machine was created, with a time zone."""
     waits_at_most: float | None = None
-    """The seconds after which the provider gives up the wait in `waiting`, for the status."""
+    """How many seconds the provider will wait for this machine to become usable before giving up.
+    This is only shown in the status.
+    """
     can_resume: bool = False
     """Whether the stopped machine keeps its disk and can be started again; see `Resumes`.
 
     If it may hold outputs, it is kept for their `fetch_timeout`.
     """
     is_offline: bool = False
-    """Whether the machine may still answer although it is not listed as alive.
+    """Whether the machine may still be reachable although it is not listed as alive.
 
-    The service has lost contact with it, or it is coming back just to hand over its outputs.  Its
-    address is still tried, and it gets `lost_after` to answer.
+    The service may have lost contact with it, or it may be restarting so that its outputs can be
+    downloaded.  The reconciler keeps trying to connect for `lost_after`.
     """
     never_starts: bool = False
     """Whether the machine will keep waiting until the user changes something."""
@@ -116,34 +130,40 @@ class Machine(Struct, frozen=True):
     The command is stopped and its outputs are fetched before that.
     """
     is_over: bool = False
-    """Whether the machine is gone, and the service only remembers it with its `cause`.
+    """Whether the machine no longer exists, although the service still lists it with the reason for
+    its end.
 
     Such a machine does not count as a leftover.
     """
     is_placed: bool = False
-    """Whether the queued machine has its resources and is being prepared, as by an image pull.
+    """Whether a queued machine has been given its resources and is being prepared, for example by
+    pulling its image.
 
-    Its gang then counts it as present.
+    A gang that waits for all its machines counts this one as obtained.
     """
     last_words: str = ""
     """The last output of the machine's first process, which may show how its command has ended."""
     wait_kind: WaitKind | None = None
-    """The wait of a machine at a scheduler: QUEUE, or SCHEDULER once only its start is left.
+    """What a queued machine waits for: QUEUE for resources, or SCHEDULER if it has them and only
+    needs to start.
 
-    It is used with `is_queued`.  With None the kind is derived from the text.
+    If None, this is derived from the text in `waiting`.
     """
     price_stopped: float | None = None
-    """The stopped machine's price in US dollars per hour, or None for that of its offer."""
+    """The machine's price while it is stopped, in US dollars per hour.  If None, the price in its
+    offer is used.
+    """
     exit_code: int | None = None
     """The exit code of the machine's first process, if that has ended by itself."""
     price_limit: float | None = None
-    """The highest price ordered for a machine whose price varies.  This counts against a budget."""
+    """The maximum hourly price that was bid for a machine whose price varies.  The budget counts
+    the machine at this price.
+    """
 
 
 class Pace(Struct, frozen=True):
-    """The minimum seconds between two calls of each `Machines` method.
-
-    The caller enforces them.
+    """The rate limits of a cloud's API: the minimum number of seconds between two calls of each
+    `Machines` method.  The reconciler enforces them.
     """
 
     create: float = 0.0
@@ -155,7 +175,7 @@ class Pace(Struct, frozen=True):
 
 
 class Traits(Struct, frozen=True):
-    """What a `Machines` can do beyond its four methods."""
+    """Declares the optional features of a cloud or scheduler that implements `Machines`."""
 
     pace: Pace = Pace()
     lists_addresses: bool = False
@@ -166,15 +186,16 @@ class Traits(Struct, frozen=True):
     is_free: bool = False
     """Whether the machines cost nothing, so that a budget allows them."""
     self_destruct: str = ""
-    """A shell command line with which a rented machine destroys itself.  It needs `sells`.
+    """A shell command line with which a rented machine destroys itself.  It is used only if `sells`
+    is set.
 
     It runs as root, in the environment of `Order.script`, and is repeated while the machine exists.
     """
     lists_ends: bool = False
-    """Whether a scheduler owns the machines, and its listing reliably shows their end.
+    """Whether the machines belong to a scheduler whose `list` reliably shows when one has ended.
 
-    `destroy` then need not check: False says that the request was accepted, and the machine is gone
-    once `list` lacks it or has it as `Machine.is_over`.  Many machines then cost one listing.  See
+    `destroy` may then return False as soon as its request is accepted.  The machine counts as gone
+    once `list` omits it or marks it `is_over`, so one call confirms many machines.  See
     docs/extending/machines.md.
     """
     shared_disk: Address | None = None
@@ -186,17 +207,21 @@ class Traits(Struct, frozen=True):
     noun: str = "its machine"
     """The word that messages put before a machine's id, such as "pod"."""
     self_stop: str = ""
-    """A shell command line with which a machine stops itself and keeps its disk.
+    """A shell command line with which a rented machine switches itself off and keeps its disk.
 
-    It runs like `self_destruct`, for orders with `keeps_disk`.  It needs the methods of `Resumes`
-    and `Stops`.
+    It runs as root on machines rented with `Order.keeps_disk`.  The provider must also implement
+    `Resumes` and `Stops`.
     """
     cause_delay: float = 0.0
-    """How many seconds a listing may take to show that a machine got TERM, with `lists_ends`."""
+    """How many seconds the scheduler may take to show in its listing that it is terminating a
+    machine.  This is used only if `lists_ends` is set.
+    """
 
 
 class Order(Struct, frozen=True):
-    """One machine to rent.  The first three fields are the arguments of `create`."""
+    """A request to rent one machine from a particular offer.  `name`, `tags` and `shape` have the
+    same meaning as in `Machines.create`.
+    """
 
     name: str
     tags: Mapping[str, str]
@@ -207,40 +232,53 @@ class Order(Struct, frozen=True):
     for `Traits.self_destruct` in the background, and has no secret.  It is at most 2500 bytes long,
     or 2800 with `keeps_disk` or a command of more than 1300 bytes."""
     keeps_disk: bool = False
-    """Whether the machine's timer may stop it with `Traits.self_stop`.  Never set for spot offers.
+    """Whether the machine's shutdown timer may switch it off and keep its disk, instead of
+    destroying it.  This is never set for spot machines.
     """
 
 
 class Starter(Struct, frozen=True):
-    """What a scheduler's machine runs at its start, so that its job needs no reconciler."""
+    """The script and data with which a queued machine starts its job by itself, even if no
+    reconciler is running by then.
+    """
 
     script: str
     """A /bin/sh script that starts the job, and runs beside the machine's first process.
 
-    Its arguments are the node's folder, and then the words that have the first process run a
-    command.  Its input is two lines: `private`, and the end of the wall time in seconds since 1970,
-    or nothing.
+    Its arguments are the node's folder, and then a command prefix that makes the first process run
+    a command.  It reads two lines from standard input: the secrets in `private`, and the Unix time
+    at which the machine's time limit ends (empty if there is none).
     """
     folder: str
     """The path of the node's folder, to which the machine's id must be appended."""
     private: str
-    """One line with secrets.  It must not be on a command line or on the shared disk."""
+    """The job's secrets, encoded as one line for the start script's standard input.  They must
+    never appear on a command line or on the shared disk.
+    """
     tag: str
-    """An id for the variables in `private`, which is also stored among the machine's tags."""
+    """An id of the secret variables that the job was submitted with.  It is also stored in the
+    machine's tags.
+    """
 
     def __repr__(self) -> str:
         return f"Starter({self.tag})"
 
 
 class OfferGone(ProviderError):
-    """Raise this from `rent`: nothing was made, and the next offer may work.  With `needs_user`
-    it is also reported, as when several offers are refused alike."""
+    """Raise this from `rent` if the offer is no longer available and no machine was created.  The
+    next offer is then tried.
+
+    Set `needs_user` to also report it to the user, as when several offers fail in the same way.
+    """
 
 
 class Throttled(ProviderError):
-    """Raise this from any method, with `retry_after`: the service has refused the call because of
-    its rate limit.  It is repeated later, and counts as no failure.  With `Traits.lists_ends`,
-    `create` also raises it for a full quota, and only that group waits."""
+    """Raise this, with `retry_after`, if the service has refused a call because of its rate limit.
+    The call is repeated later, and does not count as a failure.
+
+    A scheduler (`Traits.lists_ends`) also raises it from `create` if a quota is full, which delays
+    only that node's group.
+    """
 
 
 class Machines(Protocol):
@@ -251,8 +289,9 @@ class Machines(Protocol):
     """
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
-        """Order one machine with this name and these tags, and return its id.  Do not wait until it
-        has booted, and do not let a client library repeat the order."""
+        """Request one machine with this name and these tags, and return its id without waiting for
+        it to boot.  Do not let a client library retry the request.
+        """
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
         """Return the machines that have all these tags, also those that another process made.
@@ -264,24 +303,28 @@ class Machines(Protocol):
         """Return how to reach the machine with this id, or None if it has no address now."""
 
     def destroy(self, machine: str) -> bool:
-        """Destroy the machine.
+        """Destroy the machine with this id.
 
-        Return True if it is gone or never existed, or False to be retried.
+        Return True if it is gone or never existed.  Return False if it still exists, and this
+        method is called again.
         """
 
 
 class Sells(Protocol):
-    """The further methods of a `Machines` whose `Traits.sells` is set."""
+    """The methods with which a cloud's `Machines` lists priced offers and rents them.  They are
+    required if `Traits.sells` is set.
+    """
 
     def offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
-        """Return the offers that fit the shape and its `max_price`, the best first.
+        """Return the offers that meet the hardware requirements and `max_price` in `shape`, the
+        best first.
 
-        One answer serves many machines.  If nothing fits, raise a `ProviderError` that names the
-        strictest requirement.
+        The result is reused for many rentals.  If nothing fits, raise a `ProviderError` that names
+        the strictest requirement.
         """
 
     def rent(self, order: Order) -> str:
-        """Rent the order's offer at no more than its price, and return the machine's id.
+        """Rent the machine in `order.offer` at no more than the offered price, and return its id.
 
         The rules of `Machines.create` apply.
         """
@@ -292,9 +335,9 @@ class SearchesSparingly(Protocol):
     to save its service's search quota."""
 
     def first_offers(self, shape: DesiredNodeShape, count: int) -> Sequence[Offer]:
-        """Return the best offers, stopping after `count` if possible.
+        """Return the best offers for `shape`.  The search may stop once it has found `count`.
 
-        Fewer means no more exist.
+        Return fewer than `count` only if no more exist.
         """
 
 
@@ -310,8 +353,8 @@ class Avoids(Protocol):
 class StartsAlone(Protocol):
     """Optional: a `Machines` whose queued jobs can start without a reconciler.
 
-    It needs `Traits.lists_ends` and `Traits.shared_disk`, and its machines must have the first
-    process of `executors/node/batch`.
+    It needs `Traits.lists_ends` and `Traits.shared_disk`, and each machine must run the program in
+    `executors/node/batch` as its first process.
     """
 
     def create_with_starter(
@@ -329,8 +372,11 @@ class Resumes(Protocol):
     """Optional: a `Machines` with `Traits` that can start a stopped machine again."""
 
     def resume(self, machine: str) -> None:
-        """Ask for the start of a machine that `can_resume`, and do not wait.  It is repeated while
-        the machine is stopped.  The text of a `ProviderError` is shown."""
+        """Request that a stopped machine starts again, without waiting for it.
+
+        This is called repeatedly while the machine is stopped.  The message of a `ProviderError` is
+        shown to the user.
+        """
 
 
 class Stops(Protocol):

@@ -16,9 +16,11 @@ from cluster_reconciler.messages import BootSpec
 
 
 def excluded_from_copy(boot: BootSpec) -> list[str]:
-    """Return the paths that `copy` must leave out because they are `inputs` or in `env_file`.
+    """Return the paths to exclude when the user's code is copied to a node: its `inputs` and its
+    `.env` files.
 
-    The inputs' names are included, so that no code is ever written through a local node's link.
+    The inputs' destinations are excluded too.  On a local node they are links to the user's data,
+    which a copy must not overwrite.
     """
     inputs = boot.lifecycle.inputs if boot.lifecycle else {}
     return [*map(glob.escape, inputs), *inputs.values(), *boot.env_file]
@@ -30,9 +32,9 @@ def above(name: str) -> list[str]:
 
 
 def add_to(lister: Lister, inputs: Mapping[str, str], stop: Event | None = None) -> None:
-    """Add the inputs to a file listing.
+    """Add the files and folders in `inputs` (destination name -> local path) to a file listing.
 
-    A linked source is followed; links inside it stay links.
+    An input that is itself a symbolic link is followed.  Links inside a folder stay links.
     """
     folders = {entry.path for entry in lister.tree.entries if stat.S_ISDIR(entry.mode)}
     for name, source in sorted(inputs.items()):

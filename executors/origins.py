@@ -27,7 +27,7 @@ Listing = Callable[[str], list[str]]
 
 
 class Commit(Struct, frozen=True):
-    """The state of a git repository."""
+    """The checked-out commit of a git repository, and whether there were uncommitted changes."""
 
     id: str
     is_dirty: bool
@@ -35,10 +35,14 @@ class Commit(Struct, frozen=True):
 
 
 class Origin(Struct, frozen=True, kw_only=True, tag_field="type", tag="origin"):
-    """The run, node and command that produced a fetched folder.  Fields may only be added."""
+    """The record of which run, node and command produced a folder of downloaded outputs.  It is
+    stored with the folder, so existing fields must never change.
+    """
 
     ids: tuple[str, ...]
-    """The id of this fetch, followed by those of earlier fetches that brought the same files."""
+    """The id of the download that filled this output folder, followed by the ids of earlier
+    downloads that brought identical files.
+    """
     run: str
     run_id: int
     file: str = ""
@@ -46,7 +50,7 @@ class Origin(Struct, frozen=True, kw_only=True, tag_field="type", tag="origin"):
     attempt: int
     fetched_at: datetime
     began_at: datetime | None = None
-    """When the command last started.  The following fields describe that start."""
+    """The time at which the command that produced these outputs was last started."""
     exit_code: int | None = None
     provider: str = ""
     image: str = ""
@@ -59,16 +63,18 @@ class Origin(Struct, frozen=True, kw_only=True, tag_field="type", tag="origin"):
     inputs: dict[str, str] = {}
     count: int = 0
     source: str = ""
-    """The folder of `copy` or `workdir`."""
+    """The folder that held the job's code, from its `copy` or `workdir` setting."""
     code: str = ""
-    """The fingerprint of `copy`."""
+    """The hash of the code folder that was copied to the node."""
     commit: Commit | None = None
     values: dict[str, str] = {}
-    """The task's row of its group's `matrix`."""
+    """The task's parameter values, from its group's `matrix`."""
 
 
 def read(folder: str) -> Origin | None:
-    """Return the origin record of a fetched folder, or None if it is missing or unreadable."""
+    """Return the record of which job produced this output folder, or None if that record is missing
+    or unreadable.
+    """
     with suppress(OSError, AttributeError, ValueError):  # Python has these calls only on Linux.
         return msgspec.json.decode(os.getxattr(folder, ATTRIBUTE), type=Origin)
     with suppress(OSError, ValueError), open(_file_of(folder), "rb") as file:
@@ -77,9 +83,9 @@ def read(folder: str) -> Origin | None:
 
 
 def write(folder: str, origin: Origin, *, beside: str = "") -> None:
-    """Store the origin record of a folder, or raise OSError.
+    """Attach to an output folder the record of which job produced it, or raise OSError.
 
-    For a staged folder, `beside` is the path that it will be moved to.
+    If the folder is still at a temporary path, `beside` is its final path.
     """
     record = msgspec.json.encode(_as_text(msgspec.to_builtins(origin)))
     with suppress(OSError, AttributeError):
@@ -95,9 +101,11 @@ def write(folder: str, origin: Origin, *, beside: str = "") -> None:
 
 
 def drop_file(folder: str, *, beside: str = "") -> None:
-    """Delete a folder's record in `.origins/`, or raise OSError.
+    """Delete the file in `.origins/` that records which job produced this output folder, if there
+    is one.  This may raise OSError.
 
-    Call this before the folder is removed, since another folder may get its inode.
+    Call this before removing the folder: the file is named after the folder's inode, which may be
+    reused.
     """
     with suppress(FileNotFoundError):
         os.unlink(_file_of(folder, beside))
@@ -138,10 +146,11 @@ def versions_of(folder: str, listed: Listing = names_in) -> Iterator[str]:
 
 
 def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
-    """Return the folder that now holds the files of the fetch with this id, or None.
+    """Return the current location of the outputs that the download with the id `fetch` put into
+    `folder`, or None.  A later run may have moved them.
 
-    If no record matches, `folder` counts provided that it has no record.  The user has made it, or
-    has copied it with a tool that drops the record.
+    If no folder is labelled with that id, `folder` itself is accepted provided that it has no
+    label, as after the user has created or copied it.
     """
     for candidate in versions_of(folder, listed):
         if (origin := read(candidate)) and fetch in origin.ids:
@@ -150,24 +159,29 @@ def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
 
 
 class Stamp:
-    """Writes the origin record on the folders of one fetch.  Its methods raise OSError."""
+    """Labels the output folders of one download with a record of the job that produced them.  Its
+    methods may raise OSError.
+    """
 
     def __init__(self, describe: Callable[[str], Origin]) -> None:
-        """Choose an id for the fetch.  `describe` builds the record from it, only when needed."""
+        """Generate an id for one download of outputs.  `describe` is called later with that id, to
+        build the record of the job that produced them.
+        """
         self.id, self._describe = os.urandom(6).hex(), describe
         self._placed: set[str] = set()
 
     def folders_of_this_job(self, folder: str) -> Iterator[str]:
-        """Yield the current and earlier versions of the folder that this same job has produced."""
+        """Yield the versions of this output folder, current or moved to `earlier/`, that were
+        produced by the job whose outputs are being downloaded.
+        """
         for candidate in versions_of(folder):
             if (origin := read(candidate)) and job_of(origin) == job_of(self._describe(self.id)):
                 yield candidate
 
     @contextmanager
     def placing(self, staged: str, folder: str) -> Iterator[None]:
-        """Record the origin on `staged` before the `with` body syncs it and moves it to `folder`.
-
-        So the folder never appears without its record.
+        """Label the temporary folder `staged` with the job that produced it.  The `with` body must
+        then sync it and move it to `folder`, which so never appears unlabelled.
         """
         write(staged, self._describe(self.id), beside=folder)
         yield
@@ -177,9 +191,10 @@ class Stamp:
         self._placed.add(os.path.abspath(folder))
 
     def put(self, folder: str) -> None:
-        """Record the origin on a folder that is already at its final path.
+        """Label an output folder that is already at its final path with the job that produced it.
 
-        This does nothing after `placing`, because another run may have taken that path since.
+        Do nothing if this object has labelled it before its move, because another run may have
+        reused the path since.
         """
         if os.path.abspath(folder) not in self._placed:
             before = origin.ids if (origin := read(folder)) else ()
@@ -193,12 +208,15 @@ def job_of(origin: Origin) -> object:
 
 
 def placing(stamp: Stamp | None, staged: str, folder: str) -> AbstractContextManager[None]:
-    """Return `stamp.placing(...)`, or a context that records no origin if `stamp` is None."""
+    """Return a context manager that labels the output folder `staged` with the job that produced
+    it, before its move to `folder`.  It does nothing if `stamp` is None.
+    """
     return stamp.placing(staged, folder) if stamp else nullcontext()
 
 
 STAMP: ContextVar[Stamp | None] = ContextVar("stamp", default=None)
-"""The origin writer for a fetch that the current provider call may begin.
+"""The object that labels downloaded outputs with the job that produced them, for the current
+provider call.
 
-It is a context variable because the arguments of that call cannot be extended.
+It is a context variable because the released signature of that call cannot change.
 """

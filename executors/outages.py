@@ -8,16 +8,20 @@ from msgspec import Struct
 from cluster_reconciler.messages import AttemptIdentity, LeaseFacts, LifeEnd, RunId
 
 DECLARE_GONE = "hosts gone"
-"""The subcommand that ends the wait for a host."""
+"""The subcommand with which the user declares an unreachable host gone, so that the reconciler
+stops waiting for it.
+"""
 
 
 class Unchecked(Struct, frozen=True):
     """A note about a host that could not be checked for leftover nodes at the end of a run."""
 
     text: str
-    """What was not checked, and what to do about it."""
+    """The message for the user: which host was not checked for leftover nodes, and what to do."""
     is_doubtful: bool = True
-    """Whether nodes may be left there.  False if none are known, or the user has vouched for it."""
+    """Whether nodes may still be running on the host that could not be checked.  This is False if
+    none are known there, or if the user has declared the host gone.
+    """
 
 
 class Silence(Struct, frozen=True):
@@ -27,11 +31,13 @@ class Silence(Struct, frozen=True):
     seconds: float
     """How long the host has been silent so far."""
     may_finish: bool = False
-    """Whether the node is a job that keeps running without a reconciler, beyond the usual time."""
+    """Whether the node is a job that may run to its end without a reconciler, and so cannot be
+    assumed to have stopped after a timeout.
+    """
 
 
 class Login(Struct, frozen=True):
-    """The settings needed to reach the nodes of a host without their provider."""
+    """The SSH settings needed to log in to a host and find its nodes, without a provider object."""
 
     host: str
     python: str
@@ -40,7 +46,9 @@ class Login(Struct, frozen=True):
 
 
 class GivenUp(Struct, frozen=True):
-    """The directory of a node that may still run on a silent host."""
+    """Locates the directory of a node that was abandoned on an unreachable host, and may still be
+    running there.
+    """
 
     login: Login
     root: str
@@ -51,17 +59,19 @@ class GivenUp(Struct, frozen=True):
 
 @runtime_checkable
 class ReadsEnds(Protocol):
-    """Optional for a provider whose machines record their commands' ends on a shared disk."""
+    """Optional: a provider that can read from a shared disk how its nodes' commands have ended."""
 
     def read_ends(
         self, leases: Mapping[AttemptIdentity, LeaseFacts]
     ) -> Mapping[AttemptIdentity, LifeEnd]:
-        """Return how each ended command has ended.  This changes nothing, and needs no run lock."""
+        """Return the cause and exit code of each command that has finished on these machines.  This
+        only reads, so the run need not be locked.
+        """
 
 
 @runtime_checkable
 class KeepsOutputs(Protocol):
-    """Optional: a provider that spares working folders whose outputs were never fetched."""
+    """Optional: a provider that keeps working folders whose outputs were not downloaded."""
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
         """Return the run's working folders that were kept for their unfetched outputs.
@@ -72,10 +82,14 @@ class KeepsOutputs(Protocol):
 
 @runtime_checkable
 class RescuesFiles(Protocol):
-    """Optional: a provider that fetches a job's undeclared files before it ends the machine."""
+    """Optional: a provider that, before it destroys a machine, downloads the files that a job has
+    created but not declared as outputs.
+    """
 
     def limit_rescues(self, seconds: float) -> None:
-        """End all rescues within this time, also later ones.  It may run beside other calls."""
+        """Set a deadline, `seconds` from now, for all current and future downloads of jobs'
+        undeclared files.  This may run concurrently with other calls.
+        """
 
 
 @runtime_checkable
@@ -86,9 +100,9 @@ class HasOutages(Protocol):
         """Return the nodes that wait for an unreachable host, because they may still run there."""
 
     def give_up(self, identity: AttemptIdentity) -> None:
-        """Stop waiting for this node's host, unless it answers by now.
+        """Abandon this node if its host is still unreachable.
 
-        If the host answers later, end the node there and keep its outputs.
+        If the host answers later, stop the node there and keep its outputs.
         """
 
     def kept_outputs(self) -> Mapping[str, Sequence[str]]:
@@ -98,11 +112,14 @@ class HasOutages(Protocol):
         """
 
     def owns(self, directory: GivenUp) -> bool:
-        """Return whether this provider already reports the abandoned directory in `unchecked`."""
+        """Return whether a node that was abandoned on an unreachable host has the same owner as
+        this provider, which then reports it in `unchecked`.
+        """
 
     def tries(self, login: Login) -> bool:
-        """Return whether the provider keeps retrying this login,
-        to remove abandoned nodes there."""
+        """Return whether the provider keeps trying to connect to the host in `login`, to remove the
+        nodes that were abandoned there.
+        """
 
     def unchecked(self, run_id: RunId) -> Sequence[Unchecked]:
-        """Return notes on the hosts that `list_leases` could not check."""
+        """Return a message for each host that could not be checked for the run's leftover nodes."""

@@ -2,9 +2,10 @@
 
 
 class PicklableError(Exception):
-    """The base of exceptions whose constructor takes something else than their text.
+    """A base class that lets an exception be pickled although its constructor takes arguments other
+    than the message.
 
-    Python would call the constructor with the text.  That fails, or builds another text from it.
+    By default, unpickling calls the constructor with the message, which would fail or change it.
     """
 
     def __reduce__(self) -> tuple[object, ...]:

@@ -60,9 +60,10 @@ from cluster_reconciler.messages.uncoded import Advised, split_advice
 
 
 class ProviderError(PicklableError):
-    """A failure of a provider call whose consequences the provider knows.
+    """The exception that a provider raises for a failed call.  It states whether the call may have
+    created anything.
 
-    The disposition says it:
+    `disposition` is one of:
 
     - `DEFINITE`: nothing was made.  The call can be repeated.
     - `AMBIGUOUS`: something may have been made.  The reconciler looks for it first.
@@ -99,32 +100,36 @@ class ProviderError(PicklableError):
         )
 
     def cause_and_advice(self) -> Advised:
-        """Return the cause and the advice.  Without `advice`, split at the last semicolon."""
+        """Return the error's message as two parts: what went wrong, and what the user can do.  If
+        no advice was given separately, the message is split at its last semicolon.
+        """
         return self._advised or split_advice(str(self))
 
 
 class MachineOff(ProviderError):
-    """Raised by `stop_command` if the machine is stopped, with the command's result on its disk.
+    """Raised by `stop_command` if the machine is switched off, so that the command's result on its
+    disk cannot be read.
 
-    The call is repeated only if that end matters.  Start the machine then.
+    The reconciler repeats the call only if it needs that result.  The provider should then start
+    the machine.
     """
 
 
 class MachineSpoiled(ProviderError):
-    """Raised by `destroy_lease` for a pooled task if its machine cannot be cleaned or reused.
+    """Raised by `destroy_lease` if a task cannot be cleaned off a machine that tasks reuse.
 
-    The machine is destroyed then, and after that the call is repeated.
+    The reconciler then destroys the whole machine, and repeats the call for the task.
     """
 
 
 class SwarmTicket(Struct, frozen=True, gc=False):
-    """What a node needs to join the swarm.
+    """The address and token with which a node joins the swarm, the set of nodes known to be alive.
 
     The token is valid for one attempt.  Never put it on a command line, in a log or on disk.
     """
 
     address: str
-    """`host:port` of the swarm listener."""
+    """The `host:port` to which a node connects to join the cluster."""
     token: str
     heartbeat: timedelta = timedelta(seconds=1)
 
@@ -141,7 +146,7 @@ class Stream(StrEnum):
 
 
 GAP_NUMBER = -1
-"""The line number that marks an output line as a note that the provider has skipped lines."""
+"""The special line number of a message in a node's output that says that lines were skipped."""
 
 
 class BootstrapContext(Struct, frozen=True):
@@ -155,14 +160,19 @@ class BootstrapContext(Struct, frozen=True):
 
     identity: AttemptIdentity
     session_id: BootstrapSessionId
-    """The id of this session.  Each start of a run has its own."""
+    """The id of this start of the node's command, unique within the run."""
     env: Mapping[str, str]
-    """`BootSpec.env` with its secrets, and the variables of `env_file`.  Never log or store it."""
+    """The node's environment variables, with secrets resolved and `.env` files merged in.  Never
+    log or store them.
+    """
     ticket: SwarmTicket
     report: Callable[[SessionObservation], None]
-    """The callback to call when the session reaches a stage, joins, fails or closes."""
+    """The callback through which the provider reports the progress, success or failure of the
+    node's startup.
+    """
     lost: Callable[[str], None]
-    """The callback to call when the node has ended, with how it ended and its last lines.
+    """The callback through which the provider reports that the node has died.  Its argument
+    describes the cause and the last lines of output.
 
     To give the exit code as a number, first report a `BootstrapFailed` that has it.
     """
@@ -171,7 +181,7 @@ class BootstrapContext(Struct, frozen=True):
 
 
 class LeaseState(StrEnum):
-    """Whether anything may run on a listed lease."""
+    """The state of a listed machine: LIVE if something may be running on it, or else DEAD."""
 
     LIVE = auto()
     DEAD = auto()
@@ -179,7 +189,7 @@ class LeaseState(StrEnum):
 
 
 class ListedLease(Struct, frozen=True, gc=False):
-    """One lease in the answer of `list_leases`."""
+    """One machine in a provider's list of a run's machines, with the node that it belongs to."""
 
     identity: AttemptIdentity
     lease: LeaseFacts
@@ -189,21 +199,26 @@ class ListedLease(Struct, frozen=True, gc=False):
     digest: str = ""
     """The digest of the spec that the machine was created for, if the machine stores it."""
     out_of_reach: bool = False
-    """Whether this process can neither adopt nor end the machine.  It is then only reported."""
+    """Whether this reconciler can neither take over nor destroy the machine.  It is then only
+    reported to the user.
+    """
     turn: Turn | None = None
-    """The task that occupies this machine, if it belongs to a pool; see `LendsMachines`."""
+    """The task that currently occupies this machine, if tasks reuse it; see `LendsMachines`."""
 
 
 class Provider(Protocol):
-    """The methods of a provider.  The rules for all of them stand at the top of this module."""
+    """The interface for creating and destroying machines, and starting nodes on them.  The module's
+    docstring gives the rules that apply to all methods.
+    """
 
     @property
     def kind(self) -> str:
-        """Return the name by which shapes choose this provider.  It never changes."""
+        """Return the name by which groups select this provider.  It must never change."""
 
     @property
     def settle_time(self) -> timedelta:
-        """Return how long a new machine or session may be missing from your answers.
+        """Return how long a newly created machine or session may take to show up in this provider's
+        searches.
 
         Until this time has passed since the end of a creation, the reconciler does not believe a
         `find_lease`, `find_bootstrap` or `lookup_endpoint` that finds nothing.  It is read once,
@@ -211,13 +226,13 @@ class Provider(Protocol):
         """
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Rent one machine under the name that follows from `identity`.
+        """Create one machine, with a name derived only from `identity`.
 
-        Answer its `LeaseFacts`, and its endpoint if you know it already.
+        Return its `LeaseFacts`, and its endpoint if that is already known.
         """
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Find the machine of this attempt; None if you see none now.
+        """Return the machine that was created for `identity`, or None if none is visible now.
 
         This must not create anything, and must not repeat the creation request, even where the
         service would answer it with the existing machine.
@@ -240,7 +255,8 @@ class Provider(Protocol):
         """
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """Find the latest session of this attempt, running or ended; None if none was started.
+        """Return the session id of the latest `start_bootstrap` call for `identity`, even if that
+        session has ended.  Return None if there was none.
 
         If the session has ended, report its end again: the first report may have been lost.  You
         need not repeat that the node joined.
@@ -249,22 +265,23 @@ class Provider(Protocol):
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Acknowledge that the node has joined.  You may close the session, but not stop the node.
+        """Complete the node's startup, now that it has joined the cluster.  The provider may close
+        the startup session, but the node must keep running.
 
         Succeed also if the session has ended.
         """
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
-        """End the session and every process that it started.
+        """Cancel the node's startup session, and end every process that it has started.
 
         Return once they have ended.  Succeed also if there is no such session.
         """
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
-        """Give the machine back.
+        """Destroy or release the machine.
 
-        Answer True if it is gone, also if it never existed.  Answer False if it still exists; you
-        are then asked again.
+        Return True if it is gone or never existed.  Return False if it still exists, and this
+        method is called again.
         """
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
@@ -276,7 +293,7 @@ class Provider(Protocol):
         """
 
     def close(self) -> None:
-        """Release threads and files.  The machines stay."""
+        """Release the provider's threads and open files, without destroying any machine."""
 
 
 @runtime_checkable
@@ -294,7 +311,7 @@ class DescribesNodes(Protocol):
 class KnowsExitCodes(Protocol):
     """Optional: a provider that can be asked for a node's exit code.
 
-    If a node joins with its ticket, the swarm may notice its end before the provider reports it.
+    This is needed when the reconciler sees a node disconnect before the provider reports its exit.
     """
 
     def exit_code_of(self, identity: AttemptIdentity) -> int | None:
@@ -306,20 +323,25 @@ class KnowsExitCodes(Protocol):
 
 @runtime_checkable
 class LimitsStopTime(Protocol):
-    """Optional: a provider that shortens the default `stop_time` to fit into a timeout."""
+    """Optional: a provider that can shorten the default grace period between SIGTERM and SIGKILL,
+    so that stopping a node fits within a timeout.
+    """
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
-        """Kill nodes with the default `stop_time` at most `limit` after TERM, or from now if they
-        are stopping already.  Never shorten another `stop_time`.
+        """Cap the default grace period between SIGTERM and SIGKILL at `limit`.  For nodes that are
+        already stopping, count from now.  Never shorten a custom `stop_time`.
 
-        `setting` names the timeout, for a warning.  Keep the latest limit of each; the shortest
-        counts.  Return at once: this may run beside any other call.
+        `setting` names the timeout that requires this cap, for use in a warning.  Keep the latest
+        limit for each setting, and apply the shortest.  Do not block: this may run concurrently
+        with any other call.
         """
 
 
 @runtime_checkable
 class FinishesJobs(Protocol):
-    """Optional: a `KeepsNodes` that can let jobs run to their end without a reconciler."""
+    """Optional: a provider that can let jobs run to their end without a reconciler.  It must also
+    implement `KeepsNodes`.
+    """
 
     @property
     def finishes_jobs(self) -> bool:
@@ -334,10 +356,11 @@ class FinishesJobs(Protocol):
 
 @runtime_checkable
 class KeepsNodes(Protocol):
-    """Optional: a provider whose nodes the next process of a run can take over.
+    """Optional: a provider whose running nodes a new reconciler process can take over.
 
-    Its listings have digests.  Its `start_bootstrap` attaches to a command that runs already, and
-    reports its stage and its join again; one that was started with another `boot` is reported lost.
+    Its `list_leases` gives the digest of each machine's spec.  Its `start_bootstrap` attaches to a
+    command that is already running, and reports the node's progress and readiness again.  If that
+    command was started with other `boot` settings, it reports the node as lost.
     """
 
     @property
@@ -347,7 +370,8 @@ class KeepsNodes(Protocol):
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Register an attempt of an earlier reconciler.  This precedes every other call for it.
+        """Register a node that an earlier reconciler has created.  This is called before any other
+        method for that node.
 
         Its node may be running, so a machine that does not answer must not count as absent.
         Without a `lease_id` no command was started.  Return at once.
@@ -356,8 +380,8 @@ class KeepsNodes(Protocol):
 
 @runtime_checkable
 class RunsLives(Protocol):
-    """Optional: a provider that runs one command after another on the same machine.  Groups with a
-    `Lifecycle` need it, and their sessions have a `life`.
+    """Optional: a provider that can run several commands in sequence on the same machine.  Each
+    numbered start is called a life.  Groups with a `Lifecycle`, such as jobs, need this.
 
     The machine keeps a record of its latest life: number, `life_digest` and end.  The record must
     outlast the reconciler, and is written before the command starts and before its end is reported.
@@ -376,40 +400,46 @@ class RunsLives(Protocol):
     def stop_command(
         self, identity: AttemptIdentity, lease: LeaseFacts, life: int
     ) -> LifeEnd | None:
-        """End every process of the node, keep its files, and return once they have ended.
+        """End every process of the node, wait until they are gone, and keep the node's files.
 
-        No life up to this number may start afterwards.  This process may never have had a session
-        there.  Answer how the latest life has ended; None if there was none, or nobody can tell.
+        Return how the latest command has ended, or None if there was none or that is unknown.
+        Afterwards, no start with a sequence number up to `life` may run.  This must also work for a
+        command that another reconciler process has started.
         """
 
 
 @runtime_checkable
 class LendsMachines(Protocol):
-    """Optional: a `RunsLives` whose machines take one task after another.  `reuse` needs it.
+    """Optional: a provider that can run one task after another on the same machine, as `reuse`
+    requires.  It must also implement `RunsLives`.
 
-    The machine belongs to a node of the group's pool, which has run the `setup` there.  While a
-    task is assigned to the machine, no call comes for that node, unless the machine is spoiled.
+    Each such machine belongs to a pool node, which has run the `setup` there.  While a task uses
+    the machine, the provider gets no calls for the pool node, unless the machine must be destroyed.
 
-    All other methods work for the task as if the machine were its own, and its lease is listed
-    while the machine is.  Its lives have their own record, and run in the folder of the setup.
-    `destroy_lease` leaves that folder as the setup has left it, or raises `MachineSpoiled`.  It
-    answers True once the machine is gone.  Until then the machine is listed with the `turn`, also
-    by a later process.
+    All other methods treat the task as if it owned the machine, and list its lease for as long as
+    the machine's.  Its commands run in the setup's folder, but have their own record.
+
+    For a task, `destroy_lease` restores that folder to its state after the setup, or raises
+    `MachineSpoiled`.  It also returns True if the machine is gone.  Until it succeeds, the machine
+    is listed with the task in `ListedLease.turn`, even by a later process.
     """
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
-        """Assign a pool machine to a task, without blocking.
+        """Assign the existing reusable machine in `place` to the task `identity`.  Do not block.
 
-        This is called again after a takeover, in place of `expect`.
+        A new reconciler that takes over the run calls this again, instead of `expect`.
         """
 
 
 @runtime_checkable
 class HearsAmendments(Protocol):
-    """Optional: a provider that must learn of changed `outputs` or `fetch_timeout` of a node."""
+    """Optional: a provider that is notified when settings that need no restart, such as `outputs`
+    or `fetch_timeout`, change for a running node.
+    """
 
     def amend_lifecycle(self, identity: AttemptIdentity, lifecycle: Lifecycle) -> None:
-        """Apply a changed lifecycle to the attempt, even if its command is running or starting.
+        """Apply changed settings, such as `outputs`, to a node without restarting its command,
+        which may be running or starting.
 
         Return at once: this may run beside any other call.
         """
@@ -446,7 +476,7 @@ class HasBootOptions(Protocol):
 
 
 class RunLock(Protocol):
-    """A held lock."""
+    """An acquired lock that keeps other processes from managing the same run."""
 
     def close(self) -> None:
         """Release the lock.  This may be called more than once."""
@@ -465,41 +495,55 @@ class ListsRuns(Protocol):
     """Optional: a provider at which `gc` finds the machines of forgotten runs."""
 
     def list_runs(self) -> Sequence[RunId]:
-        """Return the runs that have machines with this user's mark.  Raise if you cannot tell."""
+        """Return the ids of the runs that have machines owned by this user.  Raise an exception if
+        that cannot be determined.
+        """
 
 
 class Wait(Struct, frozen=True, gc=False):
-    """What a node waits for, as only its provider knows it."""
+    """A provider's explanation of what a node is waiting for, to be shown in the status."""
 
     what: str
     """The text that follows "waits for" in the node's status."""
     seconds: float | None = None
-    """The longest remaining wait.  None means the reconciler's own limit, and infinity no limit."""
+    """The maximum number of seconds that the node will go on waiting.  None means that the
+    reconciler's own timeout applies, and infinity that there is no limit.
+    """
     unreachable: bool = False
     """Whether the node's machine does not answer, so that it is unknown if the node still runs."""
     in_line: bool = False
     """Whether the node waits for capacity that others use.  Its timeline shows that as queued."""
     kind: WaitKind | None = None
-    """The code of the wait.  With None it is derived from the text in `what`, or else is OTHER."""
+    """The machine-readable category of what the node waits for.  If None, it is derived from the
+    text in `what`.
+    """
     starts_alone: bool = False
     """Whether the command starts when this wait ends, even if no reconciler is running."""
     obstacle: str = ""
-    """Why the machine cannot start, for a NEVER_STARTS wait that no failing call can explain."""
+    """The reason why the machine cannot start, if `kind` is NEVER_STARTS.  It is for cases in which
+    no provider call fails and could carry that reason.
+    """
 
 
 def scheduler_wait(what: str, kind: WaitKind | None, *, unreachable: bool = False) -> Wait:
-    """Build a `Wait` for a scheduler.  `kind` is QUEUE or SCHEDULER, or `Machine.wait_kind`."""
+    """Return the status of a node that waits for a scheduler, with `what` as the reason.  `kind` is
+    normally QUEUE or SCHEDULER.
+    """
     return Wait(f"the scheduler: {what}", unreachable=unreachable, kind=kind)
 
 
 class Notices(Protocol):
-    """Shows a provider's texts to people.  For any thread; never blocks.  It masks no secret."""
+    """The channel through which a provider shows warnings and progress to the user.  It is
+    thread-safe and never blocks.  The provider must mask secrets itself.
+    """
 
     def warn(self, topic: str, text: str | None) -> None:
-        """Show a warning until the topic gets another text, or None."""
+        """Show `text` as the current warning about `topic`, replacing any earlier one.  None clears
+        the warning.
+        """
 
     def progress(self, text: str) -> None:
-        """Print one line about slow work, or about the end of a fault."""
+        """Show the user one line about the progress of slow work, or about a resolved problem."""
 
     def waits(self, identity: AttemptIdentity, wait: Wait | None) -> None:
         """Show what the node waits for in its status, until another wait or None replaces it."""
@@ -523,17 +567,20 @@ class NoNotices:
         """Discard the progress line."""
 
     def waits(self, identity: AttemptIdentity, wait: Wait | None) -> None:
-        """Discard the wait."""
+        """Discard the report of what a node is waiting for."""
 
 
 @runtime_checkable
 class GivesNotices(Protocol):
-    """Optional: a provider that reports warnings, progress and waits between calls."""
+    """Optional: a provider that can at any time show the user warnings, progress, and what nodes
+    are waiting for.
+    """
 
     def send_notices_to(self, notices: Notices) -> None:
-        """Send all future notices to this object, and repeat the current warnings.
+        """Send all future warnings and progress messages to `notices`, and resend the current
+        warnings.
 
-        This is called once, after the first listing.
+        This is called once, after the run's machines were first listed.
         """
 
 
@@ -545,10 +592,10 @@ class Mailbox(Protocol):
 
 
 class Behaviour(Protocol):
-    """What an actor does with a message.
+    """The message handler of an actor.
 
-    `actors/` calls it, on a thread or in a stepped test.  It catches exceptions, and reports when
-    the actor dies.
+    The actor system calls it, on a thread or step by step in a test.  That system also catches
+    exceptions, and reports when the actor dies.
     """
 
     def handle(self, message: object) -> None:
@@ -556,14 +603,16 @@ class Behaviour(Protocol):
 
 
 class Spawner(Protocol):
-    """Starts actors.  `actors/` has one with threads, and a stepped one without."""
+    """Starts actors.  One implementation gives them threads; another, for tests, runs them step by
+    step without threads.
+    """
 
     def spawn(self, name: str, behaviour: Behaviour, died: Callable[[str], None]) -> "ActorHandle":
         """Start an actor.  `died(reason)` is called if it ends other than by `stop`."""
 
 
 class ActorHandle(Mailbox, Protocol):
-    """A started actor."""
+    """A handle for sending messages to a running actor, and for stopping it."""
 
     def stop(self) -> None:
         """End the actor after the messages that it already has.  Returns at once."""

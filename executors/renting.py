@@ -24,7 +24,7 @@ from cluster_reconciler.messages import (
 Prices = Literal["free", "known", "unknown"]
 
 FEW_OFFERS = 10
-"""How many spare offers to request from a service that has a quota for search results."""
+"""How many more offers than needed to request from a cloud that rations its search results."""
 
 BY_ITS_TIMER = (
     "its timer has probably destroyed it, with its files, because the reconciler was away for "
@@ -54,13 +54,16 @@ class Offer(Struct, frozen=True):
     price_stopped: float | None = None
     """The price of the stopped machine's disk, in US dollars per hour."""
     price_limit: float | None = None
-    """The highest price to bid, if the budget allows, for a machine whose price varies.
+    """The highest hourly price worth bidding for a machine whose price varies.  The budget may
+    lower the bid.
 
-    The service ends such a machine when its price rises above that of the order.
+    The service ends the machine when its price rises above the bid.
     """
 
     def with_limit(self, share: float) -> Self:
-        """Return the offer with its price raised towards `price_limit`, but not beyond `share`."""
+        """Return the offer with its price raised to the amount to bid: its `price_limit`, or the
+        budget's hourly allowance `share` if that is lower.  The price is never lowered.
+        """
         if self.price is None or self.price_limit is None:
             return self
         return replace(self, price=max(self.price, min(self.price_limit, share)))
@@ -80,7 +83,9 @@ class Finding(Struct, frozen=True):
 def failed_check(
     topic: str, error: ProviderError, advice: str, *, is_passing: bool = False
 ) -> Finding:
-    """Turn a provider's error into a finding, using `advice` if the error has none of its own."""
+    """Convert a provider's error into the result of a failed `doctor` check, with `advice` if the
+    error has none.  With `is_passing` (a temporary problem) it is only a warning.
+    """
     parts = error.cause_and_advice()
     return Finding(topic, "warning" if is_passing else "error", parts.cause, parts.advice or advice)
 
@@ -98,8 +103,9 @@ class Diagnoses(Protocol):
     """Optional: a provider, or a `Machines`, that `doctor` can check."""
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """Check what these groups need.  Rent and change nothing, and put a time limit on each
-        request."""
+        """Check that the provider can run these groups, for example its credentials and quotas.  Do
+        not rent or change anything, and put a time limit on each request.
+        """
 
 
 @runtime_checkable
@@ -121,7 +127,8 @@ class Alone(Struct, frozen=True):
     keeps_disk: bool
     """Whether the machine stops and keeps its disk, instead of destroying itself."""
     after: timedelta
-    """The delay of the shutdown: from the job's end if it may finish, else from the reconciler's.
+    """The delay before the machine shuts itself down.  It counts from the job's end if
+    `lets_finish` is set, or else from when the reconciler went away.
     """
 
 
@@ -131,11 +138,13 @@ class HasTimers(Protocol):
     reconciler."""
 
     def left_alone(self, spec: LogicalNodeSpec) -> Alone | None:
-        """Return what a job's machine does without a reconciler; None for a service or no timer."""
+        """Describe how this job's machine shuts itself down when no reconciler is running.  Return
+        None if the node is a service, or its machine has no shutdown timer.
+        """
 
 
 class Namesake(Struct, frozen=True):
-    """A machine of a run with the same name under another owner."""
+    """A machine that belongs to another owner's run with the same name as this run."""
 
     machine: str
     node: str
@@ -145,8 +154,11 @@ class Namesake(Struct, frozen=True):
 
 @runtime_checkable
 class FindsNamesakes(Protocol):
-    """Optional: a provider that finds a run's machines after its state directory is lost.  They may
-    as well be a colleague's, so they are ended only when the user names them."""
+    """Optional: a provider that finds machines with this run's name but another owner.
+
+    They may be the user's own, after the state directory was lost, or a colleague's.  So they are
+    destroyed only when the user names them.
+    """
 
     @property
     def kind(self) -> str:
@@ -162,7 +174,8 @@ class FindsNamesakes(Protocol):
 class Spending(Protocol):
     """Gives a provider access to the run's budget.  It is thread-safe and never blocks.
 
-    An implementation needs only the first three methods: `completed` supplies the others.
+    An implementation needs only `is_limited`, `seconds_left` and `costs`.  The function `completed`
+    supplies defaults for the other methods.
     """
 
     def is_limited(self) -> bool:
@@ -182,20 +195,27 @@ class Spending(Protocol):
         """Report the machine's hourly rate from now on, as when it has booted or was stopped."""
 
     def affords(self, identity: AttemptIdentity, per_hour: float) -> bool:
-        """Return whether the hourly limit holds if the attempt's machine has this price."""
+        """Return whether the run stays within its hourly budget if the machine of `identity` costs
+        `per_hour`.
+        """
 
     def has_total(self) -> bool:
         """Return whether the run's budget has a `total`."""
 
     def share(self, spec: LogicalNodeSpec) -> float:
-        """Return the highest hourly price per machine of this spec that leaves budget for all."""
+        """Return the highest hourly price that each machine of this spec may have, so that the
+        budget still covers all machines of the run.
+        """
 
     def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
-        """Report a machine's hourly rate, together with its own corrections of the estimate."""
+        """Report a machine's hourly rate, along with corrections of its estimated cost so far, as
+        for time in which it was switched off.
+        """
 
     def doubts(self, identity: AttemptIdentity) -> bool:
-        """Return whether the cost estimate waits for this machine to confirm how long it
-        has run."""
+        """Return whether part of this machine's estimated cost is unconfirmed until the machine
+        reports how long it has really run.
+        """
 
 
 class NoSpending:
@@ -206,7 +226,7 @@ class NoSpending:
         return False
 
     def seconds_left(self) -> None:
-        """Return None, because there is no total that could be reached."""
+        """Return None, because without a budget the money never runs out."""
 
     def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
         """Ignore the machine's new rate."""
@@ -224,7 +244,7 @@ class NoSpending:
         return 0.0
 
     def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
-        """Ignore the machine's correction of its cost."""
+        """Ignore a correction of a machine's estimated cost, because no costs are tracked."""
 
     def doubts(self, identity: AttemptIdentity) -> bool:  # noqa: ARG002
         """Return False, because there is no cost estimate to confirm."""
@@ -255,13 +275,12 @@ class Rents(Protocol):
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """Decide whether a machine can be rented now.  This is called before each `create_lease`.
+        """Decide whether a machine can be rented now for at most `price_max` per hour.  This is
+        called before each `create_lease`, and must create nothing.
 
-        It creates nothing, so every error is definite.
-
-        None: `create_lease` follows at once, and must rent for at most `price_max` per hour.
-        Otherwise say what the cheapest machine costs, and when to ask again.  The first call for an
-        attempt has a `price_max` of 0.
+        Return None to go ahead: `create_lease` follows at once, and must keep to that price.
+        Otherwise return the cheapest machine's price, and when to ask again.  The first call for
+        each machine has a `price_max` of 0, to get a quote.
         """
 
     def list_offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
@@ -279,4 +298,6 @@ class Rents(Protocol):
         """
 
     def watch_spending(self, spending: Spending) -> None:
-        """Receive access to the run's budget.  This is called once, before the first create."""
+        """Store `spending`, through which the provider reads the budget and reports costs.  This is
+        called once, before any machine is created.
+        """

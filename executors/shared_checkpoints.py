@@ -43,7 +43,8 @@ def _time_of(path: str) -> int:
 def _incomplete(sources: dict[str, str]) -> Iterator[str]:
     """Yield the newest numbered checkpoint folders that lack files which an earlier one has.
 
-    The member with those files was lost before its copy, and a program would try to load the rest.
+    This happens if a gang member is lost before its part of a checkpoint is copied.  The job must
+    not resume from such a folder.
     """
     content: defaultdict[str, set[str]] = defaultdict(set)
     series: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)

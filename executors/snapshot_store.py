@@ -24,7 +24,9 @@ TREES, CONTENT, LIST = "trees", "content", ".list"
 
 
 class _Sources(dict[str, Source]):
-    """The file sources of a loaded snapshot, which is not pruned while this object is alive."""
+    """Maps the content hashes of a loaded snapshot to the files that hold that content.  The
+    snapshot is protected from deletion while this object is alive.
+    """
 
     snapshot = ""
 
@@ -55,7 +57,9 @@ def is_whole(snapshot: str) -> bool:
 
 
 def load(snapshot: str) -> Tree:
-    """Load a snapshot's file tree.  It is not pruned while the tree's `sources` are in use."""
+    """Load a snapshot's file tree.  The snapshot is protected from deletion for as long as the
+    tree's `sources` object is alive.
+    """
     sources = _Sources()
     sources.snapshot = snapshot
     with _read_lock:
@@ -72,10 +76,12 @@ class Draft:
     def __init__(self, folder: str, scratch: str) -> None:
         self._folder, self._content = folder, os.path.join(folder, TREES, CONTENT)
         self.scratch = scratch
-        """The draft's temporary folder.  New content is written there, named by its key."""
+        """The temporary folder for the unfinished snapshot's new files, each named by its hash."""
 
     def lacks(self, entry: Entry) -> bool:
-        """Return whether the entry's content is in neither the store nor the draft yet."""
+        """Return whether this file's content still has to be copied, because neither a saved
+        snapshot nor this unfinished one has it.
+        """
         with suppress(FileNotFoundError):
             if os.stat(f"{self._content}/{entry.key}").st_size == entry.size:
                 return False
@@ -100,7 +106,9 @@ class Draft:
 
 @contextmanager
 def draft(folder: str) -> Iterator[Draft]:
-    """Lock the folder and yield a new draft, which is discarded unless it is committed."""
+    """Lock the snapshot store in `folder`, and yield a new, empty snapshot to fill.  It is
+    discarded unless its `commit` is called.
+    """
     with writing(folder):
         os.makedirs(folder, 0o700, exist_ok=True)
         os.makedirs(os.path.join(folder, TREES, CONTENT), 0o700, exist_ok=True)

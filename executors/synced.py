@@ -9,7 +9,7 @@ SINGLY_MAX = 32
 
 
 def write_synced(path: Path | str, flags: int, data: bytes) -> None:
-    """Write to a file that only its owner may read, and wait for the disk.  Raises OSError."""
+    """Write `data` to a file that only its owner may read, and fsync it, or raise OSError."""
     descriptor = os.open(path, os.O_WRONLY | flags, 0o600)
     try:
         while data:
@@ -20,8 +20,9 @@ def write_synced(path: Path | str, flags: int, data: bytes) -> None:
 
 
 def sync_folder(path: Path | str, *, is_optional: bool = False) -> None:
-    """Wait until the disk has the folder's entries.  Some file systems cannot do that, which
-    `is_optional` accepts.  Raises OSError."""
+    """Flush the folder's directory entries to disk, or raise OSError.  With `is_optional` a failed
+    flush is ignored, because some file systems do not support it.
+    """
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -33,7 +34,7 @@ def sync_folder(path: Path | str, *, is_optional: bool = False) -> None:
 
 
 def sync_files(paths: Sequence[str]) -> None:
-    """Wait until the disk has these files, which lie on one file system.  Raises OSError."""
+    """Flush these files to disk, or raise OSError.  They must all be on one file system."""
     for path in paths:
         descriptor = os.open(path, os.O_RDONLY)
         try:

@@ -28,13 +28,15 @@ class Reading(Struct, frozen=True, gc=False):
     """The total CPU time of all the node's processes, including those that have ended."""
     memory: Bytes | None = None
     gpus: tuple[GpuReading, ...] = ()
-    """The readings of the node's GPUs.
+    """The load and memory use of each of the node's GPUs.
 
-    If they cannot be queried, give one empty reading.  Without any, an idle CPU makes the node
-    count as idle.
+    If the node has GPUs that cannot be queried, give one empty `GpuReading`.  Otherwise the node is
+    assumed to have none, and counts as idle whenever its CPU is idle.
     """
     age: Seconds | None = None
-    """The time over which `cpu_seconds` was counted, so that a single reading gives a load."""
+    """The elapsed seconds over which `cpu_seconds` has accumulated.  With it, the CPU load can be
+    computed from a single measurement.
+    """
     computes: bool = False
     """Whether a process of the node uses the CPU or waits for it right now.
 
@@ -44,7 +46,7 @@ class Reading(Struct, frozen=True, gc=False):
 
 @runtime_checkable
 class MeasuresNodes(Protocol):
-    """Optional: a provider that can tell what its nodes use."""
+    """Optional: a provider that can measure its nodes' use of CPU, memory and GPUs."""
 
     def measure_nodes(
         self, identities: Collection[AttemptIdentity]

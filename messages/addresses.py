@@ -40,16 +40,19 @@ def references_in(env: Mapping[str, str]) -> References:
 
 
 def stays_text(value: str, groups: Container[NodeGroupId]) -> bool:
-    """Return whether an `address:NODE:PORT` value is plain text because its group is unknown.
+    """Return whether a value of the form `address:NODE:PORT` must be treated as plain text, because
+    the node's group is not in `groups`.
 
-    Version 0.2.0 passed such a value on unchanged, but refused one without a port.
+    This keeps the behaviour of version 0.2.0, which passed such values on unchanged.
     """
     match = re.fullmatch(_REFERENCE, value)
     return bool(match and match[2] and group_of(match[1]) not in groups)
 
 
 def references_among(env: Mapping[str, str], groups: Container[NodeGroupId]) -> References:
-    """Return the variables that count as `address:` references in a shape with these groups."""
+    """Return (variable, node) for each value in `env` that asks for a node's address.  An
+    `address:NODE:PORT` value whose group is not in `groups` is plain text, and is skipped.
+    """
     return tuple(pair for pair in references_in(env) if not stays_text(env[pair[0]], groups))
 
 

@@ -17,7 +17,9 @@ KILL_TIME = timedelta(seconds=4)
 """The time that a provider may need after `stop_time` to kill a node and see that it is gone."""
 NO_TIME = timedelta(0)
 LEFT_TO_COMMAND = timedelta(seconds=2)
-"""The last part of `stop_time`, which is reserved for the command and not for `before_stop`."""
+"""The part of a node's grace period (`stop_time`) that the `before_stop` hook may not use, so that
+the command still has time to handle its signal.
+"""
 TIME_MAX = timedelta(days=7)
 """The longest duration that a setting may have.  A longer one is probably in the wrong unit."""
 TIMES = frozenset(
@@ -37,7 +39,7 @@ TIMES = frozenset(
         "gather_timeout",
     }
 )
-"""The fields that are durations."""
+"""The names of the configuration fields that hold durations, and also accept numbers of seconds."""
 PORT_MAX = 65_535
 STOP_SIGNALS = (
     "TERM",
@@ -62,7 +64,7 @@ _LOCAL_URL = (
 
 
 class ProviderMount(Struct, frozen=True, gc=False):
-    """A path of the host that the node sees."""
+    """A path on the host that is mounted into the node's container."""
 
     host_path: str
     container_path: str
@@ -72,7 +74,9 @@ class ProviderMount(Struct, frozen=True, gc=False):
 
 
 class ReadyCheck(Struct, frozen=True, gc=False):
-    """When a node counts as ready.  Give one of `port`, `http`, `command` and `output`."""
+    """The check that decides when a node is ready.  Give one of `port`, `http`, `command` and
+    `output`.
+    """
 
     port: int | None = None
     """The port on which a ready node accepts connections on localhost.
@@ -86,7 +90,9 @@ class ReadyCheck(Struct, frozen=True, gc=False):
     timeout: timedelta = timedelta(minutes=5)
     """How long after its command's start a node may take to get ready before it is restarted."""
     every: timedelta | None = None
-    """How often a ready node is checked again, or None for never.  `output` cannot be repeated."""
+    """The interval at which a ready node is checked again, or None for never.  This cannot be
+    combined with a check of the node's `output`.
+    """
     failures: int = 3
     """The number of failed checks in a row after which a ready node is restarted."""
     check_time: timedelta = timedelta(seconds=30)
@@ -98,7 +104,7 @@ class ReadyCheck(Struct, frozen=True, gc=False):
 
 
 class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no hash either
-    """What runs on the node.
+    """The command that a node runs, with its environment and its start and stop settings.
 
     Commands are shell command lines, and `args` are appended to the start command.  An `env` value
     may name a secret (`env:NAME`, `file:PATH`), which is read when the node starts, or a node
@@ -121,9 +127,13 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     mounts: tuple[ProviderMount, ...] = ()
     ready: ReadyCheck | None = None
     stop_time: timedelta = DEFAULT_STOP_TIME
-    """The time between TERM, or the start of `before_stop`, and KILL."""
+    """The grace period before a stopping command gets SIGKILL.  It counts from SIGTERM, or from the
+    start of the `before_stop` hook if there is one.
+    """
     verify_time: timedelta | None = None
-    """The time limit of each verify command.  None: the provider's, 60 s for `ProcessProvider`."""
+    """The time limit for each of the `verify_commands`.  None selects the provider's default, which
+    is 60 s for `ProcessProvider`.
+    """
     shell: str = ""
     """The shell that runs the command lines with `-c`, such as "bash -l".  Default: /bin/sh."""
     lifecycle: Lifecycle | None = None
@@ -134,8 +144,11 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     The other processes get TERM when that has ended.  By default all get TERM at once.
     """
     before_stop: str = ""
-    """A shell command line that runs once before a running command gets its signal, for at most
-    `time_before_stop`.  The stop goes on whatever its result.  A setup has none."""
+    """A shell command line that runs once before the node's command gets its stop signal.
+
+    It may take at most `time_before_stop`, and the node is stopped even if it fails.  It does not
+    run when a `setup` is stopped.
+    """
     env_file: tuple[str, ...] = ()
     """Absolute paths of `.env` files on the reconciler's machine, which are read at each start.  A
     later one overrides an earlier one, and `env` overrides all."""
@@ -172,7 +185,9 @@ def time_before_stop(boot: BootSpec) -> timedelta:
 
 
 def signs_of(ready: ReadyCheck) -> list[str]:
-    """Return which of `port`, `http`, `command` and `output` are given."""
+    """Return the names of the readiness tests that are set, out of `port`, `http`, `command` and
+    `output`.
+    """
     signs = ("port", "http", "command", "output")
     return [name for name in signs if getattr(ready, name) not in {None, ""}]
 
@@ -185,7 +200,9 @@ def port_of(ready: ReadyCheck) -> int | None:
 
 
 def ready_of(ready: ReadyCheck, node: str) -> ReadyCheck:
-    """Return the ready check for one node, with `port_step` applied to its port."""
+    """Return the readiness check for one node, with its port raised by `port_step` times the node's
+    index.
+    """
     if not ready.port_step or (first := port_of(ready)) is None:
         return ready
     port = first + ready.port_step * int(node.rpartition("-")[2])

@@ -13,13 +13,13 @@ class WaitKind(StrEnum):
     POLL = auto()
     """The node waits for the next poll of its provider, or for the answer to a poll."""
     TURN = auto()
-    """The node waits for its turn under a limit on starts, repairs or replacements."""
+    """The node waits because too many others are being started, repaired or replaced."""
     RESTART = auto()
     """The node waits for the end of the backoff after a failure."""
     AFTER = auto()
-    """The node waits for the jobs in its `after` to succeed."""
+    """The node waits for the jobs that it depends on (`after`) to succeed."""
     PARALLEL = auto()
-    """The node waits for its turn under `parallel`."""
+    """The node waits because its group already runs as many nodes as `parallel` allows."""
     NAMED_NODES = auto()
     """The node waits for the nodes whose addresses it needs."""
     GANG = auto()
@@ -36,21 +36,21 @@ class WaitKind(StrEnum):
     SLOT = auto()
     """The node waits for a free slot on a host."""
     CORDONED_SLOT = auto()
-    """The node waits for a free slot, and `hosts resume` would provide one."""
+    """The node waits for a slot.  A host taken out of use has one; `hosts resume` frees it."""
     GPUS = auto()
     """The node waits for GPUs that others are using."""
     CORDONED_GPUS = auto()
-    """The node waits for free GPUs, and `hosts resume` would provide them."""
+    """The node waits for GPUs.  A host taken out of use has them; `hosts resume` frees them."""
     ATTEMPT_ID = auto()
     """The run has used up all attempt ids, so the node waits for ever."""
     GIVEN_UP = auto()
-    """The node waits for nothing, because `up --once` does not start it again."""
+    """The node will not be restarted, because the run was started with `up --once`."""
     POOL = auto()
-    """With `reuse`: a task waits for a machine of its pool, or such a machine for a task."""
+    """A task waits for a reusable machine (`reuse`), or such a machine waits for a task."""
 
 
 AT_SCHEDULER = frozenset({WaitKind.QUEUE, WaitKind.SCHEDULER})
-"""The waits for a scheduler.  They may take any time, and no default limit ends them."""
+"""The kinds of wait in which a node waits for a scheduler.  They have no default time limit."""
 FOR_GPUS = frozenset({WaitKind.GPUS, WaitKind.CORDONED_GPUS})
 FOR_CAPACITY = FOR_GPUS | {WaitKind.SLOT, WaitKind.CORDONED_SLOT}
 CORDONED = frozenset({WaitKind.CORDONED_SLOT, WaitKind.CORDONED_GPUS})
@@ -62,7 +62,7 @@ class Step(StrEnum):
     OTHER = auto()
     QUEUED = auto()
     LEFT_QUEUE = auto()
-    """The node's turn in the queue has come."""
+    """The node has reached the front of the queue, and may now start."""
     UNQUEUED = auto()
     """The node has left the queue without starting."""
     MACHINE_CREATED = auto()
@@ -77,7 +77,7 @@ class Step(StrEnum):
     """The node's command has succeeded, but its result depends on the rest of its gang."""
     STOPPING = auto()
     SAVED = auto()
-    """A copy of the node's checkpoints has arrived."""
+    """The node's checkpoints were copied to the reconciler's disk."""
     FETCHING = auto()
     FETCH_FAILED = auto()
     """The fetch of the node's outputs has failed, and will be tried again."""
@@ -89,8 +89,8 @@ class Step(StrEnum):
     OUTPUT_DROPPED = auto()
     """Events were dropped, and all of them were lines of output."""
     REDRAWN = auto()
-    """The line is an update of a progress bar, which the next line of its stream replaces."""
+    """This line of a node's output is a progress bar update, which the next line replaces."""
     GAP = auto()
-    """The line is a note that the provider has skipped some of the node's output."""
+    """This line marks a point at which the provider has skipped some of the node's output."""
     NAME_COLLISION = auto()
     """Another owner has machines of a run with the same name.  `down` does not remove them."""

@@ -22,7 +22,7 @@ from cluster_reconciler.messages.shape import BootSpec, LogicalNodeSpec, SwarmJo
 
 
 class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
-    """All that a provider needs to start a bootstrap session."""
+    """Everything that a provider needs to start a node's command on its machine."""
 
     run_id: RunId
     logical_node_id: LogicalNodeId
@@ -31,7 +31,9 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     boot: BootSpec
     swarm_join: SwarmJoinSpec
     addresses: Addresses = ()
-    """The variables of `boot.env` that were filled in with a node's host.  They are no secrets."""
+    """The environment variables that hold other nodes' addresses, as (name, address) pairs.  Their
+    values are never treated as secrets.
+    """
     life: LifeSpec | None = None
     """The details of this start of the command, or None if `boot` has no lifecycle.
 
@@ -53,15 +55,18 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
 
 @final
 class CreateLease(Struct, frozen=True, gc=False, tag=True):
-    """Rent a machine for the attempt.  `adopt_only`: only look for one that exists."""
+    """Asks a provider to create a machine for a node.  With `adopt_only`, it only searches for a
+    machine that an earlier request may have created.
+    """
 
     spec: LogicalNodeSpec
     adopt_only: bool = False
     price_max: float = 0.0
-    """The highest price in US dollars per hour.  Above it, the provider answers `CreateDeferred`.
+    """The highest acceptable price of the machine, in US dollars per hour.  If none is that cheap,
+    the provider returns `CreateDeferred`.
     """
     place: Place | None = None
-    """The pool machine on which a task with `reuse` runs.  If it is set, nothing is rented."""
+    """The existing reusable machine to give to this task.  If it is set, no machine is created."""
 
 
 @final
@@ -73,7 +78,9 @@ class LookupEndpoint(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class StartBootstrap(Struct, frozen=True, gc=False, tag=True):
-    """Run the boot commands.  `adopt_only`: only look for a session that exists."""
+    """Asks a provider to start a node's command on its machine.  With `adopt_only`, it only
+    searches for a command that an earlier request may have started.
+    """
 
     session: BootstrapSessionSpec
     adopt_only: bool = False
@@ -81,7 +88,7 @@ class StartBootstrap(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class BootstrapConvergenceObserved(Struct, frozen=True, gc=False, tag=True):
-    """Tell the provider that the node has joined, so that its bootstrap session may end."""
+    """Notifies a provider that a node has joined the cluster, so that its startup is complete."""
 
     session_id: BootstrapSessionId
     swactor_id: SwactorId
@@ -89,25 +96,31 @@ class BootstrapConvergenceObserved(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class CancelBootstrap(Struct, frozen=True, gc=False, tag=True):
-    """End the session and all that it started.  Succeeds when there is none."""
+    """Asks a provider to cancel a node's startup session and end its processes.  This also succeeds
+    if there is no such session.
+    """
 
     session_id: BootstrapSessionId
 
 
 @final
 class DestroyLease(Struct, frozen=True, gc=False, tag=True):
-    """End the lease.  Succeeds when there is none."""
+    """Asks a provider to destroy a machine.  This also succeeds if the machine is already gone."""
 
     handle: DestroyHandle
 
 
 @final
 class StopCommand(Struct, frozen=True, gc=False, tag=True):
-    """End whatever runs on the machine, and keep its files.  Needs no session."""
+    """Asks a provider to stop all of a node's processes, but keep its machine and files.  This also
+    works if another reconciler has started them.
+    """
 
     lease: LeaseFacts
     life: int
-    """The number of the life to stop.  No life up to this number may start afterwards."""
+    """The sequence number of the command start to stop.  Afterwards, no start with this or a lower
+    number may run.
+    """
 
 
 @final

@@ -42,7 +42,9 @@ def conflicts_in(groups: Sequence["RunNodeGroupSpec"]) -> Iterator[Conflict]:
 
 
 def lifecycle_of(group: "RunNodeGroupSpec") -> Lifecycle:
-    """Return the group's lifecycle, or that of a service if it has none."""
+    """Return the group's `Lifecycle` settings.  If it has none, return the defaults, which describe
+    a service that always restarts.
+    """
     return group.boot.lifecycle or Lifecycle()
 
 

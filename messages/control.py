@@ -16,20 +16,20 @@ from cluster_reconciler.messages.shape import ClusterShape
 
 @final
 class UpdateDesired(Struct, frozen=True, gc=False, tag=True):
-    """Asks the driver to replace the desired shape."""
+    """Asks the driver, which owns the cluster state, to work towards a new desired cluster."""
 
     shape: ClusterShape
 
 
 @final
 class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Restart, stop or start the nodes or groups with these names.
+    """A request to restart, stop or start the named nodes or groups, according to `verb`.
 
-    "rerun" restarts only the jobs among them that have failed.  "update" restarts the nodes whose
-    code is not the latest, except jobs that have succeeded.  "move" restarts services on another
-    machine, also those that would keep theirs.  "evict" takes the machines of these nodes: see
-    `EVICTED`.  "resume" takes names of hosts, and forgets the failures there.
-    "anew" forgets the jobs that have ended, so that they run as in a new cluster.
+    "rerun" restarts only failed jobs.  "update" restarts the nodes with outdated code, except jobs
+    that have succeeded.  "move" restarts services on another machine.  "evict" makes nodes leave
+    their machines at once, without counting a failure.  "resume" takes host names, and clears the
+    failures recorded for them.  "anew" forgets the results of finished jobs, so that they run
+    again.
     """
 
     verb: Literal["restart", "stop", "start", "rerun", "update", "move", "evict", "resume", "anew"]
@@ -37,27 +37,34 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     code: dict[NodeGroupId, str] = {}
     """New code snapshots by group, to be added to `ClusterShape.code`."""
     unfit: tuple[LogicalNodeId, ...] = ()
-    """The nodes that get a new machine if they restart: theirs has an old image or cannot start."""
+    """The nodes that must get a new machine if this request restarts them, because their current
+    machine has an old image or cannot start.
+    """
     shape: ClusterShape | None = None
-    """A new shape to accept just before the order, with no step of any node in between."""
+    """A new desired cluster to apply just before this request, so that no node acts between the two
+    changes.
+    """
     stale: tuple[LogicalNodeId, ...] = ()
-    """The pool nodes that must repeat their setup.  It is used only together with `shape`."""
+    """The node ids of the reusable machines that must run their setup again.  This is used only if
+    `shape` is set.
+    """
 
 
 @final
 class Drain(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Asks the driver to remove all nodes, in a new generation, and to refuse every later shape."""
+    """A request to shut the cluster down: remove all nodes, and refuse any later configuration."""
 
     wait: timedelta | None = None
-    """The longest time that a node waits for the users of its address to stop first.
+    """The longest time that a node delays its stop so that the nodes that use its address can stop
+    first.
 
-    With None, only the stop limits of those nodes apply.
+    With None, it waits until those nodes' own time limits for stopping have passed.
     """
 
 
 @final
 class NodeObserved(Struct, frozen=True, gc=False, tag=True):
-    """Reports an observation about one attempt that is not the result of an operation."""
+    """Reports an event of a node other than the result of a provider call, such as its exit."""
 
     node: LogicalNodeId
     attempt: NodeAttemptId
@@ -66,12 +73,14 @@ class NodeObserved(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class Trigger(Struct, frozen=True, gc=False, tag=True):
-    """Asks the driver for a pass, because something may have changed."""
+    """Asks the driver to plan the cluster's next steps, because something may have changed."""
 
 
 @final
 class RunPass(Struct, frozen=True, gc=False, tag=True):
-    """Compare the state with the shape, and act.  At most one is in the mailbox."""
+    """Makes the driver compare the observed and desired cluster, and act on the differences.  At
+    most one such message is queued at a time.
+    """
 
 
 @final
@@ -87,7 +96,7 @@ class DeadlineDue(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class SafetyTick(Struct, frozen=True, gc=False, tag=True):
-    """Asks the driver for a pass at a fixed interval, in case one was missed."""
+    """A periodic message that makes the driver plan again, in case it has missed a change."""
 
 
 DriverMessage = (

@@ -28,7 +28,7 @@ from cluster_reconciler.messages.shape import LogicalNodeSpec
 
 
 class NodeStage(StrEnum):
-    """How far an attempt has come.  Retries are kept apart, in `RetryState`."""
+    """A node's stage, from requesting a machine to running, failing or being destroyed."""
 
     NEW = auto()
     LEASE_REQUESTED = auto()
@@ -43,7 +43,9 @@ class NodeStage(StrEnum):
 
 
 class BootstrapStage(StrEnum):
-    """How far a bootstrap session has come: first the steps in order, then the ways to end."""
+    """The progress of starting a node's command on its machine.  The normal steps are listed first,
+    in order, followed by failures and interruptions.
+    """
 
     CREATED = auto()
     SSH_CONNECTING = auto()
@@ -61,18 +63,22 @@ class BootstrapStage(StrEnum):
     STREAM_ERROR = auto()
     CANCELLED = auto()
     COPYING = auto()
-    """More of the node's files have been copied.  This may repeat, and is not an ordered step."""
+    """Copying files to the node's machine has made progress.  Unlike the normal startup steps, this
+    may be reported repeatedly and at any point.
+    """
 
 
 class NodeIntent(StrEnum):
-    """Whether the attempt is to run or to be deleted.  DELETING never becomes ACTIVE again."""
+    """The goal for a node on its current machine: to run (ACTIVE) or to be removed (DELETING).
+    DELETING never becomes ACTIVE again.
+    """
 
     ACTIVE = auto()
     DELETING = auto()
 
 
 class DestroyHandle(Struct, frozen=True, gc=False):
-    """All that a provider needs to end a lease."""
+    """The identifiers that a provider needs to destroy a machine."""
 
     provider: ProviderKind
     lease_id: ProviderLeaseId
@@ -86,7 +92,7 @@ class DestroyHandle(Struct, frozen=True, gc=False):
 
 
 class LeaseMetadata(Struct, frozen=True, gc=False):
-    """Reads `LeaseFacts.provider_metadata`, which is stored as strings."""
+    """A typed view of the strings that a provider attaches to a machine, such as its price."""
 
     texts: dict[str, str]
 
@@ -97,7 +103,7 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
 
     @property
     def address(self) -> str | None:
-        """Return where other nodes reach a local node."""
+        """Return the configured address at which other nodes reach this local node, if any."""
         return self.texts.get("address")
 
     @property
@@ -108,7 +114,9 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
 
     @property
     def stopped_price(self) -> float | None:
-        """Return the hourly price while stopped: None if no disk is kept, and 0 if unknown."""
+        """Return the machine's hourly price while it is switched off, or 0 if that is unknown.
+        Return None if the machine does not keep its disk when switched off.
+        """
         return as_price(self.texts[KEEPS_DISK]) if KEEPS_DISK in self.texts else None
 
     @property
@@ -137,16 +145,20 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
 
 
 class LeaseFacts(Struct, frozen=True, gc=False):
-    """A lease that exists at a provider."""
+    """The identifiers and metadata of a machine that a provider has allocated to a node."""
 
     provider: ProviderKind
     lease_id: ProviderLeaseId
     provider_contract_id: str | None = None
     offer_id: str | None = None
     destroy_handle: DestroyHandle | None = None
-    """The data needed to end the lease.  With None, `handle` builds it from the other fields."""
+    """The identifiers needed to destroy the machine.  If None, the property `handle` builds them
+    from the other fields.
+    """
     provider_metadata: dict[str, str] = {}
-    """Extra details from the provider.  A "host" entry is shown as the machine's name at once."""
+    """Extra details about the machine from its provider.  A "host" entry is shown as the machine's
+    name, even before it has an address.
+    """
 
     if TYPE_CHECKING:  # Providers may write plain strings for the ids.
 
@@ -167,14 +179,16 @@ class LeaseFacts(Struct, frozen=True, gc=False):
 
     @property
     def handle(self) -> DestroyHandle:
-        """Return what a provider needs to end this lease."""
+        """Return the identifiers that the provider needs to destroy this machine."""
         return self.destroy_handle or DestroyHandle(
             self.provider, self.lease_id, self.provider_contract_id
         )
 
 
 class SshEndpoint(Struct, frozen=True, gc=False, tag=True):
-    """A node that is reached through SSH.  `auth_ref` is the name of a secret, not the secret."""
+    """The SSH address and login of a node's machine.  `auth_ref` names a secret, and is not the
+    secret itself.
+    """
 
     host: str
     port: int = 22
@@ -183,13 +197,15 @@ class SshEndpoint(Struct, frozen=True, gc=False, tag=True):
 
 
 class LocalEndpoint(Struct, frozen=True, gc=False, tag=True):
-    """A node on this machine, and its directory."""
+    """The location of a node that runs on the reconciler's own machine: its directory."""
 
     directory: str
 
 
 class HostEndpoint(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """A node that its provider reaches in its own way.  Other nodes reach it at `host`."""
+    """The address (`host`) at which other nodes reach a node.  It has no login details, because the
+    provider connects to the machine by its own means.
+    """
 
     host: str
     # Defaults are not encoded, so the checksums in older traces stay valid.
@@ -210,7 +226,7 @@ Endpoint = SshEndpoint | LocalEndpoint | HostEndpoint
 
 
 class BootstrapFacts(Struct, frozen=True, gc=False):
-    """What is known of the attempt's latest bootstrap session, which may have ended."""
+    """The recorded progress of the latest startup of a node's command, which may have ended."""
 
     session_id: BootstrapSessionId
     last_stage: BootstrapStage = BootstrapStage.CREATED
@@ -218,11 +234,13 @@ class BootstrapFacts(Struct, frozen=True, gc=False):
     last_stderr_seq: int | None = None
     last_observed_at: datetime | None = None
     furthest_stage: BootstrapStage = BootstrapStage.CREATED
-    """The furthest normal stage that was reached.  Unlike `last_stage`, it is never a failure."""
+    """The furthest step that the node's startup has reached.  Unlike `last_stage`, it is never a
+    failure.
+    """
 
 
 class SwactorFacts(Struct, frozen=True, gc=False):
-    """The node's membership of the swarm."""
+    """Records when and under which id a node has joined the swarm, the set of live nodes."""
 
     swactor_id: SwactorId
     joined_at: datetime
@@ -231,14 +249,16 @@ class SwactorFacts(Struct, frozen=True, gc=False):
 
 
 class NodeRecord(Struct, frozen=True, gc=False):
-    """All that is known of one attempt."""
+    """The observed state of a node on its current machine, with the spec that it runs."""
 
     logical_node_id: LogicalNodeId
     run_id: RunId
     group_id: NodeGroupId
     role: RoleId
     desired: LogicalNodeSpec
-    """The spec that this attempt was started with.  If the shape differs, the node is replaced."""
+    """The spec that the node currently runs with.  It is compared with the latest configuration to
+    decide whether the node must be restarted.
+    """
     stage: NodeStage = NodeStage.NEW
     ready: bool = False
     lease: LeaseFacts | None = None
@@ -247,5 +267,5 @@ class NodeRecord(Struct, frozen=True, gc=False):
     swactor: SwactorFacts | None = None
     failed_reason: str | None = None
     failed_at: datetime | None = None
-    """When the attempt failed for the first time.  It is then replaced."""
+    """The time at which the node first failed on this machine, which it then gives up."""
     destroyed_at: datetime | None = None

@@ -20,7 +20,7 @@ BootstrapSessionId = NewType("BootstrapSessionId", int)
 
 
 class OperationId(Struct, frozen=True, order=True, gc=False):
-    """One call to a provider: its attempt, and its number within that attempt."""
+    """Identifies one provider call, by the node attempt that makes it and a sequence number."""
 
     attempt: NodeAttemptId
     sequence: int
@@ -49,14 +49,19 @@ def surplus_id(node: LogicalNodeId, attempt: NodeAttemptId) -> LogicalNodeId:
 
 
 def identity_in(run_id: RunId, slot: LogicalNodeId, attempt: NodeAttemptId) -> AttemptIdentity:
-    """Return the identity by which the provider knows an attempt, without a `surplus_id` suffix."""
+    """Return the identity by which the provider knows a node's machine.
+
+    `slot` is the node's id.  The `~ATTEMPT` suffix that marks a duplicate machine is removed.
+    """
     return AttemptIdentity(run_id, LogicalNodeId(slot.removesuffix(f"~{attempt}")), attempt)
 
 
 POOL = ".pool"
-"""The suffix that turns a group's name into its pool's.  No group with `reuse` may end with it."""
+"""The suffix that is added to a group's name to name its pool of reusable machines.  The name of a
+group with `reuse` must not end with it.
+"""
 
 
 def pool_of(group: str) -> NodeGroupId:
-    """Return the name of this group's pool.  See `pools.py`."""
+    """Return the name of the generated group that holds this group's reusable machines."""
     return NodeGroupId(group + POOL)

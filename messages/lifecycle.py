@@ -23,25 +23,27 @@ It cannot collide with a node's folder, whose name ends with a number.
 GATHER_TIMEOUT = timedelta(minutes=15)
 RETRIES = 3
 FREE_TRIES = 100
-"""How many machines a job with checkpoints may lose without using up a try.
+"""How many times a job with checkpoints may lose its machine without using up a retry.
 
-There is a limit because the program may never load its checkpoints.
+Without a limit, a program that never loads its checkpoints could start over for ever.
 """
 ALL_MADE = ".cluster-reconciler-made*"
-"""A special path in a fetch that stands for all other files that the command has created.
+"""A special output pattern that asks a provider to download all files that the command has created.
 
-A provider that does not know it sees a glob that matches nothing.  With `/NAME` appended, it
-excludes the input of that name.
+A provider that does not support it sees a glob that matches nothing.  With `/NAME` appended, it
+excludes the input of that name from the download.
 """
 GANG_MAX = 2_000
-"""The largest gang.  All members' addresses must fit in one variable of at most 128 KiB."""
+"""The maximum number of nodes in a gang.  All their addresses must fit into one environment
+variable of 128 KiB.
+"""
 
 RestartPolicy = Literal["always", "on-failure", "never"]
 RestartOn = Literal["same-machine", "new-machine"]
 
 
 class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
-    """How a node's command ends and starts again.  In a shape, durations may also be seconds."""
+    """The settings for a node's setup, restarts and outputs.  Durations may be given in seconds."""
 
     restart: RestartPolicy = "always"
     """When the command restarts.  "on-failure" and "never" make the node a job, which can end."""
@@ -71,14 +73,20 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     checkpoints: tuple[str, ...] = ()
     """The entries of `outputs` that are also copied from the machine while the command runs."""
     checkpoint_every: timedelta | None = None
-    """How old the last copy of the checkpoints may get.  None means `CHECKPOINT_EVERY`."""
+    """The interval at which checkpoints are copied from the running node.  None selects the
+    default, `CHECKPOINT_EVERY`.
+    """
     summary: str = ""
     """The entry of `outputs` that is a JSON file with the job's metrics."""
     reuse: bool = False
-    """Whether the tasks take turns on the machines of a pool.  See `pools.py`."""
+    """Whether the group's tasks run one after another on a pool of shared machines, instead of each
+    getting a new machine.
+    """
 
     def __hash__(self) -> int:
-        """Keep the class hashable, as it was released, although `inputs` is a dict."""
+        """Return a hash that ignores the dict `inputs`, so that the class stays hashable as in
+        earlier releases.
+        """
         return self.retries
 
     @property
@@ -96,9 +104,11 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def resume_timeout(self) -> timedelta:
-        """Return how long to wait for a stopped machine to start again.
+        """Return how long to wait for a switched-off machine to start again, so that its job's
+        result can be read.
 
-        Without outputs the wait is short, because the user cannot end it by abandoning them.
+        For a job without outputs this is at most 5 minutes, because the user can cut the wait short
+        only by abandoning outputs.
         """
         return self.fetch_timeout if self.outputs else min(self.fetch_timeout, timedelta(minutes=5))
 
@@ -114,18 +124,21 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def names_results(self) -> bool:
-        """Return whether `outputs` lists more than the summary.
-
-        If not, any file may be a result.
+        """Return whether the job declares any output besides its `summary` file.  If it does not,
+        any file that it creates may be a result.
         """
         return bool(self.without_summary(self.outputs))
 
     def without_summary(self, missing: Iterable[str]) -> tuple[str, ...]:
-        """Return the paths except the summary, whose absence the table of results reports."""
+        """Return these output paths without the job's `summary` file.  A missing summary is
+        reported separately, in the table of results.
+        """
         return tuple(path for path in missing if path != self.summary)
 
     def of_the_command(self) -> "Lifecycle":
-        """Return a copy with defaults in the fields whose change does not restart the command."""
+        """Return a copy for deciding whether a change must restart the command.  Settings that can
+        change without a restart are reset to their defaults.
+        """
         return replace(
             self,
             retries=RETRIES,

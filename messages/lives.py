@@ -7,16 +7,22 @@ from typing import final
 from msgspec import UNSET, Struct, UnsetType
 
 ANY_LIFE = 0
-"""A special life number that starts nothing, and attaches to whatever the machine has run."""
+"""A special sequence number for a start request.  It starts no command, and only attaches to the
+one that the machine is running or has last run.
+"""
 
 
 class LifeSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     """Describes one start of a command or setup, which a provider begins or attaches to."""
 
     number: int
-    """The sequence number of this start.  It grows with each start, but may skip numbers."""
+    """The sequence number of this start of the node's command.  It grows with each start, but may
+    skip numbers.
+    """
     is_setup: bool = False
-    """Whether the session runs the group's `setup`, whose readiness is ignored."""
+    """Whether to run the group's `setup` instead of its main command.  A node never counts as ready
+    during its setup.
+    """
     variables: dict[str, str] = {}
     """Environment variables such as the rank and the group's size.  `env` overrides them."""
     copy: str = ""
@@ -33,7 +39,9 @@ class LifeSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     """A folder with the outputs of the node's own unfinished work on an earlier machine.  If it
     exists, its content is copied into the working folder, together with the inputs."""
     named_inputs: dict[str, str] = {}
-    """The local path of each of the group's `inputs`, by name.  They are sent with `inputs`."""
+    """The user's input files and folders to send to the node, as a map from their name in its
+    working folder to their local path.
+    """
     origins: dict[str, str] = {}
     """For each folder of fetched outputs, the id of the fetch that filled it.
 
@@ -51,12 +59,12 @@ class LifeSpec(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def has_inputs(self) -> bool:
-        """Return whether a machine needs more than the code before its first life."""
+        """Return whether files other than the code must be sent before the command first starts."""
         return bool(self.inputs or self.resumes or self.named_inputs or self.shared)
 
 
 class EndCause(StrEnum):
-    """What has ended a life."""
+    """The reason why a node's command or setup has ended."""
 
     EXIT = auto()
     """The command has exited by itself, without being asked to stop."""
@@ -72,31 +80,36 @@ class EndCause(StrEnum):
     ORPHANED = auto()
     """The command was stopped because no reconciler was attached for too long."""
     OUTDATED = auto()
-    """The machine last ran a different command, or has no command to attach to."""
+    """The reconciler tried to attach to a command, but the machine last ran another one, or none.
+    """
 
 
 class LifeEnd(Struct, frozen=True, gc=False, omit_defaults=True):
     """A provider's report of how one start of a command has ended."""
 
     life: int
-    """The number of the machine's latest life.  If a state file was lost, it is higher than the
-    number that was asked for."""
+    """The sequence number of the latest command start on the machine.  It can be higher than the
+    reconciler expects if the state file was lost.
+    """
     cause: EndCause
     reason: str = ""
-    """A description of the end for the user."""
+    """A description, for the user, of how the command has ended."""
     exit_code: int | None = None
     """The command's exit code if the cause is EXIT.  Signal N is given as 128 + N."""
     ran: timedelta | None = None
     """How long the command ran."""
     ago: timedelta = timedelta(0)
-    """The time since the end, by the machine's own clock, which may differ from ours."""
+    """How long ago the command ended.  This is a duration because the machine's clock may differ
+    from the reconciler's.
+    """
     is_unfit: bool = False
-    """Whether the start failed because this machine cannot take the node, although another may.
+    """Whether the command could not start because this machine is unsuitable for the node.
 
-    Nothing has ever run on the machine.  The node moves on and loses no try.  The cause is START.
+    Nothing has run on the machine, and `cause` is START.  The node moves to another machine without
+    using up a retry.
     """
     is_last: bool = False
-    """Whether the machine has ended or is about to, as at a wall time.
+    """Whether the machine itself has ended or is about to, as at a scheduler's time limit.
 
     The outputs are fetched, and the node moves to another machine.  `cause` decides whether that
     uses up a try.
@@ -115,7 +128,8 @@ class CommandStopped(Struct, frozen=True, gc=False, tag=True):
 
     end: LifeEnd | None = None
     is_off: bool = False
-    """Whether the machine is switched off, with the result on its disk.
+    """Whether the machine is switched off, so that the command's result on its disk could not be
+    read.
 
     Repeating the stop request makes the provider start the machine.
     """
@@ -123,7 +137,9 @@ class CommandStopped(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class Fetching(Struct, frozen=True, gc=False, tag=True):
-    """The progress of a running fetch.  Sizes are bytes, and a total is 0 while it is unknown."""
+    """The progress of a running download of a node's outputs.  `done` and `total` are bytes, and
+    the totals are 0 while unknown.
+    """
 
     done: int = 0
     total: int = 0
@@ -133,24 +149,25 @@ class Fetching(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class Fetched(Struct, frozen=True, gc=False, tag=True):
-    """All outputs that exist are safe on the reconciler's disk."""
+    """Reports that all existing outputs of a node were downloaded to the reconciler's disk."""
 
     files: int = 0
     size: int = 0
     missing: tuple[str, ...] = ()
     """The entries of `outputs` that matched nothing."""
     earlier: str = ""
-    """Where the folder's earlier content was moved to."""
+    """The path to which the output folder's previous content was moved to make room, or ""."""
     origin: str | UnsetType = UNSET
-    """The id of this fetch, which the reconciler fills in and also stores with the folder.
+    """The id of this download, which the reconciler fills in and also stores with the output
+    folder.
 
-    While unset, it is left out of the checksums of traces.
+    It defaults to UNSET so that the checksums in older traces stay valid.
     """
     is_cut: bool | UnsetType = UNSET
-    """Whether the fetched checkpoints may be incomplete, as after a kill during a save.
+    """Whether the downloaded checkpoints may be incomplete, as after a kill during a save.
 
-    False means that they are complete and were written by the latest life.  It is unset if the
-    provider does not report this.
+    False means that they are complete, and were written since the command last started.  It is
+    unset if the provider does not report this.
     """
 
 

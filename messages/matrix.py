@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 
 Row = dict[str, str]
-"""The values of one task, by the names of their variables."""
+"""The parameters of one task in a `matrix`, as environment variable names and values."""
 Rows = tuple[Row, ...]
 
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)

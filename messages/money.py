@@ -11,7 +11,7 @@ from cluster_reconciler.messages.boot import expected_time
 DOLLARS_MAX = 1_000_000_000
 
 PRICE = "price_per_hour"
-"""The key of `LeaseFacts.provider_metadata` that has the machine's full price."""
+"""The metadata key for a machine's hourly price while it runs, in US dollars."""
 RENTED_AT = "rented_at"
 """The metadata key for when a machine was rented, in ISO 8601 with an offset.
 
@@ -27,17 +27,21 @@ Its value is the hourly price of the stopped machine, or empty if that is unknow
 STARTS_ALONE = "starts_alone"
 """The metadata key that marks a machine that can start its command without a reconciler.
 
-Such a machine has an endpoint while it is still queued, and runs `setup` as a part of each life
-that needs it.
+Such a machine has an endpoint while it is still queued.  It runs `setup` by itself before the
+command, whenever that is needed.
 """
 MAX_PRICE = "max_price"
 """The key of `DesiredNodeShape.options` that has the highest price of one machine."""
 
 MARGIN = timedelta(minutes=5)
 UNTIL_SPENT = timedelta(days=3650)
-"""How long a machine lasts without a reconciler if only `total` limits its job."""
+"""A practically infinite lifetime for a machine without a reconciler.  It means that the machine
+runs until the run's total budget is spent.
+"""
 RENTALS_MAX = 3
-"""The number of unusable rented machines in a row after which a job fails and a service pauses."""
+"""How many unusable machines a node may rent in a row.  After that a job fails, and a service waits
+before it rents again.
+"""
 
 
 class Budget(Struct, frozen=True, gc=False, omit_defaults=True):
@@ -46,10 +50,15 @@ class Budget(Struct, frozen=True, gc=False, omit_defaults=True):
     per_hour: float | None = None
     """The limit on the sum of all machines' hourly prices.  No machine is rented beyond it."""
     total: float | None = None
-    """The limit on the run's estimated spend.  The run fetches its outputs and ends before it."""
+    """The most that the run may spend in total, in US dollars.  The run downloads its outputs and
+    shuts down before its estimated cost reaches this amount.
+    """
     margin: timedelta | None = None
-    """How long before `total` is reached the run stops.  Default: 5 minutes and the longest
-    `stop_time`, but at most a fifth of the time that `total` pays for.  Large outputs add to it."""
+    """The time reserved for shutting the run down before its `total` budget is spent.
+
+    The default is 5 minutes plus the longest `stop_time`, but at most a fifth of the time that
+    `total` pays for.  Time for downloading large outputs is added to that default.
+    """
 
 
 class Spend(Struct, frozen=True, gc=False):
@@ -58,10 +67,10 @@ class Spend(Struct, frozen=True, gc=False):
     total: float
     """The estimated cost so far, including the time under earlier reconcilers."""
     per_hour: float
-    """The full prices of all machines that exist or may exist."""
+    """The sum of the hourly running prices of all machines that exist or may exist, in dollars."""
     machines: int
     unpriced: int = 0
-    """The number of additional rented machines whose price is unknown."""
+    """The number of rented machines that the cost estimate omits because their price is unknown."""
     budget: Budget | None = None
     stops_in: timedelta | None = None
     """The time until the budget stops the run, at the current rate."""
@@ -70,7 +79,9 @@ class Spend(Struct, frozen=True, gc=False):
     keep_disks: int = 0
     """The number of machines that stop and keep their disks when no reconciler is running."""
     disks_per_day: float = 0.0
-    """The known daily cost of the disks that stopped machines would keep."""
+    """What the machines' disks would cost per day, in US dollars, if the machines switched
+    themselves off and kept them.  Disks of unknown price are omitted.
+    """
 
 
 def dollars(amount: float) -> str:

@@ -13,7 +13,9 @@ from cluster_reconciler.messages.outcomes import EffectError, OperationOutcome
 
 @final
 class OperationSucceeded(Struct, frozen=True, gc=False, tag=True):
-    """Reports an operation's outcome, which is not yet checked to fit the kind of operation."""
+    """Reports that a provider call has returned a result.  The receiver must still check that the
+    result's type fits the call.
+    """
 
     operation: OperationId
     outcome: OperationOutcome
@@ -29,7 +31,9 @@ class OperationFailed(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class BootstrapObserved(Struct, frozen=True, gc=False, tag=True):
-    """The session's stage, and the numbers of the last lines of output."""
+    """Reports the progress of a node's startup: its stage, and the line numbers of its latest
+    output.
+    """
 
     session_id: BootstrapSessionId
     stage: BootstrapStage
@@ -43,7 +47,7 @@ class BootstrapObserved(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class BootstrapFailed(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """The session has failed: the node will not join."""
+    """Reports that a node's startup has failed, so that it will not join the cluster."""
 
     session_id: BootstrapSessionId
     reason: str
@@ -57,7 +61,7 @@ class BootstrapFailed(Struct, frozen=True, gc=False, tag=True, omit_defaults=Tru
 
 @final
 class SwactorJoined(Struct, frozen=True, gc=False, tag=True):
-    """The node has joined the swarm."""
+    """Reports that a node has started and joined the swarm, the set of nodes known to be alive."""
 
     session_id: BootstrapSessionId
     swactor_id: SwactorId
@@ -69,22 +73,24 @@ class SwactorJoined(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class BootstrapClosed(Struct, frozen=True, gc=False, tag=True):
-    """The session has ended without being cancelled."""
+    """Reports that a node's startup session has ended without being cancelled."""
 
     session_id: BootstrapSessionId
 
 
 @final
 class CommandEnded(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Reports that a session's command has ended, and that its machine is still usable.
+    """Reports that a node's command has ended, and that its machine is still usable.
 
-    This report is also accepted after the hand-over.
+    Unlike other startup reports, it is also accepted after the node has become ready.
     """
 
     session_id: BootstrapSessionId
     end: LifeEnd
     needs_stop: bool = True
-    """Whether `stop_command` must be called.  False if the end is stored and no process is left."""
+    """Whether the provider's `stop_command` must still be called to clean up.  This is False if the
+    machine has recorded the command's result and no process is left.
+    """
 
 
 @final
@@ -105,7 +111,9 @@ class NodeMissing(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class OutputsAbandoned(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """The outputs of a node that is being deleted are given up, so that its machine can go."""
+    """Reports that the download of a stopping node's outputs was given up, so that its machine can
+    be destroyed.
+    """
 
     reason: str = "they were abandoned"
 
@@ -123,11 +131,14 @@ class RateObserved(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     unseen: timedelta = timedelta(0)
     """Additional billed time that the driver's clock has missed, as while the computer slept."""
     so_far: float | None = None
-    """The machine's cost until now, if its own record of its stops corrects the estimate."""
+    """The machine's corrected total cost so far, in US dollars, based on its own record of when it
+    was switched off.  None keeps the current estimate.
+    """
     fetch_s: int | None = None
     """The seconds that a fetch of the node's outputs would take now, or None if not measured."""
     has_told: bool = False
-    """Whether the machine has answered, so that no part of its cost is unconfirmed any more."""
+    """Whether the machine has confirmed how long it has run, so that none of its cost is a guess.
+    """
 
 
 @final

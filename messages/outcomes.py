@@ -13,7 +13,7 @@ from cluster_reconciler.messages.lives import CommandStopped, FetchAnswer
 
 @final
 class LeaseCreated(Struct, frozen=True, gc=False, tag=True):
-    """The attempt has a lease: a new one, or one that was found."""
+    """Reports that a node has a machine, either newly created or found by a search."""
 
     lease: LeaseFacts
     endpoint: Endpoint | None = None
@@ -35,7 +35,9 @@ class EndpointLookup(Struct, frozen=True, gc=False, tag=True):
 
     endpoint: Endpoint | None = None
     is_queued: bool = False
-    """Whether the machine waits in its provider's queue, which restarts `endpoint_timeout`."""
+    """Whether the machine waits in its provider's queue.  Each such answer restarts the timeout for
+    getting an address.
+    """
     is_placed: bool = False
     """Whether the queued machine has been given its resources, and is being prepared."""
     wait: timedelta | None = None
@@ -44,27 +46,30 @@ class EndpointLookup(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class CreateDeferred(Struct, frozen=True, gc=False, tag=True):
-    """Reports that a create was postponed, which is not a failure.
+    """Reports that creating a machine was postponed, which is not a failure.
 
-    Either it is not this attempt's turn, or the cheapest machine costs more than the plan allows.
+    Either the provider's rate limit or quota requires a wait, or the cheapest machine costs more
+    than the request allows.
     """
 
     wait: timedelta = timedelta(0)
-    """How long to wait before the create is tried again."""
+    """How long to wait before requesting the machine again."""
     price: float = 0.0
     """The hourly price of the machine that is available now, or 0 if it is free or unknown."""
 
 
 @final
 class BootstrapStarted(Struct, frozen=True, gc=False, tag=True):
-    """The session was started.  If it has ended already, a `BootstrapClosed` follows."""
+    """Reports that the provider has begun a node's startup session.  If that session has already
+    ended, a `BootstrapClosed` follows.
+    """
 
     session_id: BootstrapSessionId
 
 
 @final
 class BootstrapAbsent(Struct, frozen=True, gc=False, tag=True):
-    """Reports that no session of this attempt was ever started.
+    """Reports that the provider has found no startup session for the node on its machine.
 
     `conclusive` means that enough time has passed for an existing session to be found.
     """
@@ -74,26 +79,27 @@ class BootstrapAbsent(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class BootstrapConvergenceAccepted(Struct, frozen=True, gc=False, tag=True):
-    """The provider knows that the node has joined."""
+    """Reports that the provider has acknowledged that the node has joined the cluster."""
 
 
 @final
 class BootstrapCancelled(Struct, frozen=True, gc=False, tag=True):
-    """Reports that a cancel has succeeded, so that the attempt has no session any more."""
+    """Reports that a node's startup session was cancelled, and its processes have ended."""
 
 
 @final
 class LeaseDestroyed(Struct, frozen=True, gc=False, tag=True):
-    """The result of a destroy.
-
-    Unless `confirmed`, the request was made but the machine remains.
+    """The result of a request to destroy a machine.  If `confirmed` is False, the machine still
+    exists.
     """
 
     confirmed: bool = True
     requested_for: timedelta = timedelta(0)
     """The time since the destroy was first requested, if the machine still exists."""
     spoiled: str = ""
-    """Why a pooled task can be cleaned up only by destroying its machine, or else empty."""
+    """The reason why a task could not be cleaned off its reusable machine, which must therefore be
+    destroyed.  It is empty otherwise.
+    """
 
 
 OperationOutcome = (
@@ -126,7 +132,7 @@ def id_in(outcome: OperationOutcome) -> str:
 
 
 class Disposition(StrEnum):
-    """Whether a failed operation had an effect."""
+    """Classifies a failed provider call by whether it may have had an effect."""
 
     DEFINITE = auto()
     """The failed operation had no effect."""
@@ -144,18 +150,21 @@ class EffectError(Struct, frozen=True, gc=False):
     retry_after: timedelta | None = None
     """The pause that the provider requests before the next try."""
     not_run: bool = False
-    """Whether the operation was withdrawn before it began.
+    """Whether the provider call was cancelled before it began.
 
-    It is then tried again, and says nothing about whether an earlier operation had an effect.
+    Such a call is retried.  It does not settle whether an earlier call has had an effect.
     """
     needs_user: bool = False
     """Whether retries cannot succeed until the user acts."""
     is_away: bool = False
-    """Whether a fetch or stop failed because the provider is down, so a destroy would fail too."""
+    """Whether stopping a command or downloading outputs has failed because the provider is
+    unreachable, so that the machine could not be destroyed now either.
+    """
     never_starts: bool = False
     """Whether the node's current machine cannot start until the user acts.  The machine is kept."""
     is_held: bool = False
-    """Whether a destroy was not sent to the provider because the job's success is not stored yet.
+    """Whether the request to destroy a machine was withheld, because its job's success has not been
+    written to the state file yet.
     """
 
 

@@ -20,27 +20,36 @@ from cluster_reconciler.messages.shape import LogicalNodeSpec
 
 
 class Place(Struct, frozen=True, gc=False, omit_defaults=True):
-    """The assignment of a task with `reuse` to one machine of its pool."""
+    """The assignment of a task to one of its group's reusable machines."""
 
     node: LogicalNodeId
-    """The id of the pool's node that owns the machine."""
+    """The id of the node that stands for the reusable machine."""
     attempt: NodeAttemptId
     lease_id: str
-    """The id of the pool machine's lease."""
+    """The provider's id of the reusable machine."""
     metadata: dict[str, str] = {}
-    """The metadata of the machine's lease, without the price: only the pool's node has a bill."""
+    """The provider's metadata about the reusable machine.  The price is left out, so that the
+    machine is not billed a second time for the task.
+    """
     is_later: bool = False
-    """Whether other tasks have used the machine before, and with it a part of its wall time."""
+    """Whether earlier tasks have run on this machine, and so have used up part of its time limit.
+    """
     spoiled: str = ""
-    """Why the task can be cleaned up only by destroying the machine, or else empty."""
+    """The reason why the task could not be cleaned off the machine, which must therefore be
+    destroyed.  It is empty otherwise.
+    """
 
     def lease_of(self, provider: ProviderKind, task: NodeAttemptId) -> LeaseFacts:
-        """Return the lease that stands for this task's use of the pool machine."""
+        """Return a lease for the task's use of the reusable machine, so that the task can be
+        handled like a node with its own machine.
+        """
         return LeaseFacts(provider, f"{self.lease_id}#{task}", provider_metadata=self.metadata)
 
 
 class Turn(Struct, frozen=True, gc=False):
-    """A provider's record of which task occupies a pool machine, known without the state file."""
+    """A provider's record of which task occupies a reusable machine.  It lets a new reconciler find
+    the task even if the state file is lost.
+    """
 
     task: AttemptIdentity
     digest: str
@@ -49,17 +58,19 @@ class Turn(Struct, frozen=True, gc=False):
 
 
 def served_by(group: str) -> NodeGroupId:
-    """Return the name of the group that a pool serves.  Any other name is returned unchanged."""
+    """Given the name of a pool of reusable machines, return the name of the group whose tasks use
+    it.  Any other name is returned unchanged.
+    """
     return NodeGroupId(group.removesuffix(POOL))
 
 
 def is_pool(spec: LogicalNodeSpec) -> bool:
-    """Return whether the node belongs to a pool, and so holds a machine for tasks."""
+    """Return whether the node stands for a reusable machine, rather than for a task or service."""
     lifecycle = spec.boot.lifecycle
     return lifecycle is not None and lifecycle.reuse and spec.group_id.endswith(POOL)
 
 
 def is_pooled(spec: LogicalNodeSpec) -> bool:
-    """Return whether the node is a task that takes its turn on a pool's machine."""
+    """Return whether the node is a task that runs on one of its group's reusable machines."""
     lifecycle = spec.boot.lifecycle
     return lifecycle is not None and lifecycle.reuse and not is_pool(spec)

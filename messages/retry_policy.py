@@ -19,9 +19,13 @@ class RetryPolicy(Struct, frozen=True, gc=False):
     cancel_timeout: timedelta = timedelta(seconds=60)
     stable_after: timedelta = timedelta(seconds=60)
     least_delay: timedelta = timedelta(milliseconds=10)
-    """The shortest retry, probe or timeout: no policy can make the driver loop without a pause."""
+    """The lower bound for all retry delays, polling intervals and timeouts.  It prevents busy
+    loops, whatever the other settings are.
+    """
     seed: int = 0
-    """The seed for the jitter.  With 0 a runtime picks and logs one; a stepped cluster uses 0."""
+    """The random seed for the backoff's jitter.  If it is 0, a real run picks a seed and logs it,
+    while a test cluster that is run step by step uses 0.
+    """
 
     def __post_init__(self) -> None:
         """Check every field."""

@@ -43,7 +43,9 @@ DEFAULT_IN_FLIGHT = 64
 REPAIR_SHARE = 1 / 3
 
 OF_ITS_SHAPE = RunId(-1)
-"""The default `run_id` of a group, which stands for the id of the shape that contains it."""
+"""A placeholder for a group's `run_id`, which is replaced by the `run_id` of the `ClusterShape`
+that contains the group.
+"""
 
 _COUNT_MISSING = -(2**64)  # No written shape can have it: that is beyond 64 bits.
 
@@ -51,20 +53,25 @@ _SECONDS_MAX = -timedelta.min.total_seconds()
 
 
 ALL_LIVES = -1
-"""The value in `restart_lives` that requests a restart on a new machine."""
+"""A special value in `ClusterShape.restart_lives` that restarts the node on a new machine."""
 EVICTED = -2
-"""The value in `restart_lives` that takes a node's machine away at once, without a failure.
+"""A special value in `ClusterShape.restart_lives` that makes the node leave its machine at once,
+without counting a failure.
 
 A job keeps its tries, code and result, and the rest of its gang keep their machines.  It also works
 for nodes without a lifecycle.
 """
 
 NEXT_GENERATION = -1
-"""The default `generation`, with which the cluster numbers its shapes itself, from 1 on."""
+"""A placeholder for the version number (`generation`) of a desired cluster.  With it, versions are
+numbered automatically, starting at 1.
+"""
 
 
 class ShapeRefused(Exception):
-    """A shape was refused for `reason`.  The cluster keeps the shape that it has."""
+    """Raised if a new description of the desired cluster (a shape) is rejected for `reason`.  The
+    previous one stays in effect.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -72,19 +79,21 @@ class ShapeRefused(Exception):
 
 
 class ShapeError(ShapeRefused):
-    """The shape contradicts itself, or has a value that is not allowed."""
+    """Raised if the description of the desired cluster is inconsistent or has an invalid value."""
 
 
 class RunMismatch(ShapeRefused):
-    """The shape belongs to another run than the cluster."""
+    """Raised if a new shape has another `run_id` than the running cluster."""
 
 
 class GenerationRegressed(ShapeRefused):
-    """The shape's generation is lower than the accepted one."""
+    """Raised if a new shape has a lower version number (`generation`) than the current one."""
 
 
 class ContentChanged(ShapeRefused):
-    """The shape has the accepted generation, but other content."""
+    """Raised if a new shape differs from the current one, but has the same version number
+    (`generation`).
+    """
 
 
 class DesiredNodeShape(Struct, frozen=True, gc=False):
@@ -103,8 +112,9 @@ class DesiredNodeShape(Struct, frozen=True, gc=False):
 
 
 class SwarmJoinTemplate(Struct, frozen=True, gc=False):
-    """The address that nodes join; empty: the cluster's own listener.  `join_token_ref` is the name
-    of a secret, not the secret."""
+    """The address and token with which a group's nodes join the cluster.  An empty address means
+    the reconciler's own listener.  `join_token_ref` names a secret, and is not the secret itself.
+    """
 
     orch_swactor_addr: str = ""
     join_token_ref: str = ""
@@ -119,7 +129,7 @@ class SwarmJoinSpec(Struct, frozen=True, gc=False):
 
 
 class RunNodeGroupSpec(Struct, frozen=True, gc=False):
-    """`count` nodes that are alike, of one role on one provider.
+    """The description of a group: `count` identical nodes that run on one provider.
 
     `group_id`, `count` and `provider` must be given.
     """
@@ -145,7 +155,9 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
     parallel: int | None = None
     """How many nodes of a job may have a machine at the same time.  Default: all."""
     after: tuple[NodeGroupId, ...] = ()
-    """Jobs that must succeed before this group gets a machine.  It needs a lifecycle for that."""
+    """The jobs that must succeed before this group gets a machine.  A group that sets this must
+    also set `boot.lifecycle`.
+    """
     replace_after: timedelta | None = None
     """How long an SSH host may be silent before its nodes start elsewhere.
 
@@ -158,7 +170,9 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
     The default is 15 minutes.  Changing this value restarts nothing.
     """
     matrix: Rows = ()
-    """The variables of each task, for a job whose tasks differ.  `count` is their number."""
+    """The environment variables of each task in a parameter sweep, with one dict per task.  `count`
+    must equal the number of tasks.
+    """
     idle_timeout: timedelta | None = None
     """How long a group with `reuse` keeps a machine that has no task.
 
@@ -198,10 +212,11 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
 
     @property
     def pool(self) -> "RunNodeGroupSpec | None":
-        """Return the implicit group that holds the machines for `reuse`, or None without `reuse`.
+        """Return the generated group whose nodes stand for this group's reusable machines, or None
+        if `reuse` is off.
 
-        Its specs are those of the tasks, so that a provider gives them the same timers.  It always
-        has a setup, because that brings the files to the machine.
+        It copies the tasks' settings, so that its machines get the same shutdown timers.  It always
+        has a `setup`, because running that sends the files to the machine.
         """
         if (job := self.boot.lifecycle) is None or not job.reuse:
             return None
@@ -215,7 +230,9 @@ _GROUPS_MISSING = (RunNodeGroupSpec(count=0),)
 
 
 class LogicalNodeSpec(Struct, frozen=True, gc=False):
-    """The desired state of one node.  Without a lifecycle, any change replaces the node."""
+    """The desired state of one node.  Unless `boot.lifecycle` is set, any change to it moves the
+    node to a new machine.
+    """
 
     run_id: RunId
     logical_node_id: LogicalNodeId
@@ -226,7 +243,7 @@ class LogicalNodeSpec(Struct, frozen=True, gc=False):
     boot: BootSpec = BootSpec()
     swarm_join: SwarmJoinSpec = SwarmJoinSpec()
     values: Row = {}
-    """The node's row of the group's `matrix`."""
+    """The task's parameter values from its group's `matrix`, by variable name."""
 
     @property
     def boot_with_values(self) -> BootSpec:
@@ -240,16 +257,18 @@ class LogicalNodeSpec(Struct, frozen=True, gc=False):
 
 
 class ProviderLimits(Struct, frozen=True, gc=False):
-    """How many operations a provider gets at once.  Cleanup has a limit of its own, of the same
-    size."""
+    """The limit on concurrent calls to one provider.  Cleanup calls are counted separately, against
+    a limit of the same size.
+    """
 
     in_flight: int = DEFAULT_IN_FLIGHT
 
 
 class ClusterShape(Struct, frozen=True, gc=False):
-    """The nodes that a caller wants.
+    """The description of the desired cluster: its groups of nodes, limits and budget.
 
-    Every change needs a higher `generation`; without one, the cluster counts by itself.
+    Each change needs a higher version number in `generation`.  If that is omitted, versions are
+    numbered automatically.
     """
 
     run_id: RunId = RunId(1)
@@ -257,19 +276,28 @@ class ClusterShape(Struct, frozen=True, gc=False):
     groups: tuple[RunNodeGroupSpec, ...] = _GROUPS_MISSING
     limits: dict[ProviderKind, ProviderLimits] = {}
     stopped: tuple[LogicalNodeId, ...] = ()
-    """Nodes that have no machine for now.  A cluster reads this and `restarts` only from its first
-    shape.  From then on `stop_nodes`, `start_nodes` and `restart` change them."""
+    """The nodes that the user has stopped, which get no machine until they are started again.
+
+    This field and `restarts` are read only from a cluster's first shape.  Afterwards, use
+    `stop_nodes`, `start_nodes` and `restart` to change them.
+    """
     restarts: dict[LogicalNodeId, NodeAttemptId] = {}
     """Nodes whose restart was asked for, each with the attempt that must end."""
     restart_lives: dict[LogicalNodeId, int] = {}
-    """For each requested restart, the number of the life to end, or `ALL_LIVES` or `EVICTED`."""
+    """For each node with a requested restart, the sequence number of the command start that must
+    end.  `ALL_LIVES` and `EVICTED` instead move the node to a new machine.
+    """
     code: dict[NodeGroupId, str] = {}
-    """The latest snapshot of each group's `copy`.  A cluster fills it in.  A change of it alone
-    restarts nothing."""
+    """The path of the latest snapshot of each group's code folder (`copy`).  The cluster fills this
+    in, and a new snapshot alone restarts no node.
+    """
     budget: Budget | None = None
     rows: dict[NodeGroupId, Rows] = {}
-    """All rows that each `matrix` has had in this run, by the indexes of their nodes.  A cluster
-    fills it in.  A row that is no longer known is empty."""
+    """For each group, all parameter combinations that its `matrix` has had in this run, positioned
+    by node index so that tasks keep their names.
+
+    The cluster fills this in.  A combination that is no longer known is an empty dict.
+    """
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -307,7 +335,9 @@ class ClusterShape(Struct, frozen=True, gc=False):
         return nodes
 
     def with_pools(self) -> tuple[RunNodeGroupSpec, ...]:
-        """Return the shape's groups, followed by the implicit pool of each group with `reuse`."""
+        """Return the declared groups, followed by one generated group of reusable machines for each
+        group with `reuse`.
+        """
         return *self.groups, *filter(None, (group.pool for group in self.groups))
 
     def tasks_of(self, group: RunNodeGroupSpec) -> dict[LogicalNodeId, Row]:
@@ -322,7 +352,9 @@ class ClusterShape(Struct, frozen=True, gc=False):
         return tuple(_node(group, name, row) for name, row in self.tasks_of(group).items())
 
     def with_rows(self, known: Mapping[NodeGroupId, Rows]) -> "ClusterShape":
-        """Return the shape with `rows` filled in, so that known matrix rows keep their indexes."""
+        """Return a copy in which each `matrix` task has a node index, recorded in `rows`.  Tasks in
+        `known` keep their indexes, and new tasks are appended.
+        """
         if not (known or self.rows or any(group.matrix for group in self.groups)):
             return self
         known = {**self.rows, **known}
@@ -345,7 +377,8 @@ class ClusterShape(Struct, frozen=True, gc=False):
         }
 
     def with_orders_of(self, other: "ClusterShape") -> "ClusterShape":
-        """Return this shape with the stopped nodes, requested restarts and rows of `other`.
+        """Return a copy of this shape with the run-time state of `other`: its stopped nodes,
+        requested restarts, and numbering of `matrix` tasks.
 
         Code snapshots are taken from `other` where this shape has none.
         """
@@ -383,7 +416,9 @@ class ClusterShape(Struct, frozen=True, gc=False):
 
 
 def _without_old_orders(shape: ClusterShape) -> ClusterShape:
-    """Drop the stops and restarts of removed nodes, and the restarts of stopped nodes."""
+    """Return the shape without obsolete requests: those to stop or restart nodes that it no longer
+    has, and those to restart stopped nodes.
+    """
     nodes = {node for group in shape.with_pools() for node in shape.tasks_of(group)}
     stopped = with_their_gangs({node for node in shape.stopped if node in nodes}, shape)
     restarts = {n: at for n, at in shape.restarts.items() if n in nodes and n not in stopped}

@@ -42,7 +42,9 @@ _RESOURCES = (
     "rent_location",
     *OF_THE_NEXT_MACHINE,
 )
-"""The keys of `shape.options` that say what a job may use, and not what it does."""
+"""The options that set a job's resources, such as memory or GPUs.  Changing them does not repeat a
+job that has succeeded.
+"""
 _ENABLE = "enable"
 """The key of `shape.options` whose value lists the other options that are switched on."""
 
@@ -52,7 +54,9 @@ class SpecChange(StrEnum):
 
     NONE = auto()
     IN_PLACE = auto()
-    """The command goes on, and a job that has ended keeps its result."""
+    """The change needs no restart: a running command continues, and a finished job keeps its
+    result.
+    """
     NEW_LIFE = auto()
     """The command starts again on the same machine."""
     NEW_MACHINE = auto()
@@ -72,8 +76,9 @@ def change_between(old: LogicalNodeSpec, new: LogicalNodeSpec) -> SpecChange:
 
 
 def is_same_work(old: LogicalNodeSpec, new: LogicalNodeSpec) -> bool:
-    """Return whether a job's success under one spec holds for the other: only its
-    resources differ."""
+    """Return whether two specs describe the same work, so that a job that has succeeded need not
+    run again.  They may differ in resources, and in settings that need no restart.
+    """
     change = change_between(_without_resources(old), _without_resources(new))
     return change in {SpecChange.NONE, SpecChange.IN_PLACE}
 
@@ -101,7 +106,8 @@ def code_that_stays(old: ClusterShape, new: ClusterShape) -> dict[NodeGroupId, s
 
 
 def command_of(group: RunNodeGroupSpec) -> LogicalNodeSpec:
-    """Return the parts of a group's spec whose change restarts the command and renews its code.
+    """Return the group's node spec reduced to the settings whose change restarts its command with
+    fresh code, for use in comparisons.
 
     The group must have a lifecycle.
     """
@@ -110,7 +116,9 @@ def command_of(group: RunNodeGroupSpec) -> LogicalNodeSpec:
 
 
 def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:
-    """Return the parts of a spec whose change needs a new machine.  It must have a lifecycle."""
+    """Return the spec reduced to the settings whose change requires a new machine, for use in
+    comparisons.  `spec.boot.lifecycle` must be set.
+    """
     boot = spec.boot
     assert boot.lifecycle is not None, f"{spec.logical_node_id}: its machine keeps the whole spec"
     lifecycle = Lifecycle(restart_on=boot.lifecycle.restart_on, inputs=boot.lifecycle.inputs)

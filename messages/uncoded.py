@@ -34,7 +34,9 @@ _WAITS = {
     WaitKind.AFTER: "(?!its ready command ).* to succeed$",
     WaitKind.NAMED_NODES: ".* to be running$",
 }
-"""The pattern for the beginning of each kind of wait's text.  The first match counts."""
+"""For each `WaitKind`, a regular expression that recognises it at the start of the text that says
+what a node waits for.  The first match is used.
+"""
 
 _TRANSIENT = (
     "failed: (no heartbeat|its (connection|machine|provider)|it did not) "
@@ -70,7 +72,7 @@ _STEPS = {
     "blocked": {Step.NEVER_STARTS: "its machine cannot start: "},
     "converged": {Step.CONVERGED_WITH_JOBS: ".*, queued or done"},
 }
-"""For each kind of event, the patterns that identify its steps by the event's text."""
+"""For each kind of event, the regular expressions that derive a `Step` code from its message."""
 
 _SHOWN = {
     # Who has noticed the end; the cause follows.
@@ -95,7 +97,7 @@ _ENDS_OF_COMMANDS = ("exited with ", "was ended by ", "was stopped ", "`setup` "
 
 
 def translator(stages: Mapping[Any, str], calls: Mapping[Any, str]) -> Callable[[str], str]:
-    """Return a function that rewrites internal reasons and waits in words for users.
+    """Return a function that rewrites internal failure and status messages in words for users.
 
     The original texts must stay as they are, because older traces hold checksums of the reasons,
     and programs read `waits_for`.
@@ -111,23 +113,28 @@ def translator(stages: Mapping[Any, str], calls: Mapping[Any, str]) -> Callable[
 
 
 def wait_kind_of(text: str) -> WaitKind:
-    """Classify a wait by its text, for plug-ins and older reconcilers that send no code."""
+    """Return the category of what a node waits for, given the text of its status.  This is for
+    plug-ins and older reconcilers, which send only the text.
+    """
     return next((kind for kind, words in _WAITS.items() if re.match(words, text)), WaitKind.OTHER)
 
 
 def reason_in_queue(text: str) -> str:
-    """Return the scheduler's own reason from the text of a wait in its queue."""
+    """Return why a node is queued, given its status text, without the prefix "the scheduler: "."""
     return text.removeprefix(_SCHEDULER)
 
 
 def without_operation(text: str) -> str:
-    """Remove the operation id from a wait's text.  Programs expect the id in `waits_for`."""
+    """Remove the trailing operation id, such as `op(4,2)`, from the text that says what a node
+    waits for.  The id stays in `waits_for`, where programs expect it.
+    """
     return text.partition(", op(")[0]
 
 
 def step_of(kind: str, text: str) -> Step:
-    """Classify an event by its text, if it is from an older reconciler or quotes a
-    stored reason."""
+    """Derive an event's `Step` code from its message.  This is for events that lack a code, such as
+    those from older reconcilers.
+    """
     steps = _STEPS.get(kind, {})
     return next((step for step, words in steps.items() if re.match(words, text)), Step.OTHER)
 
@@ -148,11 +155,13 @@ def cause_in_event(text: str) -> str:
 
 
 class Reason(NamedTuple):
-    """The parts of the reason for which a command or an attempt has ended."""
+    """A node's failure message, split into the cause and the details about its command."""
 
     cause: str
     details: str
-    """The command and its last output, as they follow the cause.  It may be empty."""
+    """The rest of a failure message after the cause, which quotes the command and its last output.
+    It may be empty.
+    """
 
 
 def split_reason(reason: str) -> Reason:
@@ -162,12 +171,16 @@ def split_reason(reason: str) -> Reason:
 
 
 def is_end_of_command(cause: str) -> bool:
-    """Return whether the cause says how the command has ended."""
+    """Return whether a failure message describes the end of the node's command, such as "exited
+    with ...", rather than another problem.
+    """
     return cause.startswith(_ENDS_OF_COMMANDS)
 
 
 def is_own_exit(reason: str) -> bool:
-    """Return whether a keeper's reason says that the command ended without being stopped."""
+    """Return whether a message from a node's supervisor (its keeper) says that the command ended
+    without being asked to stop.
+    """
     return reason.startswith(("exited with ", "was ended by "))
 
 
@@ -182,12 +195,14 @@ def is_wall_time(reason: str) -> bool:
 
 
 def may_be_end_of_machine(reason: str) -> bool:
-    """Return whether a keeper's reason suggests that the whole machine was shutting down."""
+    """Return whether the message about a command's end suggests that its whole machine was shutting
+    down.
+    """
     return reason.startswith(("its machine is being ended", "its keeper"))
 
 
 def is_end_after_success(reason: str) -> bool:
-    """Return whether an attempt has ended with its machine after its command had succeeded."""
+    """Return whether `reason` says that a machine went away after its command had succeeded."""
     return reason == "its machine has ended after its command had succeeded"
 
 
@@ -197,7 +212,9 @@ def is_unattended_end(cause: str) -> bool:
 
 
 def without_reason(described: str) -> str:
-    """Return a traced message's description up to its first colon, such as `lost`."""
+    """Shorten the description of a message in a trace to the part before its first colon, such as
+    `lost`.
+    """
     return described.partition(": ")[0]
 
 
@@ -212,9 +229,10 @@ def cause_of_refusal(text: str) -> str:
 
 
 def short_refusal(described: str, why: str) -> str:
-    """Describe a refused message briefly, with the reason for the refusal.
+    """Return a short line for a trace that says which message the driver has ignored, and why.
 
-    One failure is reported in several ways, and the accepted report already shows the details.
+    The command and its output are left out, because an earlier report of the same failure already
+    shows them.
     """
     # The node may have been ready.
     cause = re.sub("^its start failed: ", "a failure is reported: ", split_reason(described).cause)
@@ -228,8 +246,9 @@ def node_in_failure(failure: str) -> str:
 
 
 def is_kept_for_outputs(left: str) -> bool:
-    """Return whether the stored note on a leftover machine says that it was kept for its
-    outputs."""
+    """Return whether `left`, the stored description of a machine that was not destroyed, says that
+    it was kept because it still has outputs.
+    """
     return "outputs" in left
 
 
@@ -239,15 +258,15 @@ def devices_in(gpus: str) -> str:
 
 
 def is_about_offers(topic: str) -> bool:
-    """Return whether a topic in a provider's diagnosis concerns offers or prices."""
+    """Return whether the topic of a `doctor` check concerns machines for rent or their prices."""
     return topic.startswith(("offers", "price"))
 
 
 def command_and_output(details: str, cause: str = "") -> tuple[str, list[str]]:
-    """Split `Reason.details` into the command and the last lines of its output.
+    """Split the details of a failure message into the command and its last lines of output.
 
-    Lines that are blank or only underline another are dropped, and so is the last line if `cause`
-    quotes it.
+    Blank lines and traceback underlines (`^^^`) are dropped, and so is the last line if `cause`
+    already quotes it.
     """
     command, _, output = details.removeprefix(_COMMAND).partition(_OUTPUT)
     lines = [line for line in output.split(" | ") if line.strip(" ~^")]

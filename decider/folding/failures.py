@@ -192,7 +192,7 @@ def progress_is_due(node: ManagedNode, now: datetime) -> bool:
 
 
 def fail_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """Mark a starting node as failed because it did not get an address or join the cluster in time."""
+    """Mark a node as failed because it did not get an address or join the cluster in time."""
     assert node.progress is not None, f"{node.record.logical_node_id}: no wait to end"
     if node.progress.wait is ProgressWait.ENDPOINT:
         span = retry.endpoint_timeout.total_seconds()

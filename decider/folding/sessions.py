@@ -121,7 +121,7 @@ def is_mere_news(observation: SessionObservation) -> bool:
 
 
 def adds_nothing_new(facts: BootstrapFacts, seen: BootstrapObserved) -> bool:
-    """Return whether the report adds nothing to the known facts."""
+    """Return whether the startup report `seen` adds nothing to what `facts` already records."""
     return (
         seen.stage is not _COPYING
         and seen.endpoint is UNSET

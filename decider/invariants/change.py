@@ -45,8 +45,11 @@ def check_change(
     next_before: NodeAttemptId,
     next_after: NodeAttemptId,
 ) -> None:
-    """Check one node's step.  `old` is None for an insert, `new` is None for a removal.
-    `next_before` and `next_after` are the next free attempt id before and after the step."""
+    """Assert that a node's change from `old` to `new` is allowed.  `old` is None for an added node,
+    and `new` is None for a removed one.
+
+    `next_before` and `next_after` are the next free attempt id before and after the change.
+    """
     if new is not None and (old is None or new.attempt != old.attempt):
         assert next_before <= new.attempt < next_after, (
             f"{node_id}: attempt {new.attempt} was not taken from {next_before} up to {next_after}"

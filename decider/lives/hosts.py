@@ -59,7 +59,7 @@ class _Host:
         Only failures since this host's latest success count.
         """
         self.failed_jobs: set[LogicalNodeId] = set()
-        """All jobs that have failed here, and have not succeeded."""
+        """The jobs that have failed on this host, and have not yet succeeded on any host."""
 
 
 class Judge:
@@ -223,9 +223,10 @@ def unused_host(node: ManagedNode, life: Life) -> str:
 
 
 def without_failures_on(node: ManagedNode, life: Life, hosts: Collection[str]) -> Life:
-    """Return the life without its recorded failures on these hosts.
+    """Return the job's state without its recorded failures on `hosts`, which are trusted again.
 
-    A job in a scheduler's queue is marked to leave it, because its request still excludes them.
+    A job that waits in a scheduler's queue is marked for resubmission, because its queued request
+    still excludes those hosts.
     """
     lease = node.record.lease
     is_queued = bool(lease and lease.metadata.is_free and not node.record.connection)

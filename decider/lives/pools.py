@@ -172,9 +172,10 @@ def idle_until(node: ManagedNode, desired: ExpandedShape) -> datetime | None:
 def after_task_change(
     machine: ManagedNode, task: ManagedNode, now: datetime
 ) -> tuple[ManagedNode, float | None]:
-    """Update a pool's node after a task was assigned to its machine or has left it.
+    """Update the state of a reusable machine after `task` was assigned to it or has left it.
 
-    Return the node and, if the task has left a billed machine, what its time there has cost.
+    Return the updated machine and the task's cost in dollars.  The cost is None unless the task has
+    just left a paid machine.
     """
     life, cost = machine.life or Life(), machine.bill.cost(now) if machine.bill else None
     if assignment_of(task) is not None:

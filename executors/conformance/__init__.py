@@ -32,7 +32,9 @@ T = TypeVar("T", bound=Trial)
 
 
 def laws_of(*modules: ModuleType) -> dict[str, Callable[..., Any]]:
-    """Collect the `law_` functions of these modules by name, in the order of their definition."""
+    """Return the conformance checks (functions named `law_*`) in these modules by name, in the
+    order of their definition.
+    """
     members = (item for module in modules for item in vars(module).items())
     return {name.removeprefix("law_"): law for name, law in members if name.startswith("law_")}
 
@@ -44,13 +46,17 @@ LAWS: Mapping[str, Callable[[Trial], None]] = laws_of(
 
 
 def require_known(names: Iterable[str], laws: Collection[str] = LAWS) -> None:
-    """Raise ValueError if any of the names is not that of a law."""
+    """Raise ValueError if any of `names` is not a known conformance check."""
     if unknown := sorted({*names} - {*laws}):
         raise ValueError(f"there is no law {unknown[0]!r}; choose from: {', '.join(laws)}")
 
 
 def outcome_of(name: str, law: Callable[[T], str | None], trial: T) -> BaseException | str | None:
-    """Run a law, and return its result or its exception, so that cleanup follows even Ctrl-C."""
+    """Run one conformance check, and return its result.
+
+    Any exception, even KeyboardInterrupt, is returned instead of raised, so that the caller can
+    clean up first.
+    """
     __tracebackhide__ = True
     try:
         return law(trial)
@@ -65,7 +71,8 @@ def outcome_of(name: str, law: Callable[[T], str | None], trial: T) -> BaseExcep
 
 
 def check(law: str, subject: Subject | Maker | Machines) -> None:
-    """Check one law, and destroy the machines that this has made.
+    """Run the conformance check named `law` against a provider, and then destroy the machines that
+    it has created.
 
     Raises:
         LawBroken: the law does not hold, or a machine is left.
@@ -90,9 +97,10 @@ def check(law: str, subject: Subject | Maker | Machines) -> None:
 
 
 class ProviderLaws:
-    """A pytest base class with one test for each law.  Give your subclass a fixture `subject`.
+    """A pytest base class with one test for each conformance check of a provider.
 
-    The fixture gives a `Subject`, or only its function `make`.
+    Give your subclass a fixture `subject` that returns a `Subject`, or a function that creates the
+    provider.
     """
 
 

@@ -17,9 +17,11 @@ from cluster_reconciler.executors.providers.remote.provider import MachinesProvi
 from cluster_reconciler.messages import Lifecycle, LifeSpec
 
 DEADLINE_S = 5.0
-"""The seconds to which the tests shorten a machine's timer; enough for the change to arrive."""
+"""The seconds to which a check shortens a machine's shutdown timer.  It is long enough for the new
+deadline to reach the machine.
+"""
 END_S = 600.0
-"""The most seconds to wait, and pay, for a machine to end after its timer's deadline."""
+"""How many seconds a check waits for a rented machine to shut down after its timer expires."""
 
 _GPUS = """
 import ctypes as c
@@ -37,7 +39,7 @@ except OSError as error:
 
 
 def law_a_new_machine_accepts_a_login(trial: PaidTrial) -> str:
-    """A login needs a working start script, an open port, and at EC2 the console's host key."""
+    """SSH must work on a new machine.  That needs its boot script, open port and host key."""
     _provider(trial)
     trial.endpoint(lease := trial.machine())
     machine = _listed(trial, lease)
@@ -49,7 +51,7 @@ def law_a_new_machine_accepts_a_login(trial: PaidTrial) -> str:
 
 
 def law_the_command_sees_its_gpus(trial: PaidTrial) -> str:
-    """A program that finds no GPU often runs slowly on the CPU, while the GPU is still paid for."""
+    """A command must see the rented GPUs, or it may run on the CPU while they are paid for."""
     command = f'"$(command -v python3 || echo python)" -c {shlex.quote(_GPUS)} || echo gpus 0'
     node = trial.start(trial.machine_for_lives(f"{command}; {STAY}"), life=LifeSpec(1))
     count, _, detail = trial.line_of(node, "gpus ").partition(" ")
@@ -61,7 +63,7 @@ def law_the_command_sees_its_gpus(trial: PaidTrial) -> str:
 
 
 def law_the_timer_destroys_its_machine(trial: PaidTrial) -> str:
-    """Without a working timer, a machine is billed for ever when the reconciler is away."""
+    """A machine must destroy itself when its timer expires, or it may be billed for ever."""
     has_timer = _provider(trial).ends_after(trial.spec(trial.identity(), BOOT)) is not None
     need(has_timer, "has no Traits.self_destruct")
     trial.endpoint(lease := trial.machine())
@@ -70,7 +72,7 @@ def law_the_timer_destroys_its_machine(trial: PaidTrial) -> str:
 
 
 def law_the_timer_stops_a_machine_that_starts_again(trial: PaidTrial) -> str:
-    """With unattended = "finish", a result waits on a stopped disk until it is fetched."""
+    """A machine stopped by its shutdown timer must start again, with the job's result intact."""
     _provider(trial).finish_jobs(True)
     with home_folder(trial) as home:
         lifecycle = Lifecycle("never", outputs=("result",), outputs_to=str(home))
@@ -109,7 +111,9 @@ def _listed(trial: PaidTrial, lease: Lease) -> Machine | None:
 def _run_out(
     trial: PaidTrial, lease: Lease, has_ended: Callable[[Machine | None], bool], otherwise: str
 ) -> float:
-    """Let the machine's timer expire, and return the seconds from its deadline to its end."""
+    """Make the machine's shutdown timer expire, and return how many seconds later the machine has
+    shut down.  If it does not, fail the check with the message `otherwise`.
+    """
     deadline, limit = trial.subject.now() + DEADLINE_S, min(trial.subject.time_limit, END_S)
 
     def look() -> bool:

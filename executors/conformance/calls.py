@@ -36,7 +36,7 @@ _ANSWERS: dict[str, type | UnionType] = {
 
 
 class CallRaised(LawBroken):
-    """The provider has raised the exception in `__cause__`."""
+    """Raised if a provider method raises in a conformance check.  `__cause__` is that error."""
 
 
 class Call:
@@ -49,7 +49,9 @@ class Call:
         call: Callable[[], object],
         go_on: Callable[[], None] = lambda: None,
     ) -> None:
-        """Start the call.  `go_on` is polled during `answer`, and can abort the wait by raising."""
+        """Start running `call` on a new thread.  While `answer()` waits for the result, it calls
+        `go_on` repeatedly, which can abort the wait by raising.
+        """
         self._subject, self._name, self._go_on = subject, name, go_on
         self._future: Future[object] = Future()
         self._deadline = subject.now() + subject.time_limit
@@ -67,7 +69,9 @@ class Call:
             self._future.set_exception(error)
 
     def answer(self) -> Any:  # noqa: ANN401  the type depends on the method
-        """Wait for the answer.  Raises LawBroken."""
+        """Wait for the provider call, and return its result.  Raise LawBroken if it times out,
+        raises, or returns a wrong type.
+        """
         while self.ended_at is None and self._subject.now() <= self._deadline:
             wait([self._future], 0.1)
             self._go_on()
@@ -78,7 +82,9 @@ class Call:
         return self.late_answer()
 
     def late_answer(self) -> Any:  # noqa: ANN401  as above
-        """Return the checked answer of an ended call, however long it took, or raise LawBroken."""
+        """Return the result of the finished provider call, even if it exceeded the time limit.
+        Raise LawBroken if it raised or returned a wrong type.
+        """
         if (error := self._future.exception()) is not None:
             raise CallRaised(f"{self._name} raised {describe_error(error)}") from error
         answer = self._future.result()

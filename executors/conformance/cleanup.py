@@ -11,7 +11,9 @@ from cluster_reconciler.messages import AttemptIdentity
 
 
 def clean_up(trial: Trial, *, has_passed: bool) -> str:
-    """Destroy all that the trial has created.  Return a description of any failures, or ""."""
+    """Destroy the nodes and machines that a conformance check has created.  Return a description of
+    any failures, or "".
+    """
     trial.provider = trial.open[0]  # The oldest object has the sessions.
     for lease, life in trial.lives.values():
         with suppress(LawBroken):
@@ -50,7 +52,7 @@ def _destroy_all(trial: Trial) -> list[str]:
 
 
 def _ask_closed_objects(trial: Trial) -> None:
-    """Ask the closed provider objects to destroy the machines too.
+    """Try to destroy a check's machines through the provider objects that it has already closed.
 
     If a provider keeps its state in memory, only the object that created a machine can destroy it.
     """
@@ -79,7 +81,9 @@ def _undo(trial: Trial, identity: AttemptIdentity, order: Call) -> None:
 
 
 def _sweep(trial: Trial) -> None:
-    """Destroy the trial's machines that are still listed, and raise LawBroken if there were any."""
+    """Destroy the check's machines that the provider still lists, and raise LawBroken if there were
+    any.
+    """
     left = [
         entry
         for run in {identity.run_id for identity in trial.identities}

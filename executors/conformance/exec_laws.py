@@ -27,7 +27,7 @@ ODD = "-a 'b\" $(c) *\\n\nü"
 
 
 def law_a_visit_runs_as_the_node_does(trial: Trial) -> None:
-    """`exec` must use the node's folder and secrets, and keep arguments, data and the exit code."""
+    """`exec` must use the node's folder and secrets, and pass input and results unchanged."""
     secret, data = secrets.token_hex(16), bytes(range(256))
     lease = _running(trial, {"LAW_SECRET": secret})
     script = 'cat mark -; printf %s "$LAW_SECRET $0" >&2; kill -KILL $$'
@@ -43,8 +43,7 @@ def law_a_visit_runs_as_the_node_does(trial: Trial) -> None:
 
 
 def law_a_visit_ends_with_its_client_or_its_node(trial: Trial) -> None:
-    """A forgotten command would hold the node's GPU, and an open shell must not keep a machine.
-    What a user has detached on purpose must go on, as with ssh."""
+    """An `exec` command must end when its client or node does, unless the user detached it."""
     lease, script = _running(trial), _shell(f"{STAY} & echo $!; wait")
     detach = _shell(f"trap '' HUP; {STAY} >/dev/null 2>&1 & echo $!")
     detached = _result(trial, lease, detach)[0].decode().strip()
@@ -70,7 +69,7 @@ def law_a_visit_ends_with_its_client_or_its_node(trial: Trial) -> None:
 
 
 def law_files_are_copied_after_a_crash(trial: Trial) -> None:
-    """Users need a node's files most after a crash.  Names, modes and links must stay intact."""
+    """Copying files must work after the command has crashed, and keep names, modes and links."""
     need(trial.can.exec is not None, "is no OpensNodes")
     lease = trial.machine_for_lives("mkdir logs; echo last > logs/words; exit 1")
     trial.run_life(lease, 1)
@@ -92,7 +91,7 @@ def law_files_are_copied_after_a_crash(trial: Trial) -> None:
 
 
 def _running(trial: Trial, env: dict[str, str] | None = None) -> Lease:
-    """Start a node and wait for its first output, but not for its join."""
+    """Start a test node, and return its machine once the command has printed its first line."""
     need(trial.can.exec is not None, "is no OpensNodes")
     lease = trial.machine(boot=trial.boot(f"echo here > mark; echo started; {STAY}"))
     trial.line_of(trial.start(lease, env), "started")

@@ -16,7 +16,7 @@ FIRST = LifeSpec(1)
 
 
 def law_the_end_of_a_life_keeps_the_machine(trial: Trial) -> None:
-    """Report a job's end as CommandEnded.  Any other report makes it lose its machine and files."""
+    """A job's exit must be reported as CommandEnded, or the job loses its machine and files."""
     lease = trial.machine_for_lives("exit $LAW_CODE")
     for number, code in ((1, 3), (2, 0)):
         end = trial.run_life(lease, number, {"LAW_CODE": str(code)})
@@ -29,7 +29,7 @@ def law_the_end_of_a_life_keeps_the_machine(trial: Trial) -> None:
 
 
 def law_no_life_runs_twice(trial: Trial) -> None:
-    """A start is repeated when the reconciler is killed.  A job must not do its work again."""
+    """A repeated start request, as after a reconciler crash, must not run the command again."""
     lease = trial.machine_for_lives("exit $LAW_CODE")
     first = trial.run_life(lease, 1, {"LAW_CODE": "3"})
     for asked in ("the same object", "a new object"):
@@ -58,7 +58,7 @@ def law_a_running_life_is_taken_over(trial: Trial) -> None:
 
 
 def law_files_stay_between_lives(trial: Trial) -> None:
-    """The next life goes on from what `setup` has installed, and from the last checkpoint."""
+    """Files must survive between commands on a machine, or setup and checkpoints are lost."""
     lease = trial.machine_for_lives("echo kept > law-file")
     trial.run_life(lease, 1)
     end = trial.run_life(lease.running("test -f law-file"), 3)
@@ -66,7 +66,7 @@ def law_files_stay_between_lives(trial: Trial) -> None:
 
 
 def law_a_life_gets_its_variables(trial: Trial) -> None:
-    """A member of a gang learns its rank from life.variables.  The user's own env wins."""
+    """A command must get life.variables, such as its rank, unless its env overrides them."""
     lease = trial.machine_for_lives(f'printf "got %s\\n" "$LAW_RANK" "$LAW_TEXT"; {STAY}')
     life = replace(FIRST, variables={"LAW_RANK": "7", "LAW_TEXT": "of the life"})
     node = trial.start(lease, {"LAW_TEXT": "own"}, life=life)
@@ -76,7 +76,7 @@ def law_a_life_gets_its_variables(trial: Trial) -> None:
 
 
 def law_a_stopped_life_never_starts(trial: Trial) -> None:
-    """A delayed start must not run after its stop, or it would overlap with its gang's restart."""
+    """A start request that arrives after the matching stop request must not run the command."""
     lease = trial.machine_for_lives("exit 0")
     trial.endpoint(lease)
     trial.stop(lease, 2)
@@ -87,7 +87,7 @@ def law_a_stopped_life_never_starts(trial: Trial) -> None:
 
 
 def law_another_command_is_outdated(trial: Trial) -> None:
-    """A different command must be reported as OUTDATED, or an old success could count for it."""
+    """Attaching to a machine that ran another command must report OUTDATED, not its result."""
     lease = trial.machine_for_lives("exit 0")
     end = trial.run_life(lease, ANY_LIFE)
     require(end.cause is EndCause.OUTDATED, f"there is no life to attach to, but it reports {end}")
@@ -107,13 +107,13 @@ def law_a_life_ends_at_its_time_limit(trial: Trial) -> None:
 
 
 def law_a_stopped_life_is_no_success(trial: Trial) -> None:
-    """Many programs exit with 0 at TERM although their work is not done.  That is not a success."""
+    """A stopped command must not count as a success, even if it exits with 0 on SIGTERM."""
     lease = trial.machine_for_lives(f"trap 'exit 0' TERM; echo started; {STAY} & wait")
     trial.require_stopped(lease)
 
 
 def law_a_stop_ends_every_process(trial: Trial) -> None:
-    """A leftover process would hold the ports and the GPU that the next command needs."""
+    """stop_command must end all child processes, or they keep holding ports and GPUs."""
     lease = trial.machine_for_lives(trial.child_command())
     trial.line_of(trial.start(lease, life=FIRST), "started")
     trial.need_visible_child()
@@ -122,7 +122,7 @@ def law_a_stop_ends_every_process(trial: Trial) -> None:
 
 
 def law_inputs_are_there_before_the_first_life(trial: Trial) -> None:
-    """A file or folder of `named_inputs` arrives under its name, and its source stays."""
+    """Input files must be on the machine before its command starts, and the originals kept."""
     trial.need_option("inputs")
     with TemporaryDirectory(prefix=trial.word, ignore_cleanup_errors=True) as folder:
         (file := Path(folder, "rows")).write_text("law")

@@ -15,7 +15,7 @@ from cluster_reconciler.messages import Disposition, LeaseAbsent, LeaseFacts
 
 
 def law_kind_and_settle_time_are_valid(trial: Trial) -> None:
-    """kind must be a stable name, as shapes refer to it.  settle_time must not be negative."""
+    """A provider's kind must be a name that never changes, and its settle_time at least zero."""
     kind, settle = trial.provider.kind, getattr(trial.provider, "settle_time", None)
     require(isinstance(kind, str) and kind, f"kind must be a name, found {kind!r}")
     require(
@@ -42,7 +42,7 @@ def law_looking_makes_no_machine(trial: Trial) -> None:
 
 
 def law_a_lost_reply_is_adopted(trial: Trial) -> None:
-    """If the answer of create_lease is lost, that of find_lease is used in its place."""
+    """find_lease must return the same machine as create_lease, whose reply may get lost."""
     lease = trial.create()
     _require_same(lease, trial.found(lease), "find_lease")
 
@@ -57,18 +57,18 @@ def law_a_second_create_gives_the_same_machine(trial: Trial) -> None:
 
 
 def law_two_attempts_never_share_a_machine(trial: Trial) -> None:
-    """The cleanup of the old attempt would destroy the new one.  Put the attempt into the name."""
+    """Each attempt of a node needs its own machine, or cleaning up one destroys the next."""
     _require_distinct([trial.machine(trial.identity(attempt=n)).facts for n in (11, 1)])
 
 
 def law_two_nodes_never_share_a_machine(trial: Trial) -> None:
-    """Names that are shortened or simplified for a service must stay different.  Add a hash."""
+    """Nodes with similar names must get different machines.  Add a hash to shortened names."""
     names = [f"{'w' * 45}{end}-0" for end in ("-a", "_a", "-A")]
     _require_distinct([trial.machine(trial.identity(name)).facts for name in names])
 
 
 def law_two_runs_never_share_a_machine(trial: Trial) -> None:
-    """Two clusters may have nodes of the same name.  Put the run into the name."""
+    """Nodes of different runs must get different machines.  Put the run id in machine names."""
     _require_distinct([trial.machine(trial.identity(run=n)).facts for n in (0, 1)])
 
 
@@ -80,7 +80,7 @@ def law_creates_may_run_at_once(trial: Trial) -> None:
 
 
 def law_a_machine_shows_within_the_settle_time(trial: Trial) -> None:
-    """After settle_time the reconciler believes "not found", and makes another machine."""
+    """A new machine must be found within settle_time, or the reconciler creates a second one."""
     lease = trial.create()
     end = trial.subject.now() + trial.settle
     for method, look in (
@@ -93,7 +93,7 @@ def law_a_machine_shows_within_the_settle_time(trial: Trial) -> None:
 
 
 def law_not_found_within_the_settle_time_proves_nothing(trial: Trial) -> None:
-    """A machine that does not show yet is not gone.  Destroy it by its id, or answer False."""
+    """A machine that is too new to be listed must still be destroyed, not assumed to be gone."""
     lease = trial.create()
     trial.destroy(lease)
     trial.subject.sleep(trial.settle)
@@ -101,7 +101,7 @@ def law_not_found_within_the_settle_time_proves_nothing(trial: Trial) -> None:
 
 
 def law_a_listing_has_every_machine(trial: Trial) -> None:
-    """A machine that is not listed runs unseen after a restart."""
+    """list_leases must return all of the run's machines, or a new reconciler misses some."""
     for lease in [trial.create(trial.identity(f"My_group-{n}", n + 1)) for n in range(3)]:
         trial.listed(lease)
 
@@ -116,7 +116,7 @@ def law_a_listing_has_no_other_run(trial: Trial) -> None:
 
 
 def law_list_compares_every_tag(trial: Trial) -> None:
-    """Tags tell our machines from those of others.  Answer only machines that have all of them."""
+    """list must return only machines that have all the given tags, to protect other machines."""
     if trial.made is trial.provider:
         raise SkipTest("this law is for the four methods of a Machines")
     trial.listed(trial.create())
@@ -128,13 +128,13 @@ def law_list_compares_every_tag(trial: Trial) -> None:
 
 
 def law_a_listing_gives_the_handle(trial: Trial) -> None:
-    """After a restart a machine is destroyed with the handle from the listing."""
+    """list_leases must give the same handle as create_lease, so the machine can be destroyed."""
     lease = trial.create()
     _require_same(lease, trial.listed(lease).lease, "list_leases")
 
 
 def law_a_new_object_finds_the_old_machines(trial: Trial) -> None:
-    """Another process may continue the run.  Keep the state in the service, not in the object."""
+    """A new provider object must find existing machines, as a new process may resume the run."""
     lease = trial.machine()
     trial.use_new_object()
     lease_id = trial.found(lease).lease_id
@@ -142,7 +142,7 @@ def law_a_new_object_finds_the_old_machines(trial: Trial) -> None:
 
 
 def law_a_new_object_lists_the_old_machines(trial: Trial) -> None:
-    """After a crash the listing is the only record of the machines."""
+    """A new provider object must list existing machines, or they are forgotten after a crash."""
     lease = trial.machine()
     trial.use_new_object()
     trial.listed(lease)
@@ -167,7 +167,7 @@ def law_a_new_object_destroys_the_old_machines(trial: Trial) -> None:
 
 
 def law_close_keeps_the_machines(trial: Trial) -> None:
-    """Only destroy_lease gives a machine back.  close() may stop nodes, which are then DEAD."""
+    """Closing a provider must not destroy its machines, although it may stop their commands."""
     lease = trial.machine()
     trial.use_new_object(close_old=True)
     trial.until(
@@ -177,7 +177,7 @@ def law_close_keeps_the_machines(trial: Trial) -> None:
 
 
 def law_a_destroyed_machine_is_gone(trial: Trial) -> None:
-    """destroy_lease must answer False while the machine exists.  After True nobody asks again."""
+    """destroy_lease may return True only once the machine is gone, as it is not called again."""
     lease = trial.machine()
     trial.listed(lease)
     trial.destroy(lease)
@@ -187,7 +187,7 @@ def law_a_destroyed_machine_is_gone(trial: Trial) -> None:
 
 
 def law_a_destroyed_machine_is_absent(trial: Trial) -> None:
-    """Without LeaseAbsent the reconciler waits for a machine that does not exist."""
+    """Report a destroyed machine as absent.  Without LeaseAbsent the reconciler waits for it."""
     lease = trial.machine()
     trial.endpoint(lease)
     trial.destroy(lease)
@@ -215,7 +215,7 @@ def law_destroy_spares_other_machines(trial: Trial) -> None:
 
 
 def law_a_name_can_be_used_again(trial: Trial) -> None:
-    """A new run may reuse an old name.  Make a new machine, or raise with ATTEMPT_ENDING."""
+    """Reusing a destroyed machine's name must create a new one, or raise with ATTEMPT_ENDING."""
     old = trial.machine()
     trial.destroy(old)
     trial.unlisted(old)
@@ -230,7 +230,7 @@ def law_a_name_can_be_used_again(trial: Trial) -> None:
 
 
 def law_a_run_has_one_lock(trial: Trial) -> None:
-    """Two reconcilers of one run would destroy each other's machines."""
+    """A run's lock must be exclusive, or two reconcilers would destroy each other's machines."""
     need(trial.can.locks is not None, "has no lock_run")
     with closing(trial.call("lock_run", trial.run)):
         trial.use_new_object()

@@ -11,9 +11,9 @@ from msgspec import Struct
 from cluster_reconciler.messages import AttemptIdentity
 
 AT_ONCE = 3
-"""The largest number of machines that any law uses at the same time."""
+"""The largest number of machines that any conformance check uses at the same time."""
 BILLED_MIN_S = 60.0
-"""The fewest seconds counted for a machine, because some services bill a minute at least."""
+"""The minimum billed time assumed for a machine, in seconds, as some clouds charge a minute."""
 
 
 class _Bill(Struct):
@@ -26,9 +26,10 @@ class _Bill(Struct):
 
 
 class Meter:
-    """Tracks the cost of a paid conformance run.  It implements `Spending`, and is thread-safe.
+    """Tracks the dollars spent on machines that are rented for conformance checks.  It implements
+    `Spending`, and is thread-safe.
 
-    A machine counts at its full price from its order until its end is confirmed.
+    A machine counts at its full price from when it is requested until it is confirmed destroyed.
     """
 
     def __init__(self, amount: float, ceiling: float, now: Callable[[], float] = time.time) -> None:
@@ -42,7 +43,9 @@ class Meter:
         self._settled, self._timers_end_at, self._per_hour = 0.0, math.inf, math.inf
 
     def open(self, identity: AttemptIdentity, price: float, per_hour: float) -> bool:
-        """Start billing a machine, or return False if the sum of prices would exceed `per_hour`."""
+        """Start counting the cost of a machine at this hourly `price`.  Return False instead if all
+        machines together would then cost more than `per_hour`.
+        """
         with self._lock:
             self._per_hour = per_hour
             if identity not in self._bills:
@@ -53,12 +56,12 @@ class Meter:
             return True
 
     def name(self, identity: AttemptIdentity, machine: str) -> None:
-        """Record the machine's id once its order has been answered."""
+        """Record the id that the provider has returned for a newly rented machine."""
         if bill := self._bills.get(identity):
             bill.machine = machine
 
     def cancel(self, identity: AttemptIdentity) -> None:
-        """Drop the bill of an order that has certainly created no machine."""
+        """Stop counting the cost of a requested machine that was certainly never created."""
         with self._lock:
             if (bill := self._bills.get(identity)) and bill.machine is None:
                 del self._bills[identity]
@@ -71,7 +74,9 @@ class Meter:
                 self._settled += bill.cost(self._now())
 
     def machines(self) -> dict[AttemptIdentity, str | None]:
-        """Return the id of each machine that may exist, or None where the order has no answer."""
+        """Return the id of each rented machine that may still exist.  The id is None if the
+        provider has not returned one.
+        """
         return {identity: bill.machine for identity, bill in self._bills.copy().items()}
 
     def spent(self) -> float:
@@ -84,7 +89,9 @@ class Meter:
         return True
 
     def affords(self, identity: AttemptIdentity, per_hour: float) -> bool:
-        """Return whether a machine at this price fits the hourly limit of the latest `open`."""
+        """Return whether all machines together stay within the hourly spending limit if the machine
+        of `identity` costs `per_hour`.
+        """
         others = (bill.price for other, bill in self._bills.copy().items() if other != identity)
         return per_hour + sum(others) <= self._per_hour
 
@@ -93,19 +100,24 @@ class Meter:
         return True
 
     def share(self, spec: object) -> float:  # noqa: ARG002
-        """Return 0, which leaves no room for a rising price: a test ends before prices drift."""
+        """Return 0, so that providers bid no more than an offer's current price.  Conformance
+        checks are too short for prices to drift.
+        """
         return 0.0
 
     def corrects(self, identity: AttemptIdentity, observed: object) -> None:
-        """Ignore a machine's correction of its cost, so that the estimate stays on the
-        high side."""
+        """Ignore a report that corrects a machine's estimated cost, so that the estimate errs on
+        the high side.
+        """
 
     def doubts(self, identity: AttemptIdentity) -> bool:  # noqa: ARG002
         """Return False, because the meter never waits for a machine to confirm its cost."""
         return False
 
     def seconds_left(self) -> float:
-        """Return the seconds after which the machines' timers should end them."""
+        """Return in how many seconds the rented machines must shut themselves down to stay in
+        budget.
+        """
         return min(self.seconds_paid(), max(0.0, self._timers_end_at - self._now()))
 
     @contextmanager
@@ -118,10 +130,11 @@ class Meter:
             self._timers_end_at = math.inf
 
     def seconds_paid(self) -> float:
-        """Return how many seconds the remaining money lasts in the worst case.
+        """Return how many seconds the remaining money lasts if the maximum number of machines runs
+        at the highest price.
 
-        That assumes the most machines at the highest price.  Many laws never log in, so a machine's
-        timer cannot be shortened when the next machine comes.
+        The worst case is assumed because a machine's shutdown timer often cannot be shortened
+        later: many checks never log in to it.
         """
         highest = max([self.ceiling, *(bill.price for bill in self._bills.copy().values())])
         return max(0.0, self.amount - self.spent()) / (AT_ONCE * highest) * 3600

@@ -24,7 +24,8 @@ _End = BootstrapClosed | BootstrapFailed | CommandEnded
 
 
 class Node:
-    """Records the reports and output of one test session, and runs a swarm listener for it.
+    """Records the status reports and output of a node that a conformance check has started, and
+    listens for the connection with which it joins the cluster.
 
     Other threads only append to its lists.
     """
@@ -37,7 +38,7 @@ class Node:
         self.losses: list[str] = []
         self.lines: list[tuple[Stream, int, str]] = []
         self.has_left = False
-        """Whether the node's connection to the swarm has ended, and it has made no new one."""
+        """Whether the node has disconnected from the test's listener, and has not reconnected."""
         family, shown = (socket.AF_INET6, f"[{host}]") if ":" in host else (socket.AF_INET, host)
         self._listener = socket.create_server((host, 0), family=family)
         self._listener.settimeout(0.2)  # Only on Linux does a shutdown end the wait for a client.
@@ -56,15 +57,17 @@ class Node:
         self._accepting.start()
 
     def joins(self) -> list[SwactorJoined]:
-        """Return the node's joins, whether made with its ticket or reported by its provider."""
+        """Return the reports that the node has joined the cluster, from itself or its provider."""
         return [report for report in self.reports if isinstance(report, SwactorJoined)]
 
     def ends(self) -> list[_End]:
-        """Return the reports that say that the node's session has ended."""
+        """Return the reports that the node's startup or command has ended."""
         return [report for report in self.reports if isinstance(report, _End)]
 
     def exit_codes(self) -> set[int | None]:
-        """Return the exit codes in the reports of the session's end."""
+        """Return the exit codes reported for the node's command, with None for a report that has
+        none.
+        """
         return {shell_code(getattr(end, "exit_code", None)) for end in self.ends()}
 
     def is_lost(self) -> bool:

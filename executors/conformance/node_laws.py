@@ -24,7 +24,7 @@ REFERENCE = {"LAW_SECRET": "env:LAW_SECRET"}
 
 
 def law_no_session_is_found_before_a_start(trial: Trial) -> None:
-    """find_bootstrap must answer None before a start, or the reconciler waits for no real node."""
+    """find_bootstrap must return None for a node whose command was never started."""
     lease = trial.machine()
     trial.endpoint(lease)
     for identity in (lease.identity, trial.identity("w-1", 2)):
@@ -33,7 +33,7 @@ def law_no_session_is_found_before_a_start(trial: Trial) -> None:
 
 
 def law_a_lost_start_is_adopted(trial: Trial) -> None:
-    """If find_bootstrap misses a running session, the node is started twice."""
+    """find_bootstrap must find a node that was started, or the node is started twice."""
     _require_found(trial, trial.node())
 
 
@@ -45,7 +45,7 @@ def law_the_latest_session_is_found(trial: Trial) -> None:
 
 
 def law_a_node_joins(trial: Trial) -> None:
-    """A node is ready only when it has joined with the session_id of its context."""
+    """A started node must join the cluster with context.session_id, or it never gets ready."""
     node = trial.node()
     trial.joined(node)
     _require_valid(node, node.joins()[0])
@@ -67,7 +67,7 @@ def law_a_start_does_not_wait_for_the_node(trial: Trial) -> None:
 
 
 def law_a_start_on_a_destroyed_machine_fails(trial: Trial) -> None:
-    """Raise, or report the end.  Otherwise the reconciler waits for a node without a machine."""
+    """Starting a node on a destroyed machine must raise an error or report a failure."""
     lease = trial.machine()
     endpoint = trial.endpoint(lease)
     trial.destroy(lease)
@@ -79,7 +79,7 @@ def law_a_start_on_a_destroyed_machine_fails(trial: Trial) -> None:
 
 
 def law_a_failed_check_stops_the_start(trial: Trial) -> None:
-    """verify_commands keep a node from running on a machine that is not fit for it."""
+    """A node's command must not start if one of its verify_commands has failed."""
     node = trial.node(trial.boot(f"echo started; {STAY}", verify_commands=("exit 4",)))
     trial.ended(node, "a verify command has failed, but no end is reported")
     require(not node.joins() and not node.printed("started"), "the node was started all the same")
@@ -145,13 +145,13 @@ def law_arguments_arrive_unchanged(trial: Trial) -> None:
 
 
 def law_an_end_is_reported(trial: Trial) -> None:
-    """A node that has ended, also with code 0, must be replaced at once."""
+    """A command's exit must be reported, even with code 0, so that its node can be replaced."""
     node = trial.node(trial.boot("exit 0"))
     trial.until(node.ends, "neither BootstrapFailed nor BootstrapClosed is reported")
 
 
 def law_an_end_is_reported_again(trial: Trial) -> None:
-    """find_bootstrap must report an end again, because the first report may have come too early."""
+    """find_bootstrap must report a command's exit again, in case the first report was missed."""
     node = trial.node(trial.boot("exit 3"))
     trial.ended(node)
     node.reports.clear()
@@ -175,7 +175,7 @@ def law_an_exit_code_is_that_of_the_command(trial: Trial) -> None:
 
 
 def law_an_end_after_the_hand_over_is_noticed(trial: Trial) -> None:
-    """A provider that reports SwactorJoined must also call lost, or a dead node looks ready."""
+    """A ready node's exit must be noticed, as through context.lost, or it still looks ready."""
     # The command must outlast the join, and only a try tells how long that takes.
     for seconds in (1, 4, 16, 64):
         boot = trial.boot(f"sleep {seconds}; exit 3")
@@ -191,7 +191,7 @@ def law_an_end_after_the_hand_over_is_noticed(trial: Trial) -> None:
 
 
 def law_the_hand_over_keeps_the_node(trial: Trial) -> None:
-    """accept_convergence may close the session, but the node must go on."""
+    """A node must keep running after accept_convergence, the call that completes its startup."""
     _, node = _with_child(trial)
     trial.hand_over(node)
     _require_running(trial, node, "accept_convergence")
@@ -205,7 +205,7 @@ def law_an_ended_session_can_be_handed_over(trial: Trial) -> None:
 
 
 def law_cancel_needs_no_session(trial: Trial) -> None:
-    """A cancel must succeed without a session, because the start may never have arrived."""
+    """cancel_bootstrap must succeed even if the node was never started."""
     trial.call("cancel_bootstrap", trial.identity("w-1", 2), 1)
     lease = trial.machine()
     trial.endpoint(lease)
@@ -227,7 +227,7 @@ def law_cancel_spares_other_sessions(trial: Trial) -> None:
 
 
 def law_cancel_ends_every_process(trial: Trial) -> None:
-    """A process that is left keeps its ports and files from the next node."""
+    """cancel_bootstrap must end all child processes, or they keep holding ports and files."""
     _, node = _with_child(trial)
     trial.cancel(node)
     require(not trial.child_runs(), "a child of the command runs after cancel_bootstrap")
@@ -249,7 +249,7 @@ def law_destroy_ends_every_process(trial: Trial) -> None:
 
 
 def law_a_secret_is_in_no_error(trial: Trial) -> None:
-    """Errors are logged and shown.  Do not quote the environment or the ticket in them."""
+    """Errors must not contain a node's secret variables or join token, as errors are logged."""
     env = _secret()
     lease = trial.machine(boot=replace(BOOT, start_swactor_command="exit 3", env=REFERENCE))
     endpoint = trial.endpoint(lease)
@@ -274,14 +274,14 @@ def law_a_secret_is_in_no_answer(trial: Trial) -> None:
 
 
 def law_a_secret_is_on_no_command_line(trial: Trial) -> None:
-    """Every user of a machine can read its command lines."""
+    """Secrets must not appear on command lines, which every user of a machine can read."""
     _, node = _with_child(trial)
     for name, secret in _secrets_of(node).items():
         require(not trial.subject.has_process(secret), f"{name} is on a command line")
 
 
 def law_a_description_is_text_without_secrets(trial: Trial) -> None:
-    """describe_node must answer strings without secrets for the status, even before a create."""
+    """describe_node must return only strings, without secrets, even before a machine exists."""
     need(trial.can.descriptions is not None, "has no describe_node")
     before = trial.call("describe_node", trial.identity())
     trial.joined(trial.start(trial.machine(boot=replace(BOOT, env=REFERENCE)), _secret()))
@@ -295,7 +295,7 @@ def law_a_description_is_text_without_secrets(trial: Trial) -> None:
 
 
 def law_a_listing_has_the_digest(trial: Trial) -> None:
-    """A listing must give the spec's digest, so the next reconciler can tell if a machine fits."""
+    """A listed machine must have its spec's digest, so a new reconciler can detect changes."""
     _need_takeover(trial)
     lease = trial.machine()
     digest, wanted = trial.listed(lease).digest, digest_of(trial.spec(lease.identity, lease.boot))
@@ -303,7 +303,7 @@ def law_a_listing_has_the_digest(trial: Trial) -> None:
 
 
 def law_an_expected_machine_may_be_gone(trial: Trial) -> None:
-    """A destroyed machine must not be listed just because it was announced with expect."""
+    """A destroyed machine must not be listed, even after expect() was called for it."""
     _need_takeover(trial)
     lease = trial.machine()
     trial.destroy(lease)
@@ -322,7 +322,7 @@ def law_a_running_node_is_taken_over(trial: Trial) -> None:
 
 
 def law_a_node_with_another_boot_is_lost(trial: Trial) -> None:
-    """A running node whose boot differs must be reported as lost, or it keeps old addresses."""
+    """On a takeover, a node that runs with outdated start settings must be reported as lost."""
     lease = _left_running(trial)
     node = trial.start(replace(lease, boot=replace(lease.boot, env={"LAW_PEER": "moved"})))
     trial.until(lambda: node.losses or node.joins(), "the node is not reported as lost")
@@ -330,7 +330,7 @@ def law_a_node_with_another_boot_is_lost(trial: Trial) -> None:
 
 
 def law_an_ended_command_is_not_run_again(trial: Trial) -> None:
-    """After a takeover the command's earlier end must be reported, or its work is repeated."""
+    """A new provider object must report that a command has exited, and not run it again."""
     _need_takeover(trial)
     trial.need_lasting_nodes()
     boot = trial.boot('printf "got %s\\n" "$LAW_TEXT"; exit 3')
@@ -356,7 +356,8 @@ def _need_takeover(trial: Trial) -> None:
 def _left_running(trial: Trial) -> Lease:
     """Start a node, and then switch to a new provider object while the node keeps running.
 
-    `LAW_TEXT` goes in `context.env`, which is not part of `boot`, so it can tell two starts apart.
+    The command prints the variable `LAW_TEXT`.  A caller can pass another value, without changing
+    the node's spec, to detect whether the command is started again.
     """
     _need_takeover(trial)
     trial.need_lasting_nodes()

@@ -14,7 +14,7 @@ from cluster_reconciler.messages import Fetched, Fetching, Lifecycle, NotFetched
 
 
 def law_outputs_are_fetched(trial: Trial) -> None:
-    """All outputs must arrive under their paths before Fetched, as the machine goes next."""
+    """All outputs must be downloaded when Fetched is returned, as the machine is then deleted."""
     names = "model.pt", "runs/a.json", "logs/deep/b", "runs/c.txt", "step-9"
     files = "; ".join(f"echo {name} > {name}" for name in names)
     command = f"mkdir -p runs logs/deep; {files}; ln -s step-9 latest; exit 3"
@@ -27,7 +27,7 @@ def law_outputs_are_fetched(trial: Trial) -> None:
 
 
 def law_a_missing_output_is_named(trial: Trial) -> None:
-    """A misspelt path would go unnoticed until the machine is gone.  The rest still arrives."""
+    """Output paths that match nothing must be reported as missing, and the others downloaded."""
     with home_folder(trial) as home:
         job = _job(trial, home, "echo new > model.pt", "absent", "model.pt", "*.none")
         missing = job.fetched().missing
@@ -75,7 +75,9 @@ class EndedJob(Struct, frozen=True):
     folder: Path
 
     def answer(self) -> Fetched | NotFetched:
-        """Fetch the job's outputs, and wait for the final answer."""
+        """Download the job's outputs, and return whether that has succeeded as `Fetched` or
+        `NotFetched`.
+        """
 
         def look() -> list[Fetched | NotFetched]:
             asked = self.lease.identity, self.lease.facts, self.paths, str(self.folder)
@@ -93,7 +95,7 @@ class EndedJob(Struct, frozen=True):
 
 @contextmanager
 def home_folder(trial: Trial) -> Iterator[Path]:
-    """Provide a temporary folder that stands for the folder of the user's shape file."""
+    """Yield a temporary folder that plays the role of the user's project folder in a check."""
     need(trial.can.outputs is not None, "is no FetchesOutputs")
     with TemporaryDirectory(prefix=trial.word, ignore_cleanup_errors=True) as folder:
         yield Path(folder).resolve()

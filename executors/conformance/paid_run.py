@@ -45,10 +45,10 @@ FIRST = (
     "a_secret_is_in_no_answer",
     "a_destroyed_machine_is_absent",
 )
-"""The laws that a paid run checks first: that machines end, work, and are found again.
+"""The conformance checks that run first on rented machines, in case the money runs out.  They show
+that machines can be destroyed, run jobs, and be found again.
 
-The other laws about machines follow, and then those about nodes, whose code is the same for all
-services.
+The other checks of machines follow.  Checks of nodes come last, because all clouds share that code.
 """
 
 SKIPPED = dict.fromkeys(
@@ -64,26 +64,34 @@ SKIPPED = dict.fromkeys(
     ),
     "the processes of a rented machine cannot be seen from here",
 )
-"""The laws that cannot work on rented machines, skipped in advance to save a paid boot."""
+"""The conformance checks that cannot work on rented machines, each with the reason.  They are
+skipped before any machine is rented for them.
+"""
 
 BROKEN_MAX = 3
-"""The number of broken laws in a row that stops a paid run, as they probably share a cause."""
+"""The number of failed conformance checks in a row after which testing on rented machines stops,
+because the failures probably share a cause.
+"""
 
 
 class Verdict(Struct, frozen=True):
-    """The result of checking one law."""
+    """The result of one conformance check of a provider."""
 
     law: str
     result: Literal["held", "broken", "skipped", "not run"]
     text: str = ""
-    """Why the law has not held, or else what was observed."""
+    """Why the conformance check has failed or was skipped, or what it observed if it passed."""
     seconds: float = 0.0
     spent: float = 0.0
-    """The estimated cost of this law and those before it, in US dollars."""
+    """The estimated US dollars spent on machines up to the end of this conformance check."""
 
 
 def laws_in_order(only: Sequence[str] = (), first: str | None = None) -> list[str]:
-    """Return the laws to run, the most informative first.  An unknown name raises ValueError."""
+    """Return the names of the conformance checks to run, the most informative first.
+
+    `only` selects checks, and `first` names the check to start from.  An unknown name raises
+    ValueError.
+    """
     require_known([*only, first] if first else only, PAID_LAWS)
     laws = [*dict.fromkeys((*FIRST, *LAWS))]
     start = laws.index(first) if first else 0
@@ -91,7 +99,9 @@ def laws_in_order(only: Sequence[str] = (), first: str | None = None) -> list[st
 
 
 class PaidRun:
-    """Checks laws on rented machines within a spending limit.  Only `stop` is thread-safe."""
+    """Runs conformance checks on rented machines, within a spending limit.  Only its method `stop`
+    is thread-safe.
+    """
 
     def __init__(self, subject: Subject, meter: Meter, per_hour: float) -> None:
         """Prepare a run whose machines together may cost at most `per_hour`."""
@@ -101,11 +111,13 @@ class PaidRun:
         self.cleanup_fault = ""
 
     def stop(self, reason: str) -> None:
-        """End the present law, and begin no other.  A signal handler may call this."""
+        """Abort the running conformance check and skip the rest.  Safe in a signal handler."""
         self.stopped = self.stopped or reason
 
     def verdicts(self, laws: Sequence[str]) -> Iterator[Verdict]:
-        """Check the laws, and yield each verdict once its machines are gone, until `stopped`."""
+        """Run the named conformance checks, and yield each result once that check's machines are
+        destroyed.  End early if the run is stopped.
+        """
         broken = 0
         for law in laws:
             if broken == BROKEN_MAX:
@@ -119,7 +131,9 @@ class PaidRun:
             yield replace(verdict, seconds=time.monotonic() - began, spent=self._meter.spent())
 
     def _verdict(self, law: str) -> Verdict | None:
-        """Check one law and clean up.  Return None if the run was stopped meanwhile."""
+        """Run one conformance check, destroy its machines, and return its result.  Return None if
+        the run was stopped meanwhile.
+        """
         if law in SKIPPED:
             return Verdict(law, "skipped", SKIPPED[law])
         try:

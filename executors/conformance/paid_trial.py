@@ -27,15 +27,21 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.money import dollars
 
 WIND_DOWN_S = 60.0
-"""The seconds, beyond `settle_time`, reserved to destroy the machines of an aborted law."""
+"""The seconds of rental cost kept in reserve to destroy the machines of an aborted conformance
+check.  The provider's `settle_time` is added to it.
+"""
 CLEANUP_S = 120.0
-"""The cleanup's time limit in seconds.  It is shorter than the laws', which must allow a boot."""
+"""The time limit, in seconds, of each step in destroying a conformance check's machines.  It is
+shorter than the check's own limit, which must allow for booting.
+"""
 LOOK_S = 0.1
 USED_UP = "the amount is nearly used up"
 
 
 class CollectedNotices:
-    """Collects a provider's current warnings and waits, which often explain a broken law."""
+    """Collects a provider's warnings and its reports of what nodes wait for, to help explain a
+    failed conformance check.
+    """
 
     def __init__(self) -> None:
         self._texts: dict[object, str | None] = {}
@@ -52,21 +58,23 @@ class CollectedNotices:
         self._texts[identity] = f"It was waiting for {wait.what}" if wait else None
 
     def lines(self) -> list[str]:
-        """Return the current warnings and waits as lines of text."""
+        """Return the provider's current warnings, and what its nodes wait for, as lines of text."""
         return [text for text in self._texts.copy().values() if text]
 
 
 class Stopped(Exception):
-    """No further law is to run.  The text says why."""
+    """Raised to abort all remaining conformance checks.  The message gives the reason."""
 
 
 def least_seconds(settle: float) -> float:
-    """Return how many seconds the remaining money must cover before another machine is rented."""
+    """Return the minimum rental time, in seconds, that the remaining budget must be able to pay for
+    before another machine is rented.
+    """
     return settle + WIND_DOWN_S + BILLED_MIN_S
 
 
 class PaidTrial(Trial):
-    """Checks one law on rented machines, and aborts it before the money runs out.
+    """Runs one conformance check on rented machines, and aborts it before the money runs out.
 
     The provider must implement `Rents`.
     """
@@ -74,14 +82,16 @@ class PaidTrial(Trial):
     def __init__(
         self, subject: Subject, meter: Meter, per_hour: float, why_stop: Callable[[], str | None]
     ) -> None:
-        """Prepare a trial whose machines together may cost at most `per_hour`.
+        """Prepare a conformance check whose machines together may cost at most `per_hour`.
 
-        The law is aborted as soon as `why_stop` returns a reason.
+        The check is aborted as soon as `why_stop` returns a reason.
         """
         self.meter, self._per_hour, self._why_stop = meter, per_hour, why_stop
         self._is_over, self.heard = False, CollectedNotices()
         self.halt: Stopped | SkipTest | None = None
-        """Why the law was aborted.  This is reported in place of the error that the law raises."""
+        """The reason why the conformance check was aborted, if it was.  It is reported instead of
+        any error that the check itself raises.
+        """
 
         def make() -> Provider:
             made = subject.make()
@@ -109,7 +119,9 @@ class PaidTrial(Trial):
             time.sleep(min(left, LOOK_S))
 
     def begin(self, method: str, *arguments: object) -> Call:
-        """Start a provider call without waiting, and meter it if it creates or destroys."""
+        """Start a call of the provider's `method` without waiting for it.  Calls that create or
+        destroy a machine also update the cost estimate.
+        """
         self._go_on()
         metered: dict[str, Callable[..., object]] = {
             "create_lease": partial(self._rent, self.provider),

@@ -17,23 +17,23 @@ from cluster_reconciler.executors.conformance.trial import STAY, Lease, Trial
 from cluster_reconciler.messages import BootSpec, Lifecycle, LifeSpec
 
 AMPLE = timedelta(seconds=30)
-"""A stop time that no command uses up, also on a slow machine."""
+"""A grace period long enough for every test command to stop, even on a slow machine."""
 WAIT = f"/bin/sh -c 'echo started; exec {STAY}' & wait"
 """A shell command that starts a long-running child, and waits for it.
 
 The child prints "started" itself, because a process that is just being forked may miss a signal.
 """
 LAST_LINE = "sleep 0.2; echo law TERM; sleep 0.2; exit"
-"""A TERM handler that prints one line between two pauses, and exits.
+"""The shell code of a SIGTERM handler that sleeps, prints one line, sleeps again and exits.
 
-The first pause exposes a KILL that follows TERM at once.  The second is for a provider that reads
-no output after the exit.
+The first sleep exposes a provider that sends SIGKILL at once.  The second gives the provider time
+to read the line before the exit.
 """
 SERVER = f"trap '{LAST_LINE}' TERM; {WAIT}"
 
 
 def law_the_main_process_gets_the_stop_signal_first(trial: Trial) -> None:
-    """A server such as nginx ends its workers by itself.  They get TERM only after its end."""
+    """Only the main process must get stop_signal.  Its children get TERM after it has exited."""
     trial.need_option("stop_signal")
     command = (
         "trap 'echo law main TERM; exit' TERM; "
@@ -45,7 +45,7 @@ def law_the_main_process_gets_the_stop_signal_first(trial: Trial) -> None:
 
 
 def law_a_node_that_ignores_its_stop_signal_is_killed(trial: Trial) -> None:
-    """boot.stop_time also limits the wait for the main process.  Otherwise a stop never ends."""
+    """A command that ignores its stop_signal must be killed after boot.stop_time."""
     trial.need_option("stop_signal")
     boot = trial.boot(f"trap '' HUP TERM; {trial.child_command()}", stop_signal="HUP")
     for method in _stop_methods(trial):
@@ -56,7 +56,7 @@ def law_a_node_that_ignores_its_stop_signal_is_killed(trial: Trial) -> None:
 
 
 def law_before_stop_runs_once_before_the_signal(trial: Trial) -> None:
-    """before_stop lets a command save its work, so it needs the node's directory and variables."""
+    """The before_stop hook must run once before the signal, in the node's folder and env."""
     trial.need_option("before_stop")
     boot = trial.boot(
         f"echo here > mark; trap 'cat saved; {LAST_LINE}' TERM; {WAIT}",
@@ -68,13 +68,13 @@ def law_before_stop_runs_once_before_the_signal(trial: Trial) -> None:
 
 
 def law_the_signal_follows_a_failed_before_stop(trial: Trial) -> None:
-    """A mistake in before_stop must not cost the command its chance to end in order."""
+    """A command must still get its stop signal if its before_stop hook has failed."""
     trial.need_option("before_stop")
     _require_lines(trial, trial.boot(SERVER, before_stop="exit 3", stop_time=AMPLE), ["law TERM"])
 
 
 def law_a_before_stop_that_hangs_leaves_time_for_the_signal(trial: Trial) -> None:
-    """Kill before_stop after time_before_stop(boot).  The rest of stop_time is for the command."""
+    """Kill a hanging before_stop hook after time_before_stop(boot), so the command can stop."""
     trial.need_option("before_stop")
     hangs = f"trap '' TERM; {STAY}; :"
     boot = trial.boot(SERVER, before_stop=hangs, stop_time=timedelta(seconds=3))
@@ -93,7 +93,7 @@ def law_before_stop_runs_only_for_its_running_command(trial: Trial) -> None:
 
 
 def law_a_life_that_before_stop_ends_is_no_success(trial: Trial) -> None:
-    """A job that is asked to save its work may exit with 0.  Its work is not done."""
+    """A job that its before_stop hook ends must not count as a success, even with exit code 0."""
     trial.need_option("before_stop")
     job = "echo $$ > pid; echo started; until [ -e pause ]; do sleep 0.1; done"
     asks = "touch pause; while kill -0 $(cat pid) 2>/dev/null; do sleep 0.1; done"
@@ -104,7 +104,7 @@ def law_a_life_that_before_stop_ends_is_no_success(trial: Trial) -> None:
 
 
 def _with(lease: Lease, command: str, before_stop: str = "") -> Lease:
-    """Return the lease with another command and `before_stop`, for the machine's next life."""
+    """Return a copy of `lease` that runs this command and `before_stop` hook at its next start."""
     return lease.running(command, before_stop=before_stop, stop_time=AMPLE)
 
 
@@ -154,7 +154,9 @@ def _require_lines(trial: Trial, boot: BootSpec, wanted: list[str]) -> None:
 
 
 def _passes_on_output(trial: Trial, method: str) -> bool:
-    """Return whether output printed during a stop arrives in each of three tries."""
+    """Return whether the provider reliably delivers what a command prints while it is being stopped
+    with `method`.  This is tested three times.
+    """
     boot = trial.boot(f"trap 'sleep 0.2; echo law TERM; exit' TERM; {WAIT}", stop_time=AMPLE)
     for _ in range(3):
         with _running(trial, boot, method) as (node, stop):

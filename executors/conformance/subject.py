@@ -15,7 +15,7 @@ Maker = Callable[[], Provider | Machines]
 
 
 class LawBroken(AssertionError):
-    """A provider has broken a law.  The text says how."""
+    """Raised when a provider fails a conformance check.  The message says how."""
 
 
 def require(holds: object, otherwise: str) -> None:
@@ -36,23 +36,30 @@ def runs_here(text: str) -> bool:
 
 
 class Subject(Struct, frozen=True):
-    """The provider to test.  Times are seconds."""
+    """The provider to run conformance checks on, and their settings.  Durations are in seconds."""
 
     make: Maker
-    """A factory for new provider objects.  All must use one service, with room for 3 machines."""
+    """A function that creates a new provider object.  All these objects must use the same backend,
+    which needs capacity for 3 machines.
+    """
     shape: DesiredNodeShape = DesiredNodeShape()
     time_limit: float = 60
-    """The seconds allowed for each provider call, and for each wait beyond `settle_time`."""
+    """The timeout, in seconds, for each provider call.  A check that waits for a condition allows
+    this time plus the provider's `settle_time`.
+    """
     quiet_time: float = 2
-    """How many seconds a law waits to confirm that something does not happen."""
+    """How many seconds a conformance check waits to confirm that something does not happen."""
     runs_commands: bool = True
-    """Whether the provider's nodes run shell commands.  If not, laws that need one are skipped."""
+    """Whether the provider's nodes run shell commands.  If not, checks that need one are skipped.
+    """
     skip: Mapping[str, str] = {}
-    """Names of laws that do not apply, each with the reason."""
+    """The names of the conformance checks to skip, each with the reason."""
     has_process: Callable[[str], bool] = runs_here
-    """Whether a process with this text in its command line runs on any of the machines."""
+    """A function that returns whether any of the provider's machines has a process with the given
+    text in its command line.
+    """
     swarm_host: str = "127.0.0.1"
-    """The address of this machine for nodes that join with their ticket."""
+    """The address of this machine to which test nodes connect to report that they have started."""
     now: Callable[[], float] = time.monotonic
     sleep: Callable[[float], None] = time.sleep
-    """The function that waits.  Replace it together with `now` for a simulated service."""
+    """The sleep function of the checks.  Replace it, and `now`, to test with a simulated clock."""

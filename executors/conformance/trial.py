@@ -62,19 +62,21 @@ _FOR_MACHINES = {
 
 
 class Lease(Struct, frozen=True):
-    """A machine of an attempt, and what is to run on it."""
+    """A machine that a conformance check has created, with the command to run on it."""
 
     identity: AttemptIdentity
     facts: LeaseFacts
     boot: BootSpec = BOOT
 
     def running(self, command: str, **fields: object) -> "Lease":
-        """Return a copy of the lease with another command, for the machine's next life."""
+        """Return a copy of this machine's description that runs `command` at its next start."""
         return replace(self, boot=replace(self.boot, start_swactor_command=command, **fields))
 
 
 class Trial:
-    """One check of one law.  Each step raises LawBroken if it fails."""
+    """The context of one conformance check: helpers that call the provider, and a record of what
+    must be cleaned up.  A helper that fails raises LawBroken.
+    """
 
     def __init__(self, subject: Subject) -> None:
         self.subject = subject
@@ -86,7 +88,7 @@ class Trial:
         self.destroyed: set[tuple[AttemptIdentity, str]] = set()
         self.nodes: list[Node] = []
         self.lives: dict[AttemptIdentity, tuple[Lease, int]] = {}
-        """The latest life that was started on each machine."""
+        """For each machine, its lease and the sequence number of the last command started on it."""
         self.made = subject.make()
         """The first `Provider` or `Machines` object, exactly as the fixture created it."""
         self.provider = _as_provider(self.made)
@@ -104,11 +106,11 @@ class Trial:
         return Capabilities.of(self.provider)
 
     def need_option(self, name: str) -> None:
-        """Skip the law unless the provider lists this in `boot_options`."""
+        """Skip the conformance check unless the provider lists `name` in its `boot_options`."""
         need(name in self.can.boot_options, f"has no {name} in boot_options")
 
     def need_lasting_nodes(self) -> None:
-        """Skip the law unless nodes outlive their provider."""
+        """Skip the conformance check unless nodes keep running after their provider is closed."""
         if self.can.takeover is None or not self.can.takeover.unattended:
             advice = "make it with an `unattended` of a minute"
             raise SkipTest(f"its nodes end with the provider; {advice}")
@@ -125,32 +127,36 @@ class Trial:
             Call(self.subject, "close", old.close).answer()
 
     def take_over(self, lease: Lease) -> None:
-        """Simulate a takeover: close the provider, and tell a new one to expect this machine."""
+        """Simulate a reconciler restart: close the provider, create a new one, and register this
+        existing machine with it.
+        """
         self.use_new_object(close_old=True)
         if self.can.takeover is not None:
             spec = self.spec(lease.identity, lease.boot)
             self.call("expect", lease.identity, spec, lease.facts.lease_id)
 
     def reworded(self, text: str) -> str:
-        """Translate `Provider` method names in a message if the subject is a `Machines`."""
+        """Adapt a failure message for the author of a `Machines` plug-in, by replacing `Provider`
+        method names with theirs.  For other providers, return it unchanged.
+        """
         if not hasattr(self.made, "create_lease"):
             for ours, theirs in _FOR_MACHINES.items():
                 text = re.sub(ours, theirs, text)
         return text
 
     def begin(self, method: str, *arguments: object) -> Call:
-        """Call the provider, without waiting."""
+        """Start a call of the provider's `method` on another thread, and return its handle."""
         provider = self.provider
         return Call(self.subject, method, lambda: getattr(provider, method)(*arguments))
 
     def call(self, method: str, *arguments: object) -> Any:  # noqa: ANN401  as the method answers
-        """Call the provider."""
+        """Call the provider's `method`, and return its result.  Raise LawBroken if it fails."""
         return self.begin(method, *arguments).answer()
 
     def until(self, look: Callable[[], T | None], otherwise: str, limit: float | None = None) -> T:
-        """Poll `look` and return its first true value, or raise LawBroken with `otherwise`.
+        """Call `look` until it returns a true value, and return that value.
 
-        The wait fails only after a poll that began after the time limit.
+        After `limit` seconds, try once more and then raise LawBroken with the message `otherwise`.
         """
         limit = self.settle + self.subject.time_limit if limit is None else limit
         began = self.subject.now()
@@ -165,7 +171,9 @@ class Trial:
             self.subject.sleep(max(0.02, min(waited / 2, 5, limit - waited)))
 
     def identity(self, node: str = "w-0", attempt: int = 1, run: int = 0) -> AttemptIdentity:
-        """Return an attempt identity for this trial.  `run` is an offset from its first run id."""
+        """Return the identity of a test node, made unique to this check.  `run` is added to the
+        check's run id, to simulate another run.
+        """
         name = LogicalNodeId(self.word + node)
         identity = AttemptIdentity(RunId(self.run + run), name, NodeAttemptId(attempt))
         self.identities.add(identity)
@@ -209,12 +217,12 @@ class Trial:
         return cast("LeaseFacts", created.lease)
 
     def entries(self, identity: AttemptIdentity) -> list[ListedLease]:
-        """Return the entries for this attempt in the provider's current listing."""
+        """List the provider's machines, and return those that belong to `identity`."""
         listing = self.call("list_leases", identity.run_id)
         return [entry for entry in listing if entry.identity == identity]
 
     def listed(self, lease: Lease) -> ListedLease:
-        """Wait until the attempt is listed."""
+        """Wait until the provider lists this machine, and return its entry."""
         missed = f"list_leases does not show the machine {lease.facts.lease_id} as {lease.identity}"
         return self.until(lambda: self.entries(lease.identity), missed + self._hint)[0]
 
@@ -228,7 +236,7 @@ class Trial:
         return self.until(look, f"lookup_endpoint gives no endpoint of {lease.facts.lease_id}")
 
     def destroy(self, lease: Lease) -> None:
-        """Ask until the provider says that the machine is gone."""
+        """Request the machine's destruction until the provider confirms that it is gone."""
         self.until(
             lambda: self.call("destroy_lease", lease.identity, lease.facts.handle),
             f"destroy_lease keeps answering False for {lease.facts.lease_id}",
@@ -236,12 +244,14 @@ class Trial:
         self.destroyed.add((lease.identity, lease.facts.lease_id))
 
     def unlisted(self, lease: Lease, limit: float | None = None) -> None:
-        """Wait until a destroyed machine has left the listing."""
+        """Wait until the provider no longer lists a destroyed machine."""
         stays = f"destroy_lease answered True, but {lease.facts.lease_id} is still listed"
         self.until(lambda: not self.entries(lease.identity), stays, limit)
 
     def boot(self, command: str, **fields: object) -> BootSpec:
-        """Return a `BootSpec` for the command, or skip the law if the provider runs no commands."""
+        """Return the start settings for running `command`.  Skip the conformance check if the
+        provider cannot run commands.
+        """
         if not self.subject.runs_commands:
             raise SkipTest("the provider runs no commands")
         return replace(BOOT, start_swactor_command=command, **fields)
@@ -253,7 +263,9 @@ class Trial:
         endpoint: Endpoint | None = None,
         life: LifeSpec | None = None,
     ) -> Node:
-        """Start a session.  `env` has the values of the secrets."""
+        """Start the command on the machine `lease`, and return a recorder of its reports and
+        output.  `env` adds variables, such as resolved secrets.
+        """
         identity, endpoint = lease.identity, endpoint or self.endpoint(lease)
         session = BootstrapSessionId(7 + len(self.nodes))
         node = Node(identity, session, {**lease.boot.env, **(env or {})}, self.subject.swarm_host)
@@ -267,11 +279,13 @@ class Trial:
         return node
 
     def node(self, boot: BootSpec = BOOT) -> Node:
-        """Make a machine and start a session on it."""
+        """Create a machine, start the command of `boot` on it, and return the recorder of its
+        reports and output.
+        """
         return self.start(self.machine(boot=boot))
 
     def joined(self, node: Node) -> None:
-        """Wait until the node has joined."""
+        """Wait until the node has joined the cluster.  Raise LawBroken if it ends before that."""
         self.until(
             lambda: node.joins() or node.ends(),
             "the node has not joined, neither with its ticket nor by a report of SwactorJoined",
@@ -279,12 +293,14 @@ class Trial:
         require(node.joins(), f"the session has ended before the node joined: {node}")
 
     def hand_over(self, node: Node) -> None:
-        """Wait until the node has joined, and tell the provider."""
+        """Wait until the node has joined the cluster, and then notify the provider of that."""
         self.joined(node)
         self.call("accept_convergence", node.identity, node.session, node.joins()[0].swactor_id)
 
     def ended(self, node: Node, otherwise: str = "the end of the session is not reported") -> None:
-        """Look for the session until its end is reported."""
+        """Poll the provider until it reports that the node has ended.  On a timeout, fail the check
+        with the message `otherwise`.
+        """
 
         def look() -> bool:
             self.call("find_bootstrap", node.identity)
@@ -293,7 +309,9 @@ class Trial:
         self.until(look, otherwise)
 
     def exited(self, boot: BootSpec, env: dict[str, str] | None = None) -> tuple[Lease, Node]:
-        """Run a command to its end.  Skips the law unless an exit code is reported."""
+        """Run a command on a new machine until it exits.  Skip the conformance check if the
+        provider reports no exit code.
+        """
         with suppress(LawBroken):  # Other laws name that fault, and may be skipped on purpose.
             lease = self.machine(boot=boot)
             self.ended(node := self.start(lease, env))
@@ -302,15 +320,17 @@ class Trial:
         raise SkipTest("the provider reports no exit_code, which is optional")
 
     def cancel(self, node: Node) -> None:
-        """Cancel the session."""
+        """Ask the provider to cancel the node's startup, which ends its processes."""
         self.call("cancel_bootstrap", node.identity, node.session)
 
     def stop(self, lease: Lease, life: int) -> LifeEnd | None:
-        """Stop the machine's lives up to this one."""
+        """Stop the command with the sequence number `life`, and any earlier one, on this machine.
+        Return how the last command has ended, if known.
+        """
         return cast("LifeEnd | None", self.call("stop_command", lease.identity, lease.facts, life))
 
     def line_of(self, node: Node, start: str) -> str:
-        """Wait for a line with this start, and return its rest."""
+        """Wait until the node prints a line that begins with `start`, and return the rest of it."""
         missed = f"output has not got the line {start!r} that the command prints"
         return self.until(lambda: node.printed(start), missed)[0].removeprefix(start)
 
@@ -320,22 +340,26 @@ class Trial:
         return f"/bin/sh -c 'echo started && {STAY} && :' {self.word}'-child' & wait"
 
     def child_runs(self) -> bool:
-        """Return whether the child of `child_command` runs."""
+        """Return whether the child process started by `child_command()` is still running."""
         return self.subject.has_process(f"{self.word}-child")
 
     def need_visible_child(self) -> None:
-        """Skip the law unless the running child of `child_command` is visible from here."""
+        """Skip the conformance check unless it can see the child process that `child_command()` has
+        started on the node's machine.
+        """
         if not self.child_runs():
             advice = "give Subject a has_process"
             raise SkipTest(f"the node's processes cannot be seen from here; {advice}")
 
     def machine_for_lives(self, command: str, lifecycle: Lifecycle | None = None) -> Lease:
-        """Make a machine for a group with a lifecycle."""
+        """Create a machine on which commands can be started repeatedly.  Skip the conformance check
+        if the provider does not support that.
+        """
         need(self.can.lives is not None, "is no RunsLives")
         return self.machine(boot=self.boot(command, lifecycle=lifecycle or Lifecycle()))
 
     def end_of(self, node: Node) -> LifeEnd:
-        """Wait for the end of the session's life."""
+        """Wait until the provider reports that the node's command has ended, and return how."""
         self.until(node.ends, "the end of the life is not reported")
         try:
             [ended, *_] = [
@@ -347,13 +371,17 @@ class Trial:
         return ended.end
 
     def run_life(self, lease: Lease, number: int, env: dict[str, str] | None = None) -> LifeEnd:
-        """Start a life, wait for its end, and stop it, as the reconciler does."""
+        """Run the machine's command under the sequence number `number`, and return how it has
+        ended.  Afterwards send a stop request, as the reconciler does.
+        """
         end = self.end_of(self.start(lease, env, life=LifeSpec(number)))
         self.stop(lease, number)
         return end
 
     def require_stopped(self, lease: Lease) -> None:
-        """Start life 1 and stop it.  It must count as stopped, however its command exits."""
+        """Start the machine's command and stop it.  Fail the check unless the provider reports it
+        as stopped, without an exit code.
+        """
         self.line_of(self.start(lease, life=LifeSpec(1)), "started")
         end = self.stop(lease, 1) or self.end_of(self.start(lease, life=LifeSpec(1)))
         require(
@@ -363,7 +391,9 @@ class Trial:
 
 
 def need(is_there: bool, otherwise: str) -> None:
-    """Skip the law unless the provider has the optional feature that it needs."""
+    """Skip the conformance check unless `is_there`.  `otherwise` says which optional feature the
+    provider lacks.
+    """
     if not is_there:
         raise SkipTest(f"the provider {otherwise}, which is optional")
 

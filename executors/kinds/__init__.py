@@ -22,7 +22,9 @@ BUILT_IN = {
 }
 
 ONCE_FREE = BUILT_IN.keys() - {"process", "ssh", "docker"}
-"""The built-in kinds whose names a plug-in could have in an earlier release."""
+"""The names of the built-in provider kinds that earlier releases did not have.  In a run stored by
+such a release, these names refer to plug-ins.
+"""
 PLUG_IN = "plug-in:"
 """The prefix that selects an installed plug-in over the built-in kind of the same name.
 
@@ -30,7 +32,7 @@ It appears only in stored runs, never in shape files.
 """
 
 DEFAULT = ProviderKind("process")
-"""The provider of a group that names none."""
+"""The provider that a group uses if it does not specify one."""
 EXAMPLE = "ssh"
 """The kind of provider that error messages give as an example."""
 
@@ -54,11 +56,15 @@ if TYPE_CHECKING:
         vast.GroupKeys,
         ec2.GroupKeys,
     ):
-        """The kinds' own group keys, for type checkers to accept in `Group(...)`."""
+        """All provider-specific group settings, declared so that type checkers accept them as
+        arguments of `Group(...)`.
+        """
 
 
 def kind_of(name: str) -> Kind:
-    """Return the built-in kind of this name, or else the one that stands for all plug-ins."""
+    """Return the description of the built-in provider kind with this name.  For any other name,
+    return the generic description of plug-ins.
+    """
     kind: Kind = import_module(BUILT_IN.get(name, f"{__name__}.plug_in")).KIND
     return kind
 
@@ -69,7 +75,9 @@ def built_in() -> dict[str, Kind]:
 
 
 def all_group_keys() -> dict[str, Key]:
-    """Return the group keys of all built-in kinds.  For a shared name, the first kind's wins."""
+    """Return the group settings of all built-in provider kinds, by name.  If several kinds declare
+    a name, the first kind's declaration is used.
+    """
     kinds = reversed(built_in().values())
     return {name: key for kind in kinds for name, key in kind.group_keys.items()}
 
@@ -83,7 +91,9 @@ def remote_group_keys() -> dict[str, Key]:
 
 
 def for_kind(key: str) -> str | None:
-    """Say which built-in kinds have this key, if any."""
+    """Return a hint that names the built-in provider kinds that accept the setting `key`, or None
+    if none does.
+    """
     names = [name for name, kind in built_in().items() if key in kind.provider_keys()]
     owners = " or ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
     return f"this key is for kind {owners}" if owners else None

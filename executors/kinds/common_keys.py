@@ -22,14 +22,14 @@ from cluster_reconciler.executors.text import quoted
 
 
 def check_folder(findings: Findings, key_path: Path, path: str) -> None:
-    """Report a fault unless the path is an existing local folder."""
+    """Report a configuration error unless `path` is an existing local folder."""
     if not os.path.isdir(full_path(findings.file, path)):
         hint = f"a relative path begins at {findings.folder_name}"
         findings.fault(key_path, "a folder that exists", quoted(path), hint=hint)
 
 
 class CopyKeys(TypedDict, total=False):
-    """The keys that every kind adds to a group."""
+    """Declares the group setting `copy`, which every kind of provider accepts."""
 
     copy: Annotated[
         PathText | None,
@@ -54,9 +54,9 @@ def _path_on_hosts(file: str, path: str) -> str:
 
 
 class WorkdirKeys(TypedDict, total=False):
-    """The `workdir` key of the kinds whose remote hosts may have the user's folder.
+    """Declares the group setting `workdir` for providers with remote hosts.
 
-    The kind `process` declares its own, because its released form in the spec differs.
+    The local `process` provider declares its own, because it stores the value in another format.
     """
 
     workdir: Annotated[
@@ -99,7 +99,9 @@ def _expected_gpu(value: str | int) -> str | None:
 
 
 def expected_gpus(value: str | int) -> str | None:
-    """Describe what `gpu` must be if this value is invalid, or return None.  Lists are allowed."""
+    """Validate a value of the `gpu` setting, which may list alternatives.  Return None if it is
+    valid, or else a description of what is expected.
+    """
     if value == "" or parse_gpus(as_text(value)):  # "" undoes the provider's default.
         return None
     if as_text(value).lower() in {"0", "none", "false", "no"}:
@@ -112,7 +114,7 @@ def expected_gpus(value: str | int) -> str | None:
 
 
 class CommonKeys(CopyKeys, total=False):
-    """The keys that every built-in kind adds to a group."""
+    """Declares the group settings that every built-in provider accepts."""
 
     gpu: Annotated[
         str | int | Alternatives | None,
@@ -127,7 +129,7 @@ class CommonKeys(CopyKeys, total=False):
 
 
 class DeviceKeys(CommonKeys, total=False):
-    """The group keys of the kinds that assign a host's individual GPUs to nodes."""
+    """Declares the group settings of providers that assign a host's individual GPUs to nodes."""
 
     ignore_gpu_use: Annotated[
         bool | None,

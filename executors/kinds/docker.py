@@ -59,7 +59,7 @@ _option = partial(Key, to=OPTION, check=_check)
 
 
 class GroupKeys(common_keys.DeviceKeys, total=False):
-    """The keys that this kind adds to a group."""
+    """Declares the settings that a group can have when it runs on Docker."""
 
     image: Annotated[
         str | None, Key('The image, such as "python:3.12".', to="shape.image", check=_check)

@@ -44,7 +44,7 @@ _option = partial(Key, to=OPTION, check=_check)
 
 
 class GroupKeys(login.CloudKeys, total=False):
-    """The keys that this kind adds to a group."""
+    """Declares the settings that a group can have when it runs on EC2."""
 
     instance_type: Annotated[
         Texts | str | None,

@@ -11,7 +11,7 @@ from cluster_reconciler.executors.redaction.secret_words import without_secrets
 
 
 class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
-    """One `[providers.NAME]` table.
+    """The configuration of one provider, from a `[providers.NAME]` table of the shape file.
 
     It is not a Struct, as its stored fields depend on its kind.
     """
@@ -26,7 +26,9 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         self.kind = kind
         self.settings: Values = {k: v for k, v in (settings or {}).items() if v not in (None, "")}
         self.arguments: Values = arguments or {}
-        """The keys that are passed to a plug-in's constructor, with secrets still as references."""
+        """The keyword arguments for a plug-in provider's constructor.  Secrets in them are still
+        unresolved references, such as "env:NAME".
+        """
         self.pinned: Values = pinned or {}
         """Settings that the run took from the environment at its start, such as a kube context."""
 
@@ -40,16 +42,21 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         return f"ProviderEntry({self.kind!r}, keys={[*self.settings, *self.arguments]})"
 
     def without_defaults(self) -> Self:
-        """Return the entry without its defaults for groups, which a later edit may remove."""
+        """Return a copy with only the provider's own settings, without the default values that it
+        passes on to its groups.
+        """
         settings = {name: self.settings.get(name) for name in kind_of(self.kind).settings}
         return type(self)(self.kind, settings, self.arguments, self.pinned)
 
     def in_effect(self) -> Values:
-        """Return the settings that the provider gets: the written ones over the pinned ones."""
+        """Return the provider's effective settings: those in the file, plus the defaults that were
+        taken from the environment when the run started.
+        """
         return {**self.pinned, **self.settings}
 
     def pinning(self, earlier: "ProviderEntry | None" = None) -> Self:
-        """Return the entry with fixed values for the settings that default to the environment.
+        """Return a copy that records the defaults taken from the environment, such as the kube
+        context, so that they stay fixed for the run.
 
         Each value comes from `earlier` if that has one, and is looked up now otherwise.
         """
@@ -65,13 +72,16 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         return kind_of(self.kind).local_address(self.settings)
 
     def place(self, name: str) -> str:
-        """Return the provider's location.  Providers with the same one see the same machines."""
+        """Return a string that identifies where the provider keeps its machines.  Providers with
+        equal strings see the same machines.
+        """
         return kind_of(self.kind).place(name, self.settings)
 
     def whereabouts(self) -> dict[str, object]:
         """Return the settings that must stay the same for the provider to find its machines.
 
-        Any argument of a plug-in may be a region or an account, but a secret must be renewable.
+        All arguments of a plug-in are included, since any could select a region or account.
+        Secrets are left out, so that they can be rotated.
         """
         keys = kind_of(self.kind).settings
         settings = {name: self.in_effect().get(name) for name in keys if keys[name].locates}
@@ -120,7 +130,8 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
 
 
 def _stored_kind(table: Values) -> str:
-    """Return a stored provider's kind, with the `PLUG_IN` prefix if it then meant a plug-in.
+    """Return the kind of a provider in a stored run.  Add the `PLUG_IN` prefix if the name is built
+    in now, but referred to a plug-in when the run was stored.
 
     A stored table has all settings of its kind, even unset ones, so its keys show which was meant.
     """

@@ -37,8 +37,9 @@ def make_provider(
     owner: str = "",
     names_table: bool = True,
 ) -> Provider:
-    """Create the provider for an entry of a shape file, or raise a ProviderError without
-    secrets."""
+    """Create the provider that `entry` configures.  On failure, raise a ProviderError in whose
+    message secrets are masked.
+    """
     kind = kind_of(entry.kind)
     secrets: list[str] = []
     try:
@@ -81,7 +82,9 @@ def _resolved(value: Any, key: str, file: str, secrets: list[str]) -> Any:  # no
 
 
 def load_plug_in(path: str, request: Request) -> Provider:
-    """Import and create the plug-in at `module:name`, or raise a ProviderError without secrets."""
+    """Import the plug-in at `path` (`module:name`), and create its provider.  On failure, raise a
+    ProviderError in whose message secrets are masked.
+    """
     kind, login, secrets = request.kind, request.settings, request.secrets
     arguments = dict(request.arguments)
     make = _imported(path, request.file, secrets)
@@ -130,7 +133,9 @@ def _imported(path: str, file: str, secrets: list[str]) -> Callable[..., object]
 
 @contextmanager
 def _explained(prefix: str, secrets: list[str]) -> Iterator[None]:
-    """Turn what the plug-in raises into one message, with the last line of its own file."""
+    """Convert any exception from plug-in code into a ProviderError that begins with `prefix`, masks
+    `secrets`, and names the plug-in's file and line.
+    """
     try:
         yield
     except (Exception, SystemExit) as error:  # noqa: BLE001  # foreign code

@@ -28,39 +28,46 @@ Texts = tuple[str, ...] | Sequence[PathText]
 NumbersToo = Sequence[PathText | int]
 """A list that may mix strings and numbers, as for ports.  The numbers are loaded as strings."""
 Alternatives = Sequence[Annotated[str, "unlike the lists of other keys"]]
-"""A list of alternatives that may stand for a string.  It is loaded joined by commas."""
+"""The type of a setting that accepts a list of alternatives instead of one string.  The list is
+joined with commas when it is loaded.
+"""
 
 OPTION = "shape.options.{name}"
-"""The `Key.to` that stores a key's value under the same name in `shape.options`."""
+"""The value for `Key.to` that stores a group setting in the spec's `shape.options` dict, under the
+setting's own name.
+"""
 
 FROM_ONE = (1, 1_000_000)
-"""The bounds of a count that cannot be 0."""
+"""The minimum and maximum of a setting that is a positive count."""
 
 
 class Findings(Protocol):
-    """Collects the faults and warnings of one file."""
+    """Collects the errors and warnings found while a shape file is validated."""
 
     file: str
     folder_name: str
-    """What messages call the folder at which relative paths begin."""
+    """The phrase that error messages use for the folder against which relative paths are resolved.
+    """
 
     def fault(self, path: Path, expected: str, found: str, *, hint: str | None = None) -> None:
-        """Add a fault."""
+        """Record an error: the setting at `path` should be `expected`, but is `found`."""
 
     def conflict(self, path: Path, cause: str, remedy: str) -> None:
-        """Add a fault for a key that does not go together with others."""
+        """Record an error for the setting at `path`, which conflicts with other settings."""
 
     def caution(self, path: Path, text: str) -> None:
-        """Add a warning."""
+        """Record a warning about the setting at `path`."""
 
     def notice(self, path: Path, text: str) -> None:
-        """Add a warning that does not fail `--strict`."""
+        """Record a warning about the setting at `path` that is no error even with `--strict`."""
 
     def has_fault(self, path: Path) -> bool:
-        """Return whether there is a fault at this path or below it."""
+        """Return whether an error was recorded for the setting at `path` or any part of it."""
 
     def was_tried(self, key: str, *tables: Path) -> bool:
-        """Return whether the key is missing from these tables only because of another fault."""
+        """Return whether an error that is already recorded explains why `key` is missing from these
+        tables, so that its absence need not be reported too.
+        """
 
 
 class Key(Struct, frozen=True):
@@ -84,28 +91,35 @@ class Key(Struct, frozen=True):
     to: str = ""
     """The field of the group's spec that this key sets, such as "shape.options.gpus"."""
     replaces: bool = True
-    """Whether a change replaces or restarts the group's nodes.  `change_between` must agree."""
+    """Whether changing this setting restarts the group's nodes.  This must match what the function
+    `change_between` decides.
+    """
     default: str = ""
-    """The default as text.  It is left out of `shape.options`, so writing it replaces no node."""
+    """The setting's default value, as text.  A value equal to it is not stored in the spec, so that
+    writing out the default restarts no node.
+    """
     reads: Callable[[str, str], str] | None = None
-    """A function (shape file, value) that returns the content of the file that the key names.
+    """For a setting that names a file, a function that returns that file's content, given the shape
+    file's path and the setting's value.
 
     The spec holds that content, so that an edit of the file is a change of the group.
     """
     completes: Callable[[str, str], str] | None = None
-    """A function (shape file, value) that converts the written value to its form in the spec."""
+    """A function that converts the setting's value to the form that is stored in the group's spec,
+    given the shape file's path and the value as written.
+    """
 
     # Only for settings of a provider:
     required: tuple[str, str] | None = None
     """For a required setting: a description and an example, for the error when it is missing."""
     or_else: str = ""
-    """Another key that will do in place of a required one."""
+    """The name of another setting that may be given instead of this required setting."""
     is_live: bool = False
-    """Whether a running provider can take a new value; see `fleet.ChangesSettings`."""
+    """Whether this setting can be changed while the provider runs; see `fleet.ChangesSettings`."""
     is_watched: bool = False
     """Whether the value names a file that is read with the shape file, so `--watch` follows it."""
     unique: bool = False
-    """Whether two providers are forbidden to have the same value."""
+    """Whether each provider in a file must have a different value for this setting."""
     secret: bool = False
     """Whether the value is a secret, to be given as "env:NAME" or "file:PATH".
 
@@ -127,7 +141,9 @@ class Key(Struct, frozen=True):
 
     @property
     def destination(self) -> tuple[str, ...]:
-        """Return the path of a group's key in the group's spec."""
+        """Return the path of the spec field that stores this group setting, such as ("shape",
+        "image").
+        """
         return tuple((self.to or self.name).split("."))
 
 
@@ -135,7 +151,7 @@ Keys = Mapping[str, Key]
 
 
 def declared(table: type, **described: Key) -> dict[str, Key]:
-    """Return the keys that a class declares in its annotations.
+    """Return the settings that the class `table` declares as `Annotated[type, Key(...)]`, by name.
 
     `described` supplies the `Key` for annotations that have only a type.
     """
@@ -150,7 +166,9 @@ def declared(table: type, **described: Key) -> dict[str, Key]:
 
 
 def above_zero(value: timedelta) -> str | None:
-    """Describe what was expected if the duration is zero, or else return None."""
+    """Validate that a duration is not zero.  Return None if it is valid, or else a description of
+    what is expected.
+    """
     return None if value else "a duration greater than 0"
 
 
@@ -173,7 +191,8 @@ def texts_in(findings: Findings, key_path: Path, value: object) -> Iterable[tupl
 def check_text(
     expected: Callable[[str], str | None], findings: Findings, key_path: Path, value: object
 ) -> None:
-    """Report a fault if `expected` rejects the value's text.
+    """Convert a setting's value to text, and record an error if the validator `expected` rejects
+    it.
 
     With `expected` bound, this is a `Key.check`.  Unlike `Key.expected`, it also applies to values
     written under `shape.options`.

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.provider import Provider
 
 Values = Mapping[str, Any]
-"""The keys of a table that are set, with their checked values."""
+"""The validated settings of one table in a shape file, by name.  Unset ones are absent."""
 
 
 class GroupTable(RunNodeGroupSpec, frozen=True):
@@ -26,15 +26,18 @@ class GroupTable(RunNodeGroupSpec, frozen=True):
 
     short: dict[str, Any] = {}
     kind_restarts_on: RestartOn = "new-machine"
-    """The default `restart_on` of the group's kind of provider."""
+    """Whether the group's provider restarts nodes on the same machine or a new one by default."""
     ignored: dict[str, str] = {}
-    """The options that the group's kind ignores because they are not enabled (`Kind.opt_in`).
+    """The entries of the group's `shape.options` that its provider ignores, because the option
+    `enable` does not list them.
 
-    They are left out of `shape.options`, so that they are not checked.
+    They are moved here so that they are not validated.
     """
 
     def of_lifecycle(self, key: str) -> Any:  # noqa: ANN401
-        """Return the value of a field of `Lifecycle`, in whichever form it is written."""
+        """Return the group's value for a `Lifecycle` setting such as `restart`, whether it is
+        written directly in the group or under `boot.lifecycle`.
+        """
         return self.short.get(key, getattr(self.boot.lifecycle or Lifecycle(), key))
 
     @property
@@ -46,12 +49,14 @@ class GroupTable(RunNodeGroupSpec, frozen=True):
         return (*outputs, *checkpoints, summary) if summary else (*outputs, *checkpoints)
 
     def option(self, key: str, settings: Values) -> Any:  # noqa: ANN401
-        """Return a key's value from the group, `shape.options` or the provider, or else None."""
+        """Return the value of the setting `key` from the first of these that has it: the group
+        itself, its `shape.options`, and the provider's `settings`.  Otherwise return None.
+        """
         return self.short.get(key, self.shape.options.get(key, settings.get(key)))
 
 
 class Usage(Struct, frozen=True):
-    """A provider in a file, and the groups that use it."""
+    """One provider's configuration and the groups that use it, collected for validation."""
 
     kind: str
     key_path: Path
@@ -66,7 +71,8 @@ class Usage(Struct, frozen=True):
     def most_at_once(self, counts: Callable[[GroupTable], bool] = lambda _: True) -> int:
         """Return the peak number of nodes that run together, in the groups that `counts` selects.
 
-        Each stage has its own jobs, and all services that have started so far.
+        Jobs at the same depth of the `after` dependencies are assumed to run together, along with
+        all services that have started by then.
         """
         jobs, services = Counter[int](), Counter[int]()
         for path, group in self.groups.items():
@@ -86,17 +92,19 @@ class Request(Struct, frozen=True):
     kind: str
     settings: Values
     arguments: Values
-    """The keys that the kind does not declare; only plug-ins have any."""
+    """The extra settings in a plug-in provider's table, which are passed to its constructor."""
     secrets: list[str]
-    """Texts that no message may show."""
+    """The resolved secret values, which must be masked in all messages."""
     file: str
     run_name: str
     unattended: timedelta
     owner: str = ""
-    """The file's `owner`."""
+    """The shape file's `owner` setting, which tells this user's machines from those of others."""
     finishes_jobs: bool = False
     unread: Mapping[str, str] = {}
-    """The error for each unreadable secret that is needed only for renting (`Key.only_rents`)."""
+    """The error message for each secret setting that could not be read, by name.  These secrets are
+    needed only to rent machines, so the provider can still destroy them.
+    """
 
     def common(self) -> dict[str, Any]:
         """Return the arguments that all providers of this package take."""
@@ -111,11 +119,15 @@ class Kind(ABC):
     """
 
     settings: Keys = {}
-    """The keys of `[providers.NAME]`."""
+    """The settings that this kind of provider accepts in its `[providers.NAME]` table."""
     group_keys: Keys = {}
-    """The keys that this kind adds to groups.  In the provider's table they are defaults."""
+    """The extra settings that groups can have on this kind of provider.  If written in the
+    provider's table, they are defaults for its groups.
+    """
     also_reads: tuple[str, ...] = ()
-    """The fields of a group's spec that this kind reads without a key, such as "shape.disk_gb"."""
+    """The fields of a group's spec that this kind of provider uses, although none of its
+    `group_keys` sets them.  An example is "shape.gpu_name".
+    """
     opt_in: tuple[str, ...] = ()
     """The keys that are ignored under `shape.options` unless the option `enable` lists them."""
     extras: Mapping[str, str] = {}
@@ -126,19 +138,27 @@ class Kind(ABC):
     A run stores their values, so they must not be secret.
     """
     machines_stay = False
-    """Whether this kind's machines outlive the reconciler even when `unattended` is 0."""
+    """Whether this kind of provider's machines still exist after the reconciler has died, even if
+    `unattended` is 0.
+    """
     restart_on: RestartOn = "new-machine"
-    """Where a node restarts by default, if its group has no other reason to keep its machine."""
+    """Whether this kind of provider restarts nodes on the same machine or a new one, unless a
+    group's settings decide that.
+    """
     rents = False
     """Whether this kind's machines are known to cost money."""
     sets_any_variable = False
-    """Whether variables with names such as `a.b`, which shells drop, reach its commands."""
+    """Whether this kind of provider can pass environment variables whose names are not valid in a
+    shell, such as `a.b`.
+    """
     example_image = ""
     """An image to suggest in errors.  If it is set, every group of this kind needs an image."""
     unread: str | None = "this kind of provider does not read this; remove it"
-    """The warning for a field of a group's spec that this kind does not read."""
+    """The warning to show if a group sets a field that this kind of provider ignores."""
     unread_parts: Mapping[str, str] = {}
-    """Specific warnings that replace `unread` for some fields, by the path of the field."""
+    """Warnings for particular group fields that this kind of provider ignores, by field path.  They
+    replace the general warning in `unread`.
+    """
 
     @abstractmethod
     def make(self, request: Request) -> "Provider":
@@ -153,10 +173,10 @@ class Kind(ABC):
         return settings
 
     def compared(self, settings: Values) -> Values:
-        """Return the settings in the form in which a plan compares old and new.
+        """Return the provider's settings in the form that is used to show what an edit changes.
 
-        A list of hosts becomes a dict by name.  `pinned` values are left out, because a run has
-        looked them up, and they are not edits of the file.
+        A list of hosts becomes a dict by name.  Defaults taken from the environment (`pinned`) are
+        left out, because they are not edits.
         """
         return {name: value for name, value in settings.items() if name != "pinned"}
 
@@ -189,16 +209,22 @@ class Kind(ABC):
         return None
 
     def place(self, name: str, settings: Values) -> str:
-        """Return a provider's location.  Providers with the same one see the same machines."""
+        """Return a string that identifies where a provider keeps its machines.  Providers with
+        equal strings see the same machines.
+        """
         return name
 
     def known_providers(self) -> Iterable[str]:
-        """Return the providers that `gc` asks even if no file names them.  Raises ProviderError."""
+        """Return the names of the providers of this kind that `gc` searches for leftover machines,
+        even if no shape file names them.  This may raise ProviderError.
+        """
         return ()
 
 
 def require_key(findings: Findings, usage: Usage, path: Path, key: str, example: str) -> None:
-    """Report that a group lacks a required key, unless another fault is the cause."""
+    """Record an error that the group at `path` lacks the required setting `key`, unless an earlier
+    error already explains that.
+    """
     if not findings.was_tried(key, path, usage.key_path):
         hint = f'write one here or in its provider, such as {key} = "{example}"'
         findings.fault(path, f"an {key}", "none", hint=hint)

@@ -71,7 +71,7 @@ def _current(name: str) -> Callable[[Values], str | None]:
 
 
 class GroupKeys(login.SchedulerKeys, total=False):
-    """The keys that this kind adds to a group."""
+    """Declares the settings that a group can have when it runs on Kubernetes."""
 
     image: Annotated[
         str | None,

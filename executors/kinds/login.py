@@ -70,7 +70,9 @@ GROUP_KEYS = declared(common_keys.CopyKeys)
 
 
 class MachinesKind(Kind):
-    """The base of clouds and schedulers.  Their `make` passes their `Machines` to `provider_of`."""
+    """The base class for kinds of providers that are built on the `Machines` interface, such as
+    clouds and schedulers.  A subclass's `make` wraps its `Machines` with `provider_of`.
+    """
 
     settings = SETTINGS
     group_keys = GROUP_KEYS
@@ -107,7 +109,7 @@ def _expected_spot(text: str) -> str | None:
 
 
 class CloudKeys(common_keys.CommonKeys, total=False):
-    """The keys that every cloud adds to a group."""
+    """Declares the group settings that every cloud provider accepts."""
 
     max_price: Annotated[
         float | None,
@@ -160,7 +162,7 @@ class ChoiceKeys(TypedDict, total=False):
 
 
 class CloudKind(MachinesKind):
-    """The base of the built-in clouds."""
+    """The base class for the built-in kinds of providers that rent machines from a cloud."""
 
     group_keys = declared(CloudKeys)
     group_keys["gpu"] = replace(
@@ -173,7 +175,9 @@ class CloudKind(MachinesKind):
     rents = True
 
     def check(self, findings: Findings, usage: Usage) -> None:
-        """Warn if a command uses a local file without `copy`, before a machine is paid for."""
+        """Warn if a group's command names a local file, but the group has no `copy` setting to send
+        it to the rented machine.
+        """
         super().check(findings, usage)
         for path, group in usage.groups.items():
             if group.short.get("copy") or "copy" in {*group.shape.options, *usage.settings}:
@@ -195,7 +199,7 @@ def _check_resource(findings: Findings, key_path: Path, value: object) -> None:
 
 
 class SchedulerKeys(common_keys.CommonKeys, total=False):
-    """The keys that every scheduler adds to a group."""
+    """Declares the group settings that every scheduler, such as Slurm or Kubernetes, accepts."""
 
     cpus: Annotated[
         float | None,
@@ -232,7 +236,9 @@ LEAST = {
         ("memory", 'The minimum RAM, such as "32g".'),
     )
 }
-"""The keys `cpus` and `memory` of clouds, where they are minimums (see `resources.least`)."""
+"""The declarations of the settings `cpus` and `memory` for clouds, where they give the minimum size
+of the machine to rent.
+"""
 
 
 class _SchedulerSettings:
@@ -245,7 +251,7 @@ class _SchedulerSettings:
 
 
 class SchedulerKind(MachinesKind):
-    """The base of the built-in schedulers."""
+    """The base class for the kinds of providers that use a scheduler: Slurm and Kubernetes."""
 
     settings = SETTINGS | declared(_SchedulerSettings)
     group_keys = declared(SchedulerKeys)

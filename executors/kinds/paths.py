@@ -7,7 +7,9 @@ HOME = re.compile(r"^(?:~|\$HOME|\$\{HOME\})(?:/|$)")
 
 
 def full_path(file: str, path: str) -> str:
-    """Expand ~ and $HOME.  Relative paths start at the folder of the shape file."""
+    """Make `path` absolute: expand ~ and $HOME, and resolve a relative path against the folder that
+    contains `file`.
+    """
     folder = os.path.dirname(os.path.abspath(file))
     return os.path.join(folder, os.path.expanduser(HOME.sub("~/", path)))
 
@@ -18,7 +20,9 @@ def is_rooted(path: str) -> bool:
 
 
 def full_mount(file: str, text: str) -> str:
-    """Make a source that begins with `.` or `~` absolute.  Other relative ones are volumes."""
+    """Return the mount `SOURCE:TARGET` with its source made absolute if that begins with `.` or
+    `~`.  Other relative sources are volume names, and stay unchanged.
+    """
     source, colon, rest = text.partition(":")
     if source.startswith(".") or HOME.match(source):
         source = os.path.normpath(full_path(file, source))

@@ -27,7 +27,8 @@ def installed() -> dict[str, str]:
 
 
 def _for_any_cloud(key: Key) -> Key:
-    """Return the key without its checks, as a plug-in has its own names for images and sizes.
+    """Return a built-in setting's declaration without its validation, for use by plug-ins, which
+    have their own names for images and sizes.
 
     Keys that the reconciler reads itself keep their checks.
     """

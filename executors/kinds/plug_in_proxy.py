@@ -45,7 +45,9 @@ _WITHHELD = {
     "slots",
     "syncs",
 }
-"""The capabilities that are not forwarded, as a plug-in may use their method names otherwise."""
+"""The optional provider features that are never used on a plug-in, because it may have unrelated
+methods with the same names.
+"""
 _PROTOCOLS = (
     Machines,
     Provider,
@@ -57,9 +59,10 @@ _TEXTS = {Finding: ("text", "advice"), Machine: ("waiting", "cause")}
 
 
 class PlugInProxy:
-    """Wraps a plug-in to rename its kind and mask its secrets.
+    """Wraps a plug-in provider so that it appears under the name given in the shape file, and
+    secrets are masked in its errors.
 
-    It has only the plug-in's methods.
+    The proxy has an optional method only if the plug-in has it.
     """
 
     def __init__(self, inner: object, kind: str, secrets: Sequence[str]) -> None:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class GroupKeys(common_keys.DeviceKeys, total=False):
-    """The keys that this kind adds to a group."""
+    """Declares the settings that a group can have when its nodes are local processes."""
 
     workdir: Annotated[
         PathText | None,
@@ -97,9 +97,9 @@ class _Process(Kind):
 
 
 def _state_dir(name: str, settings: Values) -> str:
-    """Return the provider's own state directory.
+    """Return the state directory of the local provider with this name.
 
-    Two that shared one would share their machines.
+    Each provider needs its own, or it would take another provider's nodes for its own.
     """
     from cluster_reconciler.executors.providers.state_dir import default_state_dir
 

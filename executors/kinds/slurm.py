@@ -25,7 +25,7 @@ from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.uncoded import split_cause
 
 _JOINS = re.compile(r"torchrun|torch\.distributed|RANK|MASTER_ADDR")
-"""Matches a command that takes its ranks from the gang's environment variables."""
+"""Matches a command that sets up distributed training from variables such as RANK."""
 
 
 def _name(text: str) -> None:
@@ -53,7 +53,7 @@ _option = partial(Key, to=OPTION, check=_check)
 
 
 class GroupKeys(login.SchedulerKeys, common_keys.WorkdirKeys, total=False):
-    """The keys that this kind adds to a group."""
+    """Declares the settings that a group can have when it runs on Slurm."""
 
     partition: Annotated[str | None, _option("One partition, or several with commas.")]
     account: Annotated[str | None, _option("The account that Slurm charges.")]
@@ -79,8 +79,9 @@ class _Settings:
 
 
 def _text(name: str, group: GroupTable, settings: Values) -> str:
-    """Return a group's option as the string that `shape.options` will hold,
-    or "" if it is unset."""
+    """Return the group's value for the setting `name` as a string, falling back to the provider's
+    `settings`.  Return "" if neither sets it.
+    """
     return as_text(group.option(name, settings) or "")
 
 

@@ -62,7 +62,7 @@ def _check_choice(findings: Findings, key_path: Path, words: tuple[str, ...]) ->
 
 
 class GroupKeys(common_keys.DeviceKeys, common_keys.WorkdirKeys, total=False):
-    """The keys that this kind adds to a group."""
+    """Declares the settings that a group can have when it runs on SSH hosts."""
 
     hosts: Annotated[
         Texts | str | None,
@@ -175,9 +175,10 @@ class _Ssh(Kind):
 
 
 def _must_fit(groups: Collection[GroupTable]) -> set[str]:
-    """Return the groups whose nodes must all fit on the hosts at once.
+    """Return the names of the groups whose nodes must all fit on the hosts at once.
 
-    Jobs that are not gangs can take turns, unless they could keep a service waiting.
+    Independent jobs can run one after another.  They are included only if there is also a service,
+    which they could keep from starting.
     """
     has_service = any(group.count and group.of_lifecycle("restart") == "always" for group in groups)
     return {group.group_id for group in groups if has_service or group.of_lifecycle("together")}
@@ -197,7 +198,9 @@ def _capacity(names: Collection[str], hosts: Mapping[str, SshHost], settings: Va
 
 
 def _has_no_limit(group: GroupTable, hosts: Mapping[str, SshHost], settings: Values) -> bool:
-    """Return whether only GPUs limit the group's nodes on some host, because `slots` is unset."""
+    """Return whether the group asks for GPUs and may use a host without a `slots` limit.  On that
+    host, only the number of GPUs limits its nodes.
+    """
     is_unwritten = any(hosts[name].slots is None for name in _chosen(group, hosts))
     return bool(group.option("gpu", settings)) and is_unwritten and "slots" not in settings
 
@@ -239,7 +242,9 @@ def _check_words(
 
 
 def _fits(findings: Findings, path: Path, group: GroupTable, capacity: int) -> bool:
-    """Return whether a gang or a `parallel` group fits the hosts, and report a conflict if not."""
+    """Return whether the hosts' `capacity` is enough for the nodes that the group must run at once,
+    as a gang or with `parallel`.  If not, report a configuration error.
+    """
     limit = f"but these hosts have room for {capacity}"
     if group.at_once > capacity and group.of_lifecycle("together"):
         cause = f"a gang needs all its {group.count} nodes at once, {limit}"

@@ -54,7 +54,7 @@ def _expected_number(text: str) -> str | None:
 
 
 class GroupKeys(login.ChoiceKeys, total=False):
-    """The keys that this kind adds to a group, beyond those of all clouds and of `docker`."""
+    """Declares the group settings for Vast.ai that it does not share with all clouds or Docker."""
 
     disk: Annotated[
         int | None,

@@ -28,7 +28,7 @@ OPERATIONS = (
     "destroy_lease",
     "list_leases",
 )
-"""The provider's methods that are counted."""
+"""The names of the provider methods whose calls are counted and timed for the metrics."""
 
 BOUNDS_S = (0.005, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 30.0, 120.0, 600.0)
 """The upper bounds, in seconds, of the histogram buckets for the duration of provider calls."""
@@ -41,7 +41,9 @@ class Calls(Struct, gc=False):
     errors: int = 0
     seconds: float = 0.0
     ended: list[int] = field(default_factory=lambda: [0] * (len(BOUNDS_S) + 1))
-    """The number of finished calls in each bucket of `BOUNDS_S`, plus one for all slower calls."""
+    """A histogram of the durations of finished calls: one count for each bound in `BOUNDS_S`, and a
+    last one for slower calls.
+    """
 
 
 class CallCounts:

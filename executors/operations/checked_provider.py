@@ -67,15 +67,17 @@ class CallFailed(PicklableError):
         self.error = error
 
     def meaning(self, disposition: Disposition) -> "CallFailed":
-        """Return the same failure with another disposition."""
+        """Return a copy of this error with another `disposition`, which says whether the failed
+        call may have had an effect.
+        """
         return CallFailed(replace(self.error, disposition=disposition))
 
 
 class CheckedProvider(msgspec.Struct, frozen=True):
-    """Calls one provider for one attempt.
+    """Wraps the provider calls for one node's machine, and checks the types of their results.
 
-    Every method raises `CallFailed`.  Only exceptions that are not derived from `Exception`, such
-    as SystemExit, pass through.
+    Every failure is raised as `CallFailed`.  Only exceptions that are not derived from `Exception`,
+    such as SystemExit, pass through.
     """
 
     provider: Provider
@@ -84,7 +86,9 @@ class CheckedProvider(msgspec.Struct, frozen=True):
     counts: CallCounts | None = None
 
     def prepare_lease(self, spec: LogicalNodeSpec, price_max: float) -> CreateDeferred | None:
-        """Ask whether a machine can be rented now.  Return None if so, or else the deferral."""
+        """Ask the provider whether a machine can be rented now for at most `price_max` per hour.
+        Return None if so, or else the current price and how long to wait.
+        """
         if (prepare := Capabilities.of(self.provider).prepare_lease) is None:
             return None
         return self._call(
@@ -101,7 +105,7 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         )
 
     def lend(self, assignment: Place, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Assign a pool machine to this task, and return the task's lease."""
+        """Assign an existing reusable machine to this task, and return the task's lease."""
         provider = cast("LendsMachines", self.provider)
         self._call("create_lease", NoneType, lambda: provider.lend(self.identity, assignment, spec))
         return LeaseCreated(assignment.lease_of(self.kind, self.identity.attempt))
@@ -121,7 +125,9 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         )
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the node on its machine.  For a plug-in, first write its code as an archive."""
+        """Start the node's command on its machine.  For a plug-in provider, first write the node's
+        code snapshot as the tar.gz file that plug-ins expect.
+        """
 
         def start() -> None:
             # A subclass or a wrapper of a built-in provider may read the archive too.
@@ -133,7 +139,9 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         self._call("start_bootstrap", NoneType, start)
 
     def find_bootstrap(self) -> BootstrapSessionId | None:
-        """Return the id of the attempt's latest session, or None if none was started."""
+        """Return the id of the node's latest startup session on this machine, or None if it has had
+        none.
+        """
         return self._call(
             "find_bootstrap", int | None, lambda: self.provider.find_bootstrap(self.identity)
         )
@@ -147,7 +155,7 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         )
 
     def cancel_bootstrap(self, session_id: BootstrapSessionId) -> None:
-        """End the session and every process that it has started."""
+        """Cancel the node's startup session, and end every process that it has started."""
         self._call(
             "cancel_bootstrap",
             NoneType,
@@ -207,7 +215,7 @@ class CheckedProvider(msgspec.Struct, frozen=True):
 
 
 def checked_listing(provider: Provider, run_id: RunId) -> tuple[ListedLease, ...]:
-    """Return the provider's leases of the run, each checked to the last field.
+    """Return the run's machines as the provider lists them, after checking the type of every field.
 
     Raises:
         WrongType: the answer is no sequence of leases of this run.
@@ -249,7 +257,9 @@ _decoder = cache(msgspec.msgpack.Decoder)
 
 
 def _lease_in(answer: object) -> str:
-    """Return a note with the lease id in an invalid answer, so the user can find that machine."""
+    """Return a suffix for an error message with the machine id in a provider's invalid answer, so
+    that the user can find that machine.  Return "" if there is no id.
+    """
     with suppress(Exception):  # A foreign class may raise wherever it is used.
         lease_id = getattr(getattr(answer, "lease", answer), "lease_id", None)
         if isinstance(lease_id, str | int):
@@ -273,14 +283,18 @@ def describe_error(error: BaseException) -> str:
 
 
 def cause_of(error: BaseException) -> str:
-    """Describe an exception for the user: its message, after its type unless a ProviderError."""
+    """Describe an exception for the user as `Type: message`, or by its message alone if it is a
+    ProviderError.
+    """
     text = describe_error(error)
     is_worded = isinstance(error, ProviderError)
     return text.removeprefix(f"{type(error).__name__}: ") if is_worded else text
 
 
 def _classified(error: Exception, where: str, otherwise: Disposition) -> EffectError:
-    """Convert an exception to an `EffectError`, with `otherwise` as the default disposition."""
+    """Convert an exception from a provider call to an `EffectError`.  Unless the exception says
+    whether the call had an effect, `otherwise` is assumed.
+    """
     if not isinstance(error, ProviderError):
         return EffectError(f"{where}: {describe_error(error)}", otherwise)
     given = getattr(error, "error", None)

@@ -75,7 +75,9 @@ from cluster_reconciler.messages.ids import identity_in
 
 
 class Attempt(Struct, eq=False):
-    """What is remembered of an attempt until it is retired.  The lock of `Executors` guards it."""
+    """The running, waiting and past provider calls of one attempt (a node's time on one machine).
+    The lock of `Executors` guards this record.
+    """
 
     identity: AttemptIdentity
     provisioner: Provisioner
@@ -83,15 +85,16 @@ class Attempt(Struct, eq=False):
     ledger: OperationLedger
     running: RecordedOperation | None = None
     waiting: RecordedOperation | None = None
-    """The operation that has not begun yet.  It can wait behind another only if that has expired.
+    """The provider call that is submitted but has not begun.  If another call is running, that one
+    has already timed out.
     """
     worker: "Worker | None" = None
-    """The attempt's worker, which exists exactly while an operation runs or waits."""
+    """The worker that makes this attempt's provider calls, or None while no call runs or waits."""
 
     def refuse_if_busy(self, effect: PlannedEffect) -> None:
-        """Raise SubmissionRefused if another operation of the attempt waits or runs.
+        """Raise SubmissionRefused if another provider call for this machine is waiting or running.
 
-        One effect may wait behind a running operation that has expired.
+        A running call that has timed out does not count, so one new call may queue behind it.
         """
         in_the_way = self.waiting
         if in_the_way is None and self.running is not None and not self.running.expired:
@@ -105,9 +108,10 @@ class Attempt(Struct, eq=False):
             )
 
     def answer_at_once(self, record: RecordedOperation) -> bool:
-        """Complete a new operation from memory if possible, and return whether that worked.
+        """Complete the operation without calling the provider if its result is already known, and
+        return whether it was.
 
-        This saves a provider call, a thread and the wait for the state file.
+        This saves starting a thread and waiting for the state file to be written.
         """
         effect = record.effect
         if self.running or (outcome := self.provisioner.outcome_at_hand(effect.command)) is None:
@@ -117,11 +121,11 @@ class Attempt(Struct, eq=False):
         return True
 
     def mark_refused_lease_unresolved(self, effect: PlannedEffect) -> None:
-        """Forget a remembered lease that the driver has refused.  Call this as the effect begins.
+        """Discard the cached machine if `effect` shows that the driver has rejected it as another
+        node's.  Call this just before running the effect.
 
-        If cleanup searches for a lease although the previous answer gave one in time, the driver
-        has refused that lease as another node's.  The provider must then be asked, because the
-        attempt may have a machine of its own.
+        The sign is a search for a machine right after a call that returned one in time.  That
+        search must ask the provider, because this node may have a machine of its own.
         """
         command, operation = effect.command, effect.operation
         if type(command) is not CreateLease or not command.adopt_only:
@@ -133,7 +137,7 @@ class Attempt(Struct, eq=False):
             self.provisioner.lease = self.provisioner.lease.as_unresolved()
 
     def withdraw(self, operation: OperationId) -> bool:
-        """Withdraw the operation unless it has begun, and return whether it is withdrawn."""
+        """Cancel a provider call that has not begun yet, and return whether it is cancelled."""
         if (record := self.ledger.get(operation)) is None:
             return False
         if record.state is OperationState.WAITING:
@@ -143,7 +147,9 @@ class Attempt(Struct, eq=False):
 
 
 class Worker(Struct, eq=False):
-    """The behaviour of one attempt's actor, which ends when there is no more work."""
+    """The message handler of the actor that makes the provider calls for one node's machine.  The
+    actor ends when no call is left.
+    """
 
     executors: "Executors"
     attempt: Attempt
@@ -152,7 +158,9 @@ class Worker(Struct, eq=False):
     """The handle of the worker's actor, or None until the actor has been started."""
 
     def handle(self, message: object) -> None:
-        """Carry out the operation, unless it was withdrawn.  It is called without the lock."""
+        """Make the provider call that `message` describes, unless it was cancelled meanwhile.  The
+        caller must not hold the lock of `Executors`.
+        """
         try:
             if isinstance(message, PlannedEffect):
                 self.executors.run(self, message)
@@ -173,7 +181,9 @@ def _log_dropped(identity: AttemptIdentity, text: str) -> None:
 
 
 class Executors:
-    """Runs the operations of all attempts.  Safe for threads; only `close` blocks."""
+    """Runs the planned provider calls of all nodes in the background, one at a time for each
+    machine.  It is thread-safe, and only `close` blocks.
+    """
 
     def __init__(  # noqa: PLR0917  the runtime passes them in this order
         self,
@@ -186,7 +196,7 @@ class Executors:
         output: Callable[[AttemptIdentity, Stream, int, str], None] = lambda *_line: None,
         dropped: Callable[[AttemptIdentity, str], None] = _log_dropped,
     ) -> None:
-        """Start with no attempts.
+        """Prepare to run provider calls for the run `run_id`.
 
         `reply` puts a message into the driver's mailbox.  `ticket` makes the ticket with which a
         node joins the swarm.  `output` gets each line that a node prints.  `dropped` is called when
@@ -203,9 +213,13 @@ class Executors:
         self._now = now
         self._output, self._ticket, self._dropped = output, ticket, dropped
         self.inherited: dict[NodeAttemptId, LeaseFacts | None] = {}
-        """The attempts of an earlier process, with their leases as far as they are known."""
+        """The attempts taken over from an earlier reconciler process, each with its machine, or
+        None if it is unknown whether one was created.
+        """
         self.before: Callable[[PlannedEffect], None] = lambda _effect: None
-        """A hook that runs in each operation's thread first.  It may block, or raise CallFailed."""
+        """A hook that runs before each provider call, on the same thread.  It may block, or raise
+        CallFailed to prevent the call.
+        """
         self.carry_out: Callable[[Provisioner, NodeManagerCommand], OperationOutcome] = (
             Provisioner.carry_out
         )
@@ -220,7 +234,8 @@ class Executors:
     # -- for the driver ---------------------------------------------------------------------------
 
     def submit(self, effect: PlannedEffect) -> None:
-        """Run the effect.  `reply` gets its result, perhaps before this returns.
+        """Start the provider call that `effect` describes.  Its result goes to the `reply`
+        callback, possibly before this method returns.
 
         If the same effect was submitted before, it does not run again.  If it has a result, `reply`
         gets that again.
@@ -248,19 +263,18 @@ class Executors:
         # Otherwise another thread is starting the actor, and will give it what waits.
 
     def withdraw(self, operation: OperationId) -> bool:
-        """Withdraw an operation, which then has no result.
-
-        Return False if it has already begun.
+        """Cancel a provider call that has not begun, so that no result is sent for it.  Return
+        False if it has already begun.
         """
         with self._changed:
             attempt = self._attempts.get(operation.attempt)
             return attempt is not None and attempt.withdraw(operation)
 
     def expire(self, operation: OperationId) -> bool:
-        """Record that the driver has stopped waiting for the operation.
+        """Record that a provider call has timed out.
 
-        Return True if it had not begun, and is now withdrawn.  Otherwise the attempt's next
-        operation may now wait behind it.
+        If it has not begun, cancel it and return True.  Otherwise return False; the next call for
+        the same machine may then queue behind it.
         """
         with self._changed:
             if (attempt := self._attempts.get(operation.attempt)) is None:
@@ -272,10 +286,9 @@ class Executors:
             return False
 
     def retire(self, attempt_id: NodeAttemptId) -> None:
-        """Forget a destroyed attempt, once nothing of it runs.
+        """Forget an attempt whose machine is destroyed, as soon as none of its provider calls runs.
 
-        What waits is withdrawn.  Later effects of the attempt are refused, and reports of its
-        sessions are ignored.
+        A waiting call is cancelled, later calls are refused, and the node's reports are ignored.
         """
         with self._changed:
             self._retired.add(attempt_id)
@@ -286,10 +299,10 @@ class Executors:
             self._forget_if_over(attempt)
 
     def close(self, timeout: timedelta) -> tuple[RunningOperation, ...]:
-        """Refuse new effects, withdraw waiting operations, and wait for the running ones.
+        """Refuse new provider calls, cancel the waiting ones, and wait for the running ones.
 
-        Return those that still run after `timeout`.  Reports of sessions are ignored from now on.
-        This may be called more than once.
+        Return the calls that still run after `timeout`.  Reports from nodes are ignored from now
+        on.  This may be called more than once.
         """
         deadline = monotonic() + timeout.total_seconds()
         with self._changed:
@@ -302,9 +315,10 @@ class Executors:
             return self._running()
 
     def masked(self, attempt_id: NodeAttemptId, text: str) -> str:
-        """Return the text without the secrets of the attempt's node.
+        """Return `text` with the secrets that this attempt's node was given replaced by `***`.
 
-        For text that did not come through the bootstrap session, such as a farewell to the swarm.
+        Use this for text that a node sends directly, such as its reason for leaving the cluster.
+        Text from its provider is masked already.
         """
         with self._changed:
             attempt = self._attempts.get(attempt_id)
@@ -313,13 +327,13 @@ class Executors:
 
     @property
     def attempts(self) -> int:
-        """Return how many attempts are remembered."""
+        """Return the number of node attempts whose provider calls are still tracked."""
         with self._changed:
             return len(self._attempts)
 
     @property
     def recorded(self) -> int:
-        """Return how many operations are remembered, over all attempts."""
+        """Return the number of provider calls whose records are kept in memory, for all nodes."""
         with self._changed:
             return sum(len(attempt.ledger) for attempt in self._attempts.values())
 
@@ -332,8 +346,12 @@ class Executors:
     # -- under the lock ---------------------------------------------------------------------------
 
     def _admit(self, effect: PlannedEffect) -> Attempt:
-        """Return the record of the effect's attempt, creating it if needed,
-        or refuse the effect."""
+        """Return the record of the attempt that this provider call belongs to, creating it if
+        needed.
+
+        Raise SubmissionRefused after `close`, or if that attempt is over or belongs to another
+        node.
+        """
         identity = identity_in(self._run_id, effect.node, effect.operation.attempt)
         if self._closed:
             raise SubmissionRefused.of(effect, "the executors are closed")
@@ -379,7 +397,9 @@ class Executors:
         )
 
     def _let_go(self, worker: Worker) -> bool:
-        """Detach the worker from its attempt if it has no work left, and return whether it was."""
+        """Release the worker if it has no provider call running or waiting.  Return True if it was
+        released, in which case the caller must stop it.
+        """
         attempt = worker.attempt
         if attempt.worker is not worker or attempt.running or attempt.waiting:
             return False

@@ -22,12 +22,16 @@ from cluster_reconciler.messages import (
 )
 
 RECORDS_KEPT = 32
-"""How many answered operations are remembered for one attempt.  An attempt may look up its endpoint
-for days, but the driver repeats only the latest operation."""
+"""How many finished provider calls are remembered for each machine, to detect duplicates.
+
+Polling can make any number of calls, but only the latest is ever submitted again.
+"""
 
 
 class SubmissionRefused(Exception):
-    """The effect will not run.  `reason` says why, and what to do."""
+    """Raised when a submitted provider call is rejected without being run.  `reason` says why, and
+    what to do.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -35,12 +39,14 @@ class SubmissionRefused(Exception):
 
     @classmethod
     def of(cls, effect: PlannedEffect, why: str) -> "SubmissionRefused":
-        """Build a refusal whose message begins with the effect's operation and node."""
+        """Build the error for a rejected provider call, with its operation id and node before
+        `why`.
+        """
         return cls(f"{effect.operation} of {effect.node}: {why}")
 
 
 class OperationState(Enum):
-    """The state of an operation."""
+    """The progress of a submitted provider call: waiting, running, answered or withdrawn."""
 
     WAITING = "waiting"
     RUNNING = "running"
@@ -55,7 +61,7 @@ class RecordedOperation(Struct):
     effect: PlannedEffect
     state: OperationState = OperationState.WAITING
     expired: bool = False
-    """Whether the driver has stopped waiting for the operation."""
+    """Whether the provider call has timed out, although it may still be running."""
     began_at: datetime | None = None
     result: ExecutorResult | None = None
     """The operation's result, which is set once it is answered or withdrawn."""
@@ -71,7 +77,7 @@ class RecordedOperation(Struct):
 
 
 class RunningOperation(Struct, frozen=True):
-    """An operation that has begun and has no result yet, as people are shown it."""
+    """A description, for display, of a provider call that has begun and has no result yet."""
 
     identity: AttemptIdentity
     operation: OperationId
@@ -84,7 +90,9 @@ class RunningOperation(Struct, frozen=True):
 
 
 class OperationLedger:
-    """The latest operations of one attempt."""
+    """Remembers the latest provider calls for one node's machine, and their results, so that a call
+    that is submitted twice runs only once.
+    """
 
     def __init__(self, kept: int = RECORDS_KEPT) -> None:
         if kept < 1:
@@ -102,7 +110,7 @@ class OperationLedger:
         return self._records.get(operation.sequence)
 
     def repeated(self, effect: PlannedEffect) -> RecordedOperation | None:
-        """Return the record of this effect, if it was submitted before.
+        """Return the record of this provider call if it was submitted before, or else None.
 
         Raises:
             SubmissionRefused: the id was used for another effect, or is so old that it may have
@@ -139,7 +147,7 @@ class OperationLedger:
 
 
 class RetiredAttempts:
-    """The ids of all attempts that are over, as ranges.
+    """The set of the ids of all finished attempts, stored as ranges to save memory.
 
     Ids are given out in order, so there are at most as many ranges as live attempts, plus one.
     """
@@ -151,7 +159,7 @@ class RetiredAttempts:
 
     @property
     def spans(self) -> int:
-        """Return how many ranges there are."""
+        """Return the number of contiguous id ranges that this set stores."""
         return len(self._starts)
 
     def __contains__(self, attempt: NodeAttemptId) -> bool:
@@ -159,7 +167,7 @@ class RetiredAttempts:
         return at >= 0 and attempt <= self._ends[at]
 
     def add(self, attempt: NodeAttemptId) -> None:
-        """Add an attempt."""
+        """Add the id of a finished attempt to the set."""
         if attempt in self:
             return
         at = bisect_right(self._starts, attempt)

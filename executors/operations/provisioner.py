@@ -78,14 +78,16 @@ T = TypeVar("T")
 
 
 class Holding(Struct, Generic[T], frozen=True):
-    """The executor's knowledge of whether an attempt's lease or session exists.  Default: no."""
+    """Tracks whether a resource at a provider (a machine or a startup session) exists, may exist,
+    or is gone.  The default value means that it was never created.
+    """
 
     known: T | None = None
-    """The lease or session, once an answer has shown that it exists."""
+    """The machine or startup session, once the provider has confirmed that it exists."""
     unresolved: bool = False
     """Whether it is unknown if the lease or session exists.  `known` is None then."""
     call_ended_at: datetime | None = None
-    """When the last call ended that may have created the lease or session."""
+    """The end time of the last provider call that may have created the machine or session."""
     gone: bool = False
     """Whether the lease or session existed, and has certainly ended."""
 
@@ -112,11 +114,15 @@ class Holding(Struct, Generic[T], frozen=True):
         return Holding(known=thing, call_ended_at=self.call_ended_at)
 
     def as_unresolved(self) -> "Holding[T]":
-        """Return the state in which the resource may exist, after its answer proved wrong."""
+        """Return the state in which it is again unknown whether the resource exists, because the
+        provider's earlier answer has proved wrong.
+        """
         return Holding(unresolved=True, call_ended_at=self.call_ended_at)
 
     def not_seen(self, asked_at: datetime, settle_time: timedelta) -> tuple["Holding[T]", bool]:
-        """Return the state after a search has found nothing, and whether that is conclusive."""
+        """Return the state after a search has not found the resource, and whether that proves its
+        absence.  It does not within `settle_time` of a call that may have created it.
+        """
         if not self.unresolved and self.known is None:
             return self, True  # No call can have made it.
         ended_at = self.call_ended_at if self.call_ended_at is not None else asked_at
@@ -130,7 +136,9 @@ class Holding(Struct, Generic[T], frozen=True):
 
 
 class Provisioner(Struct, eq=False):
-    """Calls the provider for one attempt, and remembers what exists.  One call at a time."""
+    """Makes the provider calls for one node's machine, one at a time.  It remembers what they have
+    created, so that nothing is created twice.
+    """
 
     identity: AttemptIdentity
     provider: CheckedProvider
@@ -139,22 +147,27 @@ class Provisioner(Struct, eq=False):
     session_ids: SessionIds
     listener: Listener
     secrets: frozenset[str] = frozenset()
-    """All secrets that the node was given.  Reasons and output must not contain them."""
+    """All secret values that the node was given, to be masked in error messages and output."""
     lease: Holding[LeaseCreated] = Holding()
     session: Holding[BootstrapSessionId] = Holding()
     over: CommandEnded | None = None
-    """The latest report of a command's end after which no stop call is needed.  Any thread sets it.
+    """The latest report that the node's command has ended and left no process.  A stop request can
+    be answered from it without calling the provider.  Any thread may set it.
     """
     _starts: int = 0
     _latest_start: BootstrapSessionId | None = None
     _done: dict[type, tuple[NodeManagerCommand, OperationOutcome]] = {}
-    """The latest success of each kind of command that has to succeed only once."""
+    """The last successful command of each type that need not be repeated, such as destroying the
+    machine, with its cached outcome.
+    """
     _destroy_requested_at: datetime | None = None
-    """When the end of the lease was requested for the first time."""
+    """The time at which the provider was first asked to destroy the machine."""
     __repr__ = object.__repr__  # Without the secrets.
 
     def inherit(self, lease: LeaseFacts | None) -> None:
-        """Take over the lease of an earlier process.  None means that it may have created one."""
+        """Record the machine that an earlier reconciler process has created for this node.  None
+        means that it is unknown whether it created one.
+        """
         self.lease = Holding(unresolved=True) if lease is None else Holding(LeaseCreated(lease))
 
     def carry_out(self, command: NodeManagerCommand) -> OperationOutcome:
@@ -202,8 +215,10 @@ class Provisioner(Struct, eq=False):
                 assert_never(command)
 
     def outcome_at_hand(self, command: NodeManagerCommand) -> OperationOutcome | None:
-        """Return the outcome of a stop whose command has already ended, or None if a call is
-        needed.
+        """Return the outcome of `command` if it is known without calling the provider, or else
+        None.
+
+        That is the case for a request to stop a node whose process is known to have ended.
         """
         if type(command) is not StopCommand or (over := self.over) is None:
             return None
@@ -384,7 +399,8 @@ class Provisioner(Struct, eq=False):
             return NotFetched("its machine is gone")
 
     def _is_hopeless(self, failed: CallFailed) -> bool:
-        """Return whether retrying a failed stop or fetch is pointless, as the machine is gone.
+        """Return whether a failed call to stop a command or download outputs is not worth retrying,
+        because the machine is gone.
 
         With `retry_after` the provider asks for another call, because files may outlast their
         machine.
@@ -403,9 +419,11 @@ def _is_final(outcome: OperationOutcome) -> bool:
 
 
 def _definite(call: Callable[[], T], *, may_end_attempt: bool = False) -> T:
-    """Make a provider call that creates nothing, and treat any failure as definite.
+    """Make a provider call that creates nothing, so that any failure can be marked as having had no
+    effect.
 
-    Only a look-up of the endpoint, with `may_end_attempt`, may end the attempt.
+    With `may_end_attempt`, an error that asks to give up the machine (ATTEMPT_ENDING) is passed on
+    unchanged.
     """
     try:
         return call()
@@ -416,10 +434,10 @@ def _definite(call: Callable[[], T], *, may_end_attempt: bool = False) -> T:
 
 
 def _after_failure(holding: Holding[T], failed: CallFailed, now: datetime) -> Holding[T]:
-    """Return whether a lease or session may exist after its creation has failed, as a `Holding`.
+    """Return what is known about a machine or session after the call to create it has failed.
 
-    Only a definite failure means that nothing was made.  An attempt whose name is refused for good
-    may still have a machine from before.
+    It may exist unless the failure is DEFINITE.  Even if the provider refuses the machine's name
+    for good, an earlier call may have created it.
     """
     if failed.error.disposition is Disposition.DEFINITE:
         return holding.refused()
@@ -427,10 +445,10 @@ def _after_failure(holding: Holding[T], failed: CallFailed, now: datetime) -> Ho
 
 
 def _failed_look(failed: CallFailed, *, adopt_only: bool) -> CallFailed:
-    """Return the error to report when the search for a lease or session has failed.
+    """Return the error to report when the search for a machine or session has failed.
 
-    The outcome of the earlier creation is still unknown, so the error is ambiguous.  As a definite
-    error, one failed listing would end an attempt whose node may be running well.
+    The error is normally marked AMBIGUOUS, because the resource may still exist.  Otherwise one
+    failed search could end a healthy node.
     """
     definite = adopt_only or failed.error.disposition is Disposition.ATTEMPT_ENDING
     return failed.meaning(Disposition.DEFINITE if definite else Disposition.AMBIGUOUS)

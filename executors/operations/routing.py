@@ -29,7 +29,7 @@ from cluster_reconciler.messages import (
 
 
 class Route(Struct, frozen=True):
-    """A provider, with its kind and settle time as they were when the run began."""
+    """A provider, with the values of its `kind` and `settle_time` read once at the run's start."""
 
     provider: Provider
     kind: ProviderKind
@@ -37,7 +37,7 @@ class Route(Struct, frozen=True):
 
 
 class Routes:
-    """The providers of a run."""
+    """Holds a run's providers by name, and selects the one that a planned call is meant for."""
 
     def __init__(self, providers: Sequence[Provider]) -> None:
         """Index the providers by kind.  Raise ValueError for an invalid or duplicate provider."""
@@ -51,7 +51,8 @@ class Routes:
             self._routes[route.kind] = route
 
     def of(self, effect: PlannedEffect) -> Route:
-        """Return the provider for the first effect of an attempt.
+        """Return the provider that this planned call is meant for.  This is asked only for the
+        first call about a machine; later calls use the same provider.
 
         Raises:
             SubmissionRefused: the effect names no provider, or an unknown one.
@@ -102,7 +103,9 @@ def _named_in(command: NodeManagerCommand) -> ProviderKind | None:
 
 
 def route_to(provider: Provider) -> Route:
-    """Return the provider's route, or raise ValueError if its kind or settle time is invalid."""
+    """Read the provider's `kind` and `settle_time` into a `Route`.  Raise ValueError if either is
+    invalid.
+    """
     kind, settle_time = provider.kind, provider.settle_time
     if not isinstance(kind, str) or not kind:
         raise ValueError(

@@ -50,7 +50,8 @@ _SESSION_ID_END = 1 << 53
 
 
 class SessionIds:
-    """Gives each start its own id ‡, unique in the run.  Later ones of an attempt are higher.
+    """Generates a session id for each start of a node's command ‡.  The ids are unique in the run,
+    and increase within one attempt.
 
     An id is computed from the attempt's id.  Attempt ids are never used twice, not even by the next
     process of the run, so two processes cannot make the same id.  Safe for threads.
@@ -58,7 +59,9 @@ class SessionIds:
 
     def __init__(self) -> None:
         self._beyond = itertools.count(1)
-        """A counter of fallback ids for when a computed id is too large.  No attempt has these."""
+        """A counter of fallback session ids, used if the id computed from the attempt's id would be
+        too large.  Its small values do not collide with computed ids.
+        """
 
     def next(self, attempt: NodeAttemptId, starts_before: int) -> BootstrapSessionId:
         """Return the session id for the attempt's next start,
@@ -70,21 +73,26 @@ class SessionIds:
 
 
 def other_attempt(session_id: BootstrapSessionId, attempt: NodeAttemptId) -> NodeAttemptId | None:
-    """Return the attempt that a session id belongs to, if that is not `attempt`, or else None."""
+    """Return the id of the attempt that owns this session if it differs from `attempt`.  Return
+    None if it is the same, or cannot be told from the session id.
+    """
     owner = NodeAttemptId(session_id // _SESSIONS_AN_ATTEMPT)
     return owner if owner not in {0, attempt} else None
 
 
 class Listener(Struct, frozen=True):
-    """The callbacks that receive a session's reports and output, and issue its swarm ticket."""
+    """The callbacks that receive a starting node's status reports and output, and that issue its
+    credentials for joining the cluster.
+    """
 
     observed: Callable[[NodeObserved], None]
     output: Callable[[AttemptIdentity, Stream, int, str], None]
     ticket: Callable[[AttemptIdentity], SwarmTicket]
     is_over: Callable[[], bool]
-    """Whether the attempt has ended, so that its reports are ignored."""
+    """A function that returns True once the node's attempt has ended and its reports are ignored.
+    """
     dropped: Callable[[AttemptIdentity, str], None]
-    """Called when a report is dropped, with the reason."""
+    """A callback that gets the reason when a provider's report about a node has to be discarded."""
 
 
 def make_context(
@@ -93,7 +101,8 @@ def make_context(
     session: BootstrapSessionSpec,
     listener: Listener,
 ) -> tuple[BootstrapContext, tuple[str, ...]]:
-    """Return the context for one start, and the secrets in it.
+    """Build the environment and callbacks that a provider needs to start a node's command.  Return
+    them together with the secret values to mask.
 
     Raises:
         CallFailed: a secret cannot be read, or there is no ticket.  Nothing has been started.
@@ -115,7 +124,9 @@ def make_context(
 
 
 def _own_token(join: SwarmJoinSpec) -> str | None:
-    """Return the secret that the shape's `join_token_ref` names; None if the shape names none."""
+    """Return the user's own token for joining the cluster, read from the variable or file that
+    `join.join_token_ref` names.  Return None if that is empty.
+    """
     if not join.join_token_ref:
         return None
     if not is_reference(join.join_token_ref):
@@ -131,7 +142,9 @@ def _own_token(join: SwarmJoinSpec) -> str | None:
 def _ticket(
     identity: AttemptIdentity, join: SwarmJoinSpec, token: str | None, listener: Listener
 ) -> SwarmTicket:
-    """Return the node's ticket to join the swarm, with any address or token from the shape."""
+    """Return the address and token with which the node joins the cluster.  Values that the user has
+    configured override those that `listener` issues.
+    """
     try:
         checked(issued := listener.ticket(identity), SwarmTicket)
     except WrongType as wrong:
@@ -160,7 +173,9 @@ def _output_line(stream: object, sequence: object, line: object) -> tuple[Stream
 
 
 class _SessionReports(Struct):
-    """Checks and passes on the reports of one session.  Safe for threads."""
+    """Validates a provider's reports about one started node, masks secrets in them, and forwards
+    them.  It is thread-safe.
+    """
 
     identity: AttemptIdentity
     session_id: BootstrapSessionId
@@ -168,8 +183,8 @@ class _SessionReports(Struct):
     secrets: tuple[str, ...]
     _dropped: int = 0
     _exit_code: int | None = None
-    """The exit code of a reported failure, kept because a ready node's failure counts only as a
-    loss.
+    """The exit code in the last reported startup failure.  It is added to a later report that the
+    node is lost, because startup failures are ignored once a node is ready.
     """
     __repr__ = object.__repr__  # The repr of a context shows it, and must not show the secrets.
 

@@ -19,7 +19,9 @@ _QUOTE = re.compile(r"""[ \t]*+(['"])""")
 _QUOTED = {q: re.compile(rf"((?:\\.|[^\\{q}])*){q}", re.DOTALL) for q in "'\""}
 _UNQUOTED = re.compile(r".*?(?=[ \t]#|$)", re.MULTILINE)
 _COMMAND = r"\$\((?=[\w./~<-]++[\s)])"
-"""Matches the start of a shell command substitution.  Any other `$(` is text, as in a key."""
+"""Matches the start of a shell command substitution, such as `$(cat file)`.  It tries not to match
+a `$(` that occurs by chance in a generated secret.
+"""
 _BRACED = rf"\$\{{(?:(?P<name>{_NAME})(?:(?P<how>:?-)(?P<default>[^${{}}]*+))?\}})?"
 _DOLLAR = rf"{_BRACED}|{_COMMAND}|\$(?P<bare>{_NAME})"
 _SPECIAL = {

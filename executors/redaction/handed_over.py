@@ -11,7 +11,9 @@ from msgspec import Struct
 
 
 class Secrets(Struct, frozen=True):
-    """Secret variables and files from the laptop.  Files are keyed by their controller paths."""
+    """The secret variables and files that the user's computer has sent to the controller, the host
+    that runs the reconciler.  Files are keyed by their paths on the controller.
+    """
 
     variables: dict[str, str]
     files: dict[str, bytes]
@@ -24,32 +26,39 @@ class Secrets(Struct, frozen=True):
 
 
 HELD = Secrets({}, {})
-"""The secrets that this process has received from the laptop."""
+"""The secrets that the user's computer has sent to this process on a controller host."""
 
 
 def is_controller() -> bool:
-    """Return whether this program runs on a controller, where a laptop has installed it."""
+    """Return whether this program runs on a controller: a remote host on which it was installed to
+    manage runs for the user's computer.
+    """
     return os.path.islink(f"{sys.prefix}/bin/ready")
 
 
 THIS_MACHINE = "the controller" if is_controller() else "this machine"
-"""The name for the reconciler's machine in messages, which may be read on the laptop."""
+"""The phrase that messages use for the machine that runs the reconciler: "the controller" on a
+remote controller host, or else "this machine".
+"""
 
 
 def own_machine() -> str:
-    """Return the name for the reconciler's machine in messages."""
+    """Return the phrase that messages use for the machine that runs the reconciler."""
     return "the controller" if is_controller() else "this computer"
 
 
 def take(new: Secrets) -> None:
-    """Store secrets from the laptop.  Files are updated, but a variable keeps its first value.
+    """Store the secrets that the user's computer has sent to this controller host.
 
-    That matches the behaviour without a controller.
+    Files are updated, but a variable keeps its first value, just as the environment of a local
+    reconciler cannot change.
     """
     HELD.variables.update(new.variables | HELD.variables)
     HELD.files.update({os.path.normpath(path): content for path, content in new.files.items()})
 
 
 def environment() -> Mapping[str, str]:
-    """Return the process's environment, overridden by the variables received from the laptop."""
+    """Return this process's environment.  On a controller host, the secret variables sent from the
+    user's computer override it.
+    """
     return {**os.environ, **HELD.variables} if HELD.variables else os.environ

@@ -29,7 +29,9 @@ MASKED_LENGTH_MIN = 4
 
 
 class ReferenceUnresolved(Exception):
-    """A reference cannot be read.  `reason` names it, and what to do."""
+    """Raised if the variable or file in an `env:NAME` or `file:PATH` reference cannot be read.
+    `reason` names the reference, and says what to do.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -46,15 +48,17 @@ class HiddenValues(dict[str, str]):
 
 
 def is_reference(value: str) -> bool:
-    """Return whether the value refers to a secret.
+    """Return whether the value refers to a secret, as `env:NAME` or `file:PATH`.
 
-    `env:prod,team:ml` names no variable: it is text.
+    A value such as `env:prod,team:ml` is plain text, because it has no valid variable name.
     """
     return value.startswith(("env:", "file:")) and is_read(value)
 
 
 def is_read(value: str) -> bool:
-    """Return whether the value names a variable or a file, be it a secret or not."""
+    """Return whether the value is a reference to be resolved: `env:NAME`, `plain-env:NAME` or
+    `file:PATH`.
+    """
     kind, _, name = value.partition(":")
     if kind == "file":
         return bool(name) and "\0" not in name
@@ -67,7 +71,8 @@ def begins_like_reference(value: str) -> bool:
 
 
 def resolve(value: str) -> str:
-    """Read the variable or file of a reference.  Return any other value without its `literal:`.
+    """Return the content of the variable or file that `value` refers to, as in `env:NAME` or
+    `file:PATH`.  Return any other value as it is, minus a `literal:` prefix.
 
     A line end at the end of a file is not part of the secret.
 
@@ -103,7 +108,8 @@ def resolve_env(env: Mapping[str, str], files: Sequence[str] = ()) -> HiddenValu
 
 
 def read_env_file(path: str, earlier: Mapping[str, str], *, shown: str) -> HiddenValues:
-    """Read the variables of a `.env` file, whose values are never treated as references.
+    """Read the variables of a `.env` file.  `${NAME}` may use the variables in `earlier`, but
+    values such as `env:NAME` stay plain text.
 
     A failure raises ReferenceUnresolved, with a message that begins with `shown`.
     """
@@ -210,11 +216,9 @@ Words and paths have less; 32 random hexadecimal digits have almost 4, and base6
 
 
 def looks_like_secret(literal: str, name: str = "") -> bool:
-    """Return whether a value in a shape looks like a secret that should be a reference.
+    """Guess whether a plain-text configuration value is a secret, such as a password or API key.
 
-    This is a guess.
-
-    `name` is the variable's name.  It reveals passwords that match no pattern.
+    `name` is the variable's name, which reveals passwords that match no known pattern.
     """
     if literal in {"", LITERAL} or is_read(literal) or named_node(literal):
         return False
@@ -232,7 +236,9 @@ def looks_like_secret(literal: str, name: str = "") -> bool:
 
 
 def _is_path(literal: str) -> bool:
-    """Return whether the text has only short parts between slashes and dashes, unlike base64."""
+    """Return whether the text looks like a path rather than a random key, because the parts between
+    its separators are all short.
+    """
     return max(len(part) for part in re.split(r"[/\-_=]", literal)) < 16
 
 

@@ -41,7 +41,9 @@ _NAME_BEFORE = re.compile(
 _PATH_NAME = re.compile(r"(file|path|dir)$", re.IGNORECASE)
 """Matches names such as `--token-file`, whose value is a path and not a secret."""
 _QUOTES_MAX = 100
-"""The deepest nesting of quotes that is examined.  Each escaped quote counts as one level."""
+"""The maximum depth of nested quotes that is searched for secrets.  Deeper text is masked entirely.
+Each escaped quote counts as one level.
+"""
 _PART = re.compile(r"""&?(?:[^\s'"=,;\[\]{}\\&]++|&(?![\w.-]{1,100}=))+""")
 """Matches the text between separators and quotes.  `&name=` begins a new part, as in a URL."""
 _OPTION = re.compile(r"--?[A-Za-z0-9_-]+")
@@ -64,7 +66,9 @@ _AT_HOST = re.compile(r"(?<![\w/:@.+-])([\w.+-]++:)(?!\$)([^\s@/:'\"]++)(@(?!sha
 _NO_SPACE = re.compile(
     r"""(?<![\w-])([A-Z0-9_]*?(?:PASSWORD|PASSPHRASE|SECRET|TOKEN|KEY):)(?!\$|env:|file:)[^\s'",;{}\[\]]++"""
 )
-"""Matches `{API_KEY:X}` in YAML without a space.  Lower case is skipped: it may be `image:tag`."""
+"""Matches a secret directly after an upper-case name and a colon, as in `{API_KEY:X}`.  Lower-case
+names are not matched, because they could be `image:tag`.
+"""
 _CLIENT = r"(?:mysql|mysqldump|mysqladmin|mysqlimport|mysqlsh|mariadb|mariadb-dump|sshpass)"
 _CLIENT_ALONE = re.compile(rf"(?:.*/)?{_CLIENT}")
 _GLUED = re.compile(
@@ -120,7 +124,8 @@ def _literal_secrets(commands: tuple[str, ...], args: tuple[str, ...]) -> tuple[
 
 
 def without_secrets(text: str, name: str = "") -> str:
-    """Return the text with `***` in place of what looks like a secret.  References are shown.
+    """Return the text with `***` in place of anything that looks like a secret.  References such as
+    `env:NAME` stay visible.
 
     `name` is the variable or option whose value the text is.
     """
@@ -142,7 +147,9 @@ def without_secrets(text: str, name: str = "") -> str:
 
 
 def line_without_secrets(line: str, before: str) -> str:
-    """Mask likely secrets in a line of a file.  The line `before` may end with `--password`."""
+    """Mask likely secrets in one line of a file.  `before` is the previous line, which may end with
+    an option such as `--password` whose value is on this line.
+    """
     option = _OPTION_LAST.search(before[-_NAME_MAX:])
     entry = _LIST_ENTRY.match(line)
     if option is None or entry is None:
@@ -152,8 +159,11 @@ def line_without_secrets(line: str, before: str) -> str:
 
 
 def hidden_as_in(found: str, line: str, shown: str) -> str:
-    """Mask in `found` every part of `line` that is masked in `shown`,
-    and any other likely secret."""
+    """Mask the secrets in `found`, a value quoted from `line`.
+
+    `shown` is the masked version of `line`.  Whatever it hides is also hidden in `found`, as is
+    anything else that looks like a secret.
+    """
     for part in _hidden_parts(line, shown):
         found = found.replace(part, MASK)
     return without_secrets(found)
@@ -161,9 +171,9 @@ def hidden_as_in(found: str, line: str, shown: str) -> str:
 
 @lru_cache(maxsize=64)
 def _hidden_parts(line: str, shown: str) -> tuple[str, ...]:
-    """Return the parts of `line` that are masked in `shown`, the longest first.
+    """Return the parts of `line` that are hidden in its masked version `shown`, the longest first.
 
-    This is cached, because one line may have many faults.
+    This is cached, because many error messages may quote the same line.
     """
     hidden = set(_PART.findall(line)) - set(_PART.findall(shown))
     return tuple(sorted(hidden, key=len, reverse=True))
@@ -180,8 +190,9 @@ def words_without_secrets(words: Sequence[str]) -> tuple[str, ...]:
 
 
 def value_without_secrets(values: Mapping[KeyPath, Any], key_path: KeyPath) -> Any:  # noqa: ANN401
-    """Return one value of a document, masked if it, its key or the entry before suggests
-    a secret."""
+    """Return the value at `key_path`, with likely secrets masked.  Its key, or the preceding list
+    entry (such as `--password`), helps to recognise a secret.
+    """
     value = values.get(key_path)
     last = key_path[-1]
     before = values.get((*key_path[:-1], last - 1), "") if isinstance(last, int) else f"--{last}"
