@@ -231,7 +231,7 @@ class NodeDirectories:
             os.close(self._held.pop(name))
 
     def connect(self, name: str) -> socket.socket | None:
-        """Connect to the node's keeper, or return None if no keeper is running."""
+        """Connect to the node's supervisor (keeper), or return None if none is running."""
         connection = socket.socket(socket.AF_UNIX)
         connection.settimeout(1.0)
         try:
@@ -249,8 +249,8 @@ class NodeDirectories:
     def stop(self, name: str, stop_time: float, *, has_term: bool) -> None:
         """Stop all processes of the node, and block until they have exited.
 
-        `stop_time` is the grace period to use if the folder records none.  `has_term` means that
-        the keeper was already asked to stop the node.
+        `stop_time` is the grace period to use if the node's folder records none.  `has_term` means
+        that the node was already asked to stop.
         """
         kill_at = time.monotonic() + self.read(name, START_FILE).get("stop_time", stop_time) + 2.0
         while (keeper := self.connect(name)) or (self.has_lived(name) and self.has_keeper(name)):

@@ -229,7 +229,7 @@ class Spec(_SpecOptions):
     killed at once.
     """
     open_files: int | None
-    """The commands' soft limit on open files, or None to inherit the keeper's limit."""
+    """The soft limit on open files for the node's commands, or None to leave it as inherited."""
     owner_pidfd: int | None
     """An inherited pidfd of the reconciler, or None.  When the reconciler exits, its connection
     counts as closed, even if a fork of it keeps the socket open.

@@ -48,12 +48,12 @@ class _Process(NamedTuple):
 def measure(keepers: Mapping[str, int | None], gpu_seconds: float, *, is_alone: bool) -> Message:
     """Measure the CPU, memory and GPU usage of the given nodes.
 
-    `keepers` maps each node's folder to the last known pid of its keeper.  `is_alone` means that
-    the node owns all GPUs that this process may use.  `gpu_seconds` is the timeout for
+    `keepers` maps each node's folder to the last known pid of its supervisor.  `is_alone` means
+    that the node owns all GPUs that this process may use.  `gpu_seconds` is the timeout for
     `nvidia-smi`, and 0 skips it.
 
-    In the result, a node's `uuids` is None if all devices in `loads` belong to it.  `loads` is
-    omitted if the machine may have devices that cannot be queried.
+    In the result, `loads` has the usage of each GPU, and is omitted if that cannot be queried.
+    Each node's `uuids` names its GPUs, or is None if it has all of them.
     """
     answer: Message = {"at": time.monotonic(), "nodes": _of_processes(keepers)}
     # Slurm may show a job the devices of other jobs, but names only its own.
@@ -148,7 +148,7 @@ def _all_processes() -> dict[int, _Process]:
 def _is_in(pid: int, folder: str) -> bool:
     """Return whether the process's working directory is `folder`.
 
-    This distinguishes a node's keeper from a later process with the same pid.
+    This distinguishes a node's supervisor from a later process with the same pid.
     """
     with suppress(OSError):
         return os.path.samefile(f"/proc/{pid}/cwd", folder)

@@ -106,7 +106,7 @@ class FirstProcess:
     def time_left(self) -> float:
         """Return the seconds until this process should exit.
 
-        If the machine is shutting down, first notify the connected keepers and agents.
+        If the job or pod is shutting down, first notify the connected processes that keep it alive.
         """
         if self.is_ending:
             for peer in self.roles.keys() - self.notified:

@@ -60,8 +60,9 @@ class Gang:
         self._late = [os.path.join(os.path.dirname(folder), name) for name in names]
 
     def tick(self, now: float) -> float:
-        """Check periodically whether the gang has failed.  Return the seconds until the
-        next check."""
+        """Check periodically whether another of the nodes that run together has failed.  Return the
+        seconds until the next check.
+        """
         if now >= self._look_at:
             self.has_failed, self._look_at = _has(self._folder, HAS_FAILED), now + LOOK_S
         return self._look_at - now

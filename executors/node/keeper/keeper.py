@@ -554,7 +554,7 @@ class Keeper:
         return self.attachment.alone_since + self.attachment.patience
 
     def _holds_machine(self) -> bool:
-        """Return whether this keeper must keep postponing its machine's self-destruct timer."""
+        """Return whether this process must keep postponing its machine's self-destruct timer."""
         return 0 < self.attachment.hold < FOREVER
 
     def _is_late(self) -> bool:

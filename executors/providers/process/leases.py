@@ -54,7 +54,7 @@ each new node directory.
 
 
 class LeaseRecord(Struct, frozen=True):
-    """The record of whom a local node's directory (its lease) belongs to, as stored in
+    """The identity and creator of a local node's directory (its lease), as stored in
     `identity.json`.
     """
 
@@ -158,8 +158,9 @@ class LeaseDirectories:
         return os.path.lexists(path)
 
     def read(self, path: Path) -> LeaseRecord | None:
-        """Read the record of the lease at this path, or return None if it is missing or
-        incomplete."""
+        """Read `identity.json` in the node directory `path`, or return None if it is missing or
+        invalid.
+        """
         try:
             text = read_regular_file(f"{path}/identity.json")
             record = msgspec.json.decode(text, type=LeaseRecord)
@@ -180,8 +181,9 @@ class LeaseDirectories:
         return {part: recorded[part] for part in PARTS if part in recorded}
 
     def listing(self, run_id: RunId) -> list[tuple[Path, LeaseRecord]]:
-        """Return the path and record of each lease of the run, including those of other
-        processes."""
+        """Return the path and identity record of each node directory of the run, including those
+        that other processes created.
+        """
         run = self.state_dir / f"run-{run_id}"
         regain(run)
         try:

@@ -326,8 +326,8 @@ class ProcessProvider:
     def _local_record(
         self, identity: AttemptIdentity, disposition: Disposition
     ) -> LeaseRecord | None:
-        """Return the lease's record, or None if there is none.  Raises ProviderError if the lease
-        belongs to another machine.
+        """Return the identity record in the node's directory, or None if there is none.  Raises
+        ProviderError if the node belongs to another machine.
         """
         path = self._leases.path(identity)
         record = self._leases.read(path)
@@ -365,7 +365,7 @@ class ProcessProvider:
         )
 
     def list_runs(self) -> Sequence[RunId]:
-        """Return the ids of the runs that have leases in the state directory."""
+        """Return the ids of the runs that have node directories in the state directory."""
         numbers = {path.parent.name[4:] for path in self._leases.state_dir.glob("run-*/*")}
         return sorted(RunId(int(number)) for number in numbers if number.isdecimal())
 
@@ -613,7 +613,7 @@ class ProcessProvider:
 
 
 def _is_held(record: LeaseRecord) -> bool:
-    """Return whether the provider that created the lease may still be running."""
+    """Return whether the provider that created the node's directory may still be running."""
     if record.is_elsewhere:
         return True
     if record.owner.pid == own_pid():

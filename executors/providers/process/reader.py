@@ -193,8 +193,8 @@ class Reader:
             session.keeper.end()
 
     def _collect(self) -> None:
-        """Finish the sessions whose keepers have exited: read their last reports, kill leftover
-        processes, and report their ends.
+        """Finish the sessions whose supervisor processes have exited: read their last messages,
+        kill leftover processes, and report how the nodes ended.
         """
         ended = dict.fromkeys(self._ended)
         self._ended.clear()

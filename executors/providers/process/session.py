@@ -106,7 +106,7 @@ class Session(KeeperReports):
         self.keeper.write(encoded({"t": "stop"}))
 
     def end_now(self) -> None:
-        """Ask the keeper to kill the node."""
+        """Ask the node's supervisor (keeper) to kill the node at once, without a grace period."""
         if self.is_kept:
             self.keeper.write(terms(0, finishes=False))
         self.asked_to_end = True
@@ -127,7 +127,7 @@ class Session(KeeperReports):
             self.ended.set()
 
     def feed(self, data: bytes) -> None:
-        """Handle bytes received from the keeper.  Any data counts as a heartbeat."""
+        """Handle bytes received from the node's supervisor.  Any data counts as a heartbeat."""
         self.missed_beats = 0
         *lines, self._buffer = (self._buffer + data).split(b"\n")
         self._buffer = self._buffer[-LINE_BYTES_MAX:]
@@ -212,8 +212,9 @@ class Session(KeeperReports):
         return None
 
     def closed(self, code: int, *, clean: bool) -> None:
-        """Handle the keeper's exit with `code`.  `clean` means that no process of the node
-        is left."""
+        """Handle the exit of the node's supervisor with `code`.  `clean` means that no process of
+        the node is left.
+        """
         self.clean = clean
         self._take_recorded_end()
         with self._noting:  # Its folder may be removed from now on.
@@ -236,7 +237,9 @@ class Session(KeeperReports):
                     self.end_life(life_end(aged(record["end"])))
 
     def _last_words(self) -> str:
-        """Return the last line of the keeper's log as a suffix for an error message, or ""."""
+        """Return the last line that the node's supervisor logged, as a suffix for an error message,
+        or "" if there is none.
+        """
         try:
             data = read_regular_file(os.path.join(self.directory, KEEPER_LOG), last_bytes=4096)
         except OSError:

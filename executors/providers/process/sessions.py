@@ -108,8 +108,7 @@ class Sessions:
         return self._latest.get(identity)
 
     def finish_jobs(self, finishes: bool) -> None:
-        """Set whether jobs may finish without a reconciler, and notify the keepers of
-        running jobs."""
+        """Set whether jobs may finish without a reconciler, and apply that to running jobs too."""
         with self._sending:
             self.finishes_jobs = finishes
             for identity, session in self._latest.copy().items():

@@ -65,8 +65,9 @@ class Spares:
         return None
 
     def end(self, *, ends_all: bool = False) -> None:
-        """Stop the keepers that have been idle for `WAIT_SECONDS`, or all of them with
-        `ends_all`."""
+        """Stop the pool's processes that have been idle for `WAIT_SECONDS`, or all of them with
+        `ends_all`.
+        """
         for spare in tuple(self._waiting):
             if (ends_all or monotonic() - spare.since >= WAIT_SECONDS) and self._remove(spare):
                 spare.keeper.discard()

@@ -126,7 +126,9 @@ children of this process, so `collect_left` reaps them later.
 
 
 def collect_left() -> None:
-    """Reap exited keepers that had outlived their provider, so that they do not remain zombies."""
+    """Reap the node supervisors that exited after their provider was closed, so that they do not
+    remain zombies.
+    """
     _left.difference_update([process for process in tuple(_left) if process.poll() is not None])
 
 
@@ -271,13 +273,15 @@ class Launcher:
         return self._fork(directory, prefix) or self._start_anew(directory, prefix)
 
     def close(self) -> None:
-        """Stop the fork server.  Running keepers are not affected."""
+        """Stop the fork server.  Running nodes are not affected."""
         with self._lock:
             self._may_fork = False
             self._end_server()
 
     def _fork(self, directory: str, prefix: tuple[str, ...]) -> KeeperProcess | None:
-        """Start a keeper through the fork server, or return None if that is not possible."""
+        """Start a node's supervisor through the fork server, or return None if that is not
+        possible.
+        """
         with ExitStack() as on_failure:
             with self._lock, ExitStack() as handed_down:
                 if not self._may_fork:
@@ -324,7 +328,7 @@ class Launcher:
             self._server = None
 
     def _start_anew(self, directory: str, prefix: tuple[str, ...]) -> KeeperProcess:
-        """Start a keeper as a new Python process, which takes many times as long as a fork."""
+        """Start a node's supervisor as a new Python process, which is much slower than a fork."""
         with self._lock, ExitStack() as handed_down, ExitStack() as on_failure:
             ours, theirs, log = _descriptors(directory, handed_down, on_failure)
             owner = _own_pidfd(handed_down)
