@@ -1,13 +1,15 @@
 """A cluster whose node has lost its connection to the listener."""
 
 from contextlib import contextmanager
+from datetime import timedelta
 
 import pytest
 
 from cluster_reconciler.actors import EventKind, NotConverged
 from cluster_reconciler.actors.swarm.listener import SwarmListener
+from cluster_reconciler.actors.system.clock import ManualClock
+from cluster_reconciler.actors.testing.words import T0
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
-from tests.kits.clocks import SteppedClock
 from tests.kits.runtime.cluster_kit import first, identity, started
 from tests.kits.swarm_kit import WELCOME, World
 from tests.kits.variants import proofs
@@ -16,6 +18,21 @@ from tests.kits.waiting import DEADLINE_S, NEVER, until
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
 NODE = identity("g-0", 1)
+
+
+class TickingClock(ManualClock):
+    """Once started, it moves a little with each reading.
+
+    The listener would take a larger step for a stall of its process, and begin its graces anew.
+    """
+
+    tick = timedelta(0)
+
+    def start(self):
+        self.tick = timedelta(milliseconds=20)
+
+    def now(self):
+        return self.advance(self.tick)
 
 
 @contextmanager
@@ -51,14 +68,13 @@ def test_a_disconnected_node_fails_when_a_lookup_finds_no_machine():
 
 @pytest.mark.parametrize("looks_fail", [True, *proofs(False)])
 def test_a_node_that_never_reconnects_is_restarted_whatever_its_provider_says(looks_fail):
-    clock = SteppedClock()
-    clock.pause()
-    with connected(grace=0.5, clock=clock.for_actors()) as (world, provider, cluster):
+    clock = TickingClock(T0)
+    with connected(grace=0.5, clock=clock) as (world, provider, cluster):
         events = cluster.events()
         if looks_fail:
             provider.script.lookup().refuse("the credentials have expired", times=None)
         world.sockets[0].close()
-        clock.resume()
+        clock.start()
         assert "did not come back within 2.55 s" in first(events, EventKind.FAILED).text
         provider.script.clear()
         assert first(events, EventKind.READY).attempt == 2
@@ -66,17 +82,14 @@ def test_a_node_that_never_reconnects_is_restarted_whatever_its_provider_says(lo
 
 def test_a_network_outage_restarts_only_a_single_node_and_status_warns():
     world, provider = World(), MemoryProvider()
-    clock = SteppedClock()
-    clock.pause()
-    world.listener = SwarmListener(
-        heartbeat=0.05, grace=0.4, reconnect_grace=0.05, clock=clock.for_actors()
-    )
+    clock = TickingClock(T0)
+    world.listener = SwarmListener(heartbeat=0.05, grace=0.4, reconnect_grace=0.05, clock=clock)
     with started(provider, count=6, swarm=world.listener) as cluster:
         events, old = cluster.events(), set(provider.world.live)
         for node in old:
             world.present(identity=node)
             world.sockets[-1].close()
-        clock.resume()
+        clock.start()
         first(events, EventKind.READY)
         [warning] = cluster.wait_converged(timeout=DEADLINE_S).warnings
         assert "only one is restarted" in warning
