@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import JobsFailed
+from cluster_reconciler.executors.providers.remote.agent.link import Link
 from cluster_reconciler.messages import WaitKind
 from tests.kits.clouds.expiry_kit import HOUR, WAITS, Away
 from tests.kits.waiting import DEADLINE_S, until
@@ -19,6 +20,21 @@ def pods(tmp_path):
     made = Away(tmp_path, None, 200)
     yield made
     made.batch.end()
+
+
+@pytest.fixture
+def delivered_timeouts(monkeypatch):
+    """Return a list that gets each changed `fetch_timeout` which a machine has confirmed."""
+    delivered, real_ask = [], Link.ask
+
+    async def ask(link, request, *arguments, **fields):
+        answer = await real_ask(link, request, *arguments, **fields)
+        if request == "amend":
+            delivered.append(fields["fetch_timeout"])
+        return answer
+
+    monkeypatch.setattr(Link, "ask", ask)
+    return delivered
 
 
 def await_waits(cluster, kind, count=1):
@@ -77,7 +93,7 @@ def test_a_job_that_failed_because_its_pod_was_deleted_can_be_restarted(pods):
         pytest.param({"outputs": None}, False, id="with new outputs"),
     ],
 )
-def test_a_running_pod_gets_a_changed_fetch_timeout(pods, before, takes_over):
+def test_a_running_pod_gets_a_changed_fetch_timeout(pods, delivered_timeouts, before, takes_over):
     command, timeout = f"touch state; {WAITS}", timedelta(seconds=1.5)
     if takes_over:
         pods.leave(command, **before)
@@ -88,6 +104,7 @@ def test_a_running_pod_gets_a_changed_fetch_timeout(pods, before, takes_over):
         if not takes_over:
             to = str(pods.folder / "outputs")
             amend(cluster, outputs=("state",), outputs_to=to, fetch_timeout=timeout)
+        until(lambda: 1.5 in delivered_timeouts, "the change has been sent in the background")
 
         cluster.close(drain=False)
     pods.pass_time_until_end("m0")
