@@ -7,9 +7,10 @@ import time
 import pytest
 
 from tests.kits.schedulers.alice import alice_on
+from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
-pytestmark = [pytest.mark.proof, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 
 NIGHT_S = 30
 SHAPE = f"""
@@ -29,8 +30,8 @@ test $RANK = 1 || echo weights >model
 """
 
 
-@pytest.mark.parametrize("kind", ["slurm", "kubernetes"])
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("kind", ["kubernetes", *proofs("slurm")])
+@pytest.mark.parametrize("number", [signal.SIGKILL, *proofs(signal.SIGSTOP)])
 def test_a_gang_finishes_without_its_reconciler_and_its_outputs_are_fetched_later(
     tmp_path, kind, number
 ):

@@ -18,8 +18,8 @@ SERVER = "trap 'echo TERM; exit' TERM; echo on; sleep 1000 & wait"
     "shell",
     [
         "busybox",
-        pytest.param("sh", marks=pytest.mark.proof),
-        pytest.param("bash", marks=pytest.mark.proof),
+        "sh",
+        "bash",
     ],
 )
 def test_docker_before_stop_runs_before_sigterm_with_the_node_env_and_its_failure_is_logged(
@@ -39,7 +39,6 @@ def test_docker_before_stop_runs_before_sigterm_with_the_node_env_and_its_failur
     assert node.lines == ["on", "web-0 it's $A", "TERM"]
 
 
-@pytest.mark.proof
 @pytest.mark.parametrize("has_lives", [False, True])
 def test_a_hanging_docker_before_stop_is_killed_in_time_to_send_sigterm(make, has_lives):
     boot = {"before_stop": "trap '' TERM; sleep 1000; :", "stop_time": seconds(3)}
@@ -56,7 +55,6 @@ def test_a_hanging_docker_before_stop_is_killed_in_time_to_send_sigterm(make, ha
     assert "TERM" in node.lines
 
 
-@pytest.mark.proof
 def test_before_stop_in_a_container_from_an_older_release_warns_of_being_unsupported(
     make, monkeypatch
 ):

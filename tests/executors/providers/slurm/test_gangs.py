@@ -180,8 +180,7 @@ def test_a_gang_resumes_in_a_new_slurm_job_after_its_wall_time(project, slurm, s
     assert (results(project), submitted()) == (["saved\nresumed"] * 2, [2, 2])
 
 
-@proof
-@pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 3), (3, 2)])
+@pytest.mark.parametrize(("before", "after"), [(1, 2), *proofs((2, 3), (3, 2))])
 def test_resizing_a_gang_submits_a_new_slurm_job_keeps_files_and_uses_no_try(
     project, slurm, submitted, before, after
 ):
@@ -308,7 +307,6 @@ def test_a_reconciler_killed_during_sbatch_neither_leaks_nor_duplicates_the_gang
     assert starts(slurm) == ["0", "1"] * (then == "up")
 
 
-@proof
 @pytest.mark.parametrize("then", ["up", "gc"])
 def test_up_and_gc_recover_a_gang_from_its_slurm_comment_without_local_state(
     project, slurm, submitted, then
@@ -404,7 +402,6 @@ def test_slurm_records_completed_when_gang_members_finish_before_and_after_a_tak
     assert (up.wait(), slurm.record(job)) == (0, ("COMPLETED", "0:0"))
 
 
-@proof
 def test_down_cancels_a_partly_finished_slurm_gang_under_a_long_poll_interval(project, slurm):
     job = with_one_member_done(project, slurm, 'poll_interval = "11s"')
 
@@ -413,7 +410,6 @@ def test_down_cancels_a_partly_finished_slurm_gang_under_a_long_poll_interval(pr
     assert slurm.record(job)[0].startswith("CANCELLED")
 
 
-@proof
 def test_takeover_keeps_a_gang_submitted_as_separate_jobs_by_an_older_release(
     project, slurm, submitted
 ):

@@ -192,7 +192,7 @@ def test_the_slurm_example_runs_and_produces_outputs(project, repository):
     assert " on box" in (project.folder / "outputs/trial-1/result.txt").read_text()
 
 
-@proof
+@pytest.mark.server
 def test_up_without_slurm_commands_suggests_a_login_node(project):
     project.write(JOB)
     (empty := project.folder / "empty").mkdir()
@@ -430,7 +430,7 @@ def test_slurm_doctor_reports_an_unwritable_state_dir(project):
     assert "on login, /scratch/alice cannot be written" in project.run("doctor")
 
 
-@proof
+@pytest.mark.server
 @pytest.mark.parametrize("changer", ["the user", "a submit filter"])
 def test_slurm_jobs_with_edited_names_and_comments_are_taken_over_and_cancelled(
     project, slurm, changer

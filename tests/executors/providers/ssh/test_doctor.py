@@ -16,7 +16,7 @@ JOB = {"count": 1, "command": "true", "restart": "never"}
     ("groups", "warnings"),
     [
         ({"a": JOB, "b": {**JOB, "after": ["a"]}}, 0),
-        pytest.param({"a": {**JOB, "count": 5, "parallel": 1}}, 0, marks=pytest.mark.proof),
+        ({"a": {**JOB, "count": 5, "parallel": 1}}, 0),
         ({"a": JOB, "b": JOB}, 0),
         ({"a": JOB, "b": {**JOB, "restart": "always"}}, 1),
     ],

@@ -15,7 +15,6 @@ from tests.kits.ports import free_port
 from tests.kits.ssh.agents import agent_with
 from tests.kits.ssh.hosts import new_key, run
 from tests.kits.ssh.ssh_kit import await_commands, first, restarts, workers
-from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
 NO_NAME = "gpu..lab"
@@ -78,7 +77,7 @@ def test_login_finds_a_passphrase_protected_key_in_an_agent_with_many_keys(
 @pytest.mark.parametrize(
     "way",
     [
-        *proofs("ProxyJump h0"),
+        "ProxyJump h0",
         "ProxyJump h0\nConnectTimeout 1m # a slow line",
         "ProxyCommand ssh -F {} -W $(echo %h):%p h0 2>/dev/null",
     ],
