@@ -40,7 +40,9 @@ _Nodes = Mapping[LogicalNodeId, ManagedNode]
 _Machine = tuple[ProviderKind, ProviderLeaseId]
 
 _FORGOTTEN_MIN = 1_000
-"""The number of stale entries that the machine index may always have before it is rebuilt."""
+"""The number of extra entries, beyond two per node, that the map from machines to nodes may hold
+before it is rebuilt to drop outdated entries.
+"""
 
 
 def refuse_unknown_providers(shape: ClusterShape, known: Collection[str]) -> None:
@@ -56,9 +58,10 @@ def refuse_unknown_providers(shape: ClusterShape, known: Collection[str]) -> Non
 def accepted_offer(
     shape: ClusterShape, desired: ExpandedShape, providers: Collection[str] | None
 ) -> ExpandedShape | None:
-    """Validate and expand a new shape.  Return None if it equals the accepted shape.
+    """Validate a newly requested cluster shape, and return it expanded into individual nodes.
 
-    `providers` lists the available providers, or is None to allow any.  Raises ShapeRefused.
+    Return None if it equals the current shape, `desired`.  `providers` lists the available
+    providers, or is None to allow any.  Raises ShapeRefused.
     """
     accepted = desired.shape
     if not isinstance(shape, ClusterShape):
@@ -89,7 +92,10 @@ def accepted_offer(
 
 
 def _counted_up(shape: ClusterShape, accepted: ClusterShape) -> ClusterShape:
-    """Return the shape with the next generation, or the current one if nothing has changed."""
+    """Return `shape` with its generation (version number) set to one above that of `accepted`.
+
+    If the two shapes have the same content, the generation of `accepted` is kept.
+    """
     same = replace(shape, generation=accepted.generation).canonical()
     return same if same == accepted else replace(same, generation=accepted.generation + 1)
 
@@ -116,9 +122,10 @@ def why_refused(
     attempt: NodeAttemptId,
     observation: NodeObservation,
 ) -> str | None:
-    """Return why the observation does not apply to the node, or None if it does.
+    """Return the reason why the observation does not apply to the node, or None if it applies.
 
-    The reason includes any id that a refused result carries.
+    If the observation is a successful result with an id, such as that of a new machine, the reason
+    includes this id.
     """
     if node is None:
         reason: str | None = f"stale: there is no node {node_id}"
@@ -136,9 +143,10 @@ def why_refused(
 
 
 def observation_of(result: ExecutorResult) -> NodeObservation:
-    """Convert an executor's result to an observation.
+    """Convert an executor's result to an `OperationSucceeded` or `OperationFailed` observation.
 
-    A result with both an outcome and an error, or neither, becomes an ambiguous failure.
+    A malformed result, with both an outcome and an error or with neither, becomes a failure after
+    which it is unknown whether the operation took effect.
     """
     if result.error is not None and result.outcome is None:
         return OperationFailed(result.operation, result.error)
@@ -149,9 +157,9 @@ def observation_of(result: ExecutorResult) -> NodeObservation:
 
 
 class Machines:
-    """Detects a provider that gives the same machine to two nodes.
+    """Detects when a provider answers two nodes' create requests with the same machine.
 
-    One node's cleanup would destroy the other's machine.  Only results of creates are examined.
+    Without this check, cleaning up one node would destroy the machine of the other.
     """
 
     def __init__(self) -> None:
@@ -163,8 +171,9 @@ class Machines:
     def checked(
         self, nodes: _Nodes, node_id: LogicalNodeId, observation: NodeObservation
     ) -> NodeObservation:
-        """Return the observation, or a rejection in its place if it names another node's
-        machine.
+        """Return the observation unchanged, unless it gives this node another node's machine.
+
+        In that case, return an observation that the request failed or found no machine.
         """
         if type(observation) is not OperationSucceeded:
             return observation
@@ -196,7 +205,10 @@ class Machines:
     def _take(
         self, nodes: _Nodes, node_id: LogicalNodeId, machine: _Machine
     ) -> LogicalNodeId | None:
-        """Assign the machine to this node and return None, or return the other node that has it."""
+        """Record that the machine belongs to `node_id`, unless another node already owns it.
+
+        Return the id of that other node, or None if there is no conflict.
+        """
         if nodes is not self._nodes or len(self._given) > 2 * len(nodes) + _FORGOTTEN_MIN:
             self._nodes = nodes
             self._given = {

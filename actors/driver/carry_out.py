@@ -28,11 +28,13 @@ from cluster_reconciler.actors.reports.events import ClusterEvent
 
 
 def carry_out(outputs: Sequence[Output], driver: Driver, now: datetime, host: DriverHost) -> None:
-    """Carry out the outputs, in order.  The driver is given the executors' answers at once, so that
-    a trace has them in the line of the same message.
+    """Execute the instructions that the driver has returned (`outputs`), in order, through `host`.
 
-    An output that fails doesn't stop the others: the driver's state says already that all are done.
-    Raises the first exception at the end.
+    Immediate answers from the executors go straight back to the driver, so that the trace records
+    them with the message that caused them.
+
+    A failing instruction does not stop the others, because the driver's state already assumes that
+    all were executed.  The first exception is raised at the end.
     """
     failed: Exception | None = None
     for output in outputs:
@@ -60,7 +62,10 @@ def carry_out(outputs: Sequence[Output], driver: Driver, now: datetime, host: Dr
 def _ask_executors(
     output: Submit | Withdraw | Expire | Retire, host: DriverHost
 ) -> Answered | None:
-    """Pass an output to the executors, and return any answer that the driver needs at once."""
+    """Pass one of the driver's instructions to the executors, which make the provider calls.
+
+    Return their answer if they raised or were asked to cancel an operation, and otherwise None.
+    """
     result = None
     try:
         if type(output) is Submit:

@@ -142,7 +142,9 @@ class Driver:
         self.queued = False
         """Whether a RunPass message is waiting in the mailbox."""
         self._missed = False
-        """Whether a pass was already queued at the latest safety tick."""
+        """Whether the latest periodic `SafetyTick` found a reconcile pass queued but not yet run.
+        If the next tick finds the same, the pass is assumed lost and is queued again.
+        """
         self.processing = False
         """Whether a reconcile pass is running."""
         self._history = NodeHistory()
@@ -152,27 +154,27 @@ class Driver:
         self.touched: set[LogicalNodeId] = set()
         """The nodes that the latest message changed."""
         self.amended: list[LogicalNodeId] = []
-        """The nodes whose running attempt got a new spec from the latest message."""
+        """The nodes whose spec was updated in place, without a restart, by the latest message."""
         self.defect: str | None = None
         """The exception that ended the latest pass, as text, or None if the pass completed."""
         self._retry = retry
         self._now = datetime.fromtimestamp(0, UTC)
         """The time of the message that is being handled."""
         self._outputs: list[Output] = []
-        """The outputs collected so far for the message that is being handled."""
+        """The instructions and events that the driver will return for the current message."""
         self._handled_at = self._now
-        """The time of the last mailbox message, used to detect that the process was suspended.
-        `offer` and `Answered` do not update it, so they cannot hide a suspension.
+        """The time at which the last mailbox message was handled.  An unexpectedly long gap until
+        the next one shows that the process was suspended, so only mailbox messages may update this.
         """
         self._guard = InvariantGuard() if check_invariants else None
         self._machines = Machines() if check_machines else None
         self._wake: datetime | None = None
-        """When the next pass is due if no message comes before."""
+        """The time at which the next reconcile pass is due, unless a message arrives earlier."""
         self._changes = ClusterChanges()
         self.draining = False
         self.last_seen: dict[LogicalNodeId, ManagedNode] = {}
-        """The final state of the nodes with a lifecycle that were removed after the shape became
-        empty.  A job's result may have become known only while it was stopped.
+        """The final state of each node with a lifecycle, such as a job, that was removed while the
+        cluster shut down.  It is kept because a job's result may arrive during the shutdown.
         """
         self.before_drain: BeforeDrain | None = None
         """The shape and nodes from just before the drain, or None if no drain has begun."""
@@ -180,9 +182,10 @@ class Driver:
     # -- the mailbox ------------------------------------------------------------------------------
 
     def handle(self, message: object, now: datetime) -> list[Output]:
-        """Handle one message or `Answered`, and return the outputs to carry out, in order.
+        """Apply one message to the cluster's state, and return the resulting instructions and
+        events for the caller to carry out in order.
 
-        This never raises.  After an internal error, the last output is a `Defect`.
+        This never raises.  After an internal error, the last item is a `Defect`.
         """
         self._now, self._outputs = now, []
         try:
@@ -207,7 +210,8 @@ class Driver:
         return self._outputs
 
     def offer(self, shape: ClusterShape, now: datetime) -> list[Output]:
-        """Set a new desired shape directly, without a message, and return the outputs.
+        """Set the cluster's desired shape without going through the mailbox, and return the
+        resulting instructions and events.
 
         Raises ShapeRefused, in which case nothing has changed.
         """
@@ -243,8 +247,11 @@ class Driver:
                 self._report(EventKind.REFUSED, f"ignored a message of unknown type {type_name}")
 
     def request_pass(self, *, by_tick: bool = False) -> None:
-        """Queue a pass, unless one is queued.  A pass that was already queued at the previous tick
-        is taken as lost and queued again: no message waits that long."""
+        """Queue a reconcile pass, unless one is already queued.
+
+        `by_tick` means that the periodic timer is calling.  If two such calls in a row find the
+        same pass still queued, it is assumed lost and is queued again.
+        """
         if by_tick:
             self.planning.compare_next()
             self.queued, self._missed = self.queued and not self._missed, self.queued
@@ -276,9 +283,9 @@ class Driver:
         self.request_pass()
 
     def drain(self, wait: timedelta | None = None, status: ClusterStatus | None = None) -> int:
-        """Switch to an empty shape, refuse all later shapes, and return the new generation.
+        """Begin to remove all nodes, by switching to an empty shape and refusing all later shapes.
 
-        `status` is saved in `before_drain`.
+        Return the generation of the empty shape.  `status` is saved in `before_drain`.
         """
         if wait is not None:
             self.state = with_wait_limit(self.state, wait, self._now)
@@ -372,7 +379,10 @@ class Driver:
         self.request_pass()
 
     def _expire_overdue(self) -> None:
-        """Fail the operations and waits that are overdue, and queue a pass for due retries."""
+        """Fail each node operation or wait that has passed its deadline.
+
+        A reconcile pass follows, which also starts any retries that are due.
+        """
         now, asked = self._now, False
         for node_id in self.planning.overdue(self.state, now):
             node = self.state.nodes[node_id]
@@ -386,7 +396,9 @@ class Driver:
             self.request_pass()
 
     def _take_answer(self, answered: Answered) -> None:
-        """Apply the executors' immediate answer to an output."""
+        """Update the state with the executors' immediate answer to an instruction, such as their
+        refusal of an operation or their confirmation that it was cancelled.
+        """
         output, warning, failure = answered.output, answered.warning, answered.failure
         if warning is not None:
             self._report(EventKind.WARNING, *warning)
@@ -468,7 +480,11 @@ class Driver:
             self._report(EventKind.PROGRESS, text, node_id, node.attempt)
 
     def _keep_total(self) -> None:
-        """Enforce `budget.total`: begin a drain in time, and give up outputs once it is spent."""
+        """Enforce the run's spending limit, `budget.total`.
+
+        Shortly before the limit is reached, begin to stop all nodes.  Once it is reached, stop
+        waiting for output files from machines that still cost money.
+        """
         shape, now = self.desired.shape, self._now
         if (account := with_unconfirmed_costs(self.state, shape, now)) is not self.state.account:
             if bool(account.doubt) != bool(self.state.account.doubt):
@@ -552,7 +568,9 @@ class Driver:
             self._note_turn(old, node)
 
     def _note_turn(self, old: ManagedNode, task: ManagedNode) -> None:
-        """Update the pool machine and the task's cost when a task's turn on it begins or ends."""
+        """Record that a task has started or stopped using a shared machine, and charge the task its
+        part of the machine's cost.
+        """
         if machine := machine_of(task if assignment_of(task) else old, self.state):
             machine, cost = after_task_change(machine, task, self._now)
             self._put(machine.record.logical_node_id, machine)

@@ -11,19 +11,22 @@ from cluster_reconciler.messages import NodeGroupId
 
 
 class Gangs:
-    """Tracks each gang's progress in getting machines for all its members.
+    """Tracks the progress of each gang (a group whose nodes must start together) in getting
+    machines for all its members.
 
     A pass examines only the gangs whose members have changed or whose deadline is due.
     """
 
     def __init__(self, desired: ExpandedShape) -> None:
         self.version = 0
-        """A counter that increases whenever `ClusterState.gatherings` changes."""
+        """A counter that increases whenever any gang's progress in getting its machines changes."""
         self._desired, self._gangs = desired, _gangs_of(desired)
         self._is_new = True
         self._moments: list[tuple[datetime, NodeGroupId]] = []
         self._due: dict[NodeGroupId, datetime | None] = {}
-        """The current deadline of each gang.  Heap entries with another time are stale."""
+        """The time at which each gang must next be checked.  An entry of the `_moments` heap with a
+        different time is outdated.
+        """
 
     def accept(self, state: ClusterState, desired: ExpandedShape) -> None:
         """Update the tracked gangs for a new shape."""
@@ -36,7 +39,11 @@ class Gangs:
         self._due.clear()
 
     def advance(self, state: ClusterState, planning: Planning, now: datetime) -> list[News]:
-        """Update the changed or due gangs, and return their events.  Call this before each plan."""
+        """Update each gang's progress in getting its machines, and return the events to report.
+
+        Only gangs with a changed member or an expired deadline are examined.  Call this before
+        planning each reconcile pass.
+        """
         gatherings, desired = state.gatherings, self._desired
         if gatherings is None or not (self._gangs or gatherings):
             return []

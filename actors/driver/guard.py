@@ -39,14 +39,14 @@ class InvariantGuard:
                 "(debug_invariants, check_invariants)"
             )
         self._live: dict[LogicalNodeId, ManagedNode] | None = None
-        """The driver's map of nodes.  A replay replaces it now and then."""
+        """The driver's own dict of nodes, kept to notice when a trace replay swaps in another."""
         self._put: dict[LogicalNodeId, ManagedNode] = {}
         """A copy of the nodes that the driver has stored, to detect changes by other code."""
 
     def plan(
         self, state: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
     ) -> None:
-        """Check a plan, and the state that it was made from."""
+        """Raise InvariantBroken if the plan, or the state it was made from, breaks an invariant."""
         if state.nodes is not self._live:
             self._live, self._put = state.nodes, dict(state.nodes)
         self._must_hold(check_owner, state, self._put)
@@ -57,7 +57,7 @@ class InvariantGuard:
         raise InvariantBroken(text)
 
     def dispatch(self, state: ClusterState, effect: PlannedEffect) -> None:
-        """Check an effect before it is submitted."""
+        """Raise InvariantBroken if submitting this provider operation would break an invariant."""
         self._must_hold(check_dispatch, state, effect)
 
     def fold(
@@ -67,7 +67,9 @@ class InvariantGuard:
         attempt: NodeAttemptId,
         observation: NodeObservation,
     ) -> None:
-        """Check an observation, and the attempt that it is about, before it is folded."""
+        """Raise InvariantBroken if an observation that is about to be applied to the node does not
+        belong to the node's current attempt or operation.
+        """
         self._must_hold(check_correlation, node_id, node, attempt, observation)
 
     def change(
@@ -77,7 +79,10 @@ class InvariantGuard:
         new: ManagedNode | None,
         next_attempts: tuple[NodeAttemptId, NodeAttemptId],
     ) -> None:
-        """Check one node's change, and the next attempt id before and after it."""
+        """Raise InvariantBroken if the node's change from `old` to `new` breaks an invariant.
+
+        `next_attempts` is the cluster's next unused attempt id before and after the change.
+        """
         next_before, next_after = next_attempts
         if new is None:
             self._put.pop(node_id, None)
@@ -88,7 +93,7 @@ class InvariantGuard:
         self._must_hold(change, node_id, old, new)
 
     def rest(self, state: ClusterState, desired: ExpandedShape) -> None:
-        """Check the whole state after a pass."""
+        """Raise InvariantBroken if the state after a reconcile pass breaks an invariant."""
         self._must_hold(check_state, state)
         self._must_hold(check_converged, state, desired)
 

@@ -24,7 +24,9 @@ from cluster_reconciler.messages.pools import is_pool, served_by
 class _Avoided(Struct, frozen=True):
     standing: Standing
     since: NodeAttemptId
-    """The first attempt that avoids the host.  Such attempts get it only if there is no other."""
+    """The id of the first attempt created after the group began to avoid the host.  Attempts from
+    this id on are placed on the host only if no other host is possible.
+    """
     text: str
     is_reported: bool
 
@@ -32,7 +34,8 @@ class _Avoided(Struct, frozen=True):
 class Hosts:
     """Tracks the hosts on which a group's jobs keep failing, so that later jobs avoid them.
 
-    A pass examines only the jobs that have changed, or whose host's standing has changed.
+    Each reconcile pass examines only the jobs that have changed, or whose host has become more or
+    less suspect.
     """
 
     def __init__(self, *, obeys_zero_retries: bool) -> None:
@@ -45,7 +48,10 @@ class Hosts:
         """
 
     def note(self, old: ManagedNode | None, new: ManagedNode, desired: ExpandedShape) -> None:
-        """Record what a node's change shows about its host.  Call this after every change."""
+        """Count a job's new success or failure for or against the host on which it ran.
+
+        Call this after every change of a node.
+        """
         life, node_id, group = new.life, new.record.logical_node_id, new.record.group_id
         if life is None or not _counts(new, life, desired):
             return
@@ -80,7 +86,10 @@ class Hosts:
             self._avoided[group] = now
 
     def _begin_anew(self, state: ClusterState, desired: ExpandedShape) -> None:
-        """Rebuild the evidence about hosts, ignoring results from before a change or restart."""
+        """Recount the job successes and failures on each host from the current state.
+
+        Results from before a job was reconfigured or restarted by the user are ignored.
+        """
         self._avoided = {group: hosts for group, hosts in self._avoided.items() if hosts}
         lives: dict[NodeGroupId, dict[LogicalNodeId, Life]] = {name: {} for name in self._avoided}
         for node_id, node in state.nodes.items() if desired.lives else ():
@@ -92,7 +101,7 @@ class Hosts:
     def revisions(
         self, state: ClusterState, desired: ExpandedShape
     ) -> list[tuple[ManagedNode, str]]:
-        """Return the updated nodes of the jobs that must move to another host, with the reasons."""
+        """Return the jobs that must move to another host, as pairs of new node state and reason."""
         moves: list[tuple[ManagedNode, str]] = []
         changed, self._changed = self._changed, set()
         for group in sorted(changed):
@@ -113,7 +122,10 @@ class Hosts:
         return moves
 
     def resumed(self, hosts: Collection[str], state: ClusterState) -> list[ManagedNode]:
-        """Return the updated nodes whose failures on these hosts are forgiven by `hosts resume`."""
+        """Forget the job failures on these hosts, so that jobs may run there again.
+
+        Return the new state of each affected node, for the caller to store.
+        """
         groups = {group for host in hosts for group in self.groups_that_avoid(host)}
         self._desired = None
         return [
@@ -144,7 +156,9 @@ class Hosts:
         return frozenset((*self._avoided.get(group, ()), *for_tasks, *suspected))
 
     def _of_tasks(self, group: NodeGroupId, state: ClusterState) -> Iterator[str]:
-        """Yield the hosts that the group avoids, and those that its waiting tasks avoid."""
+        """Yield the hosts that this group, or any of its tasks that wait for a retry, avoids
+        because of earlier failures there.
+        """
         yield from self._avoided.get(group, ())
         if (judge := self._judges.get(group)) is not None:
             for task in filter(None, map(state.nodes.get, judge.failed_jobs())):
@@ -152,7 +166,10 @@ class Hosts:
                     yield from judge.suspect_hosts(life)
 
     def groups_that_avoid(self, host: str) -> list[NodeGroupId]:
-        """Return the groups that avoid or suspect this host.  Any thread may call this."""
+        """Return the groups that avoid this host, or suspect it of causing their jobs to fail.
+
+        Any thread may call this.
+        """
         judges = self._judges.copy().items()
         return [
             g for g, judge in judges if host in self._avoided.get(g, ()) or judge.is_suspect(host)
@@ -160,7 +177,11 @@ class Hosts:
 
 
 def _evidence(node: ManagedNode) -> Life:
-    """Return the life by which the node's host is judged.  A pool's setup counts as a job."""
+    """Return the record of the node's command runs that is used to decide whether its host is
+    faulty.
+
+    On a machine that tasks share, a run of the setup command counts like a run of a job.
+    """
     life = node.life or Life()
     return replace(life, is_setup=False) if is_pool(node.record.desired) else life
 
@@ -168,9 +189,10 @@ def _evidence(node: ManagedNode) -> Life:
 def _leaving(
     pool: Collection[LogicalNodeId], avoided: dict[str, _Avoided], state: ClusterState
 ) -> Iterator[tuple[ManagedNode, str]]:
-    """Yield the pool's nodes on avoided hosts, marked as leaving, each with the reason.
+    """Yield the pool's shared machines that must be released because their host is avoided.
 
-    A task that is running on such a machine keeps it.
+    Each item is the machine's new node state and the reason.  A task that is already running on the
+    machine may finish.
     """
     for node in filter(None, map(state.nodes.get, pool)):
         life, host = node.life or Life(), hardware_of(node)

@@ -41,7 +41,7 @@ from cluster_reconciler.messages.pools import is_pooled
 
 
 class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
-    """A node's attempt that is taken over from an earlier reconciler."""
+    """The state of one node that this reconciler takes over from an earlier reconciler process."""
 
     attempt: NodeAttemptId
     spec: LogicalNodeSpec
@@ -54,19 +54,25 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
     trial_time: timedelta | None = None
     life: Life | None = None
     is_gone: bool = False
-    """Whether the machine is already destroyed, so that only the result or tries matter."""
+    """Whether the node's machine is already destroyed.  Such a node is taken over only to keep its
+    job's result or its count of failed tries.
+    """
     bill: Bill | None = None
     """The machine's bill as the earlier reconciler last stored it."""
     lasts: timedelta | None = None
-    """The longest that a machine which is no longer live can have run after its stored bill."""
+    """The longest time that the machine can have kept running after its bill was last stored.  It
+    caps the charge for a machine that ended while no reconciler was running.
+    """
     keeps_rate: bool = False
-    """Whether the stored billing rate still applies, because the machine had finished booting and
-    is no longer listed as live.
+    """Whether the time without a reconciler is charged at the hourly rate in the stored bill.  This
+    is so for a machine that had finished booting and is no longer listed as running.
     """
     costs_nothing: bool = False
-    """Whether billing stops now because the machine is gone.  Confirming that can take minutes."""
+    """Whether to stop charging for the machine now because it appears to be gone, rather than wait
+    minutes for the provider to confirm that.
+    """
     stopped_price: float = 0.0
-    """The hourly price of the stopped machine, which applies after `lasts`."""
+    """The hourly price of the machine while it is stopped but not destroyed, in US dollars."""
     cost: float | None = None
     """The total cost of the node's destroyed machines, in US dollars."""
 
@@ -77,12 +83,17 @@ class Inherited(Struct, frozen=True, omit_defaults=True):
     nodes: tuple[InheritedNode, ...] = ()
     restarts: dict[LogicalNodeId, int] = {}
     account: Account | None = None
-    """The earlier spend.  Only the account's `closed` and `used_up` fields are set."""
+    """The money that the run spent under earlier reconcilers.  Only the `closed` and `used_up`
+    fields are set.
+    """
     gatherings: dict[NodeGroupId, Gathering] = {}
 
 
 def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPolicy) -> None:
-    """Load the inherited nodes and spend into the driver.  Call this before its first pass."""
+    """Load the nodes and costs that an earlier reconciler process left into a new driver.
+
+    Call this before the driver's first reconcile pass.
+    """
     account = inherited.account or Account()
     for earlier in inherited.nodes:
         node_id = earlier.spec.logical_node_id

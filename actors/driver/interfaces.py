@@ -21,11 +21,14 @@ from cluster_reconciler.messages import (
 
 
 class Executor(Protocol):
-    """Carries out effects."""
+    """The interface for running planned provider operations, such as creating a machine."""
 
     def submit(self, effect: PlannedEffect) -> ExecutorResult | None:
-        """Take the effect and return without waiting for it.  The result comes as a message, or is
-        returned if it is known at once.  Raises if the effect was not taken."""
+        """Accept a provider operation for execution, and return without waiting for it.
+
+        The result is returned if it is known at once, and otherwise arrives later as a message.
+        Raises an exception if the operation was not accepted.
+        """
 
 
 class DriverHost(Executor, Protocol):
@@ -41,7 +44,7 @@ class DriverHost(Executor, Protocol):
         """Cancel an overdue operation.  Return True if it had not begun and never will."""
 
     def retire(self, identity: AttemptIdentity) -> None:
-        """Forget a destroyed attempt, and refuse connections from its node from now on."""
+        """Forget an attempt whose machine is destroyed, and refuse any later connection from it."""
 
     def tell_driver(self, message: object) -> None:
         """Put a message at the end of the driver's mailbox."""
@@ -73,10 +76,10 @@ class Asked(Struct, frozen=True):
     reply: "Future[object]"
 
     def answer(self, by: Callable[[object], object]) -> list[Reply]:
-        """Call `by` with the message, and return a reply with its result or exception.
+        """Call the handler `by` with the message, and return a reply with its result or exception.
 
-        If the sender has given up, nothing is called or returned, since the sender would never
-        learn that an update took effect.
+        If the sender has stopped waiting, return an empty list without calling the handler, so that
+        no change takes effect without the sender's knowledge.
         """
         if not self.reply.set_running_or_notify_cancel():
             return []
@@ -91,9 +94,11 @@ class BeforeDrain(Struct, frozen=True):
 
     desired: ExpandedShape
     nodes: Mapping[LogicalNodeId, ManagedNode]
-    """The nodes before the drain, including at least all that have a lifecycle."""
+    """The state of the nodes just before the cluster began to shut down.  Nodes without a lifecycle
+    may be left out, since they have no results to report.
+    """
     at: datetime
     status: ClusterStatus | None = None
-    """The status before the drain.  The driver sets it only if the budget began the drain, since
-    any other caller can ask for the status first.
+    """The cluster's status just before it began to shut down.  The driver sets this only when it
+    starts the shutdown itself, because the budget is spent.
     """

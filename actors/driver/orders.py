@@ -35,9 +35,9 @@ NAMED_MAX = 5
 def ordered(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> tuple[ExpandedShape, str]:
-    """Apply an order such as a restart or stop, and return the new shape and an event text.
+    """Apply a request to restart, stop, start or move nodes to the desired shape.
 
-    Raises ShapeError.
+    Return the new shape and a message that describes the request.  Raises ShapeError.
     """
     if order.verb == "move":
         return _with_moves(order, state, desired, now)
@@ -52,9 +52,10 @@ def ordered(
 def begun_anew(
     order: OrderNodes, state: ClusterState
 ) -> list[tuple[LogicalNodeId, ManagedNode | None]]:
-    """Return the nodes that must be reset to run jobs again, each with its new state.
+    """Return the nodes that must be reset before jobs run again, each with its new state.
 
-    Stale nodes repeat their setup.  A state of None means that the node is forgotten.
+    The nodes in `order.stale` are set to repeat their setup command.  A new state of None means
+    that the node's record is to be deleted.
     """
     changes: list[tuple[LogicalNodeId, ManagedNode | None]] = []
     for name, node in state.nodes.items():
@@ -68,9 +69,10 @@ def begun_anew(
 def _refuse_skipped(
     order: OrderNodes, groups: Groups, before: ExpandedShape, after: ExpandedShape
 ) -> None:
-    """Raise ShapeError if a named node cannot run because a job before it has failed.
+    """Raise ShapeError if a node that the user asks to start or restart depends on a failed job.
 
-    This checks the shape after the order, which may also restart the failed job.
+    `before` and `after` are the shapes without and with the request.  The check uses `after`,
+    because the same request may also restart the failed job.
     """
     blamed = groups.skipped(after)
     for name in order.names if blamed else ():
@@ -86,7 +88,9 @@ def _refuse_skipped(
 
 
 def _ways_on(job: NodeGroupId, groups: Groups, desired: ExpandedShape) -> str:
-    """Describe which tasks of the job have failed, and the commands that let later steps run."""
+    """Return a message that names the job's failed tasks, and the commands with which the user can
+    unblock the groups that depend on the job.
+    """
     members = groups.members[job]
     failed = sorted(node for node, conditions in members.items() if Condition.FAILED in conditions)
     holding = [node for node in failed if node not in desired.stopped]
@@ -145,7 +149,9 @@ def _with_order(
 def _failed_machines(
     tasks: set[LogicalNodeId], state: ClusterState, desired: ExpandedShape
 ) -> set[LogicalNodeId]:
-    """Return the nodes in these tasks' pools whose setup has failed with no tries left."""
+    """Return the nodes that hold shared machines for these tasks, and whose setup command has
+    failed with no retries left.
+    """
     pools = filter(None, map(desired.pools.get, {*map(group_of, tasks)}))
     nodes = (state.nodes.get(name) for pool in pools for name in desired.members[pool])
     return {
@@ -163,7 +169,10 @@ def moving(state: ClusterState, shape: ClusterShape) -> set[LogicalNodeId]:
 def _with_moves(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> tuple[ExpandedShape, str]:
-    """Return the shape in which exactly the named nodes are to move, and an event text."""
+    """Make the nodes named in `order` the only ones that are to move to another machine.
+
+    Return the updated shape and a message that describes the change.
+    """
     before, names = moving(state, desired.shape), {*map(LogicalNodeId, order.names)}
     new, staying, texts = sorted(names - before), sorted(before - names), []
     if new:
@@ -182,10 +191,10 @@ def _with_moves(
 def _with_evictions(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape
 ) -> tuple[ExpandedShape, str]:
-    """Return the shape in which the named nodes are evicted, and an event text.
+    """Mark the nodes named in `order` to be taken off their machines at once.
 
-    Unlike other orders, an eviction does not extend to the whole gang.  The other members stop by
-    their own rules.
+    Return the updated shape and a message that describes the change.  Unlike a restart, this does
+    not mark the other members of a node's gang.
     """
     nodes = (state.nodes.get(LogicalNodeId(name)) for name in order.names)
     going = {node.record.logical_node_id: node.attempt for node in nodes if node}

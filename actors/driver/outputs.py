@@ -25,7 +25,7 @@ from cluster_reconciler.messages import (
 
 @final
 class Submit(Struct, frozen=True, gc=False):
-    """An instruction to give an effect to the executors.  The state already has its operation."""
+    """An instruction to run a provider operation that the driver has recorded as pending."""
 
     effect: PlannedEffect
 
@@ -96,12 +96,16 @@ class Defect(Struct, frozen=True):
 Output = (
     ClusterEvent | Submit | Withdraw | Expire | Retire | Tell | WakeAt | PassDone | Reply | Defect
 )
-"""Any output of the driver.  A `ClusterEvent` is published and logged."""
+"""Anything that the driver returns after a message: an instruction to carry out, or an event to
+publish and log.
+"""
 
 
 @final
 class Answered(Struct, frozen=True):
-    """The executors' immediate answer to an output, handled before the driver's next message."""
+    """The executors' immediate answer to one of the driver's instructions, such as whether an
+    operation could be cancelled.  The driver handles it before its next message.
+    """
 
     output: Submit | Withdraw | Expire | Retire
     never_runs: bool = False
@@ -111,9 +115,10 @@ class Answered(Struct, frozen=True):
 
     @property
     def warning(self) -> tuple[str, LogicalNodeId, NodeAttemptId] | None:
-        """Return the text, node and attempt of a warning about the executors' exception.
+        """Return a warning, as (text, node, attempt), if the executors raised an exception.
 
-        Return None without an exception, and for a failed submit, which `failure` covers.
+        Return None if they did not.  An exception from submitting an operation also gives None,
+        because the `failure` property reports it.
         """
         output, error = self.output, self.error
         if error is None or isinstance(output, Submit):
@@ -127,7 +132,9 @@ class Answered(Struct, frozen=True):
 
     @property
     def failure(self) -> NodeObserved | None:
-        """Return the failure to record if the operation was refused or withdrawn, or else None."""
+        """Return a message that marks the operation as failed, if the executors refused it or it
+        was withdrawn before it began.  Otherwise return None.
+        """
         output, error = self.output, self.error
         if isinstance(output, Submit) and error is not None:
             effect, failed = output.effect, EffectError(str(error) or type(error).__name__)
@@ -143,9 +150,10 @@ def _failed(node: LogicalNodeId, operation: OperationId, error: EffectError) -> 
 
 
 def released_by(action: NodeAction, node: ManagedNode) -> list[Output]:
-    """Return the outputs that cancel or forget work which this action has made obsolete.
+    """Return the instructions that clean up after an action on a node.
 
-    `node` is the node's state after the action.
+    Stopping the node cancels its pending operation, and marking it as destroyed makes the executors
+    forget its attempt.  `node` is the state after the action.
     """
     if (type(action) is BeginDelete or type(action) is EndLife) and node.pending is not None:
         # It must not begin now: it could make a machine, or start a command, only to end it.

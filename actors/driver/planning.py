@@ -28,32 +28,39 @@ from cluster_reconciler.decider.reconcile import in_flight
 from cluster_reconciler.messages import LogicalNodeId
 
 SHOWN_MAX = 600
-"""The number of characters of each plan that are shown when two plans differ."""
+"""The maximum number of characters of each plan to quote in the warning that incremental and full
+planning disagree.
+"""
 
 _WARNING = "internal error: the cluster goes on, more slowly; please report it, with the trace"
 
 
 class Planning(IncrementalReconciler):
-    """Plans incrementally for one driver, and checks the results against the full reconciler."""
+    """Plans each reconcile pass from only the nodes that changed, and periodically verifies the
+    result against a plan made from all nodes.
+    """
 
     def __init__(self, differs: Callable[[str], None], *, always: bool = False) -> None:
-        """Create the planner.  `differs` is called with a description of each difference.
+        """Create the planner.
 
-        With `always`, every pass is compared, not just the one after `compare_next`.
+        `differs` is called with a description whenever an incremental plan disagrees with a plan
+        made from all nodes.  With `always`, the two are compared in every pass.
         """
         super().__init__()
         self.compared = 0
-        """The number of passes that were compared with the full reconciler."""
+        """The number of incremental plans that were checked against a plan made from all nodes."""
         self.differences = 0
-        """The number of results that differed from those of the full reconciler."""
+        """The number of times that incremental planning failed or disagreed with a full scan."""
         self.latest: ReconcilePlan | None = None
-        """The plan of the latest pass.  It may lack the names of waiting nodes: see `named`."""
+        """The plan of the latest reconcile pass.  Its list of nodes that a limit delays may be
+        empty; `named()` returns the plan with that list filled in.
+        """
         self._differs = differs
         self._always = always
         self._compare = always
-        """Whether the current or next pass is compared with the full reconciler."""
+        """Whether the current or next incremental plan is to be checked against a full scan."""
         self._trusted = True
-        """Whether the incremental reconciler is still used, because it has never been wrong."""
+        """Whether incremental planning is still in use.  It is turned off at its first mistake."""
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -63,7 +70,9 @@ class Planning(IncrementalReconciler):
         return (_WARNING,)
 
     def named(self) -> ReconcilePlan | None:
-        """Return the latest plan, with the names of all nodes that a limit holds back."""
+        """Return the latest plan, with `held_back` filled in: the nodes that must wait because of a
+        limit, such as that on concurrent provider calls.
+        """
         return None if self.latest is None else self._with_names(self.latest)
 
     def compare_next(self) -> None:
@@ -71,7 +80,10 @@ class Planning(IncrementalReconciler):
         self._compare = True
 
     def decide(self, state: ClusterState, desired: ExpandedShape, now: datetime) -> ReconcilePlan:
-        """Return the plan for this pass, using the full reconciler if the incremental one fails."""
+        """Return the plan for this reconcile pass.
+
+        The plan is computed from the changed nodes only, or from all nodes if that has ever failed.
+        """
         plan = None
         if self._trusted:
             try:
@@ -88,7 +100,9 @@ class Planning(IncrementalReconciler):
         return plan
 
     def groups(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> Groups:
-        """Return the current conditions of the groups that have a lifecycle."""
+        """Return a summary by group of the nodes that have a lifecycle, such as which of them have
+        a machine, have succeeded or have failed.
+        """
         return (super().groups if self._trusted else Groups.of)(observed, desired, now)
 
     def overdue(self, observed: ClusterState, now: datetime) -> list[LogicalNodeId]:

@@ -12,8 +12,8 @@ def lazy_names(
 
     `homes` maps each module to the names that it provides.
 
-    Call it where type checkers don't look: with a `__getattr__`, they would accept any name.  Show
-    them imports of the form `Name as Name`, which they take for exports.
+    Call this in the `else` branch of `if TYPE_CHECKING`, because a type checker that sees a
+    `__getattr__` accepts any name.  In the `if` branch, export each name as `Name as Name`.
     """
     where = {name: home for home, names in homes.items() for name in names}
 

@@ -22,7 +22,9 @@ from cluster_reconciler.decider.transitions import TRIAL_TIME
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 
 TRIES = 3
-"""The number of consecutive failed provider calls after which an update counts as stalled."""
+"""The number of consecutive failed provider calls for a node after which its group's rolling update
+is reported as stalled.
+"""
 
 
 class Stall(Struct, frozen=True, gc=False):
@@ -52,7 +54,9 @@ class Changes:
             if node_id in state.nodes and is_spared(state.nodes[node_id], state, desired)
         }
         self.waits: dict[NodeGroupId, str] = {}
-        """For each group, a description of what its not yet replaced nodes are waiting for."""
+        """For each group in a rolling update, a text that says what its old nodes must wait for
+        before they are replaced.
+        """
         self.stalled: tuple[Stall, ...] = ()
         down = unavailable(state, desired, now) if self.spared else {}
         for group in dict.fromkeys(self.spared.values()):
@@ -77,8 +81,10 @@ def stopped_but_named(desired: ExpandedShape) -> Iterator[str]:
 def _stall(
     group: NodeGroupId, down: Collection[LogicalNodeId], state: ClusterState, desired: ExpandedShape
 ) -> Stall | None:
-    """Return a `Stall` if the group has reached `max_unavailable` and every node in `down` is
-    failing or blocked.  Otherwise return None.
+    """Return the reason why the group's rolling update is stuck, or None if it can continue.
+
+    `down` lists the unavailable nodes.  The update is stuck if their number has reached
+    `max_unavailable` and each of them is failing or blocked.
     """
     if len(down) < desired.max_unavailable.get(group, 1):
         return None
@@ -138,7 +144,9 @@ class ChangeWarnings:
         state: ClusterState,
         desired: ExpandedShape,
     ) -> list[str]:
-        """Return the warnings that are new after this pass."""
+        """Return the not yet reported warnings about stalled rolling updates, and about stopped
+        nodes that others depend on.  Call this after each reconcile pass.
+        """
         news = []
         if desired is not self._desired:
             known, self._stopped = self._stopped, list(stopped_but_named(desired))

@@ -23,10 +23,10 @@ from cluster_reconciler.messages import (
 )
 
 DETAILS_MAX = 32
-"""How many details of one node are shown."""
+"""The maximum number of key-value pairs from a provider that a node's status includes."""
 
 DETAILS_LIMIT = timedelta(seconds=3)
-"""How long providers may take for the details of all nodes."""
+"""The longest time that a status request waits for the providers to describe their nodes."""
 UNANSWERED_MAX = 4
 """How many threads may hang in calls to one provider.  Without this limit, each look at the status
 would leave one more thread behind if the provider never answers."""

@@ -17,9 +17,9 @@ class EventKind(StrEnum):
     STAGE = auto()
     READY = auto()
     FAILED = auto()
-    """A node's attempt has failed, or the command of a node with a lifecycle."""
+    """A node has failed, either as a whole or in one run of its command."""
     RETRY = auto()
-    """An effect failed and will be tried again."""
+    """A provider operation has failed and will be tried again."""
     REFUSED = auto()
     """A message was stale or invalid, and was ignored."""
     GENERATION = auto()
@@ -44,7 +44,7 @@ class EventKind(StrEnum):
     Retries continue.
     """
     BUDGET_SPENT = auto()
-    """The budget's `total` is nearly reached, so the cluster drains."""
+    """The run has nearly reached its spending limit, so all nodes are being stopped."""
 
 
 class News(NamedTuple):

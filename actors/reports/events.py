@@ -85,7 +85,9 @@ class ClusterEvent(Struct, frozen=True, gc=False):
     attempt: NodeAttemptId | None
     text: str
     exit_code: int | None = None
-    """The exit code, if the command's end caused this failure or result.  Signal N is 128 + N."""
+    """The exit code of the node's command, if this event reports that it ended.  A command that was
+    killed by signal N has the code 128 + N.
+    """
     host: str | None = None
     """The node's host, in READY, FAILED and RETRY events.  See `NodeStatus.host`."""
     stream: str | None = None
@@ -93,18 +95,21 @@ class ClusterEvent(Struct, frozen=True, gc=False):
     line_number: int | None = None
     """The number of an OUTPUT event's line within its stream and attempt, counted from 1."""
     line: str | None = None
-    """The line of an OUTPUT event, without the stream and number that `text` begins with."""
+    """The line that the node printed, without any prefix.  It is set only in OUTPUT events."""
     generation: int | None = None
     """The generation of the shape, in CONVERGED and DIVERGED events."""
     step: Step = Step.OTHER
     cause: str = ""
-    """The cause of a FAILED or RETRY event: the start of `text`, without the next try's time."""
+    """The reason for the failure in a FAILED or RETRY event.  Unlike `text`, it does not include
+    the delay until the next try or the command's output.
+    """
     details: str = ""
-    """The command and its last output, with which the `text` of a FAILED or RETRY event ends."""
+    """The failed command and its last output, in a FAILED or RETRY event.  `text` ends with this.
+    """
 
     @property
     def summary(self) -> str:
-        """Return the event's text without the command and its last output."""
+        """Return the event's text, without the failed command and output that a failure appends."""
         return self.text[: len(self.text) - len(self.details)]
 
 
@@ -198,21 +203,23 @@ class NodeHistory:
         self.restarts: dict[LogicalNodeId, int] = {}
         self.exit_codes: dict[LogicalNodeId, int] = {}
         self.costs: dict[LogicalNodeId, float] = {}
-        """The cost of each node's destroyed machines, which is its part of `Account.closed`.  A
-        task with `reuse` has a share of its pool's cost.
+        """The total cost of each node's destroyed machines, in US dollars.  A task that ran on a
+        shared machine has its part of that machine's cost.
         """
         self.totals: Counter[tuple[NodeGroupId, EventKind]] = Counter()
-        """The restarts, failures and job results of each group, also of its removed nodes."""
+        """The number of restarts, failures and job results in each group, including those of nodes
+        that have since been removed.
+        """
 
     def keep_totals_of(self, groups: Collection[NodeGroupId]) -> None:
-        """Discard the totals of all groups but these, so that memory use stays bounded."""
+        """Discard the restart, failure and result counts of all groups except `groups`, so that
+        memory use stays bounded.
+        """
         for key in [key for key in self.totals if key[0] not in groups]:
             del self.totals[key]
 
     def add_cost(self, node_id: LogicalNodeId, cost: float | None) -> None:
-        """Add the cost of a destroyed machine, or of a turn on a shared one, to the node's
-        total.
-        """
+        """Add `cost`, in US dollars, to the total that the node has spent on machines."""
         if cost is not None:
             self.costs[node_id] = round(self.costs.get(node_id, 0.0) + cost, 6)
 
@@ -263,9 +270,10 @@ class NodeHistory:
 
 
 def _exit_code(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> int | None:
-    """Return the exit code in the report that failed the attempt, if there is one.
+    """Return the exit code of the command whose end has just failed the node, or None.
 
-    The report may have arrived earlier, and been held until its session started.
+    The code comes from `cause`, or from a failure report that arrived before the command's start
+    was confirmed and was saved in `old`.
     """
     if type(cause) is NodeLost or type(cause) is BootstrapFailed:
         return cause.exit_code
@@ -319,7 +327,10 @@ def _failure(old: ManagedNode, new: ManagedNode, at: datetime, restarts: int) ->
 
 
 def late_report(reason: str | None) -> str:
-    """Return the event text for an ignored report.  `trace` shows the part after `refused, `."""
+    """Return the event text saying that a message about a node was ignored for this reason.
+
+    The `trace` subcommand relies on the wording: it shows the part after `refused, `.
+    """
     return f"a late report was refused, {in_known_words(reason or 'there is no such node')}"
 
 

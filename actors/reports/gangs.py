@@ -63,7 +63,9 @@ def gang_news(
 
 
 def gang_warnings(state: ClusterState, desired: ExpandedShape) -> tuple[str, ...]:
-    """Return a warning for each gang that has released machines and is still incomplete."""
+    """Return a warning for each gang that could not get machines for all its members, and has
+    therefore released the machines that it had.
+    """
     failing = (
         (name, gathering)
         for name, gathering in (state.gatherings or {}).items()
@@ -92,7 +94,9 @@ def _way_out(group: RunNodeGroupSpec) -> str:
 
 
 def wait_of_released(gathering: Gathering, group: RunNodeGroupSpec, lacking: str) -> Wait:
-    """Return what a gang member is waiting for after it has released its machine."""
+    """Return what a node is waiting for after it has released its machine because other members of
+    its gang, named in `lacking`, got none.
+    """
     if has_given_up(gathering):
         return Wait(f"`restart {group.group_id}`: its gang has rented machines in vain too often")
     if gathering.pause is None:

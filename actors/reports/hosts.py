@@ -38,7 +38,11 @@ def _way_back(host: str) -> str:
 
 
 def why_leaving(was: Life, now: Life, host: str) -> str:
-    """Explain why a job moves to another host.  `host` is that of the machine it did not use."""
+    """Return a message that explains why a job moves to another host.
+
+    `was` and `now` are the job's state before and after that decision.  `host` is named if the job
+    releases a machine there without having used it.
+    """
     if not (more := now.returned - was.returned):
         return f"gives its machine back unused, because host {host} is avoided"
     tries = "another try" if more == 1 else f"{more} more tries"

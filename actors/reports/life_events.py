@@ -42,7 +42,9 @@ def removal_text(node: ManagedNode) -> str:
 def life_events(
     node: ManagedNode, was: Life, now: Life, at: datetime, restarts: int
 ) -> Iterator[News]:
-    """Yield the events for the change of a node's life from `was` to `now`, its current life."""
+    """Yield the events about a node's setup, command, result and output files that describe the
+    change of its state from `was` to `now`.
+    """
     if now.runs and not was.runs:
         if now.is_setup:
             yield News(EventKind.PROGRESS, "running its setup", Step.SETUP_BEGINS)
@@ -77,8 +79,8 @@ def _turn_news(slot: Place) -> News:
 
 
 def _is_reported(was: Ending | None, now: Ending) -> bool:
-    """Return whether an ending repeats a reported cause, only adding that the machine is
-    used up.
+    """Return whether `now` needs no new event, because it gives the same cause for a command's end
+    as `was`, and only adds that the machine cannot run another command.
     """
     return bool(was and now.is_last and repeats_cause(was.reason, now.reason))
 

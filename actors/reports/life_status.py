@@ -44,7 +44,9 @@ from cluster_reconciler.messages.pools import is_pool, is_pooled, served_by
 
 
 class Lives:
-    """Computes the status of a cluster's nodes with a lifecycle, at one moment."""
+    """Computes the phase, result and reason for waiting that the status shows for jobs and other
+    nodes that have a lifecycle.
+    """
 
     def __init__(
         self,
@@ -64,7 +66,9 @@ class Lives:
             if not conditions.isdisjoint(_HAS_RESULT)
         )
         self._results = results_of(resting, desired, now)
-        """The results of the jobs whose machines are gone.  Other results are not shown yet."""
+        """The result of each job whose machine has been destroyed.  The status shows no result for
+        a job before then.
+        """
         self._rules = LifeRules(state, desired, self.groups, now)
         self._gatherings = state.gatherings or {}
         self._late: dict[NodeGroupId, str] = {}
@@ -130,8 +134,10 @@ class Lives:
         return "setup" if life.is_setup and life.runs else None
 
     def wait(self, node_id: LogicalNodeId, group: NodeGroupId) -> Wait | None:
-        """Return what the node's lifecycle makes it wait for, or None if the general rules
-        apply.
+        """Return what a job or other node with a lifecycle is waiting for, such as an earlier job,
+        its setup or the download of its outputs.
+
+        Return None if nothing of that kind applies, so that the caller keeps its own description.
         """
         node = self._state.nodes.get(node_id)
         conditions = self.groups.members[group].get(node_id, frozenset())
@@ -261,8 +267,11 @@ _GANG_WAITS = {
     GangStep.GATHER: (Condition.PREPARED, True, "get ready"),
     GangStep.STOP: (Condition.BUSY, False, "stop"),
 }
-"""For each step of a gang: a condition, whether the awaited members lack it rather than have it,
-and the words for what they must do.
+"""The table for messages such as "worker-1 must finish", which name the members that a gang waits
+for.
+
+It maps each step of the gang to a member condition, a flag that is True if the awaited members are
+those without that condition, and the verb for the message.
 """
 
 

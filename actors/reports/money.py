@@ -69,7 +69,9 @@ def why_stopped(account: Account, now: datetime) -> str:
 
 
 def why_blocked(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> News | None:
-    """Return a BLOCKED event if this change is a new failure that only the user can resolve."""
+    """Return a BLOCKED event if the node has just failed in a way that only the user can fix, such
+    as a wrong API key.  Otherwise return None.
+    """
     if new.failed_rentals > old.failed_rentals >= RENTALS_MAX - 1 and not lifecycle_of(new).is_job:
         again = f"the next is rented in an hour, or after `restart {new.record.logical_node_id}`"
         return News(EventKind.BLOCKED, f"{new.retry.last_error}; {again}")

@@ -46,6 +46,6 @@ def retry_news(reason: str, due: datetime | None, at: datetime) -> News:
 
 
 def span(due: datetime, at: datetime) -> str:
-    """Format the seconds from `at` to `due`.  Unlike a time of day, this needs no time zone."""
+    """Format the time from `at` until `due` in seconds, such as "2.5 s"."""
     seconds = (due - at).total_seconds()
     return f"{seconds:.2g} s" if seconds < 10 else f"{seconds:.0f} s"

@@ -58,15 +58,17 @@ from cluster_reconciler.messages.pools import is_pool
 
 
 class FailureNote(Struct, frozen=True, gc=False):
-    """A node's failure: when, of which attempt, and why."""
+    """The time, attempt and reason of one failure of a node."""
 
     at: datetime
     attempt: NodeAttemptId
     reason: str
     exit_code: int | None = None
-    """The exit code, if the command's end caused the failure.  Signal N is 128 + N."""
+    """The exit code of the node's command, if its exit caused the failure.  A command that was
+    killed by signal N has the code 128 + N.
+    """
     host: str | None = None
-    """Where the attempt ran: see `NodeStatus.host`."""
+    """The name of the machine on which the node failed, or None if it had no machine."""
 
 
 class NodeUsage(Struct, frozen=True, gc=False):
@@ -101,11 +103,11 @@ class NodeStatus(Struct, frozen=True, gc=False):
     waits_for: str | None
     """A description of what the node is waiting for, or None if it is not waiting."""
     until: datetime | None
-    """The latest time at which the wait ends or is checked again.  It is None while the node waits
-    for another node's address or replacement, since that node has the deadline.
+    """The time by which the node's current wait ends or is checked again.  It is None if the node
+    has no deadline of its own, as when it waits for another node.
     """
     started_at: datetime | None
-    """When the attempt began."""
+    """The time at which the node's current attempt began."""
     lease_id: str | None
     session_id: int | None
     consecutive_failures: int
@@ -118,19 +120,23 @@ class NodeStatus(Struct, frozen=True, gc=False):
     details: dict[str, str] = {}
     """The provider's details about the node, such as the path of its logs."""
     restarts: int = 0
-    """How many attempts of this node came before the present one."""
+    """The number of times that the node was restarted, on the same machine or on a new one."""
     unreachable: bool = False
-    """Whether the node's machine does not answer.  `ready` is then the last known value."""
+    """Whether the node's machine has stopped answering.  If so, the `ready` field may be outdated.
+    """
     stopped: bool = False
     """Whether the user has stopped the node.  It is not `desired` until it is started again."""
     exit_code: int | None = None
     """The exit code of the last command that ended by itself.  It is kept after a restart."""
     host: str | None = None
-    """The name of the node's machine, "localhost" for this one, or None if it has no machine."""
+    """The name of the node's machine, or None if it has none.  The local machine is "localhost"."""
     address: str | None = None
-    """The address that other nodes get for `address:NODE`."""
+    """The address at which other nodes reach this node.  It replaces `address:NODE` in their `env`.
+    """
     ports: tuple[str, ...] = ()
-    """The ready port, such as "80", and the published ports, such as "0.0.0.0:8080->80/tcp"."""
+    """The port of the node's readiness check, such as "80", followed by its published ports, such
+    as "0.0.0.0:8080->80/tcp".
+    """
     is_job: bool = False
     result: Literal["succeeded", "failed", "skipped"] | None = None
     """The job's result, which is set once its outputs are fetched and its machine is gone."""
@@ -138,18 +144,22 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """The reason why the job has failed or was skipped."""
     phase: Literal["queued", "setup", "finishing"] | None = None
     duration: timedelta | None = None
-    """How long the last command ran.  It is set only with a lifecycle, until the next start."""
+    """How long the node's last command ran.  It is None while a command is running, and for nodes
+    without a lifecycle.
+    """
     outputs: str | None = None
     """The folder to which the node's outputs were fetched."""
     missing_outputs: tuple[str, ...] = ()
     has_old_code: bool = False
-    """Whether the group has a newer snapshot of `copy` than this node."""
+    """Whether the node received an older version of the code (the `copy` folder) than its group now
+    uses.
+    """
     price: float | None = None
     """The price of the node's machine, in US dollars per hour."""
     usage: NodeUsage | None = None
     """The node's resource usage, or None if nothing runs or there is no recent measurement."""
     origin: str | None = None
-    """The id of the fetch that has filled `outputs`."""
+    """The unique id of the download that wrote the node's `outputs` folder."""
     code: str | None = None
     """The fingerprint of the code snapshot that the node received."""
     command_digest: str | None = None
@@ -157,25 +167,27 @@ class NodeStatus(Struct, frozen=True, gc=False):
     has_old_command: bool = False
     """Whether the group's command, setup, image or `env` has changed since this job succeeded."""
     checkpoint: str | None = None
-    """The folder with the newest copy of the `checkpoints`, unless a fetch brought later ones."""
+    """The local folder with the newest periodic copy of the job's checkpoints.  It is None if there
+    is no copy, or if the fetched outputs contain newer checkpoints.
+    """
     checkpoint_at: datetime | None = None
-    """The time at which the command wrote the copied checkpoints."""
+    """The time at which the job wrote the files that are saved in the `checkpoint` folder."""
     is_torn: bool = False
     """Whether the fetched checkpoints may be incomplete, in which case they are not restored."""
     is_idle: bool = False
-    """Whether the node has been idle for five minutes while it costs money, holds GPUs, or is a job
-    or gang that prints nothing.
+    """Whether the node has been idle for five minutes and deserves attention.  That is so if it
+    costs money, holds GPUs, or belongs to a job or gang and has also printed nothing.
     """
     wait_kind: WaitKind | None = None
     """A machine-readable code for `waits_for`, or None if the node is not waiting."""
     cost: float | None = None
     """The estimated cost of all machines of a finished job, in US dollars."""
     values: dict[str, str] = {}
-    """The task's row of its group's `matrix`."""
+    """The task's parameters by name, taken from its row of the group's `matrix`."""
     is_pool: bool = False
-    """Whether the node only holds a machine for the tasks of a group with `reuse`."""
+    """Whether the node exists only to hold a machine that a group's tasks share (`reuse`)."""
     runs_on: LogicalNodeId | None = None
-    """The pool node whose machine this task is using, in a group with `reuse`."""
+    """The node that holds the shared machine on which this task runs, or None if there is none."""
     starts_alone: bool = False
     """Whether the node is in a scheduler's queue and will start even without a reconciler."""
 
@@ -196,7 +208,9 @@ class StatusCounts(Struct, frozen=True, gc=False):
     leaving: int
     """The number of nodes that are no longer wanted, but still exist."""
     queued: int = 0
-    """The number of nodes that wait without a machine because of `after` or `parallel`."""
+    """The number of nodes that have no machine yet because they wait for earlier jobs (`after`) or
+    for their group's concurrency limit (`parallel`).
+    """
     finishing: int = 0
     """The number of jobs whose last try has ended, but whose machine still exists."""
     succeeded: int = 0
@@ -211,7 +225,9 @@ class ClusterStatus(Struct, frozen=True, gc=False):
     run_id: RunId
     generation: int
     observed_generation: int
-    """The latest shape generation that was planned for.  Its nodes may not be ready yet."""
+    """The version number of the latest shape that the reconciler has begun to act on.  The nodes of
+    that shape may not be ready yet.
+    """
     converged: bool
     counts: StatusCounts
     nodes: tuple[NodeStatus, ...]
@@ -220,7 +236,9 @@ class ClusterStatus(Struct, frozen=True, gc=False):
     warnings: tuple[str, ...] = ()
     """Problems that belong to no single node, such as a failed pass or leftover machines."""
     unattended: timedelta | None = None
-    """The shortest time for which any provider keeps its nodes without a reconciler, if known."""
+    """How long the nodes keep running if the reconciler goes away, or None if that is unknown.
+    With several providers, it is the shortest of their times.
+    """
     stalled: tuple[Stall, ...] = ()
     """The rolling updates and restarts that a failing node blocks.  Each is also a warning."""
     finished: bool = False
@@ -338,7 +356,9 @@ def _shown(state: ClusterState, desired: ExpandedShape, now: datetime) -> list[L
 
 
 def _is_spare(node: ManagedNode | None, now: datetime) -> bool:
-    """Return whether a pool's node has neither a machine nor a failure to show."""
+    """Return whether a node for a shared machine is unused, so that the status can omit it: it has
+    no machine and no failure to report.
+    """
     if node is None or node.record.stage is not NodeStage.DESTROYED:
         return node is None
     life = node.life or Life()
@@ -530,7 +550,10 @@ def _counts(nodes: tuple[NodeStatus, ...]) -> StatusCounts:
 
 
 def _is_leaving(node: NodeStatus) -> bool:
-    """Return whether an unwanted node still exists, other than as a stopped job's result."""
+    """Return whether a node that is no longer wanted still has to be removed.
+
+    A stopped job whose machine is gone does not count, since only its result remains.
+    """
     return node.attempt is not None and not (node.is_job and node.stage is NodeStage.DESTROYED)
 
 

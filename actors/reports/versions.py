@@ -16,14 +16,15 @@ class Versions:
     def __init__(self, desired: ExpandedShape) -> None:
         self._desired = desired
         self._digests: dict[tuple[int, str], tuple[BootSpec, str]] = {}
-        """Cached command digests by boot spec id and image.  The tasks of a sweep share one boot
-        spec, which is kept here so that its id is not reused.
+        """A cache of command digests, keyed by `id(boot_spec)` and image.  Each value also holds
+        the boot spec itself, so that Python cannot reuse its `id`.
         """
 
     def fields(self, node: ManagedNode) -> dict[str, Any]:
-        """Return the status fields for the node's code and command, and whether they are outdated.
+        """Return the `NodeStatus` fields that identify the code and command that the node ran, and
+        that say whether its group now has newer ones.
 
-        Nothing counts as outdated during a drain, whose shape has no groups.
+        Nothing counts as outdated while the cluster shuts down.
         """
         if (life := node.life) is None or is_pool(node.record.desired):
             return {}
@@ -58,7 +59,7 @@ def command_digest(boot: BootSpec, image: str) -> str:
 
 
 def _fingerprint(snapshot: str) -> str:
-    """Return the fingerprint in a snapshot's path.
+    """Return the content hash that is part of a code snapshot's file name.
 
     This repeats `executors.code.fingerprint_in`, whose module is too slow for a client to import.
     """

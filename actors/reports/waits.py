@@ -38,16 +38,17 @@ NO_WAIT = Wait(None, None, None)
 
 
 def wait_to_restart(until: datetime | None) -> Wait:
-    """Return the wait of a failed node that restarts at `until`."""
+    """Return the status description of a failed node that waits to be restarted at `until`."""
     return Wait("its restart after a failure", until, WaitKind.RESTART)
 
 
 def wait_to_start(
     node: ManagedNode, now: datetime, retry: RetryPolicy
 ) -> tuple[str, datetime | None]:
-    """Return what a starting node is waiting for, and when that check's time limit ends.
+    """Return what a starting node is waiting for, such as an open port, and the time at which that
+    wait times out.
 
-    The time is None if only the decider's general deadline applies.
+    The time is None if the wait has no timeout of its own.
     """
     boot, facts = node.record.desired.boot, node.record.bootstrap
     stage = facts.last_stage if facts is not None else None
@@ -64,9 +65,10 @@ def wait_to_start(
 
 
 def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> datetime | None:
-    """Return when a stopping command will be killed or, after that, when it should be gone.
+    """Return the next deadline for a command that is being stopped.
 
-    Return None if no command is being stopped, or if both times have passed.
+    That is first the time at which it will be killed, and then the time by which it should have
+    exited.  Return None if no command is being stopped, or if both times have passed.
     """
     boot, facts, pending = node.record.desired.boot, node.record.bootstrap, node.pending
     if pending is None or pending.kind not in _STOPS or not boot.start_swactor_command:
@@ -82,9 +84,10 @@ def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> da
 def _end(
     deadline: datetime, timeout: timedelta, more: timedelta, limit: timedelta, now: datetime
 ) -> datetime | None:
-    """Return the time `limit` after a wait began, or None if that is past or beyond the deadline.
+    """Return the time at which a node's wait will have lasted for `limit`.
 
-    The wait began `timeout + more` before `deadline`.
+    The start of the wait is computed as `deadline - timeout - more`.  Return None if the result is
+    in the past or after `deadline`.
     """
     try:
         end = min(deadline - timeout - more, now) + limit

@@ -104,7 +104,9 @@ def _has(part: object, member: str, protocol: type) -> bool:
 
 
 def boot_options_of(boot: BootSpec) -> list[str]:
-    """Return the names of the options in use that a provider must support (`HasBootOptions`)."""
+    """Return the names of the settings in `boot` that not every provider supports, such as
+    `stop_signal`.
+    """
     options = {
         "ready.http": boot.ready and boot.ready.http,
         "stop_signal": boot.stop_signal,

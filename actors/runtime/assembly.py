@@ -84,9 +84,11 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.ids import identity_in
 
 CLOSE_TIMEOUT = timedelta(seconds=1.5)
-"""The time allowed for stopping all parts, chosen to keep `Cluster.close` under two seconds."""
+"""The time allowed for stopping a cluster's threads and providers, chosen so that
+`Cluster.close(drain=False)` takes less than two seconds.
+"""
 RUNNING_NAMED = 5
-"""How many unfinished calls are named when a cluster is closed; the others are counted."""
+"""The maximum number of unfinished provider calls to list in the warning when a cluster closes."""
 
 
 class Settings(Struct, frozen=True):
@@ -102,7 +104,7 @@ class Settings(Struct, frozen=True):
 
 
 def _dead_leftovers(takeover: Takeover) -> dict[AttemptIdentity, ListedLease]:
-    """Return the dead leases that an earlier process left behind.
+    """Return the machines that an earlier reconciler left behind and that are no longer running.
 
     Machines of nodes with a lifecycle are excluded, because they may hold outputs and a result.
     """
@@ -116,7 +118,10 @@ def _dead_leftovers(takeover: Takeover) -> dict[AttemptIdentity, ListedLease]:
 
 
 class Assembly:
-    """Creates, connects and stops the parts of one cluster.  Any thread may call its methods."""
+    """Creates, connects and stops a cluster's components: its driver, executors and monitors.
+
+    Any thread may call its methods.
+    """
 
     def __init__(
         self,
@@ -213,7 +218,7 @@ class Assembly:
         return writer
 
     def flush(self) -> None:
-        """Wait, for a short time at most, until the stored file is up to date."""
+        """Wait briefly until the run's latest state has been written to its state file."""
         if self._writer is not None:
             self._writer.flush()
 
@@ -307,7 +312,9 @@ class Assembly:
         return [lease for check in self._lease_checks.values() for lease in check.unknown]
 
     def unchecked(self) -> list[Unchecked]:
-        """Return the hosts and services that a drain could not check for leftover machines."""
+        """Return the hosts and provider services that could not be checked for leftover machines
+        when the cluster shut down.
+        """
         return [item for check in self._lease_checks.values() for item in check.unchecked()]
 
     def kept_outputs(self) -> list[str]:
@@ -315,10 +322,10 @@ class Assembly:
         return [folder for check in self._lease_checks.values() for folder in check.kept]
 
     def list_once_more(self, seconds: float) -> None:
-        """List all providers' machines concurrently, to bring `unknown_leases` up to date.
+        """Ask all providers for their machines a last time, to find any that a shutdown has missed.
 
-        A short run may have had no regular listing.  The wait is `seconds`, within the bounds that
-        `LeaseCheck.begin_last` sets.
+        A short run may have had no periodic listing.  Wait up to about `seconds` for the answers,
+        which update `unknown_leases`.
         """
         for wait in [check.begin_last(seconds) for check in self._lease_checks.values()]:
             wait()
@@ -364,7 +371,9 @@ class Assembly:
         self.actor.tell(message)
 
     def _note_end(self, result: ExecutorResult) -> None:
-        """Record a destroyed lease before the driver forgets it, as listings may still show it."""
+        """Record that a node's machine was destroyed, so that it is not mistaken for a leftover if
+        the provider still lists it for a while.
+        """
         node = self.driver.state.nodes.get(result.node)
         if node is not None and node.attempt == result.operation.attempt and node.record.lease:
             record = node.record
@@ -410,7 +419,9 @@ class Assembly:
         self._observed(identity, NodeMissing(reason))
 
     def _retire(self, attempts: list[AttemptIdentity]) -> None:
-        """Clear these attempts' wait notices, and make the swarm refuse them from now on."""
+        """Clean up after attempts that have ended: clear what the status shows them waiting for,
+        and refuse any later connection from them.
+        """
         for identity in attempts:
             self.notices.waits(identity, None)
             try:
@@ -450,9 +461,9 @@ class Assembly:
     # -- the end ----------------------------------------------------------------------------------
 
     def end(self, *, close_providers: bool = True) -> None:
-        """Stop all parts within about CLOSE_TIMEOUT, beginning with those that send messages.
+        """Stop the cluster's components within about CLOSE_TIMEOUT, message senders first.
 
-        `close_providers` is false after a failed start, since the caller may use them again.
+        `close_providers` is false after a failed start, since the caller may reuse the providers.
         """
         deadline = monotonic() + CLOSE_TIMEOUT.total_seconds()
 
@@ -529,7 +540,10 @@ def _report_calls(running: Iterable[RunningOperation]) -> None:
 
 
 def _report_actors(names: Sequence[str]) -> None:
-    """Log the actors that have not stopped, at debug level: their calls already got a warning."""
+    """Log the names of the actors that were still running when the cluster closed.
+
+    The debug level suffices, since a separate warning names their unfinished provider calls.
+    """
     if names:
         logger.debug("closed before these actors had ended: {}", ", ".join(names))
 

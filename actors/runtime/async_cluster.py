@@ -34,8 +34,8 @@ from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
 
 POLL_S = 0.02
-"""The polling interval of waits, in seconds.  Polling keeps the driver's thread from calling into
-the program's event loop.
+"""The interval, in seconds, at which async methods poll the cluster while they wait.  They poll so
+that no other thread has to call into the caller's event loop.
 """
 
 T = TypeVar("T")
@@ -51,7 +51,10 @@ class AsyncCluster:
     """
 
     def __init__(self, cluster: Cluster) -> None:
-        """Wrap a running cluster.  `start` and `from_file` make one without blocking the loop."""
+        """Wrap a `Cluster` that is already running.
+
+        To start a new cluster without blocking the event loop, use `start` or `from_file`.
+        """
         self.sync = cluster
         """The underlying blocking `Cluster`, for use from threads."""
         self.found, self.leftovers = cluster.found, cluster.leftovers
@@ -89,12 +92,12 @@ class AsyncCluster:
 
     @property
     def shape(self) -> ClusterShape:
-        """Return a copy of the accepted shape."""
+        """Return a copy of the cluster's current desired shape: its groups of nodes."""
         return self.sync.shape
 
     @property
     def is_draining(self) -> bool:
-        """Return whether a drain has begun."""
+        """Return whether the cluster has begun to shut down and remove all its nodes."""
         return self.sync.is_draining
 
     def story(self, node: str) -> list[str]:
@@ -106,11 +109,13 @@ class AsyncCluster:
         return self.sync.possibly_left()
 
     def unchecked(self) -> tuple[Unchecked, ...]:
-        """Return the hosts and services that a drain could not check for leftover machines."""
+        """Return the hosts and provider services that could not be checked for leftover machines
+        when the cluster shut down.
+        """
         return self.sync.unchecked()
 
     def drain_timeout(self) -> timedelta:
-        """Return the timeout that a drain would use if it began now."""
+        """Return how long `drain()` would wait for all nodes to stop if it were called now."""
         return self.sync.drain_timeout()
 
     def events(self, *, past: bool = False) -> AsyncIterator[ClusterEvent]:
@@ -133,15 +138,15 @@ class AsyncCluster:
         await _in_thread(lambda: self.sync.scale(counts, **more))
 
     async def update_retry(self, policy: RetryPolicy) -> None:
-        """Use another retry policy."""
+        """Replace the cluster's policy for timeouts and retries."""
         await _in_thread(lambda: self.sync.update_retry(policy))
 
     async def restart(self, nodes: str | Iterable[str]) -> None:
-        """Replace these nodes or groups."""
+        """Restart the named nodes or groups, and return once the request is accepted."""
         await _in_thread(lambda: self.sync.restart(nodes))
 
     async def stop_nodes(self, nodes: str | Iterable[str]) -> None:
-        """Remove the machines of these nodes or groups until `start_nodes`."""
+        """Stop the named nodes or groups and remove their machines.  `start_nodes` undoes this."""
         await _in_thread(lambda: self.sync.stop_nodes(nodes))
 
     async def start_nodes(self, nodes: str | Iterable[str]) -> None:
@@ -153,7 +158,7 @@ class AsyncCluster:
         await _in_thread(lambda: self.sync.resume_hosts(hosts))
 
     async def rerun_failed(self, nodes: str | Iterable[str] | None = None) -> None:
-        """Run the jobs again that have failed."""
+        """Run the failed jobs again with the latest code.  `nodes` limits which jobs are chosen."""
         await _in_thread(lambda: self.sync.rerun_failed(nodes))
 
     async def edited_code(self) -> dict[NodeGroupId, list[LogicalNodeId]]:
@@ -161,15 +166,15 @@ class AsyncCluster:
         return await _in_thread(self.sync.edited_code)
 
     async def update_code(self) -> None:
-        """Roll out the edits of `copy` folders."""
+        """Restart the nodes whose code (`copy` folder) or image has changed, to update them."""
         await _in_thread(self.sync.update_code)
 
     async def abandon_outputs(self) -> None:
-        """Stop waiting for the outputs of nodes that are being deleted."""
+        """Give up downloading output files from nodes that are being deleted."""
         await _in_thread(self.sync.abandon_outputs)
 
     async def wait_finished(self, timeout: float | timedelta | None = None) -> ClusterStatus:
-        """Wait until every job has ended.  Cancelling it changes nothing."""
+        """Wait until every job has ended.  Cancelling the wait does not affect the jobs."""
         deadline = deadline_after(timeout)
         while True:
             try:
@@ -182,7 +187,7 @@ class AsyncCluster:
                     await asyncio.sleep(POLL_S)
 
     async def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
-        """Wait until the nodes match the accepted shape.  Cancelling it changes nothing."""
+        """Wait until the nodes match the desired shape.  The wait can safely be cancelled."""
         deadline = deadline_after(timeout)
         while True:
             with self.sync._budget_first():
@@ -201,8 +206,11 @@ class AsyncCluster:
         await _in_thread(lambda: self.sync._drain.finish(generation, deadline))
 
     async def close(self, drain: bool = True) -> None:
-        """Delete all nodes and stop, also if the task is cancelled meanwhile.  To cut that short,
-        call `close(drain=False)` from another task."""
+        """Delete all nodes, unless `drain` is false, and shut the cluster down.
+
+        This continues even if the calling task is cancelled.  To stop waiting for the nodes, call
+        `close(drain=False)` from another task.
+        """
         await _in_thread(lambda: self.sync.close(drain))
 
     async def _converged_or(self, deadline: float) -> None:

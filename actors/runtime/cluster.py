@@ -109,12 +109,12 @@ class Cluster:
         settings: Settings,
         snapshots: Snapshots,
     ) -> None:
-        """Wrap the assembled parts.  Programs call `start` or `from_file` instead."""
+        """Create a cluster from its components.  Programs call `start` or `from_file` instead."""
         self.leftovers: tuple[ListedLease, ...] = takeover.leftovers
-        """Leases of an earlier process of this run, as they were found at the start."""
+        """The machines that an earlier reconciler of this run had left when this one started."""
         self.found = takeover.resumed.first.found if takeover.resumed else FoundMachines()
-        """A summary of what a start with a `store` did with the machines of an earlier process.
-        `str` formats it as one line.
+        """A summary of the machines that an earlier reconciler left, and of what this one did with
+        them at startup.  It is empty without a `store`.  `str()` formats it as one line.
         """
         self._left = takeover.resumed.left if takeover.resumed else ()
         self._unattended = {p.kind: t for p in providers if (t := unattended_of(p)) is not None}
@@ -130,7 +130,7 @@ class Cluster:
         """The lock held during shutdown, so that a second `close` waits for the first."""
         self.before_drain: Callable[[], None] = lambda: None
         self.after_close: Callable[[], None] = lambda: None
-        """A hook that runs after closing.  The control service sets it and `before_drain`."""
+        """A callback that runs after the cluster has closed.  The control service sets it."""
         self.internals = ClusterInternals(assembly, providers, self._edits, self._run_again)
         self._scaling = threading.Lock()
         self._calls = DriverCalls(assembly, self.possibly_left)
@@ -213,11 +213,11 @@ class Cluster:
     def from_file(
         cls, path: str | PathLike[str], *, serve: bool = False, **options: Unpack[FileOptions]
     ) -> Self:
-        """Start what a shape file describes, with its providers, as `up` does.
+        """Start the cluster that a shape file describes, like the `up` subcommand.
 
-        With `serve` it is the same run as that of `up`: the subcommands reach it, and it takes over
-        the nodes of an earlier process.  The other arguments are those of `start`.  Raises
-        ShapeFileError, ProviderError, and what `start` raises.
+        With `serve`, subcommands such as `status` can reach the cluster, and it takes over the
+        nodes of an earlier process, as `up` does.  The other arguments are those of `start`.
+        Raises ShapeFileError, ProviderError, and the errors of `start`.
         """
         from cluster_reconciler.actors.service import embedded  # noqa: PLC0415  # it builds on this
 
@@ -269,12 +269,12 @@ class Cluster:
 
     @property
     def shape(self) -> ClusterShape:
-        """Return a copy of the accepted shape."""
+        """Return a copy of the cluster's current desired shape: its groups of nodes."""
         return self._driver.desired.shape.canonical()
 
     @property
     def is_draining(self) -> bool:
-        """Return whether a drain has begun."""
+        """Return whether the cluster has begun to shut down and remove all its nodes."""
         return self._driver.draining
 
     def update_desired(self, shape: ClusterShape) -> None:
@@ -303,8 +303,11 @@ class Cluster:
             self.update_desired(scaled(self.shape, {**(counts or {}), **more}))
 
     def update_retry(self, policy: RetryPolicy) -> None:
-        """Use another retry policy.  Deadlines that are set already stay as they are, and a policy
-        without a seed keeps the present one.  Raises ValueError or DriverDied."""
+        """Replace the cluster's policy for timeouts and retries.
+
+        Existing deadlines do not change.  If the new policy has no random seed, the current seed is
+        kept.  Raises ValueError or DriverDied.
+        """
         refuse_wrong_kind("policy", policy, RetryPolicy)
         policy = _seeded(policy, self._seed)
         self._calls.ask(UpdateRetry(policy))
@@ -327,9 +330,10 @@ class Cluster:
         self._order_with_code(OrderNodes("restart", names, unfit=unfit))
 
     def stop_nodes(self, nodes: str | Iterable[str]) -> None:
-        """Remove the machines of the named nodes or groups until `start_nodes` is called.
+        """Stop the named nodes or groups and remove their machines.
 
-        A change of the shape does not start them again.  This returns and raises like `restart`.
+        They stay stopped until `start_nodes` is called, even if the shape changes.  This returns
+        once the request is accepted.  Raises ShapeRefused or DriverDied.
         """
         self._calls.ask(OrderNodes("stop", _names(nodes)))
 
@@ -362,8 +366,10 @@ class Cluster:
         return edits(shape, state, lambda: self.status().nodes, self._images, same_code)
 
     def update_code(self) -> None:
-        """Roll out edited `copy` folders and rebuilt images, as a restart does.  A job that has
-        succeeded keeps its result."""
+        """Restart the nodes whose code (`copy` folder) or image has changed, with the new version.
+
+        A job that has succeeded keeps its result.
+        """
         groups, lives = self.edited_code(), self._driver.desired.lives
         if names := tuple(group for group in groups if group in lives):
             self._order_with_code(OrderNodes("update", names))
@@ -371,8 +377,11 @@ class Cluster:
             self.restart(others)
 
     def abandon_outputs(self) -> None:
-        """Stop waiting for the outputs of all nodes that are being deleted, so that their machines
-        go.  Where a machine costs nothing, its provider keeps the files."""
+        """Give up downloading output files from nodes that are being deleted, so that their
+        machines can be destroyed now.
+
+        Providers whose machines cost nothing keep the files.
+        """
         # A drain that was just accepted has its first pass before this.
         self._calls.ask(StatusQuery())
         if self.is_draining:
@@ -412,10 +421,12 @@ class Cluster:
 
     def wait_finished(self, timeout: float | timedelta | None = None) -> ClusterStatus:
         """Wait until every job has ended, its outputs are fetched and its machine is gone.
-        Services go on.  `timeout` is as for `wait_converged`.
 
-        Raises JobsFailed, NotFinished or BudgetSpent, which have the `status`; ClusterError if the
-        shape has no job, also when a drain has begun; DriverDied; or ValueError.
+        Services keep running.  `timeout` is seconds, a timedelta, or None for no limit.
+
+        Raises JobsFailed, NotFinished or BudgetSpent, each with a `status` attribute.  Raises
+        ClusterError if there are no jobs or a drain has begun, and may raise DriverDied or
+        ValueError.
         """
         deadline, flag = deadline_after(timeout), self._news.may_have_finished
         with self._budget_first():
@@ -441,8 +452,8 @@ class Cluster:
         return any(g.count and g.boot.lifecycle and g.boot.lifecycle.is_job for g in groups)
 
     def _may_wait_for_jobs(self, deadline: float) -> bool:
-        """Return whether to keep waiting: time is left, and nothing suggests that jobs have
-        ended.
+        """Return whether to keep waiting for the jobs: the deadline has not passed, and the driver
+        has not signalled that they may all have ended.
         """
         self._calls.refuse_if_over()
         is_news = self._news.may_have_finished.is_set() or not self._has_jobs()
@@ -469,9 +480,8 @@ class Cluster:
 
     @contextmanager
     def _budget_first(self) -> Iterator[None]:
-        """Raise BudgetSpent instead of ClusterClosed if the budget has stopped the cluster.
-
-        A served cluster is closed soon after its budget is spent.
+        """Turn ClusterClosed from the `with` block into BudgetSpent, if the cluster was closed
+        because it had reached its spending limit.
         """
         try:
             yield
@@ -516,7 +526,8 @@ class Cluster:
         return (*node_leases, *self._left, *map(left_unknown, self._assembly.unknown_leases()))
 
     def unchecked(self) -> tuple[Unchecked, ...]:
-        """Return the hosts and services that a drain could not check for leftover machines.
+        """Return the hosts and provider services that could not be checked for leftover machines
+        when the cluster shut down.
 
         Cleanup is certain only if both this and `possibly_left` are empty.  It also works after
         `close`.
@@ -524,7 +535,7 @@ class Cluster:
         return tuple(self._assembly.unchecked())
 
     def drain_timeout(self) -> timedelta:
-        """Return the timeout that a drain would use if it began now.
+        """Return how long `drain()` would wait for all nodes to stop if it were called now.
 
         This is the `drain_timeout` given to `start`, or else enough for the `stop_time` of all
         nodes, and at least two minutes.
@@ -535,18 +546,18 @@ class Cluster:
         """Delete all nodes, and refuse any later change of the shape.
 
         `timeout` is seconds or a timedelta.  The default is `drain_timeout()`, extended while
-        outputs keep arriving.
+        output files keep arriving.
 
-        Raises DrainIncomplete, which names every lease that exists or may exist, DriverDied, or
-        ValueError, and then nothing has changed.
+        Raises DrainIncomplete, which names every machine that may remain, or DriverDied.  An
+        invalid timeout raises ValueError before anything changes.
         """
         self._drain.finish(*self._drain.begin(timeout))
 
     def close(self, drain: bool = True) -> None:
-        """Delete all nodes (see `drain`) and stop.  With `drain=False` the nodes are left running,
-        and it takes at most two seconds.  Further calls wait for the first, and do nothing.
+        """Delete all nodes (see `drain`) and shut the cluster down.
 
-        Raises what `drain` raises.  The cluster is then stopped all the same.
+        With `drain=False` the nodes are left running, and closing takes at most two seconds.
+        Further calls only wait for the first.  Errors of `drain` are raised after the shutdown.
         """
         try:
             if drain and not self._news.closed:

@@ -18,10 +18,12 @@ from cluster_reconciler.messages.addresses import references_in
 from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, KILL_TIME, NO_TIME
 
 SPARE_TIME = timedelta(minutes=1)
-"""The time that a drain gets beyond the stop times, for calls, retries and the last listing."""
+"""The time added to a cluster's shutdown timeout, beyond what its nodes need to stop, to allow for
+provider calls, retries and the final check for leftover machines.
+"""
 
 TIME_AFTER_KILL = timedelta(seconds=1)
-"""The margin between killing a node and a timeout, which lets its exit be reported in time."""
+"""How long before a timeout a stopping node is killed, so that its exit is reported in time."""
 
 LOOK_S = 1.0
 
@@ -38,9 +40,10 @@ def default_limit(nodes: Collection[LogicalNodeSpec], limits: Limits) -> timedel
 def time_to_wait(
     limit: timedelta, nodes: Collection[LogicalNodeSpec], limits: Limits
 ) -> timedelta | None:
-    """Return how long a drain may delay stopping a node for the nodes that use its address.
+    """Return how long a node may keep running during a shutdown, so that the nodes that use its
+    address can stop first.
 
-    Return None if no node uses another's address.
+    `limit` is the timeout of the whole shutdown.  Return None if no node uses another's address.
     """
     if not (named := _named(nodes)):
         return None
@@ -50,14 +53,17 @@ def time_to_wait(
 
 
 def _named(nodes: Collection[LogicalNodeSpec]) -> list[LogicalNodeSpec]:
-    """Return the nodes whose address is used by one of these nodes."""
+    """Return those of `nodes` whose address appears in the environment of any of `nodes`."""
     envs = {id(node.boot.env): node.boot.env for node in nodes}  # A group shares one.
     names = {name for env in envs.values() for _, name in references_in(env)}
     return [node for node in nodes if node.logical_node_id in names]
 
 
 def _time_before_named(nodes: Collection[LogicalNodeSpec], limits: Limits) -> timedelta:
-    """Return the longest time until every node whose address others use has begun to stop."""
+    """Return the worst-case time to stop all nodes that use another node's address.
+
+    The nodes that they depend on begin to stop only after them.
+    """
     naming = [node for node in nodes if references_in(node.boot.env)]
     in_between = (node.boot.stop_time + KILL_TIME for node in _named(naming))
     return _time_to_stop(naming, limits, KILL_TIME) + sum(in_between, NO_TIME)
@@ -78,9 +84,8 @@ def why_too_short(limit: timedelta, nodes: Collection[LogicalNodeSpec], limits: 
 
 
 def fit_stops_to_calls(providers: Iterable[Provider], operation_timeout: timedelta) -> None:
-    """Limit each provider's default stop time so that a stop ends within `operation_timeout`.
-
-    The decider allows no extra time for the default stop time.
+    """Cap the default time that each provider gives a command to exit, so that stopping a node
+    never takes longer than `operation_timeout`.
     """
     for provider in providers:
         _fit_stops(provider, operation_timeout, "operation_timeout")
@@ -92,10 +97,11 @@ def fit_stops_to_drain(
     nodes: Collection[LogicalNodeSpec],
     limits: Limits,
 ) -> None:
-    """Limit each provider's default stop time so that all nodes stop within the drain timeout.
+    """Cap the default time that each provider gives a command to exit, so that all nodes stop
+    within the shutdown timeout `limit`.
 
-    Each batch of `in_flight` stops gets an equal share.  A node that waits for the users of its
-    address gets the time that remains after that wait.
+    If a provider stops its nodes in batches, each batch gets an equal share of the time.  A node
+    that must wait for its dependants to stop gets the time that remains after that wait.
     """
     after_wait = limit - (time_to_wait(limit, nodes, limits) or NO_TIME)
     with_named = {node.provider for node in _named(nodes)}
@@ -138,14 +144,17 @@ def _time_to_stop(nodes: Collection[LogicalNodeSpec], limits: Limits, more: time
 
 
 class DrainDeadline:
-    """The deadline of a drain, which is extended while the drain makes progress.
+    """The deadline for removing all of a cluster's nodes, extended while that makes progress.
 
     Nobody knows in advance how long a large fetch or a provider's cleanup takes.  A timeout that
     the user has chosen is never extended.
     """
 
     def __init__(self, limit: timedelta, state: Callable[[], ClusterState] | None) -> None:
-        """Set the deadline to `limit` from now.  If `state` is None, it is never extended."""
+        """Set the deadline to `limit` from now.
+
+        `state` is polled for progress, which extends the deadline.  Pass None for a fixed deadline.
+        """
         self._at, self._state = monotonic() + limit.total_seconds(), state
         self._fetched, self._next_look = 0, monotonic() + LOOK_S
         self._leases: int | None = None

@@ -23,7 +23,10 @@ from cluster_reconciler.messages import Drain, LogicalNodeSpec
 
 
 class Draining:
-    """Drains a cluster.  A drain may be requested repeatedly, and from several threads."""
+    """Stops all of a cluster's nodes and destroys their machines.
+
+    This may be requested repeatedly, and from several threads.
+    """
 
     def __init__(
         self,
@@ -34,7 +37,7 @@ class Draining:
         possibly_left: Callable[[], tuple[LeftLease, ...]],
         before: Callable[[], None],
     ) -> None:
-        """Prepare for a drain.
+        """Prepare to shut the cluster down later, without stopping any node yet.
 
         `before` is called just before the driver stops accepting changes.
         """
@@ -54,8 +57,9 @@ class Draining:
         return default_limit(self._specs(), self._driver.desired.shape.limits)
 
     def _specs(self) -> list[LogicalNodeSpec]:
-        """Return each node's spec, preferring the one it was started with, which governs
-        its stop.
+        """Return the spec of every existing or wanted node.
+
+        For an existing node this is the spec it was started with, whose stop settings still apply.
         """
         present = {name: node.record.desired for name, node in self._assembly.state().nodes.items()}
         return list({**self._driver.desired.nodes, **present}.values())
@@ -68,7 +72,9 @@ class Draining:
             logger.warning("{}", why)
 
     def begin(self, timeout: timedelta | float | None) -> tuple[int, DrainDeadline]:
-        """Start the drain, and return the generation of the empty shape and the deadline."""
+        """Begin to remove all nodes.  Return the arguments for `finish`: the version number of the
+        new, empty shape, and the deadline.
+        """
         limit = self.timeout() if timeout is None else duration("timeout", timeout, least=None)
         self._warn_if_short(limit)
         if not self._driver.draining:
@@ -84,7 +90,7 @@ class Draining:
         return generation, deadline
 
     def limit_rescues(self, limit: timedelta) -> None:
-        """Limit how long providers may spend rescuing files before they destroy a machine."""
+        """Limit how long providers may spend saving a machine's files before they destroy it."""
         for provider in by_kind(self._providers, lambda can: can.rescues).values():
             provider.limit_rescues(limit.total_seconds())
 

@@ -49,9 +49,10 @@ class DriverActor(ContainedActor):
         """The recent messages and events.  Appending and copying are atomic, so there is no lock.
         """
         self.note: Callable[[ClusterEvent], None] = self._latest.append
-        """A function that adds an event to the history, after the message that caused it."""
+        """A function that appends an event to the history of recent messages and events."""
         self.changed: Callable[[set[LogicalNodeId]], None] | None = None
-        """A callback that gets the nodes changed by a message, before any effect or reply is sent.
+        """A callback that receives the ids of the nodes that each message has changed.  It runs
+        before any resulting provider call or reply.
         """
         self.broken: InvariantBroken | None = None
         """The latest invariant that was broken, if invariants are checked."""
@@ -59,7 +60,7 @@ class DriverActor(ContainedActor):
         """The exception raised by the latest message, as text, or None if there was none."""
 
     def on_receive(self, message: object) -> None:
-        """Handle one message, carry out what the driver returns, then call `handled`."""
+        """Pass a message to the driver, execute its instructions, and then call `handled`."""
         self.raised = None
         assert self.delivery is not None, "a message that was not delivered"
         self._latest.append(self.delivery)
@@ -79,7 +80,10 @@ class DriverActor(ContainedActor):
                 self._handled(message)
 
     def on_contained(self, message: object, error: Exception) -> None:
-        """Record an internal error in the node's history, and keep a broken invariant for tests."""
+        """Record an exception from handling `message` in the history of the node concerned.
+
+        An `InvariantBroken` error is also saved in `broken`, for tests to inspect.
+        """
         node, attempt, _ = correlate(message)
         text = f"failed: {error!r}"
         self.note(ClusterEvent(self._driver.now, EventKind.WARNING, node, attempt, text))
@@ -87,8 +91,9 @@ class DriverActor(ContainedActor):
             self.broken = error
 
     def story(self, node: LogicalNodeId) -> list[str]:
-        """Return the recent messages and events of one node as text without secrets, oldest
-        first.
+        """Return one node's recent messages and events as lines of text, oldest first.
+
+        The lines contain no secrets.
         """
         lines = []
         for entry in self._latest.copy():

@@ -32,7 +32,7 @@ class DriverCalls:
         self._possibly_left = possibly_left
         self._lock = threading.Lock()
         self._asked: set[Future[object]] = set()
-        """Messages that the driver has not answered yet."""
+        """The futures of the requests that the driver has not answered yet."""
 
     def wait_converged(self, generation: int, seconds: float) -> bool:
         """Wait until the cluster has converged on this generation, and return False on timeout.
@@ -91,8 +91,10 @@ class DriverCalls:
         self._assembly.subscriptions.close()
 
     def answer_all(self, error: Callable[[], ClusterError]) -> None:
-        """Let every waiting call fail.  A message that the driver has not begun is cancelled, so
-        that it is not carried out later."""
+        """Fail every call that is waiting for the driver, with the exception that `error` returns.
+
+        Requests that the driver has not begun are cancelled instead, so that they never run.
+        """
         with self._lock:
             asked = tuple(self._asked)
         for question in asked:

@@ -25,13 +25,13 @@ from cluster_reconciler.messages.ids import identity_in
 from cluster_reconciler.messages.money import dollars
 
 NAMED_MAX = 20
-"""How many nodes one error names; the others are counted."""
+"""The maximum number of nodes that an error message lists before it says "and N more"."""
 
 _NO_NODE = "no node has it, end it there"
 
 
 class LeftLease(Struct, frozen=True, gc=False):
-    """A lease that exists or may exist."""
+    """A machine of the run that still exists, or may exist, at its provider."""
 
     node: LogicalNodeId
     attempt: NodeAttemptId
@@ -69,7 +69,10 @@ class RunLocked(ClusterError):
 
 
 class StartFailed(ClusterError):
-    """A provider could not list the leases that exist, so new ones might get their names."""
+    """The cluster could not start, because a provider could not list its existing machines.
+
+    Without that list, a new machine might get the name of an old one.
+    """
 
 
 class ClusterClosed(ClusterError):
@@ -89,7 +92,9 @@ class DriverDied(ClusterError):
 
 
 class NotConverged(ClusterError):
-    """The timeout has passed and some nodes are not ready, not deleted, or wait for a call."""
+    """The wait for the cluster timed out while some nodes were still starting, stopping, or waiting
+    for a provider call.
+    """
 
     def __init__(self, status: ClusterStatus) -> None:
         missing = [node for node in status.nodes if not (node.desired and node.ready)]
@@ -137,7 +142,7 @@ class JobsFailed(ClusterError):
 
 
 class BudgetSpent(ClusterError):
-    """The budget's `total` is nearly reached, so the cluster drains."""
+    """The run has nearly reached its spending limit, so all nodes are being stopped."""
 
     def __init__(self, status: ClusterStatus) -> None:
         spent = f" after about {dollars(status.spend.total)}" if status.spend else ""
@@ -146,9 +151,9 @@ class BudgetSpent(ClusterError):
 
 
 class DrainIncomplete(ClusterError):
-    """A drain may have left machines behind, because it timed out or they belong to no node.
+    """Machines may remain after the cluster's shutdown.  `left` lists them.
 
-    `left` lists their leases.
+    Either the shutdown timed out, or the machines belong to no node and so were not destroyed.
     """
 
     def __init__(self, left: Sequence[LeftLease]) -> None:
@@ -157,7 +162,9 @@ class DrainIncomplete(ClusterError):
 
 
 def why_left(left: Sequence[LeftLease]) -> str:
-    """Return why a drain left these leases: it timed out, or they belong to no node."""
+    """Return a message that says why these machines remain after the cluster's shutdown: either it
+    timed out, or the machines belong to no node.
+    """
     if left and all(isinstance(lease, StrayLease) for lease in left):
         return "there are machines of this run that no node has"
     return "not all machines ended in time"

@@ -26,12 +26,14 @@ COUNTED = FAILURES | {_READY, _REAPED}
 """The event kinds that affect how later failures are logged, and so are tracked at any log level.
 """
 _TRANSITIONS = frozenset({EventKind.CONVERGED, EventKind.DIVERGED})
-"""The convergence events.  They are rate-limited, because crashing nodes make them alternate."""
+"""The event kinds for a cluster that reaches or leaves its desired state.  Their logging is
+rate-limited, because a crashing node makes them alternate.
+"""
 _UNFOLDED = frozenset({EventKind.REFUSED, EventKind.OUTPUT})
 """The event kinds that are never suppressed as repeats, because they are logged at DEBUG."""
 
 VARIETY_MAX = 8
-"""The most distinct failures that are counted separately for one node."""
+"""The maximum number of different failures per node for which the log counts repeats separately."""
 
 STEPS_MAX = 64
 """The most distinct progress messages that are logged for one node."""
@@ -49,7 +51,9 @@ REPEATED_MAX = 200
 
 
 class _Seen(Struct):
-    """The failures and steps that were logged for one node since it was last stable."""
+    """The failures and progress messages that were already logged for one node, kept to suppress
+    repeats until the node has run for a while without failing.
+    """
 
     failures: set[tuple[object, ...]]
     steps: set[tuple[EventKind, str]]
@@ -76,7 +80,10 @@ class LogFolding:
     """Suppresses repeated events in the log.  Only the driver's thread may use it."""
 
     def __init__(self, stable_after: timedelta) -> None:
-        """Start with no history.  A node's history is reset once it is ready for `stable_after`."""
+        """Create the filter for repeated events.
+
+        Once a node has been ready for `stable_after`, its earlier events are forgotten.
+        """
         self._stable_after = stable_after
         self._repeats, self._echoes = RepeatedFailureFilter(), Echoes()
         self._nodes: dict[LogicalNodeId, _Seen] = {}

@@ -40,7 +40,7 @@ _LEVELS = {
 
 
 class PassNews:
-    """The result of the latest pass, for the threads that wait for it."""
+    """The result of the latest reconcile pass, shared with threads that wait for the cluster."""
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
@@ -73,11 +73,13 @@ class PassNews:
 
 
 class RuntimeHost:
-    """Implements `DriverHost`, and traces the calls to the executors."""
+    """Executes the driver's instructions in a real cluster: it submits provider operations, sets
+    timers, publishes events and writes the trace.
+    """
 
     _driver: Driver
     _executors: Executors
-    """The executors that run provider calls.  `connect` sets them and the driver."""
+    """The executors that run provider calls.  The attribute is set by `connect`."""
 
     def __init__(
         self,
@@ -103,8 +105,9 @@ class RuntimeHost:
     def connect(
         self, actor: DriverActor, driver: Driver, executors: Executors, trace: TraceWriter | None
     ) -> None:
-        """Attach the parts that were created after the host.  Call it once, before the actor
-        starts.
+        """Attach the components that could only be created after this object.
+
+        Call this once, before the actor starts.
         """
         self._actor, self._driver, self._executors = actor, driver, executors
         self._recording = TraceRecording(trace) if trace is not None else None
@@ -117,7 +120,7 @@ class RuntimeHost:
         self._actor.tell(message)
 
     def wake_at(self, moment: datetime | None) -> None:
-        """Set the timer to the earliest deadline."""
+        """Set the timer that wakes the driver to `moment`, or cancel it if `moment` is None."""
         if self._recording is not None:
             self._recording.woken_at(moment)
         if moment == self._woken_at:
@@ -129,10 +132,10 @@ class RuntimeHost:
             self._timers.schedule("deadline", moment, self._deadline_has_come)
 
     def _deadline_has_come(self) -> None:
-        """Notify the driver that its deadline is due.  This runs in the timer thread.
+        """Send the driver a `DeadlineDue` message.  This runs in the timer thread.
 
-        If the driver requests the same moment just before `_woken_at` is reset, no timer is set.
-        The pass after this message then requests it again.
+        A concurrent `wake_at` call for the same time may set no timer.  That is harmless, because
+        the driver calls `wake_at` again after this message.
         """
         self._woken_at = None
         self.tell_driver(DeadlineDue())
@@ -176,17 +179,20 @@ class RuntimeHost:
         return self._asked(ExecutorCall.WITHDRAW, operation, self._executors.withdraw)
 
     def expire(self, operation: OperationId) -> bool:
-        """Report a timed-out operation to the executors, and trace and return their answer."""
+        """Ask the executors to cancel a timed-out operation, and record their answer in the trace.
+
+        Return True if the operation had not begun and never will.
+        """
         return self._asked(ExecutorCall.EXPIRE, operation, self._executors.expire)
 
     def _asked(
         self, call: ExecutorCall, operation: OperationId, ask: Callable[[OperationId], bool]
     ) -> bool:
-        """Ask the executors, and trace their answer."""
+        """Return `ask(operation)`, and record the call and its answer if tracing is on."""
         return self._recording.ask(call, operation, ask) if self._recording else ask(operation)
 
     def retire(self, identity: AttemptIdentity) -> None:
-        """Let the executors forget the attempt, and the swarm refuse it from now on."""
+        """Forget an attempt whose machine is destroyed, and refuse any later connection from it."""
         self._sent.pop(identity.attempt, None)
         self._executors.retire(identity.attempt)
         self._attempt_over(identity)

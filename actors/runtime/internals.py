@@ -28,7 +28,7 @@ class ClusterInternals:
         run_again: Callable[..., None],
     ) -> None:
         self.assembly = assembly
-        """The cluster's parts.  Only the metrics collector should use them directly."""
+        """The cluster's driver, executors and monitors, exposed only for the metrics collector."""
         self._driver = assembly.driver
         self.providers = tuple(providers)
         self.subscriptions, self.hosts = assembly.subscriptions, assembly.hosts
@@ -37,17 +37,19 @@ class ClusterInternals:
         self.edits = edits
         """A function that returns each group's code changes.  It needs a running cluster."""
         self.run_again = run_again
-        """A function that applies a shape with the latest code, and runs the ended jobs again.  Its
-        `stale` callback gets that shape and returns the nodes that must repeat their setup.
+        """A function that runs the finished jobs again with a given shape and the latest code.  Its
+        `stale` argument is a callback that selects the nodes that must repeat their setup.
         """
         self.updated_retry: RetryPolicy | None = None
         """The policy that was last passed to `Cluster.update_retry`, if any."""
         self.keeps_run_id = False
-        """Whether later shapes inherit the run id, because it came from a file or a name."""
+        """Whether a new shape that sets no run id gets the id of this run.  That is so if the id
+        was derived from a shape file or a run name.
+        """
 
     @property
     def generation(self) -> int:
-        """Return the generation of the accepted shape, without copying the shape."""
+        """Return the version number of the current desired shape, without copying the shape."""
         return self._driver.desired.shape.generation
 
     @property
@@ -57,7 +59,7 @@ class ClusterInternals:
 
     @property
     def is_spent(self) -> bool:
-        """Return whether the drain began because the budget was spent."""
+        """Return whether the cluster began to shut down because its budget was spent."""
         return self.before_drain is not None and self.before_drain.status is not None
 
     @property
@@ -76,8 +78,9 @@ class ClusterInternals:
         return sorted({group.provider for group in groups if group.group_id in avoiding})
 
     def moment(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
-        """Return the current shape and nodes or, once a drain has begun, those from just
-        before it.
+        """Return a snapshot of the cluster's desired shape and nodes.
+
+        Once a shutdown has begun, return the snapshot that was taken just before it.
         """
         if self.before_drain is not None:
             return self.before_drain

@@ -53,7 +53,8 @@ from cluster_reconciler.messages.spec_changes import COPY
 
 
 class Provenance:
-    """Records which run produced each fetched folder, and gives starting nodes the right folders.
+    """Labels each downloaded output folder with the run that produced it, and uses these labels to
+    give starting nodes the inputs and checkpoints of their own run.
 
     The threads that run provider operations call it.
     """
@@ -72,8 +73,10 @@ class Provenance:
         self._lock = threading.Lock()
 
     def carry_out(self, provisioner: Provisioner, command: NodeManagerCommand) -> OperationOutcome:
-        """Run a provider command, locating input folders for a start and marking fetched
-        folders.
+        """Run a provider operation for a node, and return its outcome.
+
+        Before a start, find the node's input and checkpoint folders.  When files are downloaded,
+        label their folder with the run and node that produced them.
         """
         node = self._state().nodes.get(provisioner.identity.node)
         if node is None or (life := node.life) is None:
@@ -116,7 +119,8 @@ class Provenance:
     # -- copies of checkpoints --------------------------------------------------------------------
 
     def stamp_of(self, node: ManagedNode) -> Stamp:
-        """Return a stamp that records the origin of a checkpoint copy.
+        """Return an object that labels a downloaded checkpoint folder with the run, node and
+        command that produced it.
 
         Raises ProviderError before the node has started, because the secrets to mask are not yet
         known.
@@ -127,9 +131,10 @@ class Provenance:
         return Stamp(partial(self._origin, node, node.life, secrets()))
 
     def prune_copies(self, node: ManagedNode, *newest: str) -> None:
-        """Delete the node's checkpoint copies, except `newest` and those that the store refers to.
+        """Delete the node's downloaded checkpoint folders, except `newest` and those that the run's
+        state file refers to.
 
-        The next reconciler would restore the stored ones if this one were killed now.
+        The next reconciler would need the latter if this one were killed now.
         """
         try:
             stored = self._store.read() if self._store else None
@@ -148,9 +153,10 @@ class Provenance:
             self.prune_copies(node, newest)
 
     def _set_aside(self, node: ManagedNode) -> None:
-        """Rename the newest checkpoint copy and delete the others, when a job starts from scratch.
+        """Clear away a job's old checkpoint folders when it starts from scratch.
 
-        The newest copy may be all that is left of an earlier run.
+        The newest folder is renamed rather than deleted, since it may be all that is left of an
+        earlier run.
         """
         for folder in self._copies_of(node)[-1:]:
             home, name = os.path.split(folder)
@@ -194,10 +200,11 @@ class Provenance:
     # -- what a start gets ------------------------------------------------------------------------
 
     def _with_own_folders(self, node: ManagedNode, life: Life, asked: LifeSpec) -> LifeSpec:
-        """Return `asked` with its input and checkpoint folders resolved to this run's own files.
+        """Return the start settings `asked`, with the input and checkpoint paths corrected to where
+        this run's files are now.  Another run may have moved them.
 
-        A missing input fails only the first start on a machine.  Later, the machine already has its
-        files, and its command may be running.
+        A missing input is an error only at the first start on a machine.  At later starts the
+        machine already has its files.
         """
         name = node.record.logical_node_id
         workdir = node.record.desired.shape.options.get("workdir")
@@ -242,8 +249,8 @@ class Provenance:
         return replace(asked, inputs=tuple(inputs), resumes=resumes, origins=known)
 
     def _gang_folders(self, node: ManagedNode, folders: Collection[str]) -> Iterator[str]:
-        """Yield the current path of each of these checkpoint folders that still belongs to the
-        gang.
+        """Yield the current path of each checkpoint folder in `folders` that a member of the node's
+        gang produced and that still exists.
         """
         for name, member in [*self._state().nodes.items()]:
             if (life := member.life) and member.record.group_id == node.record.group_id:
@@ -254,11 +261,12 @@ class Provenance:
                         yield from filter(None, [self._locate(folder, name, fetch, member)])
 
     def _own_fetch_in(self, folder: str, node: ManagedNode, *, is_named: bool = True) -> str:
-        """Return the folder's fetch id if this job produced the folder, or else an empty string.
+        """Return the id of the download that wrote `folder` if its files came from this node of
+        this run, or else an empty string.
 
-        Any fetch of the job counts, since the user may have moved an earlier one back, or a kill
-        may have lost the id of a later one.  With `is_named`, a run without a name or file never
-        matches, because such runs cannot be distinguished.
+        Any of the node's downloads counts, since the user may have restored an earlier one, or a
+        crash may have lost the id of a later one.  With `is_named`, a run that has neither a name
+        nor a shape file never matches, because such runs cannot be told apart.
         """
         origin = origins.read(folder)
         if origin is None or (is_named and not (self._run or self._file)):
@@ -306,7 +314,7 @@ class Provenance:
         return link
 
     def _is_ours(self, life: Life) -> bool:
-        """Return whether this reconciler started the life, rather than an earlier one."""
+        """Return whether the node's command was started by this reconciler, not an earlier one."""
         return life.began_at is not None and life.began_at >= self._since
 
     # -- what a fetch leaves ----------------------------------------------------------------------
@@ -346,9 +354,10 @@ class Provenance:
         )
 
     def _value(self, written: str, life: Life) -> str:
-        """Return an `env` value as the origin record shows it.
+        """Return the text to record for an environment variable in an output folder's metadata.
 
-        A reference stays as written, except a `plain-env:` variable that this process passed on.
+        `written` is the value in the shape.  References, such as those to secrets, stay unresolved.
+        Only a `plain-env:` reference is resolved, and only if this process started the command.
         """
         if written.startswith(references.PLAIN_ENV) and self._is_ours(life):
             return environment().get(written.removeprefix(references.PLAIN_ENV), written)

@@ -19,18 +19,22 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers import started_files
 
 Copy = tuple[str, Sequence[str]]
-"""A `copy` folder and the patterns that are excluded from it."""
+"""The path of a code folder that is copied to nodes, and the patterns of the files to exclude."""
 
 
 class _FingerprintHistory(msgspec.Struct, frozen=True):
     shape_files: frozenset[str] | None
-    """The shape files last seen in the `copy` folders, or None if an older release ran last."""
+    """The paths of the shape files inside the code folders, which code fingerprints leave out.  It
+    is None if the run was last managed by a release that did not record them.
+    """
     successors: dict[str, str] = {}
     """Maps an old fingerprint to the current fingerprint of the same code."""
 
 
 class SameCode:
-    """Tracks which different fingerprints stand for the same code.  It is thread-safe."""
+    """Recognises code fingerprints that differ only because the rules for which files count have
+    changed, not because the code was edited.  It is thread-safe.
+    """
 
     def __init__(self, file: Path | None, *, is_resumed: bool) -> None:
         self._file, self._lock = file, threading.RLock()
@@ -40,9 +44,11 @@ class SameCode:
                 self._record = msgspec.json.decode(file.read_bytes(), type=_FingerprintHistory)
 
     def look(self, copies: Sequence[Copy]) -> None:
-        """Record equivalent fingerprints if the set of shape files in the folders has changed.
+        """Check whether the set of shape files inside these code folders has changed, and if so,
+        record each folder's old and new fingerprint as equivalent.
 
-        Call this at the start, and before taking fingerprints.
+        Fingerprints leave shape files out, so such a change would otherwise look like an edit.
+        Call this at startup, and before computing fingerprints.
         """
         if not copies:
             return
@@ -90,9 +96,10 @@ class SameCode:
 def _before_and_after(
     copy: Copy, before: frozenset[str] | None, now: frozenset[str]
 ) -> list[tuple[str, str]]:
-    """Return the folder's fingerprints under the old and new set of shape files, as one pair.
+    """Return a code folder's fingerprint computed twice: leaving out the shape files in `before`,
+    and leaving out those in `now`.
 
-    The list is empty, and the folder is not hashed, if they are known to be equal.
+    The result is a list with that one pair, or an empty list if the two are known to be equal.
     """
     folder, left_out = os.path.realpath(copy[0]), copy[1]
     paths = copied_files.paths_in(copy[0], left_out)

@@ -28,14 +28,14 @@ from cluster_reconciler.messages.lifecycle import CHECKPOINT_EVERY
 
 PROBE_S_MIN, PATIENCE_S_MAX = 0.2, 60.0
 WARN_PERIODS, WARN_S_MAX = 3, 600.0
-"""How long checkpoint copies may fail before a warning, in periods and in seconds.  The shorter
-limit applies.
+"""How long the copying of checkpoints may keep failing before the user is warned: as a multiple of
+the copy interval, and in seconds.  The shorter limit applies.
 """
 _Start = tuple[AttemptIdentity, int]
 
 
 class RunCheckpoints:
-    """Copies checkpoints periodically, with one thread for each running command that has them."""
+    """Periodically downloads the checkpoint files of running commands, with one thread for each."""
 
     def __init__(
         self,
@@ -52,10 +52,11 @@ class RunCheckpoints:
         self._is_closed = False
 
     def look(self, touched: Iterable[LogicalNodeId]) -> None:
-        """Start or cancel the copying threads of the changed nodes.
+        """Start or stop the periodic download of checkpoints for the nodes in `touched`, according
+        to whether their command is running.
 
-        This runs in the driver's thread, so an ended command's copy is cancelled before any fetch
-        begins.
+        This runs in the driver's thread, so a download is cancelled before the final fetch of the
+        node's outputs begins.
         """
         for name in touched if self._providers else ():
             node = self._driver.state.nodes.get(name)
@@ -69,7 +70,7 @@ class RunCheckpoints:
                 threading.Thread(target=work, name=f"checkpoints-{name}", daemon=True).start()
 
     def close(self) -> None:
-        """Cancel all copies.  The next reconciler resumes from the data that has arrived."""
+        """Cancel all checkpoint downloads.  The next reconciler resumes any that are incomplete."""
         self._is_closed = True
         for _, cancelled in [*self._running.values()]:
             cancelled.set()

@@ -14,7 +14,10 @@ from cluster_reconciler.messages.pools import is_pool
 
 
 class RunDemand:
-    """Answers providers' questions about which nodes need a slot (`executors.fleet.Demand`)."""
+    """Tells providers with a fixed set of hosts which nodes need capacity reserved on them.
+
+    This implements `executors.fleet.Demand`.
+    """
 
     def __init__(
         self, clock: Clock, desired: Callable[[], ExpandedShape], state: Callable[[], ClusterState]
@@ -22,12 +25,18 @@ class RunDemand:
         self._clock, self._desired, self._state = clock, desired, state
 
     def tell(self, providers: Iterable[Provider]) -> None:
-        """Register with the providers that reserve slots.  Call this before the first pass."""
+        """Register this object with each provider that reserves capacity on hosts for nodes.
+
+        Call this before the first reconcile pass.
+        """
         for provider in by_kind(providers, lambda can: can.slots).values():
             provider.watch_demand(self._desired().shape.run_id, self)
 
     def groups(self) -> Sequence[RunNodeGroupSpec]:
-        """Return the shape's groups, with each `reuse` group replaced by its pool of machines."""
+        """Return the groups that need machines.
+
+        A group whose tasks share machines (`reuse`) is represented by its pool of machines.
+        """
         return [group.pool or group for group in self._desired().shape.groups]
 
     def is_idle(self, node: LogicalNodeId) -> bool:
@@ -39,7 +48,7 @@ class RunDemand:
         return managed is not None and managed.pending is None and not (life and life.may_run)
 
     def needs_slot(self, node: LogicalNodeId, provider: str) -> bool:
-        """Return whether the provider should keep a slot for this node."""
+        """Return whether the provider should keep capacity on a host reserved for this node."""
         desired, managed = self._desired(), self._state().nodes.get(node)
         if (spec := desired.nodes.get(node)) is None or spec.provider != provider:
             return False
@@ -55,12 +64,12 @@ class RunDemand:
         return is_due and not self._is_queued(managed, group)
 
     def _is_done(self, job: RunNodeGroupSpec) -> bool:
-        """Return whether all tasks of the job have succeeded, ignoring failed ones that were
-        stopped.
+        """Return whether the job has succeeded, so that the groups that run after it will need
+        hosts.
 
-        Only recorded results start later steps, so this does not use `results_of`.  Unlike
-        `awaited_jobs`, it is true before the machines are gone, while this run still has their
-        slots.
+        Failed tasks that the user has stopped are ignored.  Only recorded results count, since only
+        they start later groups.  This is true even before the job's machines are released, so that
+        the run can keep their capacity.
         """
         stopped = self._desired().stopped
         others = [node for node in self._members(job) if _outcome(node) is not JobResult.SUCCEEDED]

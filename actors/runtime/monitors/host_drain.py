@@ -41,7 +41,7 @@ CAPACITY_S = 2.0
 """The number of seconds for which the hosts' answer about free capacity is cached."""
 
 HostKey = tuple[str, str]
-"""A provider, and one of its hosts."""
+"""A pair of provider name and host name, which identifies a host."""
 Hint = Callable[[str, str], str]
 """A function that formats the command line for a subcommand and a host, for use in messages."""
 
@@ -66,13 +66,16 @@ class HostDrain:
         self.warnings: dict[str, str] = {}
         """A warning with advice for each unreachable host that nodes are waiting for."""
         self.staying: dict[str, tuple[LogicalNodeId, ...]] = {}
-        """The services that remain on each drained host, because no other host has capacity."""
+        """For each host that is being emptied, the service nodes that remain on it because no other
+        host has capacity.
+        """
         self._capacity: tuple[dict[AttemptIdentity, LogicalNodeSpec], float, set[str]] = (
             {},
             0.0,
             set(),
         )
-        """The cached capacity query: the nodes asked about, its expiry time and the nodes that fit.
+        """The cached answer to which nodes the hosts have room for, as a tuple of the nodes asked
+        about, the expiry time, and the names of the nodes that fit.
         """
         self._lock = threading.RLock()
 
@@ -82,10 +85,10 @@ class HostDrain:
             threading.Thread(target=self._run, args=[closed], name="hosts", daemon=True).start()
 
     def serve(self, hint: Hint, is_hurried: Callable[[], bool]) -> None:
-        """Enable command-line advice in warnings, for a run that the subcommands can reach.
+        """Make the warnings about hosts suggest commands to run, which `hint` formats.
 
-        `is_hurried` returns whether a new start is waiting for the drain.  If so, the drain does
-        not wait for unreachable hosts.
+        `is_hurried` returns whether a new run is waiting for this one to shut down.  If so, the
+        shutdown does not wait for unreachable hosts.
         """
         self._hint, self._is_hurried = cache(hint), is_hurried
 
@@ -103,9 +106,9 @@ class HostDrain:
 
     @contextmanager
     def changing(self) -> Iterator[None]:
-        """Pause the periodic checks while the caller changes hosts or marks, then check at once.
+        """Pause the periodic host checks while the `with` block edits, drains or resumes hosts.
 
-        No check sees a change that is rolled back.
+        One check runs right after the block, so no check sees a change that the block rolls back.
         """
         with self._lock:
             try:
@@ -115,7 +118,7 @@ class HostDrain:
                 self._try_look()
 
     def evict(self, hosts: Collection[str]) -> None:
-        """Take all nodes off these hosts at once, also jobs.  Their outputs are fetched."""
+        """Take all nodes off these hosts at once, even running jobs.  Their outputs are fetched."""
         with self._lock:
             self._evict({*product(self._fleets, hosts)}, lambda _: True)
 
@@ -153,10 +156,11 @@ class HostDrain:
         }
 
     def _move_nodes(self) -> dict[str, tuple[LogicalNodeId, ...]]:
-        """Move nodes off drained and removed hosts, and return by host the services that must stay.
+        """Move nodes off the hosts that the user has drained or removed from the configuration.
 
-        Nodes leave a removed host even without free capacity.  The host may be listed under a new
-        name, where they need the slots that they hold now.
+        Return, for each drained host, the service nodes that stay because no other host has room.
+        Nodes always leave a removed host: it may only have been renamed, and then they need the
+        capacity that they now occupy.
         """
         fleets, run_id = self._fleets.items(), self._driver.desired.shape.run_id
         removed = {(kind, host) for kind, fleet in fleets for host in fleet.removed_hosts()}
@@ -190,8 +194,10 @@ class HostDrain:
         return dict(staying)
 
     def _fitting(self, services: Sequence[LogicalNodeId], state: ClusterState) -> set[str]:
-        """Return the nodes for which there is a slot, giving nodes that already need one priority
-        over `services`.
+        """Return the names of the nodes that the hosts have room for.
+
+        Nodes that are already waiting for a host are placed first, and then `services`, the running
+        nodes that should move.
         """
         desired = self._driver.desired
         seeking = (name for name, node in state.nodes.items() if _seeks_slot(node))
@@ -221,8 +227,9 @@ class HostDrain:
         return f"{text}; {force} stops its nodes anyway, {resume} ends the drain"
 
     def _look_at_silence(self) -> dict[str, str]:
-        """Give up nodes on hosts that were unreachable too long, and return warnings for
-        the rest.
+        """Give up on the nodes whose host has been unreachable for too long.
+
+        Return a warning for each unreachable host whose nodes are still being waited for.
         """
         limits = {
             group.group_id: group.replace_after for group in self._driver.desired.shape.with_pools()
@@ -246,9 +253,11 @@ class HostDrain:
         return self._warnings(waiting, finishing)
 
     def _unblock(self, released: set[AttemptIdentity]) -> set[AttemptIdentity]:
-        """Skip the backoff of cleanups that failed while their host was unreachable.
+        """Retry the cleanup of these attempts at once, now that an unreachable host no longer
+        blocks it.
 
-        Return the attempts that have a pending call, which may still fail in the same way.
+        Return the attempts that must be checked again later, because a provider call for them is
+        still running and may yet fail.
         """
         pending = set()
         for identity in released:

@@ -26,7 +26,9 @@ from cluster_reconciler.messages.spec_changes import command_of
 class _Pin(Struct, frozen=True):
     image: ImageId
     command: str
-    """The digest of the group's command when the image was pinned.  A change ends the pin."""
+    """The digest of the group's command at the time its container image was pinned.  The pin
+    applies only while the command stays the same.
+    """
 
 
 class Rebuilt(Struct, frozen=True):
@@ -56,8 +58,9 @@ class Images:
     def choose(
         self, group: NodeGroupId, latest: ImageId, is_there: Callable[[ImageId], bool]
     ) -> ImageId:
-        """Return the group's pinned image.  If it has none or that is gone, pin and return
-        `latest`.
+        """Return the container image that the group is pinned to.
+
+        If there is no pin, or the pinned image no longer exists, pin and return `latest`.
         """
         with self._lock:
             began = self._pinned(group)

@@ -47,52 +47,62 @@ from cluster_reconciler.messages import (
 )
 
 MISSES_MIN = 2
-"""The number of consecutive listings that must lack a lease before it counts as missing."""
+"""The number of times in a row that a machine must be absent from its provider's list before it
+counts as missing.
+"""
 
 REPORT_EVERY = 4
-"""The number of listings between repeated reports of a missing lease.  Listings may be wrong for
-hours, and each report makes the driver look the machine up.
+"""How often a machine that stays absent from its provider's list is reported again: once in this
+many listings.  Each report costs a provider call, and a list may be wrong for hours.
 """
 
 SURVIVES = 14
-"""The number of empty listings after which all missing leases are reported, if the one reported as
-a trial still exists.  Direct lookups have then proved more reliable than the listing.
+"""The number of empty machine lists from a provider after which all its machines are reported as
+missing.
+
+Before that, only one machine is reported, as a test.  If that one is still in use by then, the
+driver's own lookups have proved reliable, and reporting the others is safe.
 """
 
 EMPTY_LISTING_INTERVAL = timedelta(seconds=5)
-"""The shorter interval between listings while a suspicious empty listing is being verified."""
+"""The interval at which a provider is asked for its machines after it has unexpectedly listed none.
+"""
 
 LAG_MAX = timedelta(minutes=1)
-"""The extra time, beyond the provider's settle time, for which a destroyed lease may still be
-listed.  Providers promise the settle time only for new leases.
+"""How long a provider may keep listing a destroyed machine, in addition to its declared
+`settle_time`, which covers only the delay in listing new machines.
 """
 
 GOING = timedelta(seconds=1)
-"""The time that a destroyed machine gets to disappear before a drain looks it up again."""
+"""The time that a destroyed machine gets to disappear before the check for leftovers looks again.
+"""
 
 RELIST_S = 0.5
 
 LAST_LISTING_MIN_S, LAST_LISTING_MAX_S = 0.25, 5.0
-"""The lower and upper bound, in seconds, of the wait for the listing after a drain."""
+"""The shortest and longest timeout, in seconds, for listing a provider's machines after a shutdown.
+"""
 
 Known = Mapping[AttemptIdentity, ProviderLeaseId | None]
-"""The lease id of each attempt at a provider, or None if it has none yet or is releasing it."""
+"""A map from each attempt at one provider to the id of its machine.  The id is None if the machine
+is not created yet or is being released.
+"""
 COLLISION_CHECK_S = 300.0
 
 
 class Verdict(Struct, frozen=True, gc=False):
-    """The known leases that a provider's listing lacks."""
+    """The machines that the cluster uses but that are absent from their provider's list."""
 
     missing: tuple[AttemptIdentity, ...]
     """The missing leases that should be reported to the driver now."""
     disputed: tuple[AttemptIdentity, ...]
-    """The unlisted leases whose nodes keep running: they are alive in the swarm, or the driver kept
-    them after an earlier report.
+    """The attempts whose machine the provider no longer lists, although the node seems to be
+    running: it is still connected, or the driver kept it after an earlier report.
     """
 
 
 class MissingLeases:
-    """Counts in how many listings in a row each lease was missing."""
+    """Counts how many times in a row each machine was absent from its provider's list."""
 
     def __init__(self, settle_time: timedelta) -> None:
         self._settle_time = settle_time
@@ -107,9 +117,10 @@ class MissingLeases:
         listed: Iterable[AttemptIdentity],
         is_alive: Callable[[AttemptIdentity], bool],
     ) -> Verdict:
-        """Record one listing, and return the leases that now count as missing.
+        """Compare a provider's list of machines with the expected ones, and return those that have
+        been absent often enough to count as missing.
 
-        `known` has the leases that existed before the listing was requested.
+        `known` has the machines that existed before the list was requested.
         """
         known, listed = frozenset(known), frozenset(listed)
         self._known_since = {i: self._known_since.get(i, asked_at) for i in known}
@@ -157,7 +168,8 @@ class UnknownLeases:
         self._asked_at: datetime | None = None
 
     def take_in(self, asked_at: datetime, known: Known, listed: Sequence[ListedLease]) -> None:
-        """Record a listing, unless a newer one is already recorded.
+        """Record which machines in a provider's list belong to no node, unless a newer list is
+        already recorded.
 
         `known` must combine the leases from before the request and after the answer, so that it
         covers those created or destroyed in between.
@@ -169,17 +181,19 @@ class UnknownLeases:
         self._since = {key: self._since.get(key, asked_at) for key in self._listed}
 
     def name(self, leases: Iterable[ListedLease]) -> tuple[ListedLease, ...]:
-        """Mark these leases as unknown, and return all marked leases that are still listed."""
+        """Add these machines to those reported as belonging to no node, and return all reported
+        machines that the provider still lists.
+        """
         self._named = self._listed.keys() & {*self._named, *map(_key, leases)}
         return tuple(lease for key, lease in self._listed.items() if key in self._named)
 
     def judge(
         self, asked_at: datetime, known: Known, listed: Sequence[ListedLease]
     ) -> tuple[ListedLease, ...]:
-        """Record a regular listing, and return the unknown leases that should be reported.
+        """Record a provider's list of machines, and return those to report as belonging to no node.
 
-        A lease must be in two listings that are at least the settle time apart, because a listing
-        may still show a recently destroyed machine.
+        A machine must be in two lists that are at least the provider's `settle_time` apart, because
+        one list may still show a recently destroyed machine.
         """
         settle_time = self._settle_time
         settled = {key for key, at in self._since.items() if later(at, settle_time) <= asked_at}
@@ -199,10 +213,11 @@ def _unknown_in(listed: Sequence[ListedLease], known: Known) -> list[ListedLease
 
 
 def _is_known(lease: ListedLease, known: Known, listed: Collection[ProviderLeaseId]) -> bool:
-    """Return whether a listed lease belongs to one of the cluster's attempts.
+    """Return whether a machine that the provider lists is one that the cluster knows.
 
-    A second lease beside an attempt's known lease does not.  If the known id is not listed, the
-    provider may just be using another id for the same machine.
+    A machine with a known attempt's name but a different id counts as a duplicate, and so as
+    unknown, only if the expected id is listed too.  Otherwise the provider may just be using two
+    ids for one machine.
     """
     known_id = known.get(lease.identity)
     second = known_id is not None and known_id != lease.lease.lease_id and known_id in listed
@@ -230,7 +245,7 @@ class LeaseCheck:
         reported: Collection[AttemptIdentity] = (),
         counts: CallCounts | None = None,
     ) -> None:
-        """Set up the check without starting it.
+        """Set up the periodic check of a provider's machines, without starting it.
 
         `known()` returns the cluster's leases at this provider.  `missing(identity, reason)`
         reports an unlisted lease.  `warn(topic, text)` shows a warning, or clears it if the text is
@@ -253,24 +268,26 @@ class LeaseCheck:
         self.unknown: tuple[ListedLease, ...] = ()
         """The leases in the latest listing that belong to no node."""
         self._unchecked: dict[str, Sequence[Unchecked]] = {}
-        """The reasons why the cleanup could not be confirmed, by warning topic."""
+        """The reasons why it is not certain that all machines were removed, keyed by warning topic.
+        """
         self.kept: Sequence[str] = ()
-        """The folders in which the provider keeps unfetched outputs, as listed after a drain."""
+        """The folders in which the provider still holds unfetched output files after the shutdown.
+        """
         self._settle_time = provider.settle_time
         self._ended: deque[tuple[datetime, AttemptIdentity, ProviderLeaseId]] = deque()
-        """Leases whose end was confirmed lately, oldest first."""
+        """The recently destroyed machines, oldest first, as (time, attempt, machine id)."""
         self._last: tuple[threading.Thread, float] | None = None
-        """The newest listing after a drain, and when it began."""
+        """The thread and start time of the latest check for machines left after a shutdown."""
         self._awaited: set[threading.Thread] = set()
         self._lock = threading.Lock()
-        """The lock for the unknown and ended leases, since listings may run concurrently."""
+        """The lock that guards `_unknown` and `_ended`, since several checks may run at once."""
         self._stop = threading.Event()
         self._thread = threading.Thread(
             target=self._run, name=f"lease-check-{provider.kind}", daemon=True
         )
 
     def start(self) -> None:
-        """Start the checking thread.  The first listing comes after one interval."""
+        """Start the thread that lists the provider's machines.  It first waits for one interval."""
         self._thread.start()
 
     def stop(self) -> None:
@@ -280,7 +297,10 @@ class LeaseCheck:
         self._stop.set()
 
     def check_once(self) -> None:
-        """List the provider's machines and report differences.  An error becomes a warning."""
+        """List the provider's machines, and report any that are missing or belong to no node.
+
+        If the listing fails, show a warning instead of raising.
+        """
         kind = self._provider.kind
         topic = f"listing of {kind}"
         try:
@@ -313,8 +333,8 @@ class LeaseCheck:
         )
 
     def unchecked(self) -> list[Unchecked]:
-        """Return the reasons why the listing after a drain could not confirm that nothing
-        is left.
+        """Return the reasons why it is not certain that the shutdown has removed all of the run's
+        machines at this provider.
         """
         reasons = [reason for of_topic in self._unchecked.copy().values() for reason in of_topic]
         if self._can.outages is not None:
@@ -403,8 +423,8 @@ class LeaseCheck:
         self._warn_late(late)
 
     def _listing_without_lag(self, deadline: float) -> Sequence[ListedLease]:
-        """List the machines, retrying while destroyed rented machines still appear and time
-        remains.
+        """Return the provider's list of machines, asking again until destroyed rented machines have
+        disappeared from it or the deadline is near.
 
         Clouds list a destroyed machine a little longer, and users would learn to ignore a warning
         that follows every drain.
@@ -419,13 +439,16 @@ class LeaseCheck:
                 return leases
 
     def _is_newest(self) -> bool:
-        """Return whether this thread runs the newest listing, which alone may update the
-        warnings.
+        """Return whether the calling thread runs the most recent check for leftover machines.
+
+        Older checks that finish late must not update the warnings.
         """
         return self._last is not None and self._last[0] is threading.current_thread()
 
     def _has_stayed(self, lease: ListedLease, ended_at: datetime, deadline: float) -> bool:
-        """Return whether a direct lookup still finds a destroyed machine after the settle time."""
+        """Return whether a machine that was reported as destroyed still exists after it has had
+        time to disappear.  Return False if that cannot be checked before the deadline.
+        """
         age, rest = self._clock.now() - ended_at, deadline - monotonic()
         spare = max(0.0, rest - LAST_LISTING_MIN_S)
         if rest <= 0 or (self._settle_time - age).total_seconds() > spare:
@@ -464,7 +487,7 @@ class LeaseCheck:
         self._warn(f"{topic} of {self._provider.kind}", unchecked.text if unchecked else None)
 
     def _show(self, unknown: Iterable[ListedLease]) -> None:
-        """Store the unknown leases and update the warning about them.
+        """Store the machines that belong to no node, and update the warning about them.
 
         The caller holds the lock.
         """
@@ -498,9 +521,11 @@ def watch_name_collisions(
     warn: Callable[[str, str | None], None],
     closed: threading.Event,
 ) -> None:
-    """Warn of machines with this run's name and another owner, for as long as there are some.
+    """Start a thread that warns while the provider has machines with this run's name but a
+    different owner id.
 
-    After a state directory is lost they are this user's own, and would bill unseen.
+    If the user has lost their state directory, these machines are their own, and would otherwise
+    keep costing money unnoticed.
     """
 
     def look() -> bool:

@@ -32,7 +32,7 @@ class ProviderNotices:
         publish: Callable[[ClusterEvent], None],
         lost: Callable[[AttemptIdentity, str], None] = lambda _identity, _reason: None,
     ) -> None:
-        """Set up the collector.  Providers call `lost` to report a lost node; see `HearsLosses`."""
+        """Store the callbacks that show warnings, publish events and report lost nodes."""
         self._clock, self._warn, self._publish, self.lost = clock, warn, publish, lost
         self._lock = threading.Lock()
         self._waits: dict[AttemptIdentity, tuple[Wait, datetime]] = {}
@@ -66,7 +66,9 @@ class ProviderNotices:
             self._publish(ClusterEvent(now, EventKind.STAGE, node, attempt, text, step=step))
 
     def added_to(self, status: ClusterStatus) -> ClusterStatus:
-        """Return the status with the providers' more specific wait reasons filled in."""
+        """Return `status` with each node's reason for waiting replaced by the more specific reason
+        from its provider, where there is one.
+        """
         with self._lock:
             waits = {
                 (identity.node, identity.attempt): reported

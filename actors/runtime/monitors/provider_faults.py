@@ -21,7 +21,7 @@ from cluster_reconciler.messages import (
 
 _NAME_LENGTH_MAX = 200
 _REPORTED_MAX = 32
-"""The most warnings about leases that carry a wrong provider name."""
+"""The maximum number of warnings about providers that label machines with a wrong provider name."""
 
 _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
@@ -49,7 +49,10 @@ class ProviderFaults:
             return (*self._misnamed.values(), *dropped)
 
     def look(self, nodes: _Nodes, changed: Iterable[LogicalNodeId]) -> None:
-        """Check the provider name on the leases of the changed nodes, in the driver's thread."""
+        """Warn if the machine of a changed node is labelled with the wrong provider name.
+
+        This runs in the driver's thread.
+        """
         for node_id in changed:
             node = nodes.get(node_id)
             if node is None:
@@ -77,9 +80,7 @@ class ProviderFaults:
                 self._report(text)
 
     def dropped(self, identity: AttemptIdentity, text: str) -> None:
-        """Warn that a provider's report about the attempt was dropped, with `text` as the
-        reason.
-        """
+        """Warn that a provider's message about an attempt was discarded.  `text` says why."""
         shown = f"{identity.node}: {text}"
         with self._lock:
             self._dropped[identity.node] = identity.attempt, shown

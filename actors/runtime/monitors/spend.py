@@ -25,9 +25,10 @@ SLEEP_MIN = timedelta(seconds=5)
 
 
 def ends_after(provider: object, spec: LogicalNodeSpec) -> timedelta | None:
-    """Return how long the node's machine lasts without a reconciler before its timer ends it.
+    """Return how long the node's rented machine keeps running without a reconciler before it shuts
+    itself down.
 
-    Return None if it has no timer, or if the provider raises.  See `Rents.ends_after`.
+    Return None if it never does, or if the provider raises.  See `Rents.ends_after`.
     """
     try:
         renting = Capabilities.of(provider).renting

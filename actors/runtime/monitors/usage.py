@@ -26,12 +26,18 @@ IDLE_AFTER = timedelta(minutes=5)
 IDLE_CORES, IDLE_GPU_PERCENT = 0.05, 5.0
 TICK_S = 1.0
 WATCHED_S, COSTLY_S, OTHERS_S = 5.0, 20.0, 60.0
-"""The sampling intervals in seconds: while a user watches, for paid or GPU nodes, and otherwise."""
+"""The seconds between measurements of a node's resource usage: while a user is viewing the status,
+for paid or GPU nodes, and for all other nodes.
+"""
 SHARE, WATCHED_SHARE = 0.0025, 0.01
-"""The fraction of a CPU core that a sampler may use, normally and while a user watches."""
+"""The fraction of a CPU core that may be spent on measuring one provider's nodes: normally, and
+while a user is viewing the status.
+"""
 YOUNG_S = 120.0
 STALE_S = 30.0
-"""The number of seconds that a measurement may hang before the previous figures are hidden."""
+"""The number of seconds that a measurement of resource usage may take before the status stops
+showing the previous, outdated values.
+"""
 
 Nodes = Callable[[], Mapping[LogicalNodeId, ManagedNode]]
 
@@ -47,9 +53,12 @@ class _Sample(Struct, frozen=True, gc=False):
     asked_at: float
     is_at_work: bool
     rounds: int
-    """The number of samples taken since `is_at_work` last changed."""
+    """The number of usage samples since the node's main command last became ready or ceased to be.
+    """
     since: float
-    """The time of the first sample after `is_at_work` last changed."""
+    """The time of the first usage sample since the node's main command last became ready or ceased
+    to be.
+    """
     reading: Reading | None = None
     usage: NodeUsage | None = None
     idle_since: float | None = None
@@ -86,7 +95,7 @@ class Sampler:
         self._is_asking = False
 
     def step(self) -> None:
-        """Measure the nodes that are due."""
+        """Measure the resource usage of each node whose sampling interval has passed."""
         now, spent = self._now(), time.thread_time()
         share = WATCHED_SHARE if self.looked_at > self._asked_at else SHARE
         if now < self._asked_at + self._cost / share:
@@ -177,9 +186,10 @@ def _next(last: _Sample | None, new: Reading | None, now: float, *, is_at_work: 
 
 
 def _cores_since_start(first: Reading) -> float | None:
-    """Return the mean number of CPU cores used since a recent start, or None.
+    """Return the mean number of CPU cores that a command has used since it started.
 
-    For an older command, as after a takeover, the mean would not describe the present.
+    Return None if that is unknown, or if the command started too long ago for the mean to describe
+    its current load.
     """
     if first.cpu_seconds is None or first.age is None or not 0.2 <= first.age <= YOUNG_S:
         return None
@@ -209,7 +219,10 @@ class RunUsage:
         nodes: Nodes,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Create the samplers.  `nodes` returns the driver's live mapping, which may change."""
+        """Create a usage sampler for each provider that can measure its nodes.
+
+        `nodes` returns the driver's own dict of nodes, which another thread may be changing.
+        """
         self._nodes, self._now = nodes, now
         self._heard_at: dict[LogicalNodeId, float] = {}
         self.samplers = {
@@ -219,7 +232,7 @@ class RunUsage:
         }
 
     def start(self, closed: threading.Event) -> None:
-        """Sample in background threads until `closed` is set."""
+        """Measure the nodes' resource usage in background threads until `closed` is set."""
 
         def run(sampler: Sampler) -> None:
             while not closed.wait(TICK_S):
@@ -233,7 +246,9 @@ class RunUsage:
         self._heard_at[node] = self._now()
 
     def look(self) -> None:
-        """Record that a user is watching, so that the next samples are taken sooner."""
+        """Record that a user has viewed the status, so that resource usage is measured again
+        sooner.
+        """
         for sampler in self.samplers.values():
             sampler.looked_at = self._now()
 
@@ -253,8 +268,10 @@ class RunUsage:
         at_work = {view.group for view in views if view.ready and not _seems_hung(view)}
 
         def judged(view: NodeStatus) -> NodeStatus:
-            """Mark a node that seems hung as idle, unless it may be waiting for a busy gang
-            member.
+            """Return the node's status with `is_idle` set if the node seems to hang.
+
+            A gang member is exempt while another member is busy, since it may be waiting for that
+            one.
             """
             node = nodes.get(view.node) if _seems_hung(view) else None
             if node is None or (lifecycle_of(node).together and view.group in at_work):
