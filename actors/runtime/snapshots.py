@@ -43,25 +43,29 @@ from cluster_reconciler.messages.spec_changes import COPY
 
 
 class Snapshots:
-    """Stores the snapshots of a cluster's `copy` folders.
+    """Stores snapshots of the code folders (`copy`) that a cluster sends to its nodes.
 
-    Hold `lock` from taking a snapshot until the driver knows of it, so that it is not pruned.
+    Hold `lock` from taking a snapshot until the driver has accepted it, so that it is not deleted
+    as unused in between.
     """
 
     def __init__(self, store: Path | None, *, is_resumed: bool = False) -> None:
-        """Keep the snapshots beside `store`, or in a temporary folder if there is no store."""
+        """Keep code snapshots beside the state file `store`, or else in a temporary folder."""
         self._folder = None if store is None else f"{store}.code"
         self.are_stored = store is not None
         self.images = None if store is None else Path(f"{store}.code", "images.json")
-        """The file that holds the pinned images.  It is removed with the snapshots."""
+        """The file that records which container image each group is pinned to, if the run is
+        stored.
+        """
         self.lock = threading.RLock()
         record = None if store is None else Path(f"{store}.code", "same-code.json")
         self.same_code = SameCode(record, is_resumed=is_resumed)
 
     def completed(self, shape: ClusterShape, kept: Mapping[NodeGroupId, str]) -> ClusterShape:
-        """Return the shape with the `kept` snapshots, and new snapshots for its other groups.
+        """Return the shape with a code snapshot for each group that needs one.
 
-        Raises ShapeError.
+        Snapshots in `kept` are reused if they still exist, and the others are taken now.  Raises
+        ShapeError.
         """
         usable = {group: path for group, path in kept.items() if code.is_saved(path)}
         others = {group.group_id for group in shape.groups} - usable.keys()
@@ -127,10 +131,10 @@ def with_later_steps(
 
 
 def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
-    """Return the paths and patterns to exclude from the group's `copy` folder.
+    """Return the paths and patterns to exclude when the group's code folder is copied.
 
-    Outputs are excluded so that an old result neither passes for a new one nor counts as an edit.
-    Each `env_file` is excluded so that no snapshot stores its values.
+    Output files are excluded so that an old result is not mistaken for a new one or for a code
+    edit.  Each `env_file` is excluded so that no snapshot stores its values.
     """
     if group.boot.lifecycle is None:
         return excluded_from_copy(group.boot)
@@ -145,7 +149,7 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
 
 
 def _copies_in(folder: str | None, shape: ClusterShape) -> Iterator[str]:
-    """Yield patterns for the checkpoint copies of the groups whose `outputs_to` is `folder`."""
+    """Yield glob patterns for the checkpoints that the shape's jobs download into `folder`."""
     for group in shape.groups:
         lifecycle = group.boot.lifecycle
         if lifecycle and lifecycle.checkpoints and lifecycle.outputs_to == folder:
@@ -169,7 +173,10 @@ class Edit(Struct, frozen=True):
     """The files that were edited, added or removed, as far as that is known."""
 
     def words(self, files: str) -> str:
-        """Describe the changes.  `files` is the phrase to use if `copy` files were edited."""
+        """Return a phrase that says which of the group's files or image have changed.
+
+        `files` is the wording that introduces the list of edited files.
+        """
         image = [f"the image {self.image} was built anew"] if self.image else []
         files += f" ({listed(self.paths)})" if self.paths else ""
         return " and ".join([files, *image] if self.of_files else image)

@@ -16,15 +16,19 @@ from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.messages import Step
 
 EVENTS_MAX = 10_000
-"""How many events are kept for a slow reader, and how many lines of output beside them."""
+"""The maximum number of unread events that are buffered for each subscriber.  Lines of node output
+have a separate buffer of the same size.
+"""
 PAST_MAX = 1_000
 """How many past events, and how many lines of output, are kept for future subscribers."""
 EARLY, EARLY_MAX = timedelta(seconds=3), 500_000
-"""For how long, and up to how many lines, output is buffered until `tap_output` is called.  Nodes
-that are taken over send their output before that call.
+"""The duration and line limit of the buffer that holds node output at startup, until a consumer
+registers with `tap_output`.  Nodes that were already running can send output before then.
 """
 GATHER_S, GATHER_MAX = 0.05, 200
-"""The longest delay of a batch of events in seconds, and the size at which it is sent early."""
+"""The limits for batching events to a subscriber: a batch is delivered after this many seconds, or
+as soon as it has this many events.
+"""
 
 _EVENTS_DROPPED = "events were dropped: this reader is too slow or too late"
 _OUTPUT_DROPPED = "events were dropped, all of them output: this reader is too slow or too late"
@@ -32,7 +36,7 @@ _OUTPUT, _ONLY_OUTPUT = EventKind.OUTPUT, Step.OUTPUT_DROPPED
 
 
 def is_about_output(event: ClusterEvent) -> bool:
-    """Return whether the event is a line of output or a note that such lines were dropped."""
+    """Return whether the event is a line of node output, or says that such lines were dropped."""
     return event.kind is _OUTPUT or event.step is _ONLY_OUTPUT
 
 
@@ -95,8 +99,9 @@ class Subscriptions:
         return _read(self.reader(past=past))
 
     def gathered(self) -> Iterator[ClusterEvent]:
-        """Iterate over past and new events, read in batches to save CPU at the cost of a short
-        delay.
+        """Iterate over past and new events, which are read in batches.
+
+        Batching saves CPU time, but delays each event slightly.
         """
         return _read_gathered(self.reader(past=True))
 
@@ -153,9 +158,9 @@ class _Lane:
         self.unread += 1
 
     def take(self) -> tuple[ClusterEvent, ...]:
-        """Remove and return the oldest event, preceded by a note if events were dropped.
+        """Remove and return the oldest event, preceded by a DROPPED event if older ones were lost.
 
-        Returning both together keeps a slow reader from getting only notes during a burst.
+        The two are returned together so that a slow reader gets more than just DROPPED events.
         """
         missing = self.unread - len(self.events)
         _, event = self.events.popleft()
@@ -188,11 +193,12 @@ class Reader:
         self._changed = threading.Condition(self._lock)
         self._closed = False
         self._wanted = 1
-        """The number of events in one queue at which the reader is woken."""
+        """The number of unread events that must accumulate before the waiting subscriber is woken.
+        """
         self._next_batch = 0.0
 
     def put(self, lane: int, numbered: tuple[int, ClusterEvent]) -> None:
-        """Add an event."""
+        """Queue a (sequence number, event) pair.  `lane` is 1 for node output and otherwise 0."""
         with self._lock:
             self._lanes[lane].put(numbered)
             if self._lanes[lane].unread >= self._wanted:

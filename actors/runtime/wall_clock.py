@@ -15,7 +15,9 @@ from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.clock import Clock
 
 STEP_S = 1.0
-"""The smallest clock jump, in seconds, that is applied.  This keeps displayed times stable."""
+"""The smallest jump of the system clock, in seconds, for which displayed times are corrected.
+Smaller differences are ignored, so that those times stay stable.
+"""
 STEPS_MAX = 1_000
 
 _EVER = datetime.min.replace(tzinfo=UTC)
@@ -23,22 +25,29 @@ _NO_STEPS = ((_EVER, timedelta(0)),)
 
 
 class WallClock:
-    """Converts cluster times to wall-clock times, allowing for clock jumps.  It is thread-safe."""
+    """Converts times of the cluster's monotonic clock to wall-clock times for display.
+
+    The two differ once the computer has slept or its clock was set.  This class is thread-safe.
+    """
 
     def __init__(self, clock: Clock) -> None:
-        """Start tracking.  `clock` must match the wall clock now, and advance monotonically."""
+        """Begin to track the offset between the wall clock and `clock`, a monotonic clock that must
+        show the same time now.
+        """
         self._clock = clock
         self._lock = threading.Lock()
         self._first_lead = self._lead = _exact_lead()
         self._steps: tuple[tuple[datetime, timedelta], ...] = _NO_STEPS
-        """The clock offsets, newest first, each with the cluster time from which it applies."""
+        """The history of the wall clock's offset from the cluster's monotonic clock, newest first.
+        Each entry is the monotonic time of a jump and the offset from then on.
+        """
 
     def event(self, event: ClusterEvent) -> ClusterEvent:
         """Return a new event with its time converted to wall-clock time."""
         return replace(event, at=self._moved(event.at)) if self._differs(event.at) else event
 
     def moment(self, at: datetime) -> datetime:
-        """Convert a cluster time to wall-clock time."""
+        """Convert a time of the cluster's monotonic clock to wall-clock time."""
         return self._moved(at) if self._differs(self._clock.now()) else at
 
     def lag(self) -> timedelta:

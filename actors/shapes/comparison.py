@@ -43,15 +43,16 @@ from cluster_reconciler.messages.spec_changes import (
 )
 
 _SHORT: dict[Path, Path] = {key.destination: (name,) for name, key in SHORT_FORMS.items()}
-"""Maps the long path of a setting to its short key in a shape file."""
+"""Maps a group setting's nested path, such as `boot.env`, to its shorthand key, such as `env`."""
 _ALWAYS_SHORT: dict[Path, Path] = {key.destination: (n,) for n, key in LIFECYCLE_KEYS.items()}
 _NO_LIFECYCLE = Lifecycle(restart_on="new-machine")
-"""The lifecycle that describes how a group without a lifecycle behaves."""
+"""The settings assumed for a group that has no `Lifecycle`: it always restarts, on a new machine.
+"""
 _OF_THE_START = ("swarm", "providers", "unattended")
 _NEXT = {f"shape.options.{name}": name.removeprefix("rent_") for name in OF_THE_NEXT_MACHINE}
 _ENABLE = f"shape.options.{ENABLE}"
-"""The path of the option that lists a group's opt-in features.  Short keys set it implicitly, so
-its change is shown only if nothing else has changed.
+"""The path of the option that lists a group's opt-in features.  It is set automatically from other
+keys, so a plan shows a change in it only if nothing else has changed.
 """
 _NEW = ("added", "replaced")
 _SIGNS = {"kept": "=", "added": "+", "removed": "-", "replaced": "~"}
@@ -99,7 +100,7 @@ def node_lines(report: plans.PlanReport) -> Iterator[str]:
 
 
 def change_words(change: ValueChange) -> str:
-    """Return the path, the old value and the new value as text."""
+    """Format a changed setting as "path: old -> new"."""
     values = change.old, change.new
     if change.path.endswith("pod_template") and (parts := _changed_fields(change)):
         return f"{printable(change.key or change.path)}: {some(parts, 8, '; ')}"
@@ -148,7 +149,11 @@ def _fields(value: Any, path: str) -> Iterator[tuple[str, Any]]:  # noqa: ANN401
 
 
 def plan_report(old: Loading | None, new: Loading) -> plans.PlanReport:
-    """Return the plan from `old` (None: nothing runs) to `new`, or the faults of both files."""
+    """Return the changes needed to go from the shape file `old` to `new`.
+
+    `old` is None if nothing is running yet.  If either file is invalid, the report lists the errors
+    instead.
+    """
     before, after = old.loaded if old else None, new.loaded
     faults = (*(old.faults if old else ()), *new.faults)
     if before and after:
@@ -181,7 +186,9 @@ def plan_report(old: Loading | None, new: Loading) -> plans.PlanReport:
 
 
 def succession_faults(old: LoadedShape, new: LoadedShape) -> tuple[Fault, ...]:
-    """Return why a cluster that runs `old` would refuse `new`.  Empty if it would not."""
+    """Return the errors, if any, that prevent a running cluster from switching from the shape `old`
+    to `new`, such as a changed run name.
+    """
     was, shape = old.shape, shape_file.next_generation(old.shape, new)
     if old.owner != new.owner:
         expected, found = (
@@ -261,7 +268,9 @@ def _groups(
 
 
 def _effect(old: RunNodeGroupSpec, new: RunNodeGroupSpec) -> SpecChange:
-    """Return what a change of the group does to the nodes that exist before and after it."""
+    """Return how a group's change from `old` to `new` affects the nodes that stay in it, such as
+    whether they must restart or need new machines.
+    """
     effect, lifecycle = change_between(first_node(old), first_node(new)), new.boot.lifecycle
     goes_on = effect in {SpecChange.NONE, SpecChange.IN_PLACE}
     if goes_on and lifecycle and lifecycle.together and old.count != new.count:
@@ -280,7 +289,9 @@ def _keeps_successes(old: RunNodeGroupSpec, new: RunNodeGroupSpec) -> bool:
 
 
 def _with_keys(group: GroupPlan, file: LoadedShape) -> GroupPlan:
-    """Return the group's plan with each change labelled by its provider kind's short key."""
+    """Return the group's plan with each provider-specific change labelled by the key that users
+    write, such as `time` for `shape.options.time`.
+    """
     providers = (g.provider for g in file.shape.groups if g.group_id == group.group_id)
     if not (group.changes and file.is_short):
         return group
@@ -316,7 +327,10 @@ def _waves(groups: Sequence[GroupPlan], nodes: Sequence[NodePlan]) -> tuple[dict
 
 
 def _settings(old: LoadedShape, new: LoadedShape) -> tuple[ValueChange, ...]:
-    """Return the changes outside the groups.  A removed provider does not count as a change."""
+    """Return the changes to run-wide settings, such as the budget, between two shape files.
+
+    A removed provider does not count as a change.
+    """
     limited = sorted(old.shape.limits | new.shape.limits)
     before, after = (
         {
@@ -398,7 +412,9 @@ _CHECK_DEFAULTS = dict(_values({"ready": ReadyCheck(), "verify_time": VERIFY_TIM
 def _with_named_nodes(
     groups: Sequence[GroupPlan], nodes: Sequence[NodePlan], shape: ClusterShape
 ) -> tuple[GroupPlan, ...]:
-    """Add to each group's plan the nodes whose addresses it needs, and which of them may move."""
+    """Return the group plans with their address dependencies filled in: the nodes whose addresses
+    each group uses, and those of them whose address may change.
+    """
     names: dict[str, list[str]] = {
         group: sorted({node for _, node in pairs}) for group, pairs in shape.references().items()
     }
@@ -415,7 +431,7 @@ def _with_named_nodes(
 
 
 def _create_waves(groups: Sequence[GroupPlan], nodes: Sequence[NodePlan]) -> dict[str, int]:
-    """Return the wave of the plan, counted from 0, in which each new or restarted node starts.
+    """Return the order in which new and restarted nodes start, as a round number (from 0) per node.
 
     A node starts after its old machine is gone, after the nodes whose addresses it uses, and after
     the jobs in `after`.

@@ -10,7 +10,9 @@ from cluster_reconciler.executors.text import printable, quoted, shortened
 from cluster_reconciler.messages import ShapeError
 
 TOGETHER = "keys that go together"
-"""The `expected` text of a fault about conflicting keys.  Its `found` is a whole sentence."""
+"""The value of `Fault.expected` that marks an error about conflicting keys.  Such an error is
+printed as its `found` text alone, not as "expected ..., found ...".
+"""
 
 
 class Fault(Struct, frozen=True, gc=False):
@@ -24,13 +26,13 @@ class Fault(Struct, frozen=True, gc=False):
     line: int | None = None
     """The line number, counted from 1, or None if it is unknown."""
     nearest: str | None = None
-    """The known word that was probably meant."""
+    """The valid key or value to suggest in "did you mean ...?", if there is one."""
     hint: str | None = None
     """Advice on how to correct the fault, if that is not obvious."""
     column: int | None = None
     """The column number, counted from 1."""
     source: str | None = None
-    """The text of the line, with secrets hidden."""
+    """The text of the shape file's line that has the error, with secrets hidden."""
 
     def __str__(self) -> str:
         return f"{_location(self)}: {self.text}"
@@ -44,7 +46,7 @@ class Fault(Struct, frozen=True, gc=False):
 
 
 class Caution(Struct, frozen=True, gc=False):
-    """A warning: this is allowed, but probably a mistake."""
+    """A warning about something in a shape file that is allowed, but is probably a mistake."""
 
     file: str
     text: str
@@ -71,14 +73,15 @@ class Notice(Caution, frozen=True, gc=False):
 
 
 class LoggedNotice(Notice, frozen=True, gc=False):
-    """A notice that `Group` logs instead of issuing it as a Python warning.
+    """A notice about a group's settings that the Python API logs, rather than passing it to
+    `warnings.warn`.
 
     A new Python warning would break existing programs that run with `-W error`.
     """
 
 
 class ShapeFileError(ShapeError):
-    """A shape file has `faults`.  The text has a line for each of them and of the `warnings`."""
+    """Raised for an invalid shape file.  The message has one line for each error and warning."""
 
     def __init__(self, faults: Iterable[Fault], warnings: Iterable[Caution] = ()) -> None:
         self.faults, self.warnings = tuple(faults), tuple(warnings)
@@ -89,8 +92,11 @@ class ShapeFileError(ShapeError):
 
 
 def format_faults(faults: Iterable[Fault | Caution], *, sources: bool) -> list[str]:
-    """Return a text for each fault.  `sources` adds the faulty line of the file.  Use it only for
-    terminals: in a pipe, each fault must be one line."""
+    """Format each error or warning about a shape file as text.
+
+    With `sources`, each error also quotes the offending line.  Use that only for terminals, since
+    programs that read the output expect one line per error.
+    """
     return [
         f"{fault}\n{fault.line:>6} | {printable(shortened(fault.source, 100))}"
         if sources and isinstance(fault, Fault) and fault.source

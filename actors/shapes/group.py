@@ -61,7 +61,7 @@ else:
         """
 
         def __new__(cls, name: str, **keys: object) -> RunNodeGroupSpec:
-            """Check the keys and make the spec."""
+            """Validate the group's settings, and return them as a `RunNodeGroupSpec`."""
             return _checked_spec(name, keys)
 
     Group.register(RunNodeGroupSpec)
@@ -97,7 +97,10 @@ def _judge(document: Document, checked: Checked) -> None:
 
 
 def _as_written(value: object, path: Path, positions: dict[Path, int]) -> object:
-    """Convert a Python value to the plain data of a parsed file, and record each key's path."""
+    """Convert a Python value to the dicts, lists and scalars that parsing a shape file would give.
+
+    The path of every key and entry is added to `positions`.
+    """
     positions[path] = 0
     if isinstance(value, Struct):
         given = ((field, getattr(value, field.name)) for field in fields(value))

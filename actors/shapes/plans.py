@@ -17,7 +17,7 @@ NodeChange = Literal["kept", "added", "removed", "replaced"]
 
 
 class ChangeCounts(Struct, frozen=True):
-    """The number of nodes for each kind of change."""
+    """The numbers of nodes that a plan keeps, adds, removes and replaces."""
 
     kept: int = 0
     added: int = 0
@@ -33,7 +33,7 @@ class PlanSummary(ChangeCounts, frozen=True):
     """A summary of how an edit of the shape file changes the nodes, for `up --watch`."""
 
     groups: tuple[str, ...] = ()
-    """The changes as lines of text."""
+    """The lines of text that describe the planned changes to each group's nodes."""
 
 
 class ValueChange(Struct, frozen=True, gc=False):
@@ -43,14 +43,17 @@ class ValueChange(Struct, frozen=True, gc=False):
     old: Scalar
     new: Scalar
     hidden: bool
-    """True if a secret in the values is shown as `***`."""
+    """Whether the old or new value contains a secret, which is shown as `***`."""
     takes_effect: Literal["at_once", "at_a_new_start"]
     key: str | None = None
-    """The setting's short key, if its kind has one, such as `time` for `shape.options.time`."""
+    """The provider-specific shorthand for the setting, such as `time` for `shape.options.time`."""
 
 
 class GroupPlan(Struct, frozen=True):
-    """The changes of one group.  A count is None if that file does not have the group."""
+    """The changes to one group between an old and a new shape file.
+
+    `old_count` is None for an added group, and `new_count` is None for a removed one.
+    """
 
     group_id: str
     old_count: int | None
@@ -58,11 +61,13 @@ class GroupPlan(Struct, frozen=True):
     counts: ChangeCounts
     changes: tuple[ValueChange, ...]
     renamed_from: str | None = None
-    """A removed group that was the same except for its name."""
+    """The name of a removed group that is identical to this added one, which suggests a rename."""
     waits_for: tuple[str, ...] = ()
     """The nodes whose addresses this group needs."""
     may_restart_with: tuple[str, ...] = ()
-    """The nodes in `waits_for` whose address may change, which would restart this group."""
+    """The nodes whose address this group uses and may change under the plan.  A changed address
+    restarts this group.
+    """
     max_unavailable: int | None = None
     """The number of nodes that are replaced at a time, or None for all at once."""
     restarted: int = 0
@@ -78,7 +83,7 @@ class GroupPlan(Struct, frozen=True):
 
 
 class NodePlan(Struct, frozen=True, gc=False):
-    """The change of one node."""
+    """The planned change to one node: whether it is kept, added, removed or replaced."""
 
     node: str
     group_id: str
@@ -96,7 +101,10 @@ class WaitingNode(Struct, frozen=True, gc=False):
 
 
 class PlanReport(Struct, frozen=True):
-    """The output of `plan --json`.  If there are faults, the fields after `warnings` are unset."""
+    """The changes between two shape files, as `plan --json` prints them.
+
+    If a file is invalid, the report has only the errors and warnings.
+    """
 
     new: str
     old: str | None
@@ -106,7 +114,7 @@ class PlanReport(Struct, frozen=True):
     warnings: tuple[Caution, ...] = ()
     run_id: int | None = None
     name: str = ""
-    """The name of the run.  Empty if it has only a number."""
+    """The name of the run, or an empty string if the run has only a numeric id."""
     old_generation: int | None = None
     generation: int | None = None
     changed: bool = False
@@ -115,7 +123,9 @@ class PlanReport(Struct, frozen=True):
     nodes: tuple[NodePlan, ...] = ()
     settings: tuple[ValueChange, ...] = ()
     refused_providers: tuple[str, ...] = ()
-    """Providers that a running cluster lacks.  It must be restarted to use the new file."""
+    """The providers that the new shape file uses but the running cluster was not started with.  If
+    there are any, the cluster must be restarted to use that file.
+    """
     waves: tuple[dict[str, object], ...] = ()
     """The steps of the plan, in successive waves.  The steps of one wave run concurrently, within
     the limit of `max_unavailable`.
@@ -141,4 +151,6 @@ class PlanWithMoves(PlanReport, frozen=True):
 
     moved: int = 0
     moves: tuple[str, ...] = ()
-    """Text lines that describe the nodes moving off removed hosts, which `nodes` leaves out."""
+    """Lines of text that describe which nodes must move because their hosts were removed.  These
+    moves do not appear in the `nodes` field.
+    """

@@ -47,22 +47,28 @@ if TYPE_CHECKING:
 
 
 class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
-    """The content of a shape file without faults, with all providers that groups use.
+    """The content of a valid shape file, including the settings of every provider that it uses.
 
-    `run_id` is None if there is only a name, from which the number in `shape` is computed.
+    `run_id` is None if the file gives only a name.  `shape.run_id` is always set.
     """
 
     file: str
     shape: ClusterShape
     run_id_line: int | None
-    """The line of the key `run_id` or `name`."""
+    """The number of the line on which the shape file sets `run_id` or, failing that, `name`."""
     is_short: bool
-    """Whether the file uses short keys, such as `command` and `env`, instead of `boot`."""
+    """Whether the shape file uses shorthand keys such as `env`, not only nested ones like
+    `boot.env`.
+    """
     warnings: tuple[Caution, ...] = ()
-    """Probable mistakes in the file.  Only `load_shape` sets them, and a run stores none."""
+    """Warnings about probable mistakes in the shape file.  They are filled in only by `load_shape`,
+    and are not saved with the run.
+    """
     notify: tuple[NotifyTarget, ...] = ()
     finishes_jobs: bool = False
-    """Whether the file has `unattended = "finish"`.  The field `unattended` is then None."""
+    """Whether started jobs run to their end even if the reconciler goes away.  The shape file asks
+    for that with `unattended = "finish"`, and the `unattended` field is then None.
+    """
 
     def where_results_wait(self) -> tuple[str, ...]:
         """Return notices that say where job results are kept while no reconciler runs.
@@ -131,11 +137,11 @@ def load_shape(path: str | os.PathLike[str]) -> LoadedShape:
 def load(
     file: str, *, starts: bool = False, has_own_store: bool = False, is_from_options: bool = False
 ) -> Loading:
-    """Read and check a shape file.  Faults are returned, never raised.
+    """Read and validate a shape file, and return its content or its errors without raising.
 
     Set `starts` if a run will start from the file, which allows writing to the state directory.
-    Set `has_own_store` if the caller may store its run elsewhere, so that the start may be a
-    takeover.  Set `is_from_options` if the `run` subcommand generated the file.
+    Set `has_own_store` if the caller may keep the run's state outside that directory, so that the
+    run may already exist.  Set `is_from_options` if the `run` subcommand generated the file.
     """
     document = read_document(file)
     document.is_from_options = is_from_options
@@ -200,8 +206,10 @@ def _position_of(finding: Fault | Caution) -> tuple[int, int, str]:
 
 
 def next_generation(old: ClusterShape, new: LoadedShape) -> ClusterShape:
-    """Return the new shape with its generation.  If the file gives none, this is the old
-    generation, or the next one if the content differs."""
+    """Return the shape of the file `new`, with its generation (version number) filled in.
+
+    Unless the file sets one, it is the generation of `old`, plus one if the content has changed.
+    """
     if new.generation != NEXT_GENERATION:
         return new.shape
     same = replace(new.shape, generation=old.generation)

@@ -46,7 +46,9 @@ from cluster_reconciler.messages.matrix import Row
 from cluster_reconciler.messages.money import MARGIN, UNTIL_SPENT
 
 VERSION = 5
-"""The newest format version.  A file gets the lowest version that suffices (`version_of`)."""
+"""The newest format version of the state file that this release can read.  Each file is written
+with the lowest version that can express its content.
+"""
 RESTING_MANY = 50
 _CHANGE = re.compile(rb'\{"version":\d+,"checksum":.*?"series":"\w+"\}')
 
@@ -68,7 +70,7 @@ def too_new(file: object, found: int, known: int) -> str:
 
 
 class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
-    """An attempt that has a machine, or may have one."""
+    """The state file's record of one attempt, which is a node's time on one machine."""
 
     node: LogicalNodeId
     attempt: NodeAttemptId
@@ -82,14 +84,17 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
     started_at: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
     trial_time: timedelta | None = None
     life: Life | None = None
-    """The state of the node's command, without gang peers and without transient fields."""
+    """The state of the node's command, such as its tries and result.  Temporary data, such as
+    download progress and the addresses of other gang members, is left out.
+    """
     bill: Bill | None = None
-    """The machine's bill.  Its `since` is the last time that the reconciler is known to have run.
+    """The machine's price and cost so far.  `bill.since` is the last time at which the reconciler
+    is known to have been running.
     """
     cost: float | None = None
     """The total cost of the node's destroyed machines, in US dollars."""
     values: Row = {}
-    """The task's row of its group's `matrix`."""
+    """The task's parameters by name, taken from its row of the group's `matrix`."""
 
     @property
     def stopped_price(self) -> float | None:
@@ -97,9 +102,11 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
         return self.lease.metadata.stopped_price if self.lease else None
 
     def cost_alone(self, now: datetime, lasts: timedelta | None) -> float:
-        """Estimate the machine's cost up to now, if it ran at most `lasts` without a reconciler.
+        """Estimate the machine's total cost in US dollars, including the time since the reconciler
+        stopped.
 
-        A machine that was being destroyed keeps its stored rate.
+        The machine is assumed to have run for at most `lasts` of that time.  One that was being
+        destroyed and was no longer billed is not charged for running.
         """
         if self.bill is None:
             return 0.0
@@ -111,19 +118,24 @@ class Stored(Struct, frozen=True):
     """The content of a run's state file."""
 
     shape: ClusterShape
-    """The last accepted shape.  It has no groups once a drain has begun."""
+    """The run's latest desired shape.  It has no groups once the run has begun to shut down."""
     next_attempt: int = 1
     """The next attempt number to use, which is higher than all earlier ones."""
     draining: bool = False
-    """Whether a drain has begun.  The drain is complete if there are no attempts."""
+    """Whether the run has begun to shut down.  The shutdown is complete once `attempts` is empty.
+    """
     attempts: tuple[StoredAttempt, ...] = ()
     specs: dict[int, LogicalNodeSpec] = {}
-    """The attempts' specs, without node ids and matrix values so that a group can share one."""
+    """The node specs that the stored attempts refer to by number.  Node ids and matrix values are
+    removed, so that all nodes of a group can share one entry.
+    """
     restarts: dict[LogicalNodeId, int] = {}
     notes: dict[str, Any] = {}
     """The JSON values that callers have saved with `RunStore.note`."""
     resting: tuple[StoredAttempt, ...] = ()
-    """The destroyed attempts that are kept for a job's result or for the tries that it has used."""
+    """The attempts whose machines are destroyed, but which are still stored to remember a job's
+    result or how many tries it has used.
+    """
     peers: dict[NodeGroupId, tuple[str, ...]] = {}
     """The member addresses of each running gang, stored once per gang to save space."""
     spent: float = 0.0
@@ -132,12 +144,15 @@ class Stored(Struct, frozen=True):
     """The `budget.total` that stopped the run, or 0 if the budget has not stopped it."""
     gatherings: dict[NodeGroupId, Gathering] = {}
     lost_outputs: dict[LogicalNodeId, str] = {}
-    """The reason for each node whose outputs the drain gave up.  Entries outlast their nodes."""
+    """The nodes whose output files could not be fetched during the shutdown, each with the reason.
+    An entry stays after its node is removed.
+    """
 
     def lasts(self, lasts: timedelta | None) -> timedelta | None:
-        """Return how long the machines run without a reconciler, or None if they have no timers.
+        """Return how long the run's rented machines keep running without a reconciler.
 
-        The result is the timers' duration `lasts`, or less if the total budget runs out first.
+        `lasts` is the duration of their shutdown timers.  The result is shorter if the total budget
+        runs out first, and None if there are no timers.
         """
         bills = [entry.bill for entry in self.attempts if entry.bill is not None]
         total = self.shape.budget.total if self.shape.budget else None
@@ -147,9 +162,10 @@ class Stored(Struct, frozen=True):
         return HOUR * min(lasts / HOUR, left / sum(bill.price for bill in bills))
 
     def spend(self, now: datetime, lasts: timedelta | None = None) -> Spend | None:
-        """Estimate the spend of a run without a reconciler, whose machines end after `lasts`.
+        """Estimate what the run has cost up to `now`, for use while no reconciler is running.
 
-        Return None if the run has no budget and has rented nothing.
+        `lasts` is how long its machines keep running unattended.  Return None if the run has no
+        budget and has rented nothing.
         """
         bills, lasts = [entry.bill for entry in self.attempts if entry.bill], self.lasts(lasts)
         if not (bills or self.spent or self.shape.budget):
@@ -168,8 +184,9 @@ class Stored(Struct, frozen=True):
         )
 
     def nodes_with_lives(self, now: datetime) -> dict[LogicalNodeId, ManagedNode]:
-        """Return each node with a lifecycle, rebuilt from its latest attempt without its
-        machine.
+        """Rebuild the state of each job, or other node with a lifecycle, from the state file.
+
+        Each node has its latest spec and command state, but no information about its machine.
         """
         attempts = sorted((*self.resting, *self.attempts), key=lambda entry: entry.attempt)
         return {
@@ -204,13 +221,17 @@ class _File(_Versioned, omit_defaults=True):
     checksum: int
     run: msgspec.Raw
     series: str = ""
-    """A random id that links this file to its lines in the changes file, or empty without one.
-    Only files with results have an id, and release 0.2.0 refuses their format version.
+    """A random id shared by a state file and the lines in its `.changes` file that continue it.  It
+    is empty if there is no such file.
+
+    Release 0.2.0 does not know this field, but refuses every file that has it by its version.
     """
 
 
 class _Written(Struct):
-    """The state of the last write, which decides whether the next change can be appended."""
+    """A summary of the last write of the state file, used to decide whether the next change can be
+    appended or needs a full rewrite.
+    """
 
     series: str
     resting: tuple[StoredAttempt, ...]
@@ -250,14 +271,18 @@ def version_of(stored: Stored) -> int:
 
 
 def decoded(content: bytes, name: object) -> Stored:
-    """Parse a state file, ignoring its changes file.  Raises StoreRefused, which cites `name`."""
+    """Parse the content of a state file, without applying the updates in its `.changes` file.
+
+    Raises StoreRefused, with `name` as the file name in the message.
+    """
     return _decoded(content, name)[0]
 
 
 def _changes_in(content: bytes, name: object) -> Iterator[tuple[Stored, str] | None]:
-    """Yield the state and series of each line in a changes file, or None for a damaged line.
+    """Parse the log of updates that accompanies a state file.
 
-    Raises StoreTooNew.
+    For each line, yield its state and the id of the state file that it continues, or None if the
+    line is damaged.  Raises StoreTooNew.
     """
 
     def valid(line: bytes) -> tuple[Stored, str] | None:
@@ -278,10 +303,10 @@ def _changes_in(content: bytes, name: object) -> Iterator[tuple[Stored, str] | N
 
 
 def _with_changes(stored: Stored, changes: Iterable[Stored | None]) -> Stored:
-    """Apply the appended changes to the stored state.  None stands for a damaged line.
+    """Return the state `stored` with the logged updates in `changes` applied in order.
 
-    The results of a damaged line are recovered from the attempts of the line before it, because a
-    result is stored before its machine is destroyed.
+    None in `changes` stands for a damaged update.  Its job results are recovered from the update
+    before it, since a result is first stored while the job's machine still exists.
     """
     resting, specs, first = list(stored.resting), dict(stored.specs), stored.shape
     recovered: dict[LogicalNodeId, StoredAttempt] = {}
@@ -336,7 +361,7 @@ def _content_of(path: Path) -> bytes | None:
 
 
 def warning_of(loss: str) -> str:
-    """Return the warning for a start that continues although some stored state was lost."""
+    """Return a warning that the run continues although part of its state file was lost."""
     return f"{loss}; the run goes on with what is left, and jobs whose results are lost run again"
 
 
@@ -350,9 +375,11 @@ class RunStore:
         """
         self.path, self.run, self.file = Path(path).absolute(), run, file
         self.notes: dict[str, Any] = {}
-        """The values that were saved with `note`."""
+        """Extra JSON values, by key, that callers have asked to keep in the state file."""
         self.noted: Callable[[], object] = lambda: None
-        """A callback that the running cluster sets, to write the file after each `note`."""
+        """A callback that writes the state file after `note` adds a value.  The running cluster
+        sets it.
+        """
         self.loss: str | None = None
         """A description of the data that the last `read` found missing or damaged, or None.  It may
         be wrong while a cluster is writing.
@@ -396,10 +423,10 @@ class RunStore:
         return _with_changes(stored, applicable)
 
     def note(self, key: str, value: object) -> None:
-        """Save a JSON value in `Stored.notes`.  Raises TypeError if it cannot be encoded.
+        """Save an extra JSON value under `key` in the state file.
 
-        While a cluster runs, this briefly waits for the disk.  Earlier notes are written at the
-        start.
+        While a cluster runs, this briefly waits for the write.  Otherwise the value is written when
+        the cluster starts.  Raises TypeError if the value cannot be encoded.
         """
         self.notes.update(msgspec.json.decode(msgspec.json.encode({key: value})))
         self.noted()
@@ -439,9 +466,9 @@ class RunStore:
         self._written = written
 
     def begin_anew(self, *, is_last: bool = False) -> None:
-        """Make the next write replace the whole file.
+        """Make the next write replace the whole state file instead of appending an update.
 
-        With `is_last`, it leaves no changes file.
+        `is_last` means that no more updates will follow, so the `.changes` file is deleted then.
         """
         self._written, self._is_last = None, is_last
 

@@ -48,21 +48,28 @@ from cluster_reconciler.messages.pools import Turn, is_pool, is_pooled
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between, code_that_stays
 
 RESERVED_IDS = 1_000
-"""The number of attempt ids to skip when the state file may lack the latest attempts."""
+"""The number of attempt ids that a new reconciler skips, so that it reuses no id that the previous
+one had assigned but not yet saved.
+"""
 
 ATTACH_MAX = timedelta(hours=1)
-"""The longest time to try reattaching to a node before replacing it, whatever `unattended` is."""
+"""The longest time that a new reconciler tries to reconnect to a running node before replacing it.
+"""
 ATTACH_TO_JOB = timedelta(days=365)
-"""The practically unlimited time to reattach to a job with `unattended = "finish"`.  The job may
-still be running, so its provider decides when to give up.
+"""How long a new reconciler tries to reconnect to a job that may run to its end unattended.  It is
+practically unlimited, so that the job's provider decides when to give up.
 """
 
 LISTED_WITHIN = timedelta(minutes=5)
-"""The age after which an unlisted machine is assumed to cost nothing.  It is not destroyed."""
+"""The time within which a new machine is expected to appear in its provider's list.  An older
+machine that is not listed is assumed to be gone, but only for estimating costs.
+"""
 
 
 class Listing(Struct, frozen=True):
-    """One provider's machines and takeover settings, as reported when a cluster starts."""
+    """The machines that one provider lists when a cluster starts, and how long that provider keeps
+    machines running without a reconciler.
+    """
 
     leases: tuple[ListedLease, ...] | None
     """The leases that the provider has listed, or None if it did not answer."""
@@ -74,18 +81,27 @@ class Listing(Struct, frozen=True):
 
 
 class FoundMachines(Struct, frozen=True):
-    """The nodes that had machines at a takeover, by outcome.  It is falsy if there are none."""
+    """The nodes whose machines an earlier reconciler left, grouped by what happens to them now.
+
+    The object is falsy if there are no such nodes.
+    """
 
     kept: tuple[LogicalNodeId, ...] = ()
-    """The nodes whose machines fit the shape.  A command that has ended is restarted."""
+    """The nodes whose existing machines still match the desired shape, and so are kept.  If such a
+    node's service has exited in the meantime, it is restarted.
+    """
     replaced: tuple[LogicalNodeId, ...] = ()
     """The nodes whose machines are outdated, have ended, or cannot be taken over."""
     removed: tuple[LogicalNodeId, ...] = ()
     """The nodes whose machines are not needed: the node is unwanted, or has another machine."""
     gone: tuple[LogicalNodeId, ...] = ()
-    """The nodes whose stored machines are not listed.  Each machine is looked up directly."""
+    """The nodes whose machines are in the state file, but no longer in their provider's list.  The
+    provider is asked about each machine before it is given up.
+    """
     unknown: tuple[LogicalNodeId, ...] = ()
-    """The nodes with stored machines whose provider did not answer or is not configured."""
+    """The nodes whose machines are in the state file but could not be checked, because their
+    provider did not answer or is not configured.
+    """
 
     def __bool__(self) -> bool:
         return any(asdict(self).values())
@@ -100,7 +116,9 @@ class FoundMachines(Struct, frozen=True):
 
 
 class EarlierAttempt(Struct, frozen=True, gc=False):
-    """All that is known of one attempt of an earlier process."""
+    """A node and its machine as an earlier reconciler left them, according to the state file and
+    the provider's list of machines.
+    """
 
     identity: AttemptIdentity
     node: InheritedNode
@@ -114,7 +132,9 @@ class FirstState(Struct, frozen=True):
     """The state with which a reconciler starts after taking over a run."""
 
     shape: ClusterShape
-    """The requested shape, with the stored stops and restarts unless it has its own."""
+    """The desired shape to start with.  It includes the requests to stop or restart nodes that the
+    state file recorded, unless the caller's shape has such requests itself.
+    """
     first_attempt: NodeAttemptId
     inherited: Inherited
     attempts: tuple[EarlierAttempt, ...]
@@ -193,10 +213,11 @@ def first_state(
 def _in_turns(
     attempts: Iterable[EarlierAttempt], turns: Iterable[Turn], desired: ExpandedShape
 ) -> list[EarlierAttempt]:
-    """Return the attempts with each pooled task assigned to the machine that its provider reports.
+    """Return the attempts, corrected by the providers' reports (`turns`) of which task is running
+    on which shared machine.
 
-    A machine that is listed but not stored is released after that task, because its setup is
-    unknown.
+    A shared machine that is missing from the state file is released after its current task, because
+    it is unknown how that machine was set up.
     """
     every = {earlier.identity: earlier for earlier in attempts}
     tasks_by_machine: dict[LogicalNodeId, list[EarlierAttempt]] = {}
@@ -232,7 +253,8 @@ def _in_turns(
 def _overtaken(
     slots: Mapping[LogicalNodeId, InheritedNode], old: ExpandedShape, new: ExpandedShape
 ) -> dict[LogicalNodeId, InheritedNode]:
-    """Return the nodes that must run again because a job before them has changed, marked as such.
+    """Return the nodes that must run again because a job that they depend on differs between the
+    shapes `old` and `new`.  Each returned node is flagged for the rerun.
 
     The shape file may have been edited while no reconciler was running.
     """
@@ -244,10 +266,10 @@ def _overtaken(
 
 
 def _account(stored: Stored | None, shape: ClusterShape) -> Account | None:
-    """Return the spend to carry over from the stored run, or None to start from zero.
+    """Return the money already spent according to the state file, or None to count from zero.
 
-    A complete drain resets the spend, unless the budget caused it.  A start without groups only
-    finishes the old run, so it keeps the spend.
+    The count restarts after a completed shutdown, unless the budget caused that shutdown.  A shape
+    without groups only cleans up the old run, so it keeps the count.
     """
     if stored is None or (
         shape.groups and stored.draining and not (stored.attempts or stored.used_up)
@@ -260,7 +282,9 @@ def _account(stored: Stored | None, shape: ClusterShape) -> Account | None:
 
 
 def _fate(earlier: EarlierAttempt, listing: Listing | None, wanted: LogicalNodeSpec | None) -> str:
-    """Return the name of the `FoundMachines` field in which the attempt belongs."""
+    """Classify a machine that an earlier reconciler left as "kept", "replaced", "removed", "gone"
+    or "unknown".
+    """
     if listing is None or listing.leases is None:
         return "unknown"
     if not earlier.is_listed:
@@ -324,10 +348,11 @@ def _with_end(
     entry: StoredAttempt,
     machines: list[ListedLease],
 ) -> EarlierAttempt:
-    """Return the attempt with its billing limited, if its machine is gone or has stopped.
+    """Return the attempt with a cap on its estimated cost, if its machine has stopped or
+    disappeared while no reconciler was running.
 
-    Such a machine can have run only until its timer ended.  One that had stopped before the file
-    was written keeps its stored rate.
+    Such a machine is charged only until its shutdown timer would have expired.  One that had
+    stopped before the state file was written keeps its stored hourly rate.
     """
     is_live = any(machine.state is LeaseState.LIVE for machine in machines)
     if (bill := earlier.node.bill) is None or listing is None or is_live:
@@ -377,9 +402,10 @@ def _only_listed(
 
 
 def _assumed_life(spec: LogicalNodeSpec, desired: ExpandedShape) -> Life | None:
-    """Return a placeholder life for a machine that is not stored, or None without a lifecycle.
+    """Return a placeholder command state for a machine that is missing from the state file.
 
-    Starting it attaches to whatever runs on the machine, or reports a different command.
+    The placeholder makes the reconciler attach to the command that is already running there, or
+    report that the command differs.  Return None if the node has no lifecycle.
     """
     if (lifecycle := spec.boot.lifecycle) is None:
         return None
@@ -388,10 +414,10 @@ def _assumed_life(spec: LogicalNodeSpec, desired: ExpandedShape) -> Life | None:
 
 
 def _fits(machine: ListedLease, spec: LogicalNodeSpec) -> bool:
-    """Return whether a listed machine was made for this spec, judging by its digest.
+    """Return whether the spec digest recorded on a machine matches `spec`.
 
-    A digest of an unknown format counts as a match.  The provider compares the command when it
-    attaches.
+    A digest in an unknown format counts as a match, since the provider still compares the command
+    when it reconnects to the machine.
     """
     is_comparable = machine.digest.startswith((VERSION, OF_THE_MACHINE))
     return not is_comparable or machine.digest == digest_of(spec)

@@ -26,13 +26,17 @@ class EarlierJob(Struct, frozen=True):
 
     attempt: int
     is_done: bool
-    """Whether the job is complete.  Any other job runs again, with its `outputs` restored."""
+    """Whether the job has succeeded and need not run again.  If not, it is rerun with its earlier
+    output files restored.
+    """
     duration: timedelta | None
     outputs: str
     origin: str = ""
     version: Version = Version()
     saved_to: str = ""
-    """The folder of the checkpoint copy to restore instead of `outputs`, if there is one."""
+    """The folder with the job's downloaded checkpoints, or empty.  If it is set, a rerun resumes
+    from this folder instead of from the job's outputs.
+    """
     saved_at: datetime | None = None
     values: Row = {}
     cost: float | None = None
@@ -75,7 +79,7 @@ def continued(
 
 
 def _removed(desired: ExpandedShape) -> dict[LogicalNodeId, LogicalNodeSpec]:
-    """Return the specs that the tasks removed from a `matrix` would have if they came back."""
+    """Return a node spec for each task whose row the user has removed from its group's `matrix`."""
     shape = desired.shape
     whole = (replace(desired.lives[name], matrix=rows) for name, rows in shape.rows.items())
     specs = (spec for group in whole for spec in shape.specs_of(group))

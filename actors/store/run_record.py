@@ -39,14 +39,16 @@ class RunRecord:
         self._driver, self._to_wall_time = driver, to_wall_time
         self._account, self._billed_at = driver.state.account, driver.state.account.at
         self._found = first.leases
-        """The inherited leases, which the driver learns of only from an attempt's first operation.
+        """The machines taken over from an earlier reconciler, by attempt.  They are kept here so
+        that they stay in the state file until the driver has confirmed them with the provider.
         """
         self._specs: dict[NodeGroupId, dict[int, LogicalNodeSpec]] = {}
         self._keys = 0
         self._attempts: dict[LogicalNodeId, StoredAttempt] = {}
         self._resting: dict[LogicalNodeId, StoredAttempt] = {}
         self._resting_specs: Counter[int] = Counter()
-        """The number of destroyed attempts that use each spec, so that a write need not scan them.
+        """A reference count for each stored spec: the number of finished attempts that use it.  It
+        lets a write drop unused specs without scanning all attempts.
         """
         self._seen: dict[LogicalNodeId, tuple[ManagedNode, int]] = {}
         """The state and restart count of each node when it was last recorded."""
@@ -75,13 +77,16 @@ class RunRecord:
         self.version = 1
         """A counter that increases with each change that must be stored."""
         self.versions: dict[LogicalNodeId, int] = {}
-        """The value of `version` at each node's latest change."""
+        """For each node, the value of the change counter `version` when the node last changed.  It
+        shows whether that change has been written to disk.
+        """
         self.look(driver.state.nodes)
 
     def look(self, touched: Iterable[LogicalNodeId]) -> None:
-        """Record changes of the shape, the spend and these nodes.
+        """Update the data for the state file with any changes to the shape, the costs and the nodes
+        in `touched`.
 
-        Call it in the driver's thread.
+        Call this in the driver's thread.
         """
         driver = self._driver
         if self._run[0] is not driver.desired.shape or self._run[1] != driver.draining:
@@ -141,7 +146,11 @@ class RunRecord:
             self._restarts[slot] = restarts
 
     def stored(self, *, is_last: bool = False) -> Stored:
-        """Return the state to write.  With `is_last`, no attempt ids are reserved for later use."""
+        """Return the content to write to the state file.
+
+        Its next attempt id is set ahead of the real one, so that no id is reused after a crash.
+        The final write (`is_last`) needs no such gap.
+        """
         attempts = (*map(self._billed, self._attempts.values()), *self._without_provider)
         resting = tuple(self._resting.values())
         self._resting_specs = +self._resting_specs
@@ -182,9 +191,10 @@ class RunRecord:
         return replace(entry, bill=replace(bill, since=self._to_wall_time(bill.since)))
 
     def timeout_for(self, slot: LogicalNodeId) -> timedelta | None:
-        """Return how long to keep a succeeded job's machine while its result cannot be stored.
+        """Return how long to delay destroying a succeeded job's machine if the state file cannot be
+        written, since that machine then has the only record of the success.
 
-        Return None for any other node, and during a drain.
+        `slot` is the job's node.  Return None for any other kind of node, and during a shutdown.
         """
         entry, node = self._attempts.get(slot), self._driver.state.nodes.get(slot)
         if self._run[1] or node is None or entry is None or entry.life is None:
@@ -233,7 +243,9 @@ class RunRecord:
 
 
 def _lasting(life: Life) -> Life:
-    """Return the life without the transient fields, such as waits and fetch progress."""
+    """Return a command's state without the fields that are not saved to disk, such as its next
+    retry time and download progress.
+    """
     fetch = None if type(life.fetch) is Fetching else life.fetch
     life = replace(life, peers=(), inputs=(), shared=(), unwatched_s=0)
     return replace(life, next_at=None, fetch=fetch, fetched_most=0, stuck_since=None)

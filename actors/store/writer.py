@@ -27,7 +27,9 @@ from cluster_reconciler.messages import (
 WAIT_S = 3.0
 """The number of seconds to wait for a write before the disk counts as unresponsive."""
 GATHER_S = 0.2
-"""The number of seconds for which changes are batched when nobody is waiting for the write."""
+"""The number of seconds for which changes are collected into one write of the state file, unless a
+caller is waiting for that write.
+"""
 RETRY_S = 1.0
 
 
@@ -57,7 +59,9 @@ class StoreWriter:
         self._lock = threading.RLock()
         self._work, self._done = threading.Condition(self._lock), threading.Condition(self._lock)
         self._written, self._awaited = 0, record.version
-        """The record's version that is on disk, and the highest version that a caller waits for."""
+        """Two values of the state's change counter: the latest that has been written to disk, and
+        the latest that a caller is waiting to have written.
+        """
         self._is_failing = self._is_closed = False
         self._failing_since = monotonic()
         self._thread = threading.Thread(target=self._run, name="store-writer", daemon=True)
@@ -78,10 +82,11 @@ class StoreWriter:
                 self._work.notify()
 
     def before(self, effect: PlannedEffect) -> None:
-        """Wait, in the executor's thread, until the state that this effect relies on is stored.
+        """Block until the node's latest state is on disk, so that the provider operation `effect`
+        can safely run.
 
-        Raises CallFailed if the write fails and the effect would destroy the only evidence of a
-        job's success, because the job would then run again after a kill.
+        Raises CallFailed if the state cannot be written and the operation would destroy a succeeded
+        job's machine.  A crash would then lose the result, and the job would run again.
         """
         if not must_be_stored(effect):
             return
@@ -95,12 +100,15 @@ class StoreWriter:
                 raise CallFailed(EffectError(f"{cause}; check that disk", is_held=True))
 
     def flush(self) -> None:
-        """Wait until the file has all changes so far."""
+        """Wait until all changes so far are in the state file, unless writing fails or hangs."""
         with self._lock:
             self._wait_for(self._record.version)
 
     def close(self, seconds: float) -> None:
-        """Write the final state, waiting at most `seconds`.  Close the executors first."""
+        """Write the final state and stop the writer thread, waiting at most `seconds`.
+
+        The caller must have closed the executors, so that no provider operation follows.
+        """
         with self._lock:
             self._is_closed = True
             self._work.notify()

@@ -34,8 +34,8 @@ from cluster_reconciler.executors.provider import (
 from cluster_reconciler.messages import NodeAttemptId, RunId
 
 LISTING_TIMEOUT = timedelta(seconds=30)
-"""How long a start waits for a provider to list its machines before it fails.  Without the list,
-new leases might get the names of existing ones.
+"""The timeout for listing a provider's machines when a cluster starts.  Startup fails after it,
+since without the list a new machine might get the name of an existing one.
 """
 
 STILL_ALIVE = "left by an earlier process and still alive, end it there: {}"
@@ -44,7 +44,9 @@ T = TypeVar("T")
 
 
 class Resumed(Struct, frozen=True):
-    """The state recovered when a cluster starts with a store."""
+    """The state of a run that a starting reconciler has recovered from its state file and
+    providers.
+    """
 
     store: RunStore
     first: FirstState
@@ -52,27 +54,32 @@ class Resumed(Struct, frozen=True):
     """The path to which a damaged state file is moved, or None if the file was usable."""
     warnings: tuple[str, ...]
     left: tuple[LeftLease, ...]
-    """The stored machines whose providers are not configured in this start."""
+    """The machines in the state file that cannot be managed, because their provider is no longer
+    configured.
+    """
 
 
 class Takeover(Struct, frozen=True):
-    """The result of taking over a run: the leases left by an earlier process, and the run's
-    locks.
+    """The result of taking over a run at startup: the machines that an earlier reconciler process
+    left, and the locks that keep other processes out.
     """
 
     first_attempt: NodeAttemptId
-    """The first attempt number to use, which is above all that providers list for this run."""
+    """The first attempt number to use.  It is higher than that of any existing machine of the run.
+    """
     leftovers: tuple[ListedLease, ...]
     """All leases of this run that the providers listed at the start."""
     remaining: tuple[ListedLease, ...]
-    """The leftover leases that were not destroyed."""
+    """The machines that an earlier reconciler left, and that were neither destroyed nor taken over.
+    """
     locks: ExitStack
     resumed: Resumed | None = None
 
 
 def take_over(providers: Sequence[Provider], run_id: RunId, *, reclaim: bool) -> Takeover:
-    """Lock the run, list its leases, and destroy the dead ones, or all of them with `reclaim`.
+    """Lock the run, and clean up the machines that an earlier reconciler process left.
 
+    Machines that are no longer running are destroyed.  With `reclaim`, running ones are too.
     Raises RunLocked or StartFailed, after releasing the locks.
     """
     with ExitStack() as locks:
@@ -108,7 +115,10 @@ def begin_listing(
 
 
 def _reclaimed(provider: Provider, lease: ListedLease, reclaim: bool) -> bool:
-    """Destroy a leftover lease if it is dead or `reclaim` is set, and return whether it is gone."""
+    """Destroy a machine that an earlier reconciler left, and return whether it is gone.
+
+    A machine that is still running is destroyed only if `reclaim` is set.
+    """
     named = named_leftover(lease)
     if lease.state is LeaseState.LIVE and not reclaim:
         logger.warning(STILL_ALIVE, named)
@@ -126,8 +136,11 @@ def _reclaimed(provider: Provider, lease: ListedLease, reclaim: bool) -> bool:
 
 
 def begin_call(timeout: timedelta, who: str, action: str, call: Callable[[], T]) -> Callable[[], T]:
-    """Begin the call in a daemon thread, since it may hang.  Returns the function that waits for
-    its answer, or raises StartFailed."""
+    """Start `call` in a daemon thread, and return a function that waits for its result.
+
+    That function raises StartFailed if the call fails or exceeds `timeout`.  `who` and `action` are
+    used in the error message.
+    """
     answers: list[T] = []
     errors: list[BaseException] = []
     deadline = monotonic() + timeout.total_seconds()

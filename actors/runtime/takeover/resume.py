@@ -59,7 +59,9 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.pools import is_pooled
 
 SHORT_TIMEOUT = timedelta(seconds=5)
-"""The time limit for listing machines when the state file already names them."""
+"""The timeout for listing a provider's machines at startup if the state file records them too.  It
+is short because startup can then continue without the list.
+"""
 
 
 def unattended_of(provider: Provider) -> timedelta | None:
@@ -131,7 +133,11 @@ def _ended_by_timers(first: FirstState, listings: Mapping[ProviderKind, Listing]
 def _read(
     store: RunStore, run_id: RunId, locks: ExitStack, warnings: list[str]
 ) -> tuple[Stored | None, Path | None]:
-    """Lock and read the state file.  Return its content or, if it is damaged, a backup path."""
+    """Lock and read the run's state file.
+
+    Return `(content, None)`, or `(None, backup_path)` if the file is damaged and must be moved
+    aside.  The content is None if there is no file.
+    """
 
     def read() -> tuple[Stored | None, Path | None]:
         if os.path.exists(store.path) and not os.path.isfile(store.path):
@@ -195,7 +201,7 @@ def _expect(
     providers: Sequence[Provider],
     attempts: Iterable[tuple[AttemptIdentity, LogicalNodeSpec, LeaseFacts | None]],
 ) -> None:
-    """Announce these earlier attempts to their providers, ahead of the takeover."""
+    """Tell each provider which nodes of an earlier reconciler are about to be taken over."""
     keeping = by_kind(providers, lambda can: can.takeover)
     for identity, spec, lease in attempts:
         if (provider := keeping.get(spec.provider)) is None or is_pooled(spec):

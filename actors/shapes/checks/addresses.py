@@ -24,8 +24,9 @@ from cluster_reconciler.messages.boot import PORT_MAX
 
 
 def judge_addresses(document: Document, checked: Checked) -> None:
-    """Report references to unknown nodes, circular references and unreachable addresses in
-    `env`.
+    """Check the `address:NODE` values in each group's `env`.
+
+    Report those that name an unknown node, form a cycle, or would not be reachable.
     """
     groups = {group.group_id: group for group in checked.groups.values()}
     counts = {name: group.count for name, group in groups.items()}
@@ -62,16 +63,17 @@ def judge_addresses(document: Document, checked: Checked) -> None:
 
 
 def _values(path: Path, group: GroupTable) -> dict[Path, str]:
-    """Return the group's `env` values by key path.
+    """Return the group's `env` values, keyed by their path in the shape file.
 
-    A group without nodes has none, so that all counts can be set to 0.
+    The result is empty if the group's count is 0, so that such a group may refer to nodes that do
+    not exist.
     """
     tables = {(*path, "env"): group.short.get("env", {}), (*path, "boot", "env"): group.boot.env}
     return {(*at, name): env[name] for at, env in tables.items() for name in env if group.count}
 
 
 def _nearest(node: LogicalNodeId, port: int, counts: Mapping[NodeGroupId, int]) -> str | None:
-    """Return the valid address that is most similar to the given one, or None."""
+    """Return a valid `address:NODE` value to suggest in place of the unknown `node`, or None."""
     group = group_of(node)
     if group not in counts:
         group = NodeGroupId(nearest(group, counts) or "")
@@ -100,8 +102,10 @@ def _judge_text(
 
 
 def _why_out_of_reach(checked: Checked, node: str, named: GroupTable, naming: GroupTable) -> str:
-    """Return a warning if non-local nodes of the `naming` group would get a loopback address for
-    `node`.  Return an empty string otherwise.
+    """Return a warning if remote nodes would get 127.0.0.1 as the address of the local `node`.
+
+    `named` is the group of `node`, and `naming` is the group that asks for its address.  Return an
+    empty string if there is no problem.
     """
     there, here = checked.providers[named.provider], checked.providers[naming.provider]
     is_elsewhere = here.kind and not here.local_address()

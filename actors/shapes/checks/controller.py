@@ -15,7 +15,7 @@ _PATH_KEYS |= {"ssh_key", "kubeconfig"}
 
 
 def judge_controller(document: Document, checked: Checked) -> None:
-    """Report settings that do not work with a `controller`.
+    """Report settings that do not work if the reconciler runs on a remote host (`controller`).
 
     Each group must name its provider, because a controller is often a login node on which nothing
     should run by default.
@@ -44,10 +44,11 @@ def judge_controller(document: Document, checked: Checked) -> None:
 
 
 def judge_on_laptop(document: Document, *, starts: bool) -> None:
-    """Adjust the findings for a file that names a controller but is checked on another machine.
+    """Adjust the errors of a shape file that is checked locally but must run on a remote
+    `controller` host.
 
-    Starting the run here is a fault.  Findings about the controller's paths are removed, because
-    only the controller can check them.
+    Errors about paths on that host are removed, because they cannot be checked here.  If `starts`
+    says that the run would start locally, an error is added.
     """
     if starts:
         document.conflict(("controller",), ONLY_BY_UP, "use `up`, or remove this key")

@@ -20,9 +20,13 @@ _HARMLESS = frozenset({
     "pwd", "readonly", "rm", "seq", "set", "shopt", "sleep", "source", "test", "touch", "trap",
     "true", "ulimit", "umask", "uname", "unset", "which", "whoami", "yes",
 })  # fmt: skip
-"""Commands that only prepare or print something, so their failure is not worth a notice."""
+"""Shell commands that only prepare or print something.  The user is not warned if a script ignores
+their exit code.
+"""
 _LINE_MAX = 8192
-"""The length of the longest command that is checked.  Some patterns take quadratic time."""
+"""The maximum length, in characters, of a shell command that is checked for ignored exit codes.
+The limit exists because some of the regular expressions take quadratic time.
+"""
 
 _NO_CODE = (
     r"""(?s)(?P<nothing>\\\n|(?<![^\s;])#[^\n]*)|\\.|'[^']*+'|"(?>(?:\\.|[^"\\])*)"|`[^`]*+`"""
@@ -139,7 +143,10 @@ def _goes_on_after_failure(statements: list[str]) -> bool:
 
 
 def _commands(statement: str) -> list[str]:
-    """Split a statement into pipelines.  A condition or the end of a block has none."""
+    """Split a shell statement into its pipelines, at `&&` and `||`.
+
+    Return an empty list for the head or end of a block, such as `if ...` or `done`.
+    """
     rest = re.sub(_KEYWORDS, "", statement + " ")
     is_empty = re.match(rf"{_CONDITION}|(?:fi|done)\b|[)}}]|$", rest)
     return [] if is_empty else re.split(r"&&|\|\|", rest)

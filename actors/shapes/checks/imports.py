@@ -93,10 +93,10 @@ def _editable_in(prefix: str) -> Iterator[str]:
 
 
 def _roots_in(site: str) -> Iterator[str]:
-    """Yield the extra import folders that a site-packages directory points to.
+    """Yield the folders that the .pth files in a site-packages directory make importable.
 
-    A .pth file either lists a folder or loads a finder.  For a finder, the package's
-    `direct_url.json` names the project.
+    Some editable installs use an import hook instead of a path.  Their source folder is read from
+    the package's `direct_url.json`.
     """
     names, has_finder = os.listdir(site), False
     for name in (name for name in names if name.endswith(".pth")):

@@ -30,10 +30,10 @@ _Problem = tuple[Path, str, str, str]
 
 
 def judge_inputs(document: Document, checked: Checked, *, takes_over: Callable[[], bool]) -> None:
-    """Check the `inputs` and `env_file` of every group against the local files.
+    """Check that the local files named by each group's `inputs` and `env_file` are usable.
 
-    If `takes_over()` is true, problems with local files are only notices, because running machines
-    may be waiting for this start.
+    If `takes_over()` says that an existing run is being resumed, such problems are notices instead
+    of errors, so that its running machines are not left without a reconciler.
     """
     sent: dict[str, Path] = {}
     for path, group in checked.groups.items():
@@ -111,7 +111,10 @@ def _source_problems(document: Document, key_path: Path, source: str) -> Iterato
 def _judge_outputs(
     document: Document, checked: Checked, path: Path, name: str, *, is_file: bool
 ) -> None:
-    """Refuse output patterns that match an input, whose data every node would send back."""
+    """Report an error for each `outputs` pattern that also matches the input called `name`.
+
+    Every node would otherwise send the input data back as a result.
+    """
     from cluster_reconciler.executors.node.files import covers, may_match_in
 
     for key_path, glob in output_entries(document, path, checked.groups[path]):
@@ -164,7 +167,9 @@ def _judge_links(document: Document, sources: dict[str, Path]) -> None:
 
 
 def _hidden(copy: str, name: str, source: str) -> list[str]:
-    """Return the files of the `copy` folder that the input would replace."""
+    """Return the files in the code folder `copy` that would be replaced on the node when the input
+    `source` is placed at the path `name`.
+    """
     from cluster_reconciler.executors import copied_files, named_inputs
 
     holders = named_inputs.above(name)

@@ -89,7 +89,8 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
 def judge_output_folders(
     document: Document, checked: Checked, *, refuses: bool, is_stored: Callable[[], bool]
 ) -> None:
-    """Report each `outputs_to` that is not writable, or whose fetch would move a `workdir`.
+    """Check that each group's outputs can be downloaded to its `outputs_to` folder: the folder must
+    be writable, and a download must not displace any group's `workdir`.
 
     An unwritable folder is a fault if `refuses` is true or the path is a file, and otherwise a
     notice.  If `is_stored()` says that the run already exists, there are only notices, so that the
@@ -128,11 +129,11 @@ def judge_output_folders(
 def _judge_moved_workdir(
     document: Document, checked: Checked, path: Path, is_stored: Callable[[], bool]
 ) -> None:
-    """Report a `workdir` inside a folder that the run moves or deletes.
+    """Report a group's `workdir` if it is inside an output folder that the run moves or deletes.
 
-    A fetch moves the node's old folder to `earlier/`.  That loses no file, so it gets a notice.
-    Old copies of checkpoints are deleted, so a `workdir` in such a copy is refused.  A later step
-    may run in the folders of the jobs that it waits for, because it starts after their fetch.
+    Old outputs are only moved to `earlier/`, so that case is a notice.  Old checkpoints are
+    deleted, so that case is an error.  The output folders of jobs that the group waits for are
+    allowed, because the group starts after they are written.
     """
     group = checked.groups[path]
     key_path, workdir = folder_of("workdir", checked, path)
@@ -175,7 +176,9 @@ def _judge_moved_workdir(
 
 
 def folder_of(key: str, checked: Checked, path: Path) -> tuple[Path, str]:
-    """Return the key path and value of a group's `copy` or `workdir`.  Unset values are empty."""
+    """Return where the shape file sets a group's `copy` or `workdir` (chosen by `key`), and the
+    folder that it names.  The folder is an empty string if the key is not set.
+    """
     group = checked.groups[path]
     forms: dict[Path, str | None] = {
         (*path, key): group.short.get(key),
@@ -208,7 +211,9 @@ def _judge_shared_outputs(document: Document, checked: Checked) -> None:
 
 
 def _judge_step_in_workdir(document: Document, checked: Checked, path: Path) -> None:
-    """Add a notice if a group with a remote `workdir` will lack the outputs of its `after` jobs."""
+    """Add a notice if a group runs in a remote `workdir`, where it will not receive the output
+    files of the jobs that it waits for.
+    """
     group, workdir = checked.groups[path], folder_of("workdir", checked, path)[1]
     provider = checked.providers[group.provider]
     if not (workdir and group.after) or provider.kind not in {"ssh", "slurm"}:
@@ -243,7 +248,9 @@ def _has_job_keys(group: GroupTable) -> bool:
 
 
 def _as_it_runs(file: str, group: GroupTable) -> GroupTable:
-    """Return the group with its command, env and lifecycle in `boot`, as `conflicts_in` expects."""
+    """Return the group with shorthand keys, such as `command` and `env`, copied into its `boot`
+    field, where the check for conflicting keys reads them.
+    """
     boot = replace(
         group.boot,
         start_swactor_command=group.short.get("command") or group.boot.start_swactor_command,
@@ -254,7 +261,10 @@ def _as_it_runs(file: str, group: GroupTable) -> GroupTable:
 
 
 def key_path_of(document: Document, path: Path, key: str) -> Path:
-    """Return the key path at which a group's key is written, in its short or long form."""
+    """Return the path in the shape file at which the group at `path` sets `key`.
+
+    A key can be written directly in the group, such as `env`, or nested, such as `boot.env`.
+    """
     long = (*path, *GROUP_KEYS[key].destination)
     return long if long in document.positions else (*path, key)
 
@@ -302,10 +312,11 @@ def _judge_group(document: Document, checked: Checked, path: Path) -> None:
 
 
 def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -> None:
-    """Check a group with `reuse` for matrix variables in `setup` and for a missing `parallel`.
+    """Check the settings of a group whose tasks share machines (`reuse`).
 
-    Matrix variables are refused on every kind, so that a local trial run shows the mistake.  SSH
-    groups need no `parallel`, because the hosts' slots limit their machines.
+    Its `setup` must not use matrix variables.  That holds even on local providers, so that a trial
+    run shows the mistake.  It should also set `parallel`, except on SSH hosts, whose capacity
+    already limits the number of machines.
     """
     uses = re.findall(r"\$(?:\(\(.*?\)\)|(?:\{[#!]?)?\w+)", group.of_lifecycle("setup") or "")
     used = re.findall(r"\w+", " ".join(uses))
@@ -358,8 +369,10 @@ def _ineffective_keys(
 
 
 def judge_missing_outputs(document: Document, checked: Checked) -> None:
-    """Add a notice for each job whose files would be lost: a `spot` job without `checkpoints`, or a
-    `copy` job without `outputs`.  This runs only when a run starts.
+    """Add a notice for each job whose files would be lost with its machine.
+
+    These are jobs on spot machines without `checkpoints`, and jobs that run in a copied folder
+    without `outputs`.  This check runs only when a run starts.
     """
     how = "with --outputs" if document.is_from_options else "in outputs, or write outputs = []"
     for path, group in checked.groups.items():
@@ -379,7 +392,8 @@ def judge_missing_outputs(document: Document, checked: Checked) -> None:
 
 
 def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
-    """Add notices about files that a `copy` unexpectedly leaves out or includes.
+    """Add notices about files that are unexpectedly left out or included when a group's code folder
+    (`copy`) is sent to its nodes.
 
     These are link targets outside the folder, files that match `outputs`, and files that git would
     treat differently.
@@ -422,10 +436,11 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
 def _search(
     folder: str, outputs: Sequence[_Globs], fetched_to: Sequence[str], limit: float | None
 ) -> tuple[list[str], dict[_Globs, list[str]], list[str]]:
-    """Scan a `copy` folder for at most `limit` seconds, and return what was found by then.
+    """Scan a code folder for files that would not be copied as the user expects.
 
-    The result has the links that point outside, the files that each set of `outputs` excludes, and
-    the notices about git.
+    Return the symbolic links that point outside it, the files that each set of `outputs` patterns
+    excludes, and messages about differences from git's view.  After `limit` seconds, return what
+    was found so far.
     """
     from cluster_reconciler.executors import copied_files  # noqa: PLC0415  # slow
     from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415

@@ -20,10 +20,11 @@ def with_chosen_kinds(
     judge: Callable[[Document, Checked], None],
     stored_kinds: Callable[[ShapeFile], Container[tuple[str, str]]],
 ) -> tuple[Document, Checked]:
-    """Check the document, choosing the built-in kind or the plug-in where both have one name.
+    """Validate a shape file, and return a copy with its errors and warnings, and its valid parts.
 
-    Return a copy of the document with its faults and warnings, and its valid parts.  `stored_kinds`
-    returns the name and kind of each provider in the file's stored run.
+    If a built-in provider kind and a plug-in have the same name, the built-in one is used unless
+    the plug-in gives fewer errors.  An existing run keeps its choice: `stored_kinds` returns the
+    name and kind of each of its providers.
     """
 
     def judged(plug_ins: set[str]) -> tuple[Document, Checked]:

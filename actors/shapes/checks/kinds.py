@@ -89,7 +89,9 @@ def _judge_value(document: Document, key_path: Path, key: Key, value: object) ->
 def judge_kind_keys(
     document: Document, path: Path, group: GroupTable, provider: ProviderEntry
 ) -> None:
-    """Check the group's provider-specific keys, such as `gpu`, in their short and long forms."""
+    """Check the group's provider-specific keys, whether they are written directly, such as `gpu`,
+    or nested, such as `shape.options.gpu`.
+    """
     kind = kinds.kind_of(provider.kind)
     for name in group.short:
         if name not in GROUP_KEYS and name not in kind.group_keys:

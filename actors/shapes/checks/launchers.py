@@ -20,12 +20,12 @@ _ACCELERATE = re.compile(r"(?:^|[\0/;&|(])accelerate(?:[\0-]|\.commands\.)launch
 _FLAGS = {"--standalone", "-m", "--module", "--no_python", "--run_path", "--use_env"}
 """The options of torchrun that take no value."""
 _JOINS_OTHERWISE = {"--config_file", "--cpu", "--mpirun_hostfile", "--deepspeed_hostfile"}
-"""Options with which accelerate finds the other machines without further arguments.  With `--cpu`,
-it reads the gang's environment variables.
+"""Options of `accelerate launch` with which it finds the other machines of a distributed job by
+itself, so that it needs no rank or address options.
 """
 _STARTS_RANKS = {"--use_deepspeed", "--use_fsdp", "--use_megatron_lm", "--tpu"}
-"""Options that, like `--multi_gpu`, put accelerate into distributed mode.  Without any of them, a
-member with one GPU ignores the other options.
+"""Options that, like `--multi_gpu`, put `accelerate launch` into distributed mode.  Without any of
+them, a machine with one GPU ignores the rank and address options.
 """
 _JOINING = {
     "--num_processes": "$WORLD_SIZE",
@@ -77,15 +77,18 @@ def _option(word: str, following: str) -> tuple[str, str]:
 
 
 def _has_fixed_rank(options: dict[str, str], name: str) -> bool:
-    """Return whether the option gives every member the same fixed rank.
+    """Return whether the launcher option `name` is a literal number, which would give every node of
+    a distributed job the same rank.
 
-    This matters only for the static backend, since the others assign ranks themselves.
+    Only the static rendezvous backend counts, since the others assign ranks themselves.
     """
     return options.get(name, "").isdecimal() and options.get("--rdzv_backend", "static") == "static"
 
 
 def _torchrun_advice(words: list[str]) -> str:
-    """Return advice if torchrun's options override the gang's variables, or an empty string."""
+    """Return a warning if these torchrun arguments, such as `--standalone`, would keep the nodes of
+    a distributed job from connecting.  Otherwise return an empty string.
+    """
     options, rest = dict[str, str](), iter(words)
     for word in takewhile(lambda argument: argument.startswith("-"), rest):
         is_whole = "=" in word or _option(word, "")[0] in _FLAGS
@@ -104,7 +107,9 @@ def _torchrun_advice(words: list[str]) -> str:
 
 
 def _accelerate_advice(words: list[str]) -> str:
-    """Return advice if accelerate lacks options to connect the gang, or an empty string."""
+    """Return a warning if these `accelerate launch` arguments lack the options that connect the
+    nodes of a distributed job.  Otherwise return an empty string.
+    """
     launcher_words = [*takewhile(lambda word: not word.endswith(".py"), words), ""]
     options = dict(_option(*pair) for pair in pairwise(launcher_words))
     may_have_more = any(

@@ -38,7 +38,7 @@ _REFERENCE = 'a reference to a secret: "env:NAME" or "file:PATH"'
 _WRITTEN_OUT = f"this looks like a secret in plain text; put into env {_REFERENCE}"
 _ENV = "below a [[groups]] this is its env; for a group named env write one more [[groups]]"
 _EXPANDED = {"command", "output", "setup", "outputs_to"}
-"""The keys whose values may begin with `~` without a warning."""
+"""The shape file keys that are exempt from the warning that a leading `~` is not expanded."""
 _UNSET = GroupTable(count=0)
 
 
@@ -136,9 +136,11 @@ def _judge_texts(document: Document, texts: Mapping[Path, str], lenient: Collect
 
 
 def _has_odd_characters(document: Document, path: Path, text: str) -> bool:
-    """Warn about an invisible character or an unexpanded `~`, and return whether there was one.
+    """Warn about an invisible character or an unexpanded `~` in a value of the shape file, and
+    return whether a warning was added.
 
-    Long-form keys are skipped, so that files which passed `--strict` in earlier releases still do.
+    Most keys under `boot` are exempt, so that files which passed `--strict` in earlier releases
+    still pass.
     """
     if ("boot" in path and path[-2] != "ready") or SHORT_FORMS.keys().isdisjoint(path):
         return False
@@ -156,8 +158,8 @@ def _has_odd_characters(document: Document, path: Path, text: str) -> bool:
 
 
 def _judge_plain_value(document: Document, path: Path, text: str) -> None:
-    """Add a notice for an `env` value that looks like a reference or `$NAME` but is not
-    expanded.
+    """Add a notice if an `env` value looks like `$NAME`, `env:NAME` or `file:PATH`, but will be
+    passed to the node as literal text.
     """
     if text.startswith(secret_references.LITERAL):
         return

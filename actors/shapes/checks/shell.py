@@ -12,8 +12,8 @@ _SIGNS = (
     "source", "shopt", "pushd", "declare", "function", "pipefail", "activate", "module",
     "[[", "<(", "<<<", "&>", "..",
 )  # fmt: skip
-"""Substrings that suggest bash syntax.  Most commands have none, which saves compiling the full
-patterns.
+"""Substrings that suggest that a command uses bash syntax.  They are a quick first test: the slower
+regular expressions run only on commands that contain one.
 """
 _NO_CODE = r"""(?s)\\.|'[^']*+'|"(?>(?:\\.|[^"\\])*)"|(?<!\S)#[^\n]*|(?<!<)<<(?!<).*"""
 """A pattern that matches quoted text, comments, and everything from a here-document on."""

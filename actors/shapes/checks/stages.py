@@ -21,8 +21,9 @@ def stages_of(groups: Mapping[K, RunNodeGroupSpec]) -> dict[K, int]:
 
 
 def at_the_same_time(groups: Sequence[RunNodeGroupSpec]) -> list[list[RunNodeGroupSpec]]:
-    """Return the groups that run together in each stage of the `after` chain: that stage's jobs,
-    and all services started so far.
+    """Return the sets of groups that run at the same time, given their `after` dependencies.
+
+    There is one list for each stage, with that stage's jobs and all services started so far.
     """
     stages = stages_of(dict(enumerate(groups)))
 

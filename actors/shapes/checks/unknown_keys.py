@@ -34,7 +34,9 @@ _TABLES = _by_word({
     "env": "environment variables envs env_vars",
     "ready": "healthcheck health_check readinessProbe readiness_probe",
 })  # fmt: skip
-"""Maps other tools' key names to ours, for keys whose values are tables."""
+"""Maps key names from other tools, such as `environment`, to the equivalent shape file keys.  It
+has only the keys whose values are tables.
+"""
 
 _NAMES = _TABLES | _by_word({
     "command": "cmd run start entrypoint test exec commands script ExecStart",
@@ -87,7 +89,9 @@ _NAMES_IN: dict[type, dict[str, str]] = {
         "port": "tcp tcpSocket",
     }),
 }  # fmt: skip
-"""Maps other tools' key names to ours, for names that apply to only one type of table."""
+"""For each type of table in a shape file, a map from other tools' key names to the keys to suggest
+instead, such as `every` for `interval` in a readiness check.
+"""
 
 _RESTARTS = "a group's restart and retries say when a command runs again; [retry] sets the backoff"
 
@@ -139,14 +143,16 @@ _HINTS_IN: dict[type, dict[str, str]] = {
             "initialDelaySeconds initial_delay_seconds initial_delay",
     }),
 }  # fmt: skip
-"""Hints for unknown keys that apply to only one type of table."""
+"""For each type of table in a shape file, the advice to show for particular unknown keys."""
 
 
 _LISTED_MAX = 11
-"""The most valid keys that an error message lists.  A longer list would bury the error."""
+"""The maximum number of valid keys that the error about an unknown key lists as alternatives."""
 
 _GENERAL = (ShapeFile, RunNodeGroupSpec, BootSpec, DesiredNodeShape, ProviderEntry)
-"""The table types in which an unknown key gets the general hints about other tools' keys."""
+"""The types of shape file tables in which an unknown key is looked up in `_HINTS`, the advice for
+keys that come from other tools, such as Docker Compose.
+"""
 
 
 def report_unknown(
@@ -211,7 +217,10 @@ def _meaning(name: str, value: object, wanted: type, keys: Keys) -> tuple[str | 
 
 
 def _by_value(name: str, value: object, wanted: type) -> tuple[str | None, str | None] | None:
-    """Return the intended key or a hint for an ambiguous name whose value shows its meaning."""
+    """Guess from its value what an unknown key was meant to be, such as `run_id` for `run = 3`.
+
+    Return a pair of suggested key and hint, one of which is None, or None if there is no guess.
+    """
     if wanted is ShapeFile and name == "run" and isinstance(value, int):
         return "run_id", None
     if wanted is ShapeFile and name == "provider" and isinstance(value, dict):
@@ -224,7 +233,7 @@ def _by_value(name: str, value: object, wanted: type) -> tuple[str | None, str |
 
 
 def _misspelt(name: str, keys: Collection[str]) -> str | None:
-    """Return the key of which `name` is a typo, or None.  Merely similar keys would mislead."""
+    """Return the key in `keys` of which `name` is probably a typo, or None if none is close."""
     typed = _letters(re.split("[:=]", name[:100])[0])
 
     def slips(key: str) -> int:

@@ -43,8 +43,8 @@ _FORMS: dict[type, tuple[set[type], str]] = {
     str: ({str}, "a string"),
     tuple: ({list}, "a list"),
 }
-"""For each declared type, the parsed types that it accepts and its name in error messages.  All
-other types need a table.
+"""Maps the declared type of a shape file key to the Python types that its parsed value may have,
+and to a description for error messages.  Types that are not listed are written as tables.
 """
 
 _REPAIRS: dict[str, Callable[[Any], object]] = {
@@ -64,7 +64,7 @@ _REPAIRS: dict[str, Callable[[Any], object]] = {
 
 
 class Checked:
-    """The valid parts of a document.  Values with faults are left out, or become defaults."""
+    """The validated content of a shape file.  Invalid values are left out or become defaults."""
 
     def __init__(self, document: Document, plug_ins: Container[str] = ()) -> None:
         """Check every value, and add the faults to the document.
@@ -75,10 +75,12 @@ class Checked:
         self._document, self._plug_ins = document, plug_ins
         self._kinds: dict[str | int, str] = {}
         self.groups: dict[Path, GroupTable] = {}
-        """The groups by key path.  A group's provider is empty if that key is invalid."""
+        """The groups, keyed by their path in the shape file.  A group with an invalid `provider`
+        value has an empty string as its provider.
+        """
         self.texts: dict[str, dict[Path, str]] = defaultdict(dict)
-        """All string values, by key name and then by key path.  Entries of lists, and of tables
-        such as `env`, are under the empty name.
+        """All string values in the shape file, as `texts[key_name][path]`.  Entries of lists and of
+        free-form tables such as `env` have the empty string as their key name.
         """
         whole = Key(name="file", types=(ShapeFile,))
         self.file: ShapeFile = self._value(whole, document.tree, ()) or ShapeFile(())
@@ -90,11 +92,16 @@ class Checked:
             self.groups[path] = set_ignored_aside(group, self.providers[group.provider])
 
     def _meant(self, provider: str | int, kind: str) -> str:
-        """Return the kind's name, with the plug-in prefix if this provider uses the plug-in."""
+        """Return the provider type `kind`, with the plug-in prefix added if this provider uses an
+        installed plug-in instead of the built-in type of the same name.
+        """
         return kinds.PLUG_IN + kind if provider in self._plug_ins else kind
 
     def _value(self, key: Key, value: object, path: Path) -> Any:  # noqa: ANN401
-        """Convert a value to its type.  Returns None if it is null or has a fault."""
+        """Convert a parsed value to the type that `key` declares.
+
+        Return None if the value is null, or if it is invalid, which is also reported.
+        """
         if value is None and type(None) in key.types:
             return None
         if key.word and value == key.word:
@@ -129,9 +136,10 @@ class Checked:
         return self._table(form, plain, path) if issubclass(form, Struct) else plain
 
     def _as_text(self, value: object, path: Path) -> object:
-        """Convert a plain decimal integer to a string, and return any other value unchanged.
+        """Convert an integer to a string if the file writes it in plain decimal.
 
-        Other numbers would not keep their spelling.
+        Any other value is returned unchanged, since a number such as 0x10 or 3.10 would not be
+        converted to the text that the user wrote.
         """
         is_plain = type(value) is int and self._document.has_digits(path, value)
         return str(value) if is_plain else value
@@ -154,7 +162,10 @@ class Checked:
         self._document.fault(path, expected, found, nearest=near, hint=hint)
 
     def _provider(self, table: dict[str, Any], path: Path) -> ProviderEntry:
-        """Check a provider's table against its kind.  A plug-in gets unknown keys as arguments."""
+        """Validate a `[providers.NAME]` table, and return its settings.
+
+        Unknown keys are errors for a built-in provider, and become arguments for a plug-in.
+        """
         written = path[-1] if table.get("kind") is None else table["kind"]
         named = self._value(KIND_KEY, written, (*path, "kind")) or ""
         kind = self._kinds[path[-1]] = self._meant(path[-1], named)
@@ -242,10 +253,10 @@ class Checked:
     def _values(
         self, wanted: type, keys: Keys, table: dict[str, Any], path: Path
     ) -> dict[str, Any]:
-        """Check a table and return its values by key.
+        """Validate a table of the shape file, and return its converted values by key.
 
-        A misspelt key gives None for the key that was probably meant, so no check relies on a
-        guess.
+        For a misspelt key, the result maps the probably intended key to None, so that later checks
+        neither report it as missing nor rely on its value.
         """
         values = {}
         for name, value in table.items():
@@ -293,7 +304,10 @@ def _has_keys(key: Key, value: object) -> bool:
 
 
 def _form(key: Key, value: object) -> tuple[type, Key]:
-    """Return the class that the value must have and, for a list or dict, the key of its entries."""
+    """Return the type that `key` expects for this value, and the declaration to check next.
+
+    That is the declaration of the entries for a list or dict, and otherwise that of `key` itself.
+    """
     is_group_list = key.name == "groups" and type(value) is list
     wanted = key.types[1 if is_group_list else 0]
     if key.name == "notify" and isinstance(value, str | dict):  # One target needs no list.
@@ -311,7 +325,10 @@ def _form(key: Key, value: object) -> tuple[type, Key]:
 
 
 def _plain(form: type, value: Any, key: Key) -> Any:  # noqa: ANN401
-    """Convert a value without checking its entries.  Raises ValueError with what was expected."""
+    """Validate and convert a parsed value as type `form`, without descending into lists or tables.
+
+    Raises ValueError, whose message describes the expected value.
+    """
     if form is timedelta:
         value = parse_duration(value)
     elif Alternatives in key.types and form is str and type(value) is list:
@@ -337,7 +354,7 @@ def _plain(form: type, value: Any, key: Key) -> Any:  # noqa: ANN401
 
 
 def _repair(form: type, value: object, key: Key) -> str | None:
-    """Return what to do about a wrong value: the first repair that makes it valid."""
+    """Return a hint that would make an invalid value valid, such as "put it in quotes", or None."""
     if Alternatives in key.types and type(value) is list:  # As a text, it would pass for a name.
         return None
     for repair, repaired in _REPAIRS.items() if value is not None else ():

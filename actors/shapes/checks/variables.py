@@ -45,7 +45,8 @@ _SETTINGS = (
 
 
 def judge_variables(document: Document, checked: Checked) -> None:
-    """Add a notice about training variables that the user has set but the nodes will not get.
+    """Add a notice about well-known environment variables, such as HF_TOKEN, that are set in the
+    user's shell but will not be passed to the nodes.
 
     This runs only when a run starts.  Groups that lack the same variables share one notice, which
     shows no values.

@@ -26,10 +26,10 @@ from cluster_reconciler.messages.lifecycle import RestartOn, RestartPolicy
 from cluster_reconciler.messages.matrix import Rows
 
 VERIFY_TIME = timedelta(minutes=30)
-"""The default of `verify_time`: enough to download a model."""
+"""The default time limit of each `verify` command, which is long enough to download a model."""
 
 OUTPUTS_TO = "outputs"
-"""The default of `outputs_to`."""
+"""The default local folder to which the nodes' output files are downloaded."""
 
 READY_HINT = (
     'such as ready = { port = 8000 }, { http = "http://localhost:8000/health" }, '
@@ -41,9 +41,10 @@ _Value = PathText | float
 
 
 class GroupKeys(TypedDict, total=False):
-    """The keys of a `[groups.NAME]` table.
+    """The keys of a `[groups.NAME]` table in a shape file.
 
-    A key without `to` sets the `RunNodeGroupSpec` field of the same name.
+    Each key sets the `RunNodeGroupSpec` field of the same name, unless its declaration names
+    another field with `to=`.
     """
 
     run_id: Annotated[int | None, Key("If given, it must be the run_id of the file.")]
@@ -337,6 +338,6 @@ class GroupKeys(TypedDict, total=False):
 
 GROUP_KEYS = declared(GroupKeys)
 SHORT_FORMS = {name: key for name, key in GROUP_KEYS.items() if key.to}
-"""The keys that are short for a part of `boot` or `shape`."""
+"""The group keys that are shorthand for a nested setting, such as `env` for `boot.env`."""
 LIFECYCLE_KEYS = {name: key for name, key in SHORT_FORMS.items() if "lifecycle" in key.destination}
 """The group keys that set the field of the same name in `boot.lifecycle`."""

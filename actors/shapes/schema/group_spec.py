@@ -29,23 +29,25 @@ from cluster_reconciler.messages.spec_changes import COPY
 OPTIONS = "shape.options."
 MOUNTS = "boot.mounts"
 EMPTY: tuple[object, ...] = (None, "", (), {})
-"""The values that count as not set.  A duration of 0 and `false` count as set."""
+"""The values for which a shape file key counts as not set.  Zero and False are not among them."""
 _READ_ALIKE = (
     "copy", "image", "mounts", "gpus", "memory", "cpus", "network", "shm_size", "user", "ports",
 )  # fmt: skip
-"""The Docker keys whose long forms are normalised for other kinds too.  Adding a key would change
-the digests of running nodes.
+"""The options that are normalised by the Docker provider's rules even when a group uses another
+provider.  Do not add to them: running nodes would look changed after an upgrade.
 """
 OWN_MACHINES = "process", "docker"
-"""The provider kinds that ignore `reuse`, so that a file can be tried locally before renting."""
+"""The local provider kinds, on which each task gets its own machine even with `reuse`.  They accept
+that key so that a shape file for rented machines can be tried locally.
+"""
 _OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not in LIFECYCLE_KEYS}
 
 
 def set_ignored_aside(group: GroupTable, provider: ProviderEntry) -> GroupTable:
-    """Return the group with the options that its provider ignores moved to `ignored`.
+    """Return the group with the `shape.options` that its provider ignores moved to `ignored`.
 
-    An opt-in option is kept if its short key or a provider default is also set, since no file from
-    before that option has either.
+    Options that older releases ignored stay ignored, so that old files keep their meaning.  A file
+    opts in to one by setting it directly in the group or in the provider's table.
     """
     if provider.kind not in kinds.BUILT_IN or not (options := group.shape.options):
         return group
@@ -62,9 +64,9 @@ def set_ignored_aside(group: GroupTable, provider: ProviderEntry) -> GroupTable:
 def spec_of(
     file: str, group: GroupTable, provider: ProviderEntry, *, knows_kind: bool = True
 ) -> RunNodeGroupSpec:
-    """Build the spec that the cluster runs from a checked group table.
+    """Convert a validated group from a shape file into the spec that the cluster runs.
 
-    Any change to the result changes the digests of running nodes.
+    Keep the result stable across releases, or running nodes will look changed after an upgrade.
     """
     group = replace(group, shape=replace(group.shape, options=group.shape.options | group.ignored))
     spec = RunNodeGroupSpec(*(getattr(group, name) for name in RunNodeGroupSpec.__struct_fields__))
@@ -105,9 +107,10 @@ def spec_of(
 
 
 def _kind_keys(group: GroupTable, provider: ProviderEntry) -> Keys:
-    """Return the kind's keys whose values are merged into the spec and normalised.
+    """Return the provider-specific keys whose values must be normalised and merged with defaults
+    when this group's spec is built.
 
-    Other long-form options belong to a plug-in, and stay as written.
+    Any other entries of `shape.options` are passed to the provider as written.
     """
     kind = kinds.kind_of(provider.kind)
     used = {*group.short, *kind.provider_keys()} - group.ignored.keys()
@@ -119,9 +122,10 @@ def _kind_keys(group: GroupTable, provider: ProviderEntry) -> Keys:
 
 
 def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
-    """Build the group's lifecycle, or return None if none of its keys needs one.
+    """Build the group's `Lifecycle` from keys such as `restart`, `setup` and `outputs`.
 
-    Writing out a default value therefore does not replace any node.
+    Return None for a plain service that uses none of these features, even if it spells out their
+    default values.  Adding such a default to the file then replaces no node.
     """
     given = {name: value for name, value in group.short.items() if name in LIFECYCLE_KEYS}
     long = group.boot.lifecycle
@@ -180,7 +184,11 @@ def files_of(file: str, group: GroupTable, provider: ProviderEntry) -> list[str]
 
 
 def _merged(file: str, key: Key, short: Any, long: Any, default: Any) -> object:  # noqa: ANN401
-    """Combine a key's short form, long form and provider default into its final value."""
+    """Return a group setting's final value from its three possible sources.
+
+    These are the shorthand key (`short`), the nested key (`long`) and the provider's `default`, in
+    that order of priority.  Mounts from all three are combined.
+    """
     if key.to == MOUNTS:
         mounts = (
             *(_mount(file, text) for text in default or ()),

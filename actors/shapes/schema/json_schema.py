@@ -61,9 +61,9 @@ def _add_group(tables: Schema) -> None:
 
 
 def _of_all_kinds(name: str, tables: Schema) -> Schema | None:
-    """Return a schema that accepts every provider kind's form of a group key.
+    """Return a combined JSON schema for a group key that several providers define differently.
 
-    Return None unless the kinds declare the key differently.
+    Return None if the key has fewer than two different definitions.
     """
     owners: dict[Key, list[str]] = {}
     for owner, kind in kinds.built_in().items():

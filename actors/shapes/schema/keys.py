@@ -261,12 +261,17 @@ _IN_MESSAGES: dict[type, Keys] = {
         ),
     },
 }
-"""The key declarations for tables whose types are defined outside this package."""
+"""The help texts and limits for the keys of shape file tables, such as `[retry]`, whose classes are
+defined elsewhere and do not declare them.
+"""
 
 
 @cache
 def keys_of(table: type) -> Keys:
-    """Return the keys of a table type.  For a group, return the keys common to all kinds."""
+    """Return the declarations of the keys that a shape file table of this type may have.
+
+    For a group, provider-specific keys are not included.
+    """
     if table is messages.Lifecycle:
         return LIFECYCLE_KEYS
     if table is RunNodeGroupSpec:

@@ -25,9 +25,10 @@ _LIKE_WEBHOOK = r"""["'<]?(
     | (//)? (\S+@)? ([\w-]+(\.[\w-]+)+(:\d+)? | [\w-]+:\d+ | localhost) [/?] \S* $
     | (\$\{?\w+\}? | [A-Z0-9]+_[A-Z0-9_]+) ["']? $
 )"""
-"""A pattern for text that is meant as a webhook, including a URL without a scheme and a lone
-variable.  If such text ran as a command, it would fail only when a notification is due, and the
-shell would print the URL.
+"""A pattern for `notify` values that are meant as a webhook URL rather than as a shell command.
+
+It also matches mistakes such as a URL without a scheme or a bare `$NAME`.  Run as a command, these
+would fail only when a notification is due, and could print the secret URL.
 """
 _PATH_AFTER_HOST = (
     r"""((?<![\w./-])([\w-]+(\.[\w-]+)+|localhost|https?:?|[\w-]+:\d+)[/?])[^\s'"]+"""
@@ -51,7 +52,10 @@ class NotifyTarget(Struct, frozen=True, omit_defaults=True):
 
     @property
     def key(self) -> str:
-        """Return an identifier for the target that hides its URL.  `stored()` preserves it."""
+        """Return a string that identifies this notification target without revealing its URL.
+
+        The masked copy that `stored()` returns has the same identifier.
+        """
         stored = self.stored()
         return stored.url or stored.command
 

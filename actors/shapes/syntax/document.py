@@ -20,8 +20,9 @@ _KEY_ALONE = r"""^(?:- )?["']?([\w-]+)["']?:$"""
 ODD_SPACE = (
     "[\0-\x08\x0e-\x1f\x7f\x85\xa0\xad\u1680\u2000-\u200b\u2028-\u202f\u205f-\u2064\u3000\ufeff]"
 )
-"""Characters that are invisible or look like a space, but do not count as one.  The pattern is slow
-to compile, and most files never need it."""
+"""A pattern for invisible characters and for lookalikes of a space, such as a no-break space.  It
+is left uncompiled, because compiling is slow and most shape files never need it.
+"""
 
 
 def name_of(character: str) -> str:
@@ -39,9 +40,9 @@ class Document(Struct, dict=True):
     text: str = ""
     tree: object = None
     positions: dict[Path, int] = {}
-    """The position of each key and entry in the text."""
+    """The character offset in the file's text of each key and list entry, by its path."""
     unread: set[int] = set()
-    """The lines with a syntax error.  Nothing else is reported there."""
+    """The numbers of the lines with a syntax error.  Other errors on these lines are suppressed."""
     faults: list[Fault] = []
     cautions: list[Caution] = []
     folder_name: str = "the folder of this file"
@@ -52,10 +53,10 @@ class Document(Struct, dict=True):
     def fault(
         self, path: Path, expected: str, found: str, than: Sequence[str] = (), **more: str | None
     ) -> None:
-        """Add a fault at this key path.  `more` can give its `nearest` and `hint`.
+        """Record an "expected ..., found ..." error for the key at `path`.
 
-        `than` lists the keys that the value was compared with.  If one of them is invalid itself,
-        no fault is added.
+        `more` may give a spelling suggestion (`nearest`) and a `hint`.  `than` lists other keys
+        that the check relied on: if one of them is invalid itself, nothing is recorded.
         """
         at = self._position(path) or 0
         odd = re.compile(ODD_SPACE).search(self.text, at, at + 200)
@@ -85,7 +86,7 @@ class Document(Struct, dict=True):
         self.faults.append(fault)
 
     def conflict(self, path: Path, cause: str, remedy: str, nearest: str | None = None) -> None:
-        """Add a fault for a key that does not go together with others."""
+        """Record an error for a key whose value conflicts with other settings."""
         self.fault(path, TOGETHER, printable(cause), nearest=nearest, hint=printable(remedy))
 
     def has_fault_in(self, keys: Sequence[str]) -> bool:
@@ -118,7 +119,7 @@ class Document(Struct, dict=True):
         return False
 
     def twice(self, path: Path, first: int, at: int) -> None:
-        """Add a fault for a key that is in its table twice.  `first` and `at` are its positions."""
+        """Record a duplicate key error.  `first` and `at` are the key's two text offsets."""
         self.positions[path] = at
         found = f"it again, first on line {bisect_right(self.starts, first)}"
         hint = "write [[groups]] for one more group" if path == ("groups",) else "remove one"
@@ -185,4 +186,6 @@ class Document(Struct, dict=True):
 
 
 Broken = tuple[str, int]
-"""A syntax error's reason and offset.  An empty reason means that it is already reported."""
+"""A syntax error, as its message and its offset in the text.  The message is empty if the error has
+already been reported.
+"""

@@ -42,7 +42,9 @@ _REASONS = {
     r".*nesting depth": "a text that is nested less",
     r".*another document": "one shape in a file",
 }
-"""Maps patterns for a parser's message and the offending text to clearer explanations."""
+"""Clearer wording for syntax errors.  Each key is a regular expression for the parser's message and
+the offending text, and each value says what was expected there.
+"""
 
 _KEY = r"""[ \t]*(?:- +)*(?:"[^"\n]*"|'[^'\n]*'|\w[\w.-]*)"""
 _HEAD = re.compile(rf"({_KEY}(?=\s*[=:]|[ \t]+\S))|[ \t]*(?:- +)*")
@@ -115,7 +117,7 @@ def _repair(text: str, line: int, reason: str, at: int, sign: str) -> tuple[int,
 
 
 def _report(document: Document, reason: str, at: int) -> None:
-    """Report an error, with clearer words than those of the parser."""
+    """Record a syntax error at offset `at`, rewording the parser's message `reason` for users."""
     text = document.text
     line = text.rfind("\n", 0, at) + 1
     rest = text[at:].partition("\n")[0].rstrip(" ")

@@ -154,10 +154,11 @@ class Positions:
         self.found: dict[Path, int] = {}
         """The offset of each key path.  A repeated key has its last offset."""
         self.again: list[tuple[Path, int, int]] = []
-        """Keys that are in their table twice, each with its first and its latest position."""
+        """The duplicate keys in the file, as (path, offset of first occurrence, offset of repeat).
+        """
         self._read_string = read_string
         self._entries: dict[Path, int] = {}
-        """The number of entries in each list."""
+        """The number of entries seen so far in each list of the file, by the list's path."""
         path: Path = ()
         around: list[Path] = [()]
         for token in _TOKEN.finditer(text):
@@ -179,7 +180,9 @@ class Positions:
                     around.append(path)
 
     def _open(self, path: Path, written: str, at: int, *, is_entry: bool) -> Path:
-        """Return the path of a dotted key below `path`, and record where its parts are."""
+        """Return `path` extended by the parts of the dotted key `written`, such as `a.b`, and
+        record `at` as the key's offset in the text.
+        """
         parts = _PART.findall(written)
         for number, part in enumerate(parts, 1):
             path = (*path, self._read_string(part) if part[0] in "\"'" else part)

@@ -13,7 +13,9 @@ from cluster_reconciler.actors.shapes.syntax.document import Broken, Document, n
 from cluster_reconciler.executors.kinds.key import Path
 
 _POSITIONS_MAX = 200_000
-"""The most keys and entries in a file.  Nested aliases could otherwise exhaust the memory."""
+"""The maximum number of keys and list entries in a YAML file after its aliases are expanded.
+Nested aliases could otherwise exhaust the memory.
+"""
 
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 """PyYAML's C loader, which is ten times as fast, or its Python loader as a fallback."""
@@ -26,13 +28,18 @@ _WORDS = {"": None, "~": None, "null": None, "true": True, "false": False}
 _INTEGER = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,999})|0x[0-9a-fA-F]+")
 _FLOAT = re.compile(r"[-+]?(?:(?:0|[1-9][0-9]*)\.[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 _KEY = re.compile(r"(?:^ *(?:- +)*[\w-]+((?::[^ \n]| *=| +\w).*)\n)?^ *([\w-]+)\Z", re.MULTILINE)
-"""A pattern for a key and a preceding key that lacks `: `, which YAML reads as one string."""
+"""A pattern that finds a missing `: ` after a YAML key.  YAML joins such a line with the key on the
+next line, so the pattern matches both.
+"""
 _ODD_BREAK = re.compile("[\x85\u2028\u2029](?![ \t]*$)", re.MULTILINE)
 """A pattern for characters that YAML treats as line breaks but editors show within a line."""
 
 
 def read_yaml(document: Document, text: str) -> Broken | None:
-    """Parse the text.  Raises RecursionError if its aliases expand too far."""
+    """Parse YAML text into `document`, and return the first syntax error or None.
+
+    Raises RecursionError if aliases expand to too many entries.
+    """
     broken = _read(document, text)
     if broken is None or not _ODD_BREAK.search(text):
         return broken
@@ -124,7 +131,7 @@ class _Walk(Struct):
 
 
 def _plain(text: str) -> object:
-    """Convert an unquoted scalar."""
+    """Convert an unquoted YAML scalar to a number, a boolean or None, or else keep it as text."""
     if _INTEGER.fullmatch(text):
         return int(text, 0)
     return float(text) if _FLOAT.fullmatch(text) else _WORDS.get(text.lower(), text)
