@@ -8,7 +8,10 @@ BACKLOG = 1024
 
 
 class SwarmListenError(Exception):
-    """The swarm cannot listen on an address.  The text says which, why, and what to do."""
+    """The server that nodes send heartbeats to cannot listen on the requested address.
+
+    The message gives the address, the cause and a remedy.
+    """
 
 
 def open_listening(

@@ -43,28 +43,31 @@ READ_BYTES = 16 * 1024
 ANSWER_BYTES_MAX = 256 * 1024
 ACCEPTS_PER_ROUND = 64
 LINGER = timedelta(seconds=1)
-"""How long a refused peer has to read the reason.  Closing at once could discard it."""
+"""How long a refused connection stays open, so that the client can read why it was refused."""
 ACCEPT_PAUSE = timedelta(milliseconds=200)
 NO_DESCRIPTORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 IDLE_WAIT_S = 5.0
 MANY, GATHER_S = 50, 0.02
-"""The number of connections from which heartbeats are read in batches, and the seconds between
-batches.  Waking the thread costs more than reading.
+"""The settings for batching heartbeats: with at least MANY connections, the listener pauses for up
+to GATHER_S seconds between reads, which is cheaper than waking for each heartbeat.
 """
 
 
 class Refusal(Struct, frozen=True):
-    """The answer to a hello that is refused."""
+    """The reason for refusing a client's opening `Hello` message."""
 
     kind: str
-    """The category by which repeated refusals are merged in the log.  A peer must not be able to
-    vary it.
+    """The key by which repeated refusals are merged in the log.  It must not contain arbitrary text
+    from the client, which could otherwise flood the log.
     """
     reason: str
 
 
 class FrameHandler(Protocol):
-    """Handles the messages of swarm connections, in the loop's thread and without blocking."""
+    """Handles the messages that nodes send to the heartbeat listener.
+
+    Its methods run in the listener's thread, and must not block.
+    """
 
     def hello(self, connection: ConnectionId, hello: Hello) -> Welcome | Refusal:
         """Accept or refuse a new connection's hello message."""
@@ -79,13 +82,18 @@ class FrameHandler(Protocol):
         """Record that a member's connection has ended."""
 
     def is_judging(self) -> bool:
-        """Return whether members' timeouts must be checked even though no connection is open."""
+        """Return whether any node may still time out, in which case the event loop must keep waking
+        up even with no open connection.
+        """
 
     def stalled(self, now: datetime) -> None:
-        """Handle a pause of the thread longer than `stall_after`, before any message is read."""
+        """React to the listener's thread having been suspended for an unusually long time.
+
+        This is called before the messages that arrived in the meantime are read.
+        """
 
     def end_of_round(self, now: datetime) -> None:
-        """Finish a round of the loop, after all received messages have been handled."""
+        """Do periodic work, such as checking timeouts, at the end of each event loop iteration."""
 
 
 class _Connection(Struct, eq=False):
@@ -93,7 +101,7 @@ class _Connection(Struct, eq=False):
     socket: socket.socket
     peer: str
     deadline: datetime
-    """The time at which the connection is closed, unless it belongs to a member by then."""
+    """The time at which the connection is closed, unless its client has been admitted by then."""
     buffer: FrameBuffer = field(default_factory=FrameBuffer)
     answers: bytearray = bytearray()
     is_member: bool = False
@@ -102,7 +110,10 @@ class _Connection(Struct, eq=False):
 
 
 class ConnectionLoop:
-    """Serves all swarm connections in one thread.  Others may call only `wake` and `close`."""
+    """Serves the heartbeat connections of all nodes in one thread.
+
+    Once it has started, other threads may call only `wake` and `close`.
+    """
 
     def __init__(
         self,
@@ -129,7 +140,7 @@ class ConnectionLoop:
         self._draining: OrderedDict[ConnectionId, _Connection] = OrderedDict()
         """The refused connections that are still open, earliest deadline first."""
         self._heard: list[ConnectionId] = []
-        """The connections that have sent a heartbeat in this round."""
+        """The connections that have sent a heartbeat in the current iteration of the event loop."""
         self._next_identifier: ConnectionId = 1
         self._accept_again_at: datetime | None = None
         self._closing = threading.Event()
@@ -262,9 +273,9 @@ class ConnectionLoop:
             self._selector.register(accepted, selectors.EVENT_READ, connection)
 
     def _make_room(self, now: datetime, error: OSError) -> bool:
-        """Close a non-member connection to free a file descriptor.
+        """Free a file descriptor by closing a connection whose client has not been admitted.
 
-        If there is none, pause accepting and return False.
+        If there is no such connection, stop accepting new ones for a moment and return False.
         """
         self._log.write("ERROR", "descriptors", f"swarm: cannot accept connections: {error}")
         if self._evict("the listener has no free descriptors"):
@@ -338,7 +349,9 @@ class ConnectionLoop:
             raise FrameError("order", "expected one hello, found a second")
 
     def _send(self, connection: _Connection, message: ServerMessage | None = None) -> None:
-        """Send as much as the socket takes, and the rest when it takes more."""
+        """Add `message` to the connection's output buffer, and send as much as possible without
+        blocking.  The rest is sent when the socket becomes writable.
+        """
         if message is not None:
             connection.answers += encode(message)
         try:
@@ -357,7 +370,9 @@ class ConnectionLoop:
         self._selector.modify(connection.socket, wanted, connection)
 
     def _answer_and_close(self, connection: _Connection, reason: str) -> None:
-        """Send the reason, and close when the peer has had time to read it."""
+        """Send the client a refusal with this reason, and close the connection after a delay that
+        lets the client read it.
+        """
         if connection.refused:
             return
         if connection.is_member:

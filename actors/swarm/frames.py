@@ -27,12 +27,16 @@ FRAME_BYTES_MAX = 64 * 1024
 LENGTH_BYTES = 4
 
 KEEPERS_HEARTBEAT = b'\0\0\0\x15{"type": "heartbeat"}'
-"""The exact bytes of a keeper's heartbeat frame, which is recognised without decoding."""
+"""The exact bytes of the heartbeat that a node's supervising process (its keeper) sends.  The
+listener compares against them to skip JSON decoding.
+"""
 
 
 class FrameError(PicklableError):
-    """The peer sent something that is not a message of the protocol.  `kind` is a word for what is
-    wrong, and never contains what the peer sent."""
+    """A client sent data that is not a valid message of the heartbeat protocol.
+
+    `kind` is a fixed word for the type of error, and never contains the client's data.
+    """
 
     def __init__(self, kind: str, reason: str) -> None:
         super().__init__(reason)
@@ -40,7 +44,7 @@ class FrameError(PicklableError):
 
 
 class Hello(Struct, frozen=True, tag="hello"):
-    """The first message: who the client is, and its token."""
+    """The first message on a connection, in which a node identifies and authenticates itself."""
 
     version: int
     run_id: int
@@ -101,9 +105,9 @@ def decode(frame: bytes) -> ClientMessage:
 
 
 def _refuse_other_version(frame: bytes) -> None:
-    """Raise FrameError if an undecodable frame names another protocol version.
+    """Raise FrameError if a frame that failed to decode declares another protocol version.
 
-    That version's hello may have other fields, so the version is the more useful error.
+    The version mismatch is then the likely cause, and a clearer error than the decoding failure.
     """
     try:
         version = _decode_versioned(frame).version

@@ -47,7 +47,9 @@ LostCallback = Callable[[AttemptIdentity, str], None]
 
 RECONNECT_GRACE_MAX = timedelta(seconds=2)
 TIMEOUT_GRACES = 5
-"""The number of extra grace periods that a silent member gets before it counts as lost."""
+"""How much longer a node may miss heartbeats after its grace period before it counts as lost, as a
+multiple of that grace period.
+"""
 TIMEOUT_MAX = timedelta(minutes=10)
 ROUND_MAX = timedelta(milliseconds=250)
 ROUND_MIN = timedelta(milliseconds=10)
@@ -57,40 +59,43 @@ class SwarmSource(Protocol):
     """Reports which nodes are members of the swarm.  Implementations must be thread-safe."""
 
     def start(self, joined: JoinedCallback, lost: LostCallback) -> None:
-        """Start reporting membership changes.  The cluster calls this once.
+        """Start reporting which nodes join and leave.  The cluster calls this once.
 
-        Call `joined` once for each session of an attempt, and `lost` when that membership ends,
-        both in the same thread.  Neither callback blocks.
+        The implementation must call `joined` once per session (one startup of a node's command),
+        and `lost` when that node leaves or dies, both from the same thread.  Neither callback
+        blocks.
         """
 
     def ticket(self, identity: AttemptIdentity) -> SwarmTicket:
-        """Return the address and token with which the attempt joins.  They never change."""
+        """Return the address that this attempt's node must connect to, and its secret token.
+
+        Repeated calls for one attempt return the same values.
+        """
 
     def retire(self, identity: AttemptIdentity) -> None:
         """Close an ended attempt's connections, and refuse its token from now on."""
 
     def is_alive(self, identity: AttemptIdentity) -> bool:
-        """Return whether the attempt's node is currently a member."""
+        """Return whether the attempt's node has joined the cluster and is still alive."""
 
     def close(self, timeout: timedelta) -> None:
         """Stop within `timeout`, and report no membership changes afterwards."""
 
 
 def token_of(secret: bytes, identity: AttemptIdentity) -> str:
-    """Return the token with which a node proves that it belongs to the attempt.
+    """Return the token with which a node authenticates: an HMAC of its run, attempt and name.
 
-    The node's name comes last in the signed text, because it may contain a colon, and the text must
-    be unique.
+    The name comes last in the signed text, so that a colon in it cannot make two texts equal.
     """
     text = f"{identity.run_id}:{identity.attempt}:{identity.node}"
     return hmac.digest(secret, text.encode("utf-8", "surrogatepass"), "sha256").hex()
 
 
 class SwarmListener:
-    """A `SwarmSource` that nodes connect to.  It listens at once, and answers after `start`.
+    """A TCP server that tracks which nodes (members) are alive by their heartbeats.
 
-    Durations are timedeltas or seconds.  In a cluster, a member may be only suspected, not lost,
-    when its grace period ends: see `report_doubts`.
+    The port is opened at once, but connections are served only after `start`.  Durations are
+    timedeltas or seconds.  A cluster gives silent members extra time: see `report_doubts`.
 
     Args:
         listen: `host:port`; port 0 is any free one, and `address` then tells which.
@@ -140,11 +145,11 @@ class SwarmListener:
         self._judge_every = min(ROUND_MAX, max(ROUND_MIN, min(grace, reconnect_grace) / 10))
         self._judge_at = self._clock.now()
         self._lock = threading.Lock()
-        """Guards the members and the two queues below."""
+        """The lock that guards `_members`, `_events` and `_to_drop`."""
         self._events: list[Joined | Lost | Suspected] = []
         """The membership changes that the loop's thread has yet to report."""
         self._to_drop: list[ConnectionId] = []
-        """Connections of retired attempts."""
+        """The connections that the listener's thread must close because their attempt has ended."""
         self._joined: JoinedCallback | None = None
         self._lost: LostCallback | None = None
         self._suspected: LostCallback | None = None
@@ -165,17 +170,20 @@ class SwarmListener:
         )
 
     def report_doubts(self, doubted: LostCallback) -> None:
-        """Report silent members to `doubted`, instead of as lost, when the network may be at fault.
+        """Register a callback for nodes that miss their heartbeats but may only have a network
+        problem.
 
-        This suits a caller that can check a machine directly, and must be called before `start`.  A
-        member is then lost only after `TIMEOUT_GRACES` more grace periods.  `members` has the rule
-        for an outage.
+        Such a node is passed to `doubted`, so that the caller can check its machine directly.  It
+        is reported as lost only after `TIMEOUT_GRACES` more grace periods, or later if most nodes
+        are silent.  Call this before `start`.
         """
         self._suspected = doubted
         self._members.timeout = self._timeout
 
     def warnings(self) -> tuple[str, ...]:
-        """Return a warning that names the silent members, whose nodes still count as ready."""
+        """Return a warning that names the nodes which miss their heartbeats but are not yet
+        considered lost, if there are any.
+        """
         with self._lock:
             nodes = [identity.node for identity in self._members.suspected()]
             is_outage = self._members.is_outage()
@@ -197,7 +205,10 @@ class SwarmListener:
         logger.info("nodes connect to {}", self.address)
 
     def ticket(self, identity: AttemptIdentity) -> SwarmTicket:
-        """Return the address and token with which the attempt joins, unless it is retired."""
+        """Return the address that this attempt's node must connect to, and its secret token.
+
+        This also allows the node to join, unless the attempt has already ended.
+        """
         with self._lock:
             self._members.expect(identity)
         return SwarmTicket(self.address, token_of(self._secret, identity), self.heartbeat)
@@ -212,12 +223,15 @@ class SwarmListener:
             self._loop.wake()
 
     def is_alive(self, identity: AttemptIdentity) -> bool:
-        """Return whether the node is a member whose grace period has not run out."""
+        """Return whether the node has joined and its heartbeats are not overdue."""
         with self._lock:
             return self._members.is_alive(identity)
 
     def process_dead(self, identity: AttemptIdentity, reason: str) -> None:
-        """Report the node as lost at once, if it is a member, because its process has ended."""
+        """Report a node as lost because its process has ended, without waiting for a timeout.
+
+        This does nothing if the node has not joined.
+        """
         with self._lock:
             lost = self._members.process_dead(identity, reason)
             if lost is not None:
@@ -236,7 +250,7 @@ class SwarmListener:
 
 
 class _Gate:
-    """The listener's `FrameHandler`, which the loop's thread calls."""
+    """Authenticates connecting nodes, and updates a `SwarmListener` from their messages."""
 
     def __init__(self, listener: SwarmListener) -> None:
         self._listener = listener

@@ -64,7 +64,7 @@ class Suspected(Struct, frozen=True):
 
 
 class Admitted(Struct, frozen=True):
-    """The result of an accepted hello message."""
+    """The result of accepting a node's request to join or reconnect."""
 
     joined: Joined | None
     """The join event to report, or None if the member has only reconnected."""
@@ -73,7 +73,7 @@ class Admitted(Struct, frozen=True):
 
 
 class NotAdmitted(Struct, frozen=True):
-    """The result of a refused hello message."""
+    """The reason for refusing a node's request to join or reconnect."""
 
     reason: str
 
@@ -85,7 +85,7 @@ class _Member(Struct):
     heard_at: datetime
     """The time of the member's hello or latest heartbeat."""
     arrived_at: datetime
-    """The time of the member's hello, or of the heartbeat that ended a suspicion."""
+    """The time at which the node connected, or resumed its heartbeats after they were overdue."""
     disconnected_at: datetime | None = None
     """The time at which the connection ended, or None while the member is connected."""
     suspected_at: datetime | None = None
@@ -99,45 +99,58 @@ class _Member(Struct):
 
 class _Ended(Struct, frozen=True):
     session_id: BootstrapSessionId
-    """The latest session that has ended.  It and earlier ones are refused."""
+    """The id of the node's latest ended session.  Connections with this or a lower id are refused.
+    """
     reason: str
 
 
 class Members:
-    """Tracks swarm membership and timeouts.  It is not thread-safe, and `now` must not go back."""
+    """Tracks which nodes have joined the cluster, and detects those that miss their heartbeats.
+
+    It is not thread-safe.  The `now` arguments of successive calls must never decrease.
+    """
 
     def __init__(
         self, grace: timedelta, reconnect_grace: timedelta, *, local: bool = False
     ) -> None:
         """Start with no members.  `local` means that all members connect from this machine."""
         self.timeout = timedelta(0)
-        """How long a silent member stays suspected, after its grace period, before it is lost."""
+        """The extra time, beyond the grace period, that a silent node gets before it counts as
+        lost.
+        """
         self._open_since: datetime | None = None
-        """The time of the first join or return since a member was given up to test the network, or
-        None if there has been none.
+        """The time since which the network is known to let nodes connect.
+
+        During an outage, one silent node is replaced to test the network.  That resets this to None
+        until any node joins or resumes its heartbeats.
         """
         self._local = local
         self._grace = grace
         self._reconnect_grace = reconnect_grace
         self._expected: set[AttemptIdentity] = set()
-        """The attempts that have a ticket and are not retired."""
+        """The attempts that are allowed to join: they were given a token and have not ended."""
         self._members: dict[AttemptIdentity, _Member] = {}
         self._ended: dict[AttemptIdentity, _Ended] = {}
         self._of_connection: dict[ConnectionId, AttemptIdentity] = {}
         """The attempt of each open connection."""
         self._retired: dict[tuple[RunId, LogicalNodeId], NodeAttemptId] = {}
-        """The highest retired attempt of each node.  All earlier ones are retired too."""
+        """The number of each node's latest ended attempt.  It and earlier attempts may no longer
+        join.
+        """
 
     def __len__(self) -> int:
         return len(self._members)
 
     def expect(self, identity: AttemptIdentity) -> None:
-        """Allow the attempt to join, unless it is retired."""
+        """Allow this attempt's node to join the cluster, unless the attempt has already ended."""
         if not self._is_retired(identity):
             self._expected.add(identity)
 
     def retire(self, identity: AttemptIdentity) -> ConnectionId | None:
-        """End an attempt without reporting a loss, and return its connection, to be closed."""
+        """Remove an ended attempt and refuse it from now on, without reporting its node as lost.
+
+        Return its open connection, if any, for the caller to close.
+        """
         slot = (identity.run_id, identity.node)
         self._retired[slot] = max(identity.attempt, self._retired.get(slot, identity.attempt))
         self._expected.discard(identity)
@@ -149,20 +162,25 @@ class Members:
         return member.connection
 
     def is_alive(self, identity: AttemptIdentity) -> bool:
-        """Return whether the attempt is an unsuspected member, connected or not."""
+        """Return whether the attempt's node has joined and has not timed out.
+
+        A node that is still within its time to reconnect counts as alive.
+        """
         return identity in self._members and not self._members[identity].is_suspected
 
     def suspected(self) -> list[AttemptIdentity]:
-        """Return the members that are suspected because they have been silent."""
+        """Return the attempts whose heartbeats are overdue, but which do not count as lost yet."""
         return sorted(identity for identity, member in self._members.items() if member.is_suspected)
 
     def is_outage(self) -> bool:
-        """Return whether an apparent network outage may keep members beyond their timeout."""
+        """Return whether so many nodes fell silent together that a network outage is assumed, and
+        some of them will therefore not be declared lost at their usual timeout.
+        """
         may_go = 0 if self._open_since is None else 1
         return sum(member.cut_off for member in self._members.values()) > may_go
 
     def expects(self, identity: AttemptIdentity) -> bool:
-        """Return whether the attempt has a ticket and is not retired."""
+        """Return whether the attempt may join: it was given a token and has not ended."""
         return identity in self._expected
 
     def admit(
@@ -203,7 +221,7 @@ class Members:
         return Admitted(joined, replaced)
 
     def heard(self, connection: ConnectionId, now: datetime) -> None:
-        """Record a heartbeat, which ends any suspicion of the member."""
+        """Record a heartbeat on this connection.  If its node was overdue, it is healthy again."""
         identity = self._of_connection.get(connection)
         if identity is not None:
             member = self._members[identity]
@@ -238,7 +256,9 @@ class Members:
                 member.disconnected_at = now
 
     def judge(self, now: datetime) -> list[Lost | Suspected]:
-        """Suspect or remove the members that have timed out, and return the events in order."""
+        """Check all nodes for overdue heartbeats, and return a `Suspected` or `Lost` event for each
+        that has newly timed out.  Lost nodes are removed.
+        """
         reasons = {
             identity: reason
             for identity, member in self._members.items()
@@ -268,17 +288,19 @@ class Members:
         return events
 
     def _way_proven_at(self) -> datetime | None:
-        """Return when the network last provably worked: the latest arrival of a member that then
-        stayed in contact for the whole timeout.
+        """Return the latest time at which the network is known to have worked, or None.
+
+        That is the latest time at which a node connected and then stayed in contact for `timeout`.
         """
         present = (member for member in self._members.values() if not member.is_suspected)
         stayed = (m.arrived_at for m in present if m.heard_at - m.arrived_at >= self.timeout)
         return max(stayed, default=None)
 
     def _gives_up(self, member: _Member, proven_at: datetime | None, now: datetime) -> bool:
-        """Return whether to give up a member that has timed out during an apparent outage.
+        """Return whether to declare a silent node lost although the network itself may be down.
 
-        Without proof that the network works, only one member is given up, so that its replacement
+        `proven_at` is the latest time at which the network is known to have worked.  Unless that
+        was after the node fell silent, only one node is declared lost, so that its replacement
         tests the network.
         """
         if proven_at and member.suspected_at and proven_at >= member.suspected_at:
@@ -299,9 +321,9 @@ class Members:
         return silent > max(1, len(self._members) // 2)
 
     def _verdict(self, member: _Member, now: datetime) -> str | None:
-        """Return why the member has timed out, or None if it has not.
+        """Return a message that says how the node has timed out, or None if it has not.
 
-        The comparisons subtract, because adding to a grace period could overflow.
+        It compares elapsed times, since adding a very long grace period to a date could overflow.
         """
         more = self.timeout if member.is_suspected else _NO_TIME
         if member.disconnected_at is not None:

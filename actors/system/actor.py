@@ -44,7 +44,7 @@ _STOP = object()
 
 class _Current(threading.local):
     name = ""
-    """The actor whose message this thread is handling."""
+    """The name of the actor whose message this thread is handling, or an empty string."""
 
 
 _current = _Current()
@@ -94,7 +94,8 @@ class ActorSystem:
         self.name = name
         self.clock = clock
         self.ticks = ticks
-        """A clock in seconds, only for latencies."""
+        """A function that returns a time in seconds, used only to measure how long messages wait.
+        """
         self.undelivered = 0
         """How many messages were not handled because their actor had ended."""
         self.next_sequence: Callable[[], int] = count(1).__next__
@@ -151,11 +152,11 @@ class ActorSystem:
         )
 
     def stop(self, timeout: timedelta) -> tuple[str, ...]:
-        """Stop all actors, the newest first, and return the names of those that have not ended in
-        time.  No actor can be started after this.
+        """Stop all actors, newest first, and return the names of those still running after
+        `timeout`.
 
-        Each actor gets an equal share of the remaining time to end before the next one is stopped,
-        so that one that hangs does not use it up.
+        Each actor is waited for with an equal share of the remaining time, so that a hanging actor
+        cannot use it all.  No actor can be started afterwards.
         """
         deadline = time.monotonic() + max(0.0, timeout.total_seconds())
         with self._lock:
@@ -171,11 +172,13 @@ class ActorSystem:
 
 
 class ContainedActor(pykka.ThreadingActor):
-    """An actor that goes on when a message fails.  Subclasses implement `on_receive`, and may
-    implement `on_contained`.  The other hooks of pykka are not called.
+    """An actor that keeps running when handling a message raises an exception.
 
-    `start_contained()` gives it a thread.  Without one, call `pump_one()` for each message.  Any
-    thread may tell, watch, stop or join it.
+    Subclasses implement `on_receive`, and may implement `on_contained` to react to such an
+    exception.  pykka's other hooks are not called.
+
+    `start_contained()` runs the actor in a thread.  Without that, call `pump_one()` for each
+    message.  Any thread may call `tell`, `watch`, `stop` and `join`.
     """
 
     use_daemon_thread = True
@@ -192,13 +195,13 @@ class ContainedActor(pykka.ThreadingActor):
         self.delivery: Delivery | None = None
         """The message that is being handled, or was handled last."""
         self.contained = 0
-        """How many messages failed so far."""
+        """The number of messages whose handler has raised an exception."""
         self._warn_at = HIGH_WATER
         self._watchers: list[Callable[[str], None]] = []
         self._lock = threading.Lock()
         self.death: str | None = None
-        """The reason why the actor died, or None if it runs or was stopped.  It is set before
-        `ended`.
+        """The reason why the actor crashed, or None if it is running or was stopped normally.  The
+        value is final once the `ended` latch is set.
         """
         self.ended = _Latch()
         """A latch that is set when the actor will handle no more messages."""
@@ -241,8 +244,11 @@ class ContainedActor(pykka.ThreadingActor):
             self.tell(_STOP)
 
     def watch(self, died: Callable[[str], None]) -> None:
-        """Call `died(reason)` if the actor ends in any way but by `stop`, or has already.  It is
-        called in the actor's thread and must not block."""
+        """Register `died(reason)` to be called if the actor crashes.
+
+        The callback runs in the actor's thread and must not block.  If the actor has already
+        crashed, it is called at once in the caller's thread.
+        """
         with self._lock:
             if not self.ended.is_set():
                 self._watchers.append(died)
@@ -397,7 +403,11 @@ class ContainedActor(pykka.ThreadingActor):
             logger.error("actor {}: on_contained failed\n{}", self.name, traceback_text(second))
 
     def _end(self, death: str | None) -> None:
-        """Handle no more messages, report those that are left, and call the watchers."""
+        """Shut the actor down and log its unhandled messages.
+
+        If it crashed, `death` is the reason, which is passed to the callbacks registered by
+        `watch`.
+        """
         with self._lock:
             if self.ended.is_set():
                 return

@@ -19,8 +19,9 @@ class Clock(Protocol):
 
 
 class SystemClock:
-    """Reads the wall clock once, and from then on advances with the monotonic clock: setting the
-    machine's clock moves no deadline.  Safe for threads."""
+    """A thread-safe clock that starts at the wall-clock time and then advances monotonically, so
+    that changing the system time moves no deadline.
+    """
 
     def __init__(
         self,
@@ -50,7 +51,7 @@ class ManualClock:
         return self._now
 
     def advance(self, by: timedelta) -> datetime:
-        """Move on, at most to `END_OF_TIME`, and return the new time.
+        """Move the clock forward, at most to `END_OF_TIME`, and return the new time.
 
         Raises:
             ValueError: the span is negative.

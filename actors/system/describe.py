@@ -83,7 +83,7 @@ STAGES: Mapping[NodeStage | BootstrapStage, str] = {
     BootstrapStage.CANCELLED: "its command is stopped",
     BootstrapStage.COPYING: "its files arrive",
 }
-"""The words that messages use for each stage of a node."""
+"""The phrase that logs and events show to the user for each stage of a node."""
 
 OPERATIONS: Mapping[OperationKind, str] = {
     OperationKind.CREATE_LEASE: "make its machine",
@@ -95,7 +95,7 @@ OPERATIONS: Mapping[OperationKind, str] = {
     OperationKind.STOP_COMMAND: "stop its command",
     OperationKind.FETCH_OUTPUTS: "fetch its outputs",
 }
-"""The words that messages use for each operation of a provider."""
+"""The phrase that logs and events show to the user for each provider operation."""
 
 _FAILED = {
     Disposition.DEFINITE: "failed",
@@ -113,9 +113,10 @@ def described(message: object) -> str:
 
 
 def describe(message: object) -> str:
-    """Describe a message in a few words, or return an empty string if its type says everything.
+    """Summarise a message's content in a few words, for logs.
 
-    A wrapper with a `message` field is described by the message inside.
+    Return an empty string if there is nothing to add to the name of its type.  A wrapper with a
+    `message` field is described by the message inside.
     """
     match message:
         case UpdateDesired():

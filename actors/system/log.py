@@ -29,8 +29,10 @@ KEYS_MAX = 10_000
 
 
 def log_message(record: MailboxRecord) -> None:
-    """Log one handled message at TRACE, with its record bound as `mailbox`.  The content is shown
-    only in the story and in the trace file."""
+    """Log at TRACE level that an actor is handling a message, without the message's content.
+
+    `record` is attached to the log entry as the extra field `mailbox`.
+    """
     logger.trace(
         "{} handles {} #{}", record.actor, record.message_type, record.sequence, mailbox=record
     )
@@ -57,12 +59,18 @@ class RepeatedFailureFilter:
             raise ValueError(f"at least 1 key must be remembered, found keys_max={keys_max}")
         self._keys_max = keys_max
         self._repeats: OrderedDict[Hashable, _Repeats] = OrderedDict()
-        """The count of each failure, least recent first.  The oldest is dropped when it is full."""
+        """The number of occurrences of each failure, least recently seen first.  The first entry is
+        evicted when the dict reaches its size limit.
+        """
         self._lock = threading.Lock()
 
     def count(self, key: Hashable, now: datetime) -> int | None:
-        """Count an occurrence.  Returns the number if it is to be logged, which is at each power of
-        two and if the last line is an hour old; otherwise None."""
+        """Count one occurrence of the failure `key`.  Return its total if it should be logged now,
+        or else None.
+
+        A failure is logged at its 1st, 2nd, 4th, 8th, ... occurrence, and whenever it was last
+        logged at least an hour ago.
+        """
         with self._lock:
             repeats = self._repeats.get(key)
             if repeats is None:
@@ -85,7 +93,7 @@ class RepeatedFailureFilter:
 
 
 class FoldedLog:
-    """Logs the occurrences that a `RepeatedFailureFilter` chooses.  Safe for threads."""
+    """A thread-safe logger that suppresses most repeats of the same failure."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

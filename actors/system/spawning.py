@@ -21,7 +21,7 @@ process.  With 4 MiB it raises RecursionError, which can be handled.
 
 
 class BehaviourActor(ContainedActor):
-    """An actor whose messages a `Behaviour` handles."""
+    """An actor that passes each message to the `handle` method of a `Behaviour` object."""
 
     def __init__(self, system: ActorSystem, name: str, behaviour: Behaviour) -> None:
         self._behaviour = behaviour
@@ -49,7 +49,7 @@ class ThreadSpawner:
         self._lock = threading.Lock()
 
     def spawn(self, name: str, behaviour: Behaviour, died: Callable[[str], None]) -> ActorHandle:
-        """Start an actor in a thread.  A name that is already taken gets a number.
+        """Start an actor in a thread.  If `name` is already in use, a number is appended to it.
 
         Raises:
             ActorStartFailed: the system is stopping, or no thread could be started.
@@ -80,10 +80,10 @@ class _SteppedActor(BehaviourActor):
 
 
 class SteppingSpawner:
-    """Actors without threads: nothing runs until `pump` is called.  Not safe for threads.
+    """Runs actors for tests without threads, one message for each call of `pump`.
 
-    With order "fifo", the actor with the oldest message goes first; with "lifo", the one that got
-    the latest.  Either way, each actor handles its own messages in order.
+    With order "fifo", the actor with the oldest message goes first; with "lifo", the actor with the
+    newest.  Each actor always handles its own messages in order.  This is not thread-safe.
     """
 
     def __init__(self, system: ActorSystem, order: Literal["fifo", "lifo"] = "fifo") -> None:
@@ -96,7 +96,7 @@ class SteppingSpawner:
         self._handling: set[_SteppedActor] = set()
 
     def spawn(self, name: str, behaviour: Behaviour, died: Callable[[str], None]) -> ActorHandle:
-        """Create an actor without a thread.  A name that is already taken gets a number."""
+        """Create an actor without a thread.  If `name` is in use, a number is appended to it."""
         actor = _SteppedActor(self._system, _free_name(self._system, name), behaviour)
         actor.turns = self._turns
         actor.watch(died)
@@ -122,7 +122,10 @@ class SteppingSpawner:
         return False
 
     def kill(self, nth: int) -> bool:
-        """Kill the nth actor that has a message, wrapping around.  Return False if none has one."""
+        """Make the receiver of the nth queued message crash when it next handles a message.
+
+        `nth` is taken modulo the number of queued messages.  Return False if there are none.
+        """
         waiting = self._waiting()
         if waiting:
             waiting[nth % len(waiting)].doomed = True

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from queue import Empty, SimpleQueue
 
 LINGER_S = 0.5
-"""How long a free thread waits for more work."""
+"""The number of seconds that an idle pool thread waits for more work before it exits."""
 FREE_NAME = "executor-free"
 
 _stack_size_lock = threading.Lock()
@@ -42,7 +42,7 @@ class ReusedThreads:
                 threading.stack_size(before)
 
     def close(self) -> None:
-        """End the free threads now, and the others after their work."""
+        """Stop the pool's idle threads now, and let busy threads exit when their work is done."""
         with self._lock:
             self._is_closed = True
             free, self._free = self._free, {}

@@ -20,13 +20,15 @@ LONGEST_WAIT = timedelta(hours=1)
 """The longest single sleep of the timer thread, since platforms limit the length of a wait."""
 
 FIRST_WAIT = timedelta(seconds=1)
-"""The timer thread's longest sleep right after a callback.  Most callbacks lead to a new timer, and
-one that is due after this sleep need not wake the thread.
+"""The longest time that the timer thread sleeps right after running a callback.
+
+A callback usually leads to a new timer.  Because this sleep is short, setting that timer rarely has
+to wake the thread.
 """
 
 
 class Timers(Protocol):
-    """Calls back at a given time."""
+    """The interface for scheduling callbacks at given times."""
 
     def schedule(self, key: str, at: datetime, callback: Callable[[], None]) -> None:
         """Call back once, at `at` or soon after.  Replaces an earlier timer of the same key."""
@@ -47,8 +49,11 @@ _TURN = attrgetter("at", "order")
 
 
 class ManualTimers:
-    """Timers without a thread, which call back only in `fire_due`.  They are not kept sorted: a
-    cluster has a handful, and sets them far more often than one is due.  Not safe for threads."""
+    """A set of timers without a thread, whose callbacks run only when `fire_due` is called.
+
+    It is not thread-safe.  The timers are not kept sorted, because there are few and they are set
+    far more often than they fire.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -71,15 +76,18 @@ class ManualTimers:
         return min([entry.at for entry in self.current.values()], default=None)
 
     def take_due(self, now: datetime, before_order: int) -> _Entry | None:
-        """Remove and return the next due entry whose order is below `before_order`."""
+        """Remove and return the earliest timer that is due at `now`, or None if there is none.
+
+        Only timers whose creation number is below `before_order` are considered.
+        """
         due = [e for e in self.current.values() if e.at <= now and e.order < before_order]
         return self.current.pop(min(due, key=_TURN).key) if due else None
 
     def fire_due(self) -> int:
-        """Call back all timers that are due, in order, and return how many.
+        """Run the callbacks of all due timers in order, and return how many ran.
 
-        Timers that a callback sets wait for the next call.  Otherwise, a callback that always sets
-        itself to now would never let this call end.
+        Timers that these callbacks set are left for the next call, so that a callback which
+        reschedules itself cannot cause an endless loop.
         """
         now, before, fired = self._clock.now(), self.next_order, 0
         while (entry := self.take_due(now, before)) is not None:

@@ -34,7 +34,9 @@ class Writer:
         self._write = write
         self._lost = lost
         self._missing = missing
-        """Returns the line that stands for a number of dropped lines, or None to write nothing."""
+        """A function that formats the notice for a number of dropped lines, or returns None to omit
+        it.
+        """
         self._has_ended = False
         self._is_over = False
         """Whether writing has stopped, after the last line or an error."""
@@ -52,8 +54,10 @@ class Writer:
             self._lines.put(line.removesuffix("\n"), is_bulk=is_bulk)
 
     def end(self, seconds: float = 1.0, *last: str) -> bool:
-        """Write these lines, and nothing after them.  Returns whether everything is written within
-        this time.  Further calls only wait again."""
+        """Queue `last` as the final lines, and wait up to `seconds` for all lines to be written.
+
+        Return whether they were written in time.  Later calls add no lines, and only wait again.
+        """
         if not self._has_ended:
             self._has_ended = True
             for line in (*last, None):
@@ -64,7 +68,10 @@ class Writer:
     """An alias of `end`, which loguru calls when it removes the sink."""
 
     def _handle(self, lines: list[str | int | None]) -> None:
-        """Write a batch of lines.  A number counts dropped lines, and None marks the end."""
+        """Write a batch of queued lines.
+
+        An integer entry stands for that many dropped lines, and None marks the end of the output.
+        """
         if self._is_over:
             return
         if None in lines:

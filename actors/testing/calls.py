@@ -12,11 +12,13 @@ from datetime import datetime, timedelta
 from cluster_reconciler.decider import later
 
 HAND_OVER_LIMIT = 60.0
-"""Seconds of real time after which a call that has neither ended nor paused is an error."""
+"""The seconds of real time that a test waits for a simulated provider call to finish or pause,
+before it fails the call as hung.
+"""
 
 
 class _Worker:
-    """A thread that runs one piece of work after another, whenever it is its turn."""
+    """A thread that runs simulated provider calls, but only while the test hands control to it."""
 
     def __init__(self) -> None:
         self.number = 0
@@ -27,14 +29,16 @@ class _Worker:
         self.error: BaseException | None = None
         self.ended = False
         self.go = threading.Lock()
-        """The lock that is released to run this thread.  `back` returns control to the test."""
+        """The lock that the test releases to let this worker run.  The worker releases the `back`
+        lock to return control.
+        """
         self.back = threading.Lock()
         self.go.acquire()
         self.back.acquire()
         threading.Thread(target=self.loop, name="paused-calls", daemon=True).start()
 
     def loop(self) -> None:
-        """Run each piece of work when it is this thread's turn, until there is none."""
+        """Run `self.work` each time the test hands over control, and exit once it is None."""
         _current.worker = self
         while True:
             self.go.acquire()
@@ -74,7 +78,7 @@ class PausedCalls:
         weakref.finalize(self, _end, self._idle)
 
     def run(self, work: Callable[[], object]) -> None:
-        """Run the work until it ends or pauses, and raise what it raises."""
+        """Run `work` in a worker thread until it returns or calls `pause`.  Re-raise its errors."""
         self._begun += 1
         worker = self._idle.pop() if self._idle else _Worker()
         worker.number, worker.work = self._begun, work
@@ -90,7 +94,9 @@ class PausedCalls:
 
     @property
     def due_at(self) -> datetime | None:
-        """Return when the next paused work resumes, or None if nothing is paused."""
+        """Return the simulated time at which the next paused call resumes, or None if there is
+        none.
+        """
         return min((s.until for s in self._workers.values() if s.until is not None), default=None)
 
     def resume_due(self) -> bool:

@@ -56,15 +56,18 @@ DRIVE_MAX = 1_000_000
 
 
 class Reentered(RuntimeError):
-    """The driver was stepped while it was handling a message, such as from `submit`."""
+    """A test tried to step the cluster from a callback that runs within another step."""
 
 
 class _World:
-    """The driver's host: a clock, and a record of what the driver wants done."""
+    """The environment of a driver under test: it has a manual clock, and records the driver's
+    operations, timer and events.
+    """
 
     tell: Callable[[object], None]
     note: Callable[[ClusterEvent], None]
-    """The actor's function for recording an event.  It and `tell` are set once the actor exists."""
+    """A function that adds an event to the node history.  It is set once the driver's actor exists.
+    """
 
     def __init__(self, start: datetime, executor: Executor | None) -> None:
         self.clock = ManualClock(start)
@@ -117,7 +120,10 @@ class _World:
 
 
 class SteppingCluster:
-    """A driver without threads.  At first, one pass is queued and nothing has run."""
+    """A cluster for tests, which runs the real driver one message at a time, without threads.
+
+    A new instance has one reconcile pass queued, which runs at the first `step` or `drive`.
+    """
 
     def __init__(
         self,
@@ -163,7 +169,7 @@ class SteppingCluster:
     # -- stepping ---------------------------------------------------------------------------------
 
     def step(self) -> list[PlannedEffect]:
-        """Handle one message (a RunPass is one), and return the effects that it dispatched.
+        """Handle one queued message, and return the provider operations that it started.
 
         Raises:
             InvariantBroken: an invariant does not hold.
@@ -191,10 +197,12 @@ class SteppingCluster:
         raise AssertionError(f"the driver does not come to rest: {self.events[-20:]}")
 
     def advance(self, seconds: float | timedelta) -> list[PlannedEffect]:
-        """Move the clock on, and return the dispatched effects.  The clock stops at each moment at
-        which something is due, and the driver handles all messages then.  Call `drive` before if
-        waiting messages are to be handled at the present time.  Raises ValueError for a negative
-        or invalid time."""
+        """Move the test clock forward, and return the provider operations started in that time.
+
+        The clock pauses at each timer, and the driver then handles all queued messages.  To have
+        messages handled before the clock moves, call `drive` first.  Raises ValueError for a
+        negative or invalid duration.
+        """
         self._refuse_reentry()
         wait = duration("seconds", seconds, least=None)
         if wait < timedelta(0):
@@ -212,7 +220,9 @@ class SteppingCluster:
 
     @property
     def due_at(self) -> datetime | None:
-        """Return when the next timer or safety tick is due, or None if there is none."""
+        """Return the time of the driver's next deadline or periodic pass, or None if it has
+        neither.
+        """
         return min(
             (at for at in (self._world.wake, self._next_tick) if at is not None), default=None
         )
@@ -249,7 +259,7 @@ class SteppingCluster:
         self._actor.tell(message)
 
     def succeed(self, effect: PlannedEffect, outcome: OperationOutcome) -> None:
-        """Put the effect's result into the mailbox."""
+        """Queue a message telling the driver that this operation has succeeded with `outcome`."""
         self.tell(ExecutorResult(effect.node, effect.operation, outcome=outcome))
 
     def fail(
@@ -260,7 +270,7 @@ class SteppingCluster:
         attempt_ending: bool = False,
         retry_after: timedelta | float | None = None,
     ) -> None:
-        """Put the effect's failure into the mailbox."""
+        """Queue a message telling the driver that this operation has failed."""
         disposition = Disposition.AMBIGUOUS if ambiguous else Disposition.DEFINITE
         if attempt_ending:
             disposition = Disposition.ATTEMPT_ENDING
@@ -274,7 +284,7 @@ class SteppingCluster:
         self.tell(NodeObserved(LogicalNodeId(node_id), NodeAttemptId(attempt), observation))
 
     def trigger(self) -> None:
-        """Put a trigger into the mailbox, which asks for a pass."""
+        """Queue a message that asks the driver for a reconcile pass."""
         self.tell(Trigger())
 
     def update_desired(self, shape: ClusterShape) -> None:

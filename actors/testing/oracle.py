@@ -22,7 +22,7 @@ def check_world(
     live: AbstractSet[AttemptIdentity],
     doubles: AbstractSet[AttemptIdentity],
 ) -> None:
-    """Check everything that must be true when no message is waiting.
+    """Assert that an idle driver's state is consistent and matches the machines that exist.
 
     Args:
         state: the driver's state.
@@ -45,9 +45,10 @@ def check_machines(
     live: AbstractSet[AttemptIdentity],
     doubles: AbstractSet[AttemptIdentity],
 ) -> None:
-    """Assert that the state accounts for every live machine, and that no attempt had two.
+    """Assert that the state accounts for every existing machine (`live`), and that no attempt ever
+    had two machines at once (`doubles`).
 
-    Unlike the rest of `check_world`, this must hold at any time.
+    This must hold at any time, even while messages are queued.
     """
     assert not doubles, f"two machines or sessions of one attempt: {sorted(doubles)}"
     stray = live - accounted(state, run_id)
@@ -55,7 +56,9 @@ def check_machines(
 
 
 def accounted(state: ClusterState, run_id: RunId) -> frozenset[AttemptIdentity]:
-    """Return the attempts whose machine the state knows of, or will look for as it may exist."""
+    """Return the attempts whose machine cannot leak: the state either records the machine, or
+    records that it may have been created.
+    """
     return frozenset(
         identity_in(run_id, node_id, node.attempt)
         for node_id, node in state.nodes.items()

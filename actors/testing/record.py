@@ -39,14 +39,16 @@ class RecordedCluster(SteppingCluster):
         return self._world.wake
 
     def sleep(self, seconds: float | timedelta) -> None:
-        """Let the clock jump, as when the driver's machine is suspended.  If a timer or a tick was
-        due meanwhile, its message is put into the mailbox once."""
+        """Move the clock forward without running the driver, as if the computer were suspended.
+
+        Each timer that became due in that time queues its message once.
+        """
         self._refuse_reentry()
         self._world.clock.set(later(self.now, duration("seconds", seconds)))
         self._fire(self.now)
 
     def lose_wake(self) -> bool:
-        """Discard the driver's timer, and return whether it was set."""
+        """Simulate the loss of the driver's wake-up timer, and return whether it was set."""
         lost, self._world.wake = self._world.wake is not None, None
         return lost
 

@@ -26,7 +26,7 @@ class Witness(Protocol):
 
     @property
     def changes(self) -> int:
-        """Return a number that changes whenever `live` or `doubles` may have changed."""
+        """Return a counter that changes whenever the provider's machines may have changed."""
 
 
 class _Listing:
@@ -60,6 +60,10 @@ class _Listing:
 
 
 def witness_of(provider: Provider, run_id: RunId) -> Witness:
-    """Return the provider's `world` if it is a `Witness`, or else one based on its listing."""
+    """Return an object that tells a test which machines really exist at this provider.
+
+    This is the provider's `world` attribute if it has a suitable one, and otherwise a wrapper
+    around its `list_leases`.
+    """
     account = getattr(provider, "world", None)
     return account if isinstance(account, Witness) else _Listing(provider, run_id)

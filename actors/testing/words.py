@@ -72,7 +72,7 @@ def shape(*groups: RunNodeGroupSpec, generation: int = 1, run: int = 7) -> Clust
 
 
 def version(number: int) -> ClusterShape:
-    """Build generation `number` of a shape whose command differs in each generation."""
+    """Build version `number` of a test shape.  Each version has a different command."""
     boot = BootSpec(start_swactor_command=f"serve v{number}")
     return shape(replace(group(), boot=boot), generation=number)
 
@@ -107,19 +107,21 @@ def node(c: SteppingCluster, node_id: str = "g-0") -> ManagedNode:
 def answer(
     c: SteppingCluster, effect: PlannedEffect, outcome: OperationOutcome
 ) -> list[PlannedEffect]:
-    """Let the effect succeed, and drive the cluster."""
+    """Report the operation as succeeded, run the cluster until idle, and return new operations."""
     c.succeed(effect, outcome)
     return c.drive()
 
 
 def refuse(c: SteppingCluster, effect: PlannedEffect, reason: str) -> list[PlannedEffect]:
-    """Let the effect fail, and drive the cluster."""
+    """Report the operation as failed, run the cluster until idle, and return new operations."""
     c.fail(effect, reason)
     return c.drive()
 
 
 def seen(c: SteppingCluster, observation: NodeObservation, attempt: int = 1) -> list[PlannedEffect]:
-    """Send an observation of `g-0`, and drive the cluster."""
+    """Send an observation about node `g-0`, run the cluster until it is idle, and return the
+    operations that it started.
+    """
     c.observe("g-0", attempt, observation)
     return c.drive()
 
@@ -159,7 +161,7 @@ class Submitting:
         self.act = act
 
     def submit(self, effect: PlannedEffect) -> None:
-        """Call the test's function."""
+        """Pass the operation to the function that the test has supplied."""
         self.act(effect)
 
 

@@ -49,7 +49,9 @@ from cluster_reconciler.messages.ids import identity_in
 Now = Callable[[], datetime]
 
 ROUNDS_MAX = 1_000
-"""The most rounds that one `settle` runs before it reports an endless loop."""
+"""The maximum number of times that a simulation alternates between driver and executors, without
+time passing, before it reports an endless loop.
+"""
 
 
 class _Planned(Struct, frozen=True):
@@ -58,8 +60,8 @@ class _Planned(Struct, frozen=True):
 
 
 class _WayOut:
-    """Routes the driver's effects through the world's `submit`, and other calls to its
-    executors.
+    """The executor that the driver sees in a simulation.  It sends operations to
+    `SteppingWorld.submit`, where tests can intercept them, and other calls to the real executors.
     """
 
     def __init__(self, world: "SteppingWorld") -> None:
@@ -94,10 +96,10 @@ class SteppingWorld:
     ) -> None:
         """Build the simulated cluster.  Raises ShapeError.
 
-        `providers` gets the clock's `now` and returns the providers; `witness` explains how they
-        report their machines.  The default is one `MemoryProvider` with this `settle_time`.
-        `order` is the order in which a round's effects run.  Turn `check_leaks` off for a provider
-        that lies about what it has destroyed.
+        `providers` is a function that takes the clock's `now` and returns the providers.  The
+        default is one `MemoryProvider` with this `settle_time`.  `order` decides whether older or
+        newer operations run first.  Turn `check_leaks` off for a provider that falsely reports
+        machines as destroyed.
         """
         self.cluster = RecordedCluster(
             shape,
@@ -116,16 +118,20 @@ class SteppingWorld:
         self.providers = tuple(
             provider for provider in made if isinstance(provider, MemoryProvider)
         )
-        """The providers that can be scripted."""
+        """The simulation's in-memory providers, whose answers and faults a test can script."""
         self._witnesses = tuple(witness_of(provider, shape.run_id) for provider in made)
         self.check_leaks = check_leaks
         self.excused: set[AttemptIdentity] = set()
-        """Attempts whose machine still exists because the provider lied about it: not counted as
-        leaks."""
+        """The attempts that the leak check ignores, because a test made their provider lie about
+        their machine.
+        """
         self.rounds = 0
-        """How many rounds the latest `settle` took."""
+        """The number of times that the driver and executors alternated in the latest `settle` call.
+        """
         self._checked: tuple[int, ...] = ()
-        """The counters at the latest check: if they are the same, nothing has changed."""
+        """The change counters of the driver and providers at the last invariant check.  The check
+        is skipped while they stay the same.
+        """
         self._planned: list[_Planned] = []
         self._calls = PausedCalls(self._clock.now)
         self._threaded = False
@@ -143,9 +149,11 @@ class SteppingWorld:
     # -- stepping ---------------------------------------------------------------------------------
 
     def round(self) -> bool:
-        """Let the driver handle its messages, then run all dispatched effects.
+        """Let the driver handle its messages, and then let the executors run the resulting
+        operations.
 
-        Return whether there were any.  Their results stay in the driver's mailbox.
+        Return whether the executors had anything to do.  Their results stay in the driver's
+        mailbox.
         """
         self.cluster.drive()
         pumped = False
@@ -163,10 +171,10 @@ class SteppingWorld:
         return True
 
     def settle(self) -> None:
-        """Run rounds until nothing is left to do at the present time, then `check`.
+        """Run the driver and executors until both are idle, then check the invariants.
 
-        Raises:
-            AssertionError: it does not end, or a check fails.
+        Simulated time does not advance.  Raises AssertionError if they never become idle, or if an
+        invariant is broken.
         """
         for count in range(ROUNDS_MAX):
             if not self.round():
@@ -185,7 +193,10 @@ class SteppingWorld:
         self._go_to(end)
 
     def run_to_next(self) -> bool:
-        """Advance to the next due moment and settle.  Return False if nothing is scheduled."""
+        """Advance the clock to the next scheduled event, and run the cluster until it is idle.
+
+        Return False if nothing is scheduled.
+        """
         self.settle()
         due = self.due_at
         if due is None or due >= END_OF_TIME:
@@ -219,7 +230,7 @@ class SteppingWorld:
         self._happen()
 
     def put_off(self, seconds: float | timedelta) -> None:
-        """Suspend only the executors for this long."""
+        """Advance the simulated time while the driver runs but no provider operation does."""
         self.cluster.drive()
         self._pass_time(seconds, self.cluster.advance)
 
@@ -240,7 +251,7 @@ class SteppingWorld:
         self.settle()
 
     def _do_what_is_planned(self) -> None:
-        """Run the due callbacks of `after`.  Any that they add wait for the next step."""
+        """Run the test's scheduled callbacks that are due.  Any that they schedule run later."""
         now = self.now
         count = next((n for n, p in enumerate(self._planned) if p.at > now), len(self._planned))
         due, self._planned = self._planned[:count], self._planned[count:]
@@ -262,7 +273,10 @@ class SteppingWorld:
     # -- between driver and executors, for subclasses ---------------------------------------------
 
     def submit(self, effect: PlannedEffect) -> ExecutorResult | None:
-        """Pass an effect to the executors.  May raise, which refuses it, or return its result."""
+        """Pass a provider operation to the executors.
+
+        A subclass may override this to refuse the operation by raising, or to return its result.
+        """
         self.executors.submit(effect)
         return None
 
@@ -290,15 +304,18 @@ class SteppingWorld:
         self._calls.pause(seconds)
 
     def kill_executor(self, nth: int) -> bool:
-        """Kill the nth executor actor that has a message.  Return False if none has one."""
+        """Make the executor that receives the nth queued message crash.
+
+        Return False if no executor has a message queued.
+        """
         return self._spawner.kill(nth)
 
     def slow(
         self, calls: CallScript, seconds: float, *, times: int | None = 1, late_reply: bool = False
     ) -> None:
-        """Make these provider calls take `seconds`.
+        """Make the selected provider calls take `seconds` of simulated time.
 
-        With `late_reply`, only the reply is delayed.
+        With `late_reply`, a call takes effect at once and only its reply is delayed.
         """
         self.may_pause()
 

@@ -74,8 +74,11 @@ def _sum_of(value: object) -> int:
 
 _READY = BootSpec.__struct_fields__.index("ready")
 _ENV_FILE = BootSpec.__struct_fields__.index("env_file")
-"""The index of the first boot field that is summed separately.  From the 16th field on, MessagePack
-starts a struct with other bytes even if fields are omitted, which would change old checksums.
+"""The index of `env_file` in `BootSpec`.  This and later fields are encoded apart from the rest
+when a checksum is computed.
+
+MessagePack gives a struct with 16 or more fields a different header, even if some are omitted,
+which would invalidate the checksums in old traces.
 """
 _SummedBoot = msgspec.defstruct(
     "_SummedBoot",
@@ -161,7 +164,7 @@ def effect_mark(effect: PlannedEffect) -> EffectChecksum:
 
 
 class NodeChecksum(Struct, frozen=True, array_like=True, gc=False):
-    """One node after a message that changed it: some of its values, and a checksum of the whole."""
+    """A trace's summary of a node's state: its main fields, and a checksum of the whole state."""
 
     attempt: int
     intent: NodeIntent
@@ -178,7 +181,7 @@ class NodeChecksum(Struct, frozen=True, array_like=True, gc=False):
     progress_deadline: datetime | None
     lease: str | None
     session: int | None
-    """The active bootstrap session."""
+    """The id of the session that is starting the node's command, or None if there is none."""
     sum: int
 
 
@@ -189,10 +192,11 @@ NodeChecksums = dict[LogicalNodeId, NodeChecksum | None]
 def state_checksums(
     state: ClusterState, touched: Iterable[LogicalNodeId]
 ) -> tuple[str, NodeChecksums]:
-    """Return a digest of the changed nodes and the state's counters, and each node's checksum.
+    """Return the checksums that a trace records after a message: one combined digest, and one
+    checksum for each node in `touched`.
 
-    Nodes that did not change need not be in it: if the digests of two runs are equal at every
-    message, their states are equal.
+    The digest covers those nodes, the next attempt id and the shape's generation.  Other nodes are
+    covered by the digests of the messages that last changed them.
     """
     changed = {node_id: state.nodes.get(node_id) for node_id in touched}
     return change_checksums(state.next_attempt_id, state.observed_generation, changed)
@@ -201,7 +205,7 @@ def state_checksums(
 def change_checksums(
     next_attempt: int, generation: int, changed: Mapping[LogicalNodeId, ManagedNode | None]
 ) -> tuple[str, NodeChecksums]:
-    """Return a digest of these counters and changed nodes, and each node's checksum."""
+    """Return one digest of all three arguments, and a separate checksum for each changed node."""
     combined = _begin(next_attempt, generation)
     marks: NodeChecksums = {}
     for node_id in sorted(changed) if len(changed) > 1 else changed:
@@ -214,17 +218,19 @@ def change_checksums(
 
 @lru_cache(maxsize=16)
 def _begin(next_attempt: int, generation: int) -> int:
-    """Return the checksum of the two counters.  It is cached, since they rarely change."""
+    """Return the checksum of the next attempt id and the shape's generation.
+
+    The result is cached, since both rarely change.
+    """
     return _sum_of((next_attempt, generation))
 
 
 def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
-    """Return the checksum of a node.
+    """Return the checksum of a node's state, computed so that older traces still match.
 
-    Field names are left out: they are half of the bytes and the same for every node.  Older traces
-    do not know `missing`, `under_repair` and `exited`.  So the first is left out where it is not
-    set, and the others always: they follow from earlier states and messages, and show in the plans.
-    `addresses`, `trial_time`, `life` and `bill` count only where they are set.
+    Newer fields (`missing`, `addresses`, `trial_time`, `life` and `bill`) are included only when
+    set.  `under_repair` and `exited` are never included, since they follow from earlier states and
+    messages.  Field names are left out, which halves the data.
     """
     if node is None:
         return _sum_of((node_id, None))
@@ -251,12 +257,13 @@ def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
 
 
 _spec_sums: dict[int, tuple[LogicalNodeSpec, int]] = {}
-"""Checksums by the spec's `id`: all attempts of a node share one frozen spec.  The spec itself is
-held too, so that no other object can get its `id`."""
+"""A cache of node spec checksums, keyed by `id(spec)`.  Each value also holds the spec itself, so
+that Python cannot reuse its `id`.
+"""
 
 
 def _spec_sum(spec: LogicalNodeSpec) -> int:
-    """Compute and keep the checksum of a new spec."""
+    """Compute a node spec's checksum, add it to the cache and return it."""
     if len(_spec_sums) >= SPECS_MAX:
         _spec_sums.clear()
     checksum = _sum_of(_summed_spec(spec))
@@ -285,8 +292,8 @@ def _node_mark(node: ManagedNode, checksum: int) -> NodeChecksum:
 
 
 NAMED_MAX = 64
-"""The most held-back nodes whose names go into a plan's checksum.  Beyond that only their number is
-recorded, to keep a pass cheap.
+"""The maximum number of waiting nodes whose names are included in a plan's checksum.  If more nodes
+wait for a limit, only their count is recorded, which is faster.
 """
 
 
@@ -299,11 +306,15 @@ class PlanChecksum(Struct, frozen=True, gc=False, omit_defaults=True):
     """The number of actions of each type."""
     requeue_at: datetime | None = None
     wake_at: datetime | None = None
-    """The time that the timer was set to; it also considers the deadlines of new operations."""
+    """The time to which the driver set its timer after this pass.  It may be earlier than the
+    plan's `requeue_at`, for example because a newly started operation has an earlier deadline.
+    """
     observed_generation: int = 0
     held_back: int = 0
     held_back_sum: int = 0
-    """The checksum of the held-back nodes' names, or 0 for none or more than `NAMED_MAX`."""
+    """The checksum of the names of the nodes that a concurrency or budget limit delays.  It is 0 if
+    there are no such nodes, or more than `NAMED_MAX`.
+    """
     allocator_exhausted: bool = False
 
 
@@ -313,17 +324,13 @@ def plan_mark(
     wake_at: datetime | None,
     held_back: Collection[LogicalNodeId] | int,
 ) -> PlanChecksum:
-    """Return the summary and checksums of a pass's plan.
+    """Return the summary of a reconcile plan that a trace records, including its checksums.
 
-    Args:
-        plan: what the pass decided.
-        submitted: the marks of its effects, so that these are not encoded again.
-        wake_at: the time that the timer was set to.
-        held_back: the nodes that wait for a limit, in any order.  Of more than `NAMED_MAX`, their
-            number is enough.
+    `submitted` has the already computed checksums of the plan's operations.  `wake_at` is the time
+    to which the driver set its timer.  `held_back` has the nodes that a limit delays, or just their
+    count if it exceeds `NAMED_MAX`.
 
-    Raises:
-        TypeError: msgspec cannot encode an action.
+    Raises TypeError if msgspec cannot encode an action.
     """
     number, names = (held_back, ()) if isinstance(held_back, int) else (len(held_back), held_back)
     actions_sum, actions = _actions(plan.actions, submitted) if plan.actions else (0, {})

@@ -47,7 +47,9 @@ _NODE_FIELDS = {
     "lease": "record.lease.lease_id",
     "session": "active_bootstrap",
 }
-"""The fields of a `NodeChecksum` that are compared by value, and where each stands in the node."""
+"""Maps each `NodeChecksum` field that a replay compares to its attribute path in the node's state,
+which is the name shown when the values differ.
+"""
 
 _PLAN_FIELDS = (
     "observed_generation",
@@ -68,12 +70,15 @@ class Unlike(Struct, frozen=True):
     field: str = ""
     """The name of what differs: a node's field, or a name such as `plan.requeue_at` or `calls`."""
     expected: str = ""
-    """The value in the run; empty if the trace holds only its checksum."""
+    """The differing field's value in the recorded run, or empty if the trace has only a checksum.
+    """
     found: str = ""
-    """The value in the replay."""
+    """The differing field's value in the replay."""
 
     def located(self, number: int, line: TraceLine) -> "Difference":
-        """Return this difference with its location in the trace, whose header is line 1."""
+        """Return this difference with the line number, time and message type of the trace line at
+        which it occurred.  The trace's header counts as line 1.
+        """
         kind = getattr(line.message, "message_type", type(line.message).__name__)
         return Difference(
             *astuple(self), line=number, sequence=line.sequence, at=line.at, message=kind
@@ -129,7 +134,9 @@ def unlike_calls(calls: Calls, answers: Sequence[SubmitAnswer]) -> Unlike | None
 def unlike_effects(
     effects: Sequence[PlannedEffect], answers: Sequence[SubmitAnswer]
 ) -> Unlike | None:
-    """Return a difference for the first effect whose checksum is not the recorded one."""
+    """Compare the provider operations of a replay with the checksums recorded in the trace, and
+    return the first difference or None.
+    """
     submitted = (answer for answer in answers if answer.call is ExecutorCall.SUBMIT)
     for effect, recorded in zip(effects, submitted, strict=False):
         if recorded.effect is None or effect_mark(effect).sum == recorded.effect:

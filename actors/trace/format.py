@@ -73,25 +73,31 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     check_invariants: bool = False
     """Whether the driver checked its invariants and raised if one was broken."""
     check_machines: bool = False
-    """Whether the driver refused a machine that another node had; version 0.1.0 did not."""
+    """Whether the recorded run refused to give one machine to two nodes.  Version 0.1.0 did not."""
     inherited: Inherited | None = None
     """The state that the driver took over from an earlier process, if any."""
     orders_stops: bool = False
-    """Whether a node stopped only after the users of its address.  Older releases did not wait."""
+    """Whether the recorded run stopped each node only after the nodes that use its address.  Older
+    releases stopped all nodes at once.
+    """
     limits_gangs: bool = False
-    """Whether `gather_timeout` applied; in earlier releases a gang held its machines for ever."""
+    """Whether, in the recorded run, a gang that could not get all its machines released the others
+    after `gather_timeout`.  Older releases kept them indefinitely.
+    """
     obeys_zero_retries: bool = False
-    """Whether a failure under `retries = 0` was final; version 0.4.0 could try another host."""
+    """Whether the recorded run never retried a job with `retries = 0`.  Version 0.4.0 could retry
+    such a job on another host.
+    """
 
 
 class OpaqueMessage(Struct, frozen=True, tag=True):
-    """Replaces a message that is not a `DriverMessage`, such as a query, or cannot be encoded."""
+    """A placeholder in a trace, with only a type name, for a message that cannot be recorded."""
 
     message_type: str
 
 
 class ExecutorCall(StrEnum):
-    """The calls of the driver to an executor that have an answer."""
+    """The kinds of calls from the driver to the executors whose answers a trace records."""
 
     SUBMIT = auto()
     WITHDRAW = auto()
@@ -99,7 +105,7 @@ class ExecutorCall(StrEnum):
 
 
 class SubmitAnswer(Struct, frozen=True, gc=False, omit_defaults=True):
-    """The executor's answer to one call."""
+    """A trace's record of how the executors answered a request to run or cancel an operation."""
 
     operation: OperationId
     result: ExecutorResult | None = None
@@ -110,7 +116,7 @@ class SubmitAnswer(Struct, frozen=True, gc=False, omit_defaults=True):
     withdrawn: bool = False
     """Whether a withdraw or expire call cancelled the operation before it began."""
     effect: int | None = None
-    """The checksum of the effect, for a submit call."""
+    """The checksum of the submitted operation, or None if the call was a cancellation."""
 
 
 class TraceLine(Struct, frozen=True, tag="message", gc=False, omit_defaults=True):
@@ -126,7 +132,7 @@ class TraceLine(Struct, frozen=True, tag="message", gc=False, omit_defaults=True
     digest: str = ""
     """The checksum of the state after the message, or empty if it could not be computed."""
     nodes: NodeChecksums = {}
-    """The nodes that the message changed."""
+    """A summary and checksum of each node that the message changed, or None for a removed node."""
     plan: PlanChecksum | None = None
     """The summary of the plan if the message ran a pass, or else None."""
     raised: str | None = None
@@ -176,7 +182,10 @@ _TAIL = len(_KEY) + _DIGITS + len(_END)
 
 
 class Chain:
-    """The running checksum of one file.  Give it every line, from the first one on."""
+    """Computes the running checksum that links each line of a trace file to all earlier lines.
+
+    It must be given every line of the file, in order.
+    """
 
     def __init__(self) -> None:
         self._latest = 0
@@ -188,10 +197,10 @@ class Chain:
         line += b',"chain":"%08x"}\n' % latest
 
     def fits(self, raw: bytes) -> bool:
-        """Return whether the checksum of a line that was read is correct.
+        """Return whether the running checksum at the end of this trace line is correct.
 
-        The next line is compared with the checksum that stands in this one, right or wrong: so one
-        change is reported once, not at every line after it.
+        Checking continues from the checksum written in the line, even if it is wrong, so that one
+        altered line does not make all later lines fail.
         """
         line = raw.removesuffix(b"\n")
         body, tail = line[:-_TAIL], line[-_TAIL:]

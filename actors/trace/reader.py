@@ -55,7 +55,7 @@ _decode_header = msgspec.json.Decoder(TraceHeader).decode
 
 
 def read_trace(path: Path) -> Iterator[TraceItem]:
-    """Yield the header, then each line.
+    """Read a trace file, and yield its header and then each recorded message.
 
     A `TraceAltered` follows a line whose checksum is wrong.  A `TraceTorn` comes last if the last
     line is incomplete.
@@ -122,9 +122,10 @@ def _read_header(path: Path, raw: bytes) -> TraceHeader:
 
 
 def _as_it_ran(shape: ClusterShape, raw: bytes) -> ClusterShape:
-    """Return the shape with `repair_share` set to 1 if the trace line has no such field.
+    """Return a shape from a trace, adjusted to behave as in the release that recorded it.
 
-    Older versions replaced all lost nodes of a group at once.
+    If the trace line `raw` has no `repair_share`, that is set to 1, because older releases replaced
+    all lost nodes of a group at once.
     """
     if b'"repair_share":' in raw:
         return shape

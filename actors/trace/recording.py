@@ -42,7 +42,7 @@ _SUBMIT = ExecutorCall.SUBMIT
 
 
 class Submitted(Struct, frozen=True, gc=False):
-    """An effect, and the executor's answer or the text of its exception."""
+    """A provider operation that was submitted, with the executor's immediate result or error."""
 
     effect: PlannedEffect
     result: ExecutorResult | None
@@ -50,7 +50,9 @@ class Submitted(Struct, frozen=True, gc=False):
 
 
 class Pass(Struct, frozen=True, gc=False):
-    """The plan, wake-up time and held-back nodes of one reconcile pass."""
+    """The outcome of one reconcile pass: its plan, the time of the next wake-up, and the nodes that
+    a limit delays.
+    """
 
     plan: ReconcilePlan
     wake_at: datetime | None
@@ -81,7 +83,7 @@ class TraceSink(Protocol):
 
 
 class TraceRecording:
-    """Records one driver into one trace."""
+    """Collects what the driver does for each message, and passes that to a trace writer."""
 
     def __init__(self, writer: TraceSink) -> None:
         self._writer = writer
@@ -91,7 +93,7 @@ class TraceRecording:
     def submit(
         self, effect: PlannedEffect, submit: Callable[[PlannedEffect], ExecutorResult | None]
     ) -> ExecutorResult | None:
-        """Submit the effect, and note the executor's answer or exception."""
+        """Return `submit(effect)`, and record its result or exception for the trace."""
         try:
             answer = submit(effect)
         except Exception as error:
@@ -103,7 +105,9 @@ class TraceRecording:
     def ask(
         self, call: ExecutorCall, operation: OperationId, ask: Callable[[OperationId], bool]
     ) -> bool:
-        """Withdraw or expire the operation, and note the executor's answer or exception."""
+        """Try to cancel an operation by calling `ask`, and record the answer or exception for the
+        trace.  Return whether the operation was cancelled before it began.
+        """
         try:
             withdrawn = ask(operation)
         except Exception as error:
@@ -114,7 +118,7 @@ class TraceRecording:
         return withdrawn
 
     def woken_at(self, moment: datetime | None) -> None:
-        """Note the moment that the driver set its timer to."""
+        """Record, for the trace, the time to which the driver has set its wake-up timer."""
         self._wake_at = moment
 
     def handled(self, delivery: Delivery, driver: Driver, raised: str | None) -> None:
@@ -148,7 +152,10 @@ class TraceRecording:
 
 
 def line_of(shown: object, handled: Handled) -> TraceLine:
-    """Build a trace line with all its checksums.  `shown` becomes its message unchanged."""
+    """Build the trace line for one handled message, computing all its checksums.
+
+    `shown` is the message in the form in which it is to be written.
+    """
     answers, submitted = _answers(handled.calls) if handled.calls else ((), ())
     digest, plan, decided = "", None, handled.decided
     nodes: NodeChecksums = {}
@@ -192,7 +199,9 @@ def _answers(
 
 
 def _contents(asked: Asked) -> object:
-    """Return the request inside an `Asked`, or None if it was cancelled or changes nothing."""
+    """Return the request inside `asked` for recording in the trace, or None if the request was
+    cancelled or is read-only.
+    """
     if asked.reply.cancelled() or not isinstance(
         asked.message, UpdateDesired | UpdateRetry | Drain | OrderNodes
     ):

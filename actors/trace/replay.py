@@ -120,7 +120,7 @@ class Replay:
         self.messages = self.passes = self.effects = self.defects = 0
         """The numbers of replayed messages, passes, effects and driver exceptions."""
         self._seen: dict[LogicalNodeId, ManagedNode] = dict(self._driver.state.nodes)
-        """The nodes after the latest line."""
+        """The state of each node after the most recently replayed trace line."""
         self.compared = 0
         """The number of lines whose state was compared with a recorded digest."""
         self.plans_compared = 0
@@ -128,12 +128,12 @@ class Replay:
 
     @property
     def state(self) -> ClusterState:
-        """Return the cluster's state after the latest line."""
+        """Return the cluster's state after the most recently replayed trace line."""
         return self._driver.state
 
     @property
     def status(self) -> ClusterStatus:
-        """Return the cluster's status after the latest line."""
+        """Return the cluster's status after the most recently replayed trace line."""
         return self._driver.status(self._host.at)
 
     def run(self, items: Iterable[TraceItem], until: int | None = None) -> Iterator[Replayed]:
@@ -204,8 +204,10 @@ class Replay:
     def _unlike(
         self, line: TraceLine, changes: tuple[NodeChange, ...], raised: str | None
     ) -> Unlike | None:
-        """Return the first difference from the recorded line, checking causes before their
-        effects.
+        """Return the first difference between a recorded trace line and its replay, or None.
+
+        Exceptions and executor calls are compared before the state, since they may explain why it
+        differs.
         """
         unlike = unlike_raised(line.raised, raised) or unlike_calls(self._host.calls, line.answers)
         if unlike is not None:
@@ -229,17 +231,19 @@ class Replay:
 
 
 class _ReplayHost:
-    """The driver's host.  Answers from the trace, and notes what the driver wants done."""
+    """The driver's environment during a replay.  It records the driver's instructions instead of
+    executing them, and answers with the results stored in the trace.
+    """
 
     def __init__(self, at: datetime) -> None:
         self.at = at
-        """When the run handled this message."""
+        """The time at which the recorded run handled the message that is being replayed."""
         self._answers: deque[SubmitAnswer] = deque()
         self.calls: list[tuple[ExecutorCall, OperationId]] = []
         self.events: list[ClusterEvent] = []
         self.steps: list[OperationStep] = []
         self._began: dict[OperationId, tuple[datetime, PlannedEffect]] = {}
-        """Operations that have no answer yet."""
+        """The start time and content of each provider operation that has no result yet."""
         self.effects: list[PlannedEffect] = []
         """The effects submitted while replaying the current line."""
         self.woken_at: datetime | None = None
@@ -308,7 +312,9 @@ class _ReplayHost:
         """Do nothing, since the trace already has the driver's messages to itself."""
 
     def wake_at(self, moment: datetime | None) -> None:
-        """Record the wake-up time without setting a timer, whose message is in the trace."""
+        """Record the requested wake-up time.  No timer is needed, because the trace already
+        contains the message that the timer sent.
+        """
         self.woken_at = moment
 
     def happened(self, event: ClusterEvent) -> None:

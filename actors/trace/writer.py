@@ -71,13 +71,17 @@ _encode, _encode_into = _ENCODER.encode, _ENCODER.encode_into
 _decode = msgspec.json.Decoder(DriverMessage | UpdateRetry | OpaqueMessage).decode
 
 WAITING_MAX = 10_000_000
-"""The approximate bytes of unencoded messages above which the driver encodes them itself."""
+"""The approximate size, in bytes, of the backlog of trace records at which the driver's thread
+helps to encode them, instead of leaving that to the writer thread.
+"""
 
 _VALUE_BYTES = 1_000
-"""The estimated memory of one changed node, and the overhead of one queued message."""
+"""The bytes of memory assumed for each queued trace record, and for each changed node in it, when
+the size of the backlog is estimated.
+"""
 
 GATHER_S = 0.005
-"""How long the thread lets messages gather, so that it is not woken for each."""
+"""The seconds that the trace writer's thread waits to collect messages into one batch."""
 
 BYTES_MAX = 64_000_000
 """The most bytes that may wait for a slow disk before the trace is ended."""
@@ -134,14 +138,16 @@ class TraceWriter:
         self._waiting: deque[tuple[bytes, Handled]] = deque()
         self._waiting_bytes = 0
         self._is_woken = False
-        """Whether the thread is already due to read `_waiting`.  It is reset before that read and
-        checked after each append, so no message is missed and `add` needs no lock.
+        """Whether the writer thread has already been signalled to process the queued messages.
+
+        It is cleared before the queue is read and checked after each append, so no message is
+        missed even though `add` takes no lock.
         """
         self._lock = threading.Lock()
         """The lock held while lines are encoded, but never while they are written."""
         self._chain = Chain()
         self._line = bytearray()
-        """The line being encoded.  One buffer for all lines: that is cheaper than new memory."""
+        """The buffer in which each trace line is encoded.  It is reused to avoid allocations."""
         _keep_older(path)
         self._file: BinaryIO = open(  # noqa: SIM115  closed by the thread that writes
             path, "wb", buffering=0, opener=partial(os.open, mode=0o600)
@@ -201,9 +207,9 @@ class TraceWriter:
         plan: PlanChecksum | None = None,
         raised: str | None = None,
     ) -> None:
-        """Write a line whose checksums the caller has computed, as in version 0.1.0's API.
+        """Write a trace line whose checksums the caller has already computed.
 
-        `TraceLine` explains the arguments.
+        This method exists for compatibility with version 0.1.0.  See `TraceLine` for the arguments.
         """
         if self._has_ended:
             return
@@ -215,7 +221,10 @@ class TraceWriter:
             self._send(bytes(self._chained(line)))
 
     def close(self, seconds: float = CLOSE_S) -> None:
-        """Write what is left and close the file; it may be closed already."""
+        """Write the queued messages and close the trace file, waiting at most `seconds`.
+
+        Calling this again is harmless.
+        """
         self._encode_waiting()
         with self._lock:
             if not self._has_ended:
@@ -224,8 +233,9 @@ class TraceWriter:
             logger.error("trace {}: its end is missing, the disk has not taken it yet", self.path)
 
     def _encoded(self, message: object, *, is_checked: bool) -> bytes:
-        """Encode the message as JSON or, if that is impossible, a placeholder with its type
-        name.
+        """Encode the message as JSON for the trace.
+
+        A message that cannot be encoded is replaced by a placeholder with the name of its type.
         """
         shown, kind = message, type(message)
         # The exact type: an instance of a subclass would be written under a name that no reader
@@ -253,7 +263,7 @@ class TraceWriter:
         return OpaqueMessage(type(message).__name__)
 
     def _encode_waiting(self) -> None:
-        """Make lines of the messages that wait, and have them written."""
+        """Encode the queued messages as trace lines, and pass these to the writer thread."""
         with self._lock:
             self._waiting_bytes, self._is_woken = 0, False
             lines = bytearray()
@@ -264,7 +274,10 @@ class TraceWriter:
                 self._send(bytes(lines))
 
     def _chained(self, line: TraceLine) -> bytearray:
-        """Encode the next line of the file into `_line`.  The caller holds the lock."""
+        """Return the trace line as JSON with its running checksum, in a buffer that is reused.
+
+        The caller holds the lock.
+        """
         try:
             _encode_into(line, self._line)
         except Exception as error:  # noqa: BLE001  any: a foreign value in an answer
@@ -275,7 +288,7 @@ class TraceWriter:
         return self._line
 
     def _send(self, lines: bytes) -> None:
-        """Queue lines for the disk, or end the trace if too many wait.
+        """Queue encoded lines for writing, or stop tracing if the disk has fallen too far behind.
 
         The caller holds the lock.
         """
@@ -314,10 +327,10 @@ class TraceWriter:
 
 
 def _can_be_read(message: object, encoded: bytes) -> bool:
-    """Return whether decoding the bytes gives an equal message.
+    """Return whether decoding `encoded` gives a message equal to `message`.
 
-    A host may put values into a message that its types forbid; the reader would fail at that line.
-    A message that changed a node needs no check: the driver takes none that is malformed.
+    A caller may have put values of the wrong type into the message.  These can be encoded, but
+    would make the trace unreadable from that line on.
     """
     try:
         return bool(_decode(encoded) == message)
