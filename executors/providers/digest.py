@@ -14,10 +14,13 @@ from cluster_reconciler.messages.lifecycle import SETUP_TIME
 from cluster_reconciler.messages.spec_changes import of_the_machine
 
 VERSION = "1-"
-"""The prefix of a digest.  It changes whenever digests are computed differently."""
+"""The version prefix of a spec's hash.  It changes whenever such hashes are computed differently.
+"""
 OF_THE_MACHINE = "2-"
-"""The prefix of a digest that covers only a spec's machine.  Such a machine is kept when the
-command changes, and its tags cannot be updated.
+"""The version prefix of a hash that covers a node's machine settings but not its command.
+
+The hash is stored in the machine's tags, which cannot be updated, so it must stay valid when the
+machine is given a new command.
 """
 
 
@@ -32,9 +35,10 @@ def digest_of(description: Struct) -> str:
 
 
 def life_digest(session: BootstrapSessionSpec) -> str:
-    """Return a hash that identifies the command of a life.
+    """Return a hash of the command and the command settings that the session starts.
 
-    It leaves out what only the state file knows, so that a life is recognised without that file.
+    Values known only from the state file, such as other nodes' addresses, are left out.  A
+    reconciler can thus recognise a running command even if that file is lost.
     """
     boot = session.boot_without_addresses
     env = {name: value for name, value in boot.env.items() if not named_node(value)}

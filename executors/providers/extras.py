@@ -11,9 +11,11 @@ _PACKAGES = {"ssh": "asyncssh", "docker": "docker", "vast": "httpx", "ec2": "bot
 
 
 def require(extra: str, package: str = "") -> str:
-    """Check that an extra's library is installed, without importing it, and return its name.
+    """Check that the library for an optional feature (a pip extra) is installed, and return the
+    library's name.
 
-    For the extra "ssh", the `ssh` program is enough.  Raises ProviderError with how to install it.
+    The library is not imported.  For the extra "ssh", the `ssh` program is enough.  Raises
+    ProviderError with installation instructions.
     """
     if extra == "ssh" and shutil.which("ssh"):  # The library only stands in for the program.
         return "ssh"

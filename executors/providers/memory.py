@@ -84,11 +84,11 @@ class MemoryProvider:
         joined: JoinListener | None = None,
         history_max: int = 100_000,
     ) -> None:
-        """Make a provider without machines.
+        """Create a provider that has no machines yet.
 
-        `joined` is called when a node joins; if it is None, the session reports that.  Without
-        `auto_join` a node joins only when the test calls `join`.  `history_max` is the number of
-        calls that `world` keeps.
+        `joined` is called when a node joins the cluster.  If it is None, the join is reported
+        through the node's `BootstrapContext`.  Without `auto_join`, a node joins only when the test
+        calls `join`.  `history_max` limits how many provider calls are recorded.
         """
         self._kind = ProviderKind(kind)
         self._settle_time = duration("settle_time", settle_time)
@@ -99,7 +99,9 @@ class MemoryProvider:
         self.auto_join = auto_join
         self.joined = joined
         self.read_lag = timedelta(0)
-        """How long new machines and sessions are missing from finds, look-ups and lists."""
+        """How long a new machine or session stays invisible to queries, to simulate eventual
+        consistency.
+        """
         self.endpoint_delay = timedelta(0)
         """How long after its creation a machine gets its endpoint."""
         self.capacity: int | None = None
@@ -114,12 +116,12 @@ class MemoryProvider:
         self._recent_creates: deque[datetime] = deque()
         self._lent: dict[AttemptIdentity, Place] = {}
         self.turns: dict[str, Turn] = {}
-        """The current task's turn on each lent machine, by the machine's lease id."""
+        """Records which task is using each reusable machine, by the machine's lease id."""
         self.closed = False
 
     @property
     def kind(self) -> ProviderKind:
-        """Return the provider's name in shapes."""
+        """Return the name by which a group's configuration selects this provider."""
         return self._kind
 
     @property
@@ -130,12 +132,14 @@ class MemoryProvider:
     # -- the provider protocol --------------------------------------------------------------------
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Create an in-memory machine for the attempt, unless the script or a limit prevents it."""
+        """Create an in-memory machine for the attempt, unless a scripted fault, the capacity or the
+        rate limit prevents it.
+        """
         return self._play(CallKind.CREATE_LEASE, identity, spec, lambda: self._make(identity, spec))
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
-        """Give a task its turn on a machine.  The task's lease appears at its first endpoint
-        look-up.
+        """Assign an existing machine of a pool to a task.  The task's lease is created later, by
+        its first call of `lookup_endpoint`.
         """
         self._lent[identity] = place
         self.turns[place.lease_id] = Turn(identity, digest_of(spec), place)
@@ -152,7 +156,9 @@ class MemoryProvider:
     def lookup_endpoint(
         self, identity: AttemptIdentity, lease: LeaseFacts
     ) -> EndpointLookup | LeaseAbsent:
-        """Return the machine's endpoint once `endpoint_delay` has passed, or that it is absent."""
+        """Return the machine's endpoint, or `LeaseAbsent` if the machine is not found.  The
+        endpoint is None until `endpoint_delay` has passed.
+        """
 
         def look() -> EndpointLookup | LeaseAbsent:
             if (assignment := self._lent.get(identity)) is not None:
@@ -165,7 +171,9 @@ class MemoryProvider:
         return self._play(CallKind.LOOKUP_ENDPOINT, identity, lease, look)
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start a session on the machine.  It joins at once unless the test says otherwise."""
+        """Simulate the startup of a node on its machine.  By default the node joins the cluster at
+        once.
+        """
         identity = context.identity
 
         def start() -> None:
@@ -206,7 +214,7 @@ class MemoryProvider:
         return self._play(CallKind.ACCEPT_CONVERGENCE, identity, (session_id, swactor_id), accept)
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
-        """End the session as cancelled, without a report."""
+        """Mark the bootstrap session as cancelled, without notifying the reconciler."""
 
         def cancel() -> None:
             if session := self.world.session(identity, session_id):
@@ -215,7 +223,9 @@ class MemoryProvider:
         return self._play(CallKind.CANCEL_BOOTSTRAP, identity, session_id, cancel)
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
-        """Remove the machine, or end a task's turn on it, and return whether the lease is gone."""
+        """Destroy the lease's machine, and return whether the lease is gone.  If a task has only
+        borrowed the machine from a pool, the machine is released and kept.
+        """
 
         def destroy() -> bool:
             self.world.destroy(handle.lease_id)
@@ -246,7 +256,7 @@ class MemoryProvider:
     def stop_command(
         self, identity: AttemptIdentity, lease: LeaseFacts, life: int
     ) -> LifeEnd | None:
-        """Stop the attempt's command, and return how its latest life ended."""
+        """Stop the attempt's command, and return how it ended, or None if it never started."""
 
         def stop() -> LifeEnd | None:
             if self.world.lease(lease.lease_id) is None:
@@ -271,7 +281,9 @@ class MemoryProvider:
         return self._play(CallKind.FETCH_OUTPUTS, identity, folder, fetch)
 
     def close(self) -> None:
-        """Mark the provider as closed, clear its script, and release calls that hang."""
+        """Mark the provider as closed, remove its scripted faults, and unblock the calls that they
+        hold.
+        """
         self.closed = True
         self._lent.clear()
         self.script.clear()
@@ -300,8 +312,9 @@ class MemoryProvider:
         return True
 
     def lose(self, identity: AttemptIdentity, reason: str) -> bool:
-        """Report the attempt's node as lost, keeping its machine.  Return False without a
-        session."""
+        """Report the attempt's node as lost, but keep its machine.  Return False if the node was
+        never started.
+        """
         if (session := self.world.session(identity)) is None:
             return False
         session.context.lost(reason)
@@ -313,7 +326,8 @@ class MemoryProvider:
         return self.lives.end(identity, EndCause.EXIT, f"exited with code {code}", code)
 
     def remove(self, identity: AttemptIdentity) -> bool:
-        """Delete the attempt's machines without a report, as a person might by hand.
+        """Delete the attempt's machines without notifying the reconciler, as a person might by
+        hand.
 
         For a task with `reuse`, this deletes the pool's machine.  Return False if there is no
         machine.
@@ -376,7 +390,10 @@ class MemoryProvider:
         return self._now() - lease.created_at >= self.endpoint_delay
 
     def _begin(self, session: MemorySession, fate: Fate, reason: str) -> None:
-        """Report the session's scripted course.  No lock is held, so the receiver may call back."""
+        """Make a new session join, close, fail or keep waiting, as `fate` says.
+
+        No lock is held meanwhile, so the session's callbacks may call the provider.
+        """
         report = session.context.report
         report(BootstrapObserved(session.session_id, BootstrapStage.WAITING_FOR_SWACTOR_JOIN))
         if fate is Fate.CLOSES:

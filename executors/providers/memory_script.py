@@ -30,11 +30,15 @@ raises what the caller gets.
 """
 
 HANG_LIMIT = timedelta(seconds=60)
-"""A call that is never released fails after this time, so that no test hangs."""
+"""The longest time that a deliberately blocked provider call waits for the test to release it.  The
+call then fails, so that no test hangs.
+"""
 
 
 class Fate(Enum):
-    """The scripted behaviour of a session after it has started."""
+    """The outcome that a test chooses for a node's startup: it joins the cluster, never joins,
+    closes early or fails.
+    """
 
     JOINS = auto()
     NEVER_JOINS = auto()
@@ -66,7 +70,7 @@ class Hang:
 
 
 class Line(Struct, eq=False):
-    """One line of a script: which calls it applies to, and what happens to them."""
+    """One fault injection rule: which provider calls it matches, and what happens to them."""
 
     kind: CallKind
     node: str | None = None
@@ -74,13 +78,15 @@ class Line(Struct, eq=False):
     when: Callable[[Call], bool] | None = None
     skip: int = 0
     fault: Fault | None = None
-    """The function that replaces the call, or None if the call succeeds and `fate` applies."""
+    """The function that replaces a matching provider call, or None if this rule only sets the
+    outcome of a node's startup.
+    """
     fate: tuple[Fate, str] = (Fate.JOINS, "")
     left: int | None = None
-    """The number of further calls that this line applies to, or None for all."""
+    """How many more provider calls this fault injection rule applies to, or None for no limit."""
 
     def concerns(self, kind: CallKind, identity: AttemptIdentity | None) -> bool:
-        """Return whether this line may apply to a call of this kind for this attempt."""
+        """Return whether this fault injection rule may match a call of this kind for this attempt."""
         if kind is not self.kind or self.left == 0:
             return False
         if self.node is not None and (identity is None or identity.node != self.node):
@@ -89,7 +95,9 @@ class Line(Struct, eq=False):
 
 
 class CallScript:
-    """Scripts some calls of one kind.  Every method adds one line."""
+    """Injects faults into selected calls of one provider method.  Each method adds one rule to the
+    `Script`.
+    """
 
     def __init__(self, script: "Script", line: Line) -> None:
         self._script = script
@@ -130,8 +138,9 @@ class CallScript:
         self.play(fault, times)
 
     def fail_after_effect(self, error: BaseException, *, times: int | None = 1) -> None:
-        """Make matching calls take effect and then raise.  SystemExit ends the executor's
-        thread."""
+        """Make matching calls take effect and then raise `error`.  Pass SystemExit to simulate the
+        death of the calling thread.
+        """
 
         def fault(_call: Call, effect: Effect) -> NoReturn:
             effect()
@@ -144,8 +153,9 @@ class CallScript:
         self.fail_after_effect(TimeoutError("the reply was lost"), times=times)
 
     def hang(self, *, times: int | None = 1, limit: timedelta = HANG_LIMIT) -> Hang:
-        """Make matching calls block until released, and then take effect.  Needs a second
-        thread."""
+        """Make matching calls block before they take effect, until another thread releases the
+        returned `Hang`.
+        """
         hang = self._script.hang(limit)
 
         def fault(_call: Call, effect: Effect) -> object:
@@ -179,10 +189,10 @@ class CallScript:
 
 
 class LookupScript(CallScript):
-    """Scripts look-ups of the endpoint."""
+    """Injects faults into calls of `lookup_endpoint`."""
 
     def not_yet(self, *, looks: int | None = 1) -> None:
-        """Make the create and the next `looks` look-ups return no endpoint."""
+        """Make `create_lease` and the next `looks` calls of `lookup_endpoint` return no endpoint."""
         self.answer(EndpointLookup(), times=looks)
 
     def gone(self, *, times: int | None = 1) -> None:
@@ -191,7 +201,7 @@ class LookupScript(CallScript):
 
 
 class StartScript(CallScript):
-    """Scripts starts, and what the started sessions do."""
+    """Injects faults into calls of `start_bootstrap`, and into the sessions that they start."""
 
     def never_join(self, *, times: int | None = 1) -> None:
         """Make matching sessions run without ever joining the swarm."""
@@ -210,19 +220,19 @@ class StartScript(CallScript):
 
 
 class DestroyScript(CallScript):
-    """Scripts calls of `destroy_lease`."""
+    """Injects faults into calls of `destroy_lease`."""
 
     def unfinished(self, *, times: int | None = 1) -> None:
-        """Make matching destroys keep the lease, and report that it still exists."""
+        """Make matching calls of `destroy_lease` keep the machine, and report that it still exists."""
         self.answer(False, times=times)
 
     def lie(self, *, times: int | None = 1) -> None:
-        """Make matching destroys keep the lease, but report that it is gone."""
+        """Make matching calls of `destroy_lease` keep the machine, but report that it is gone."""
         self.answer(True, times=times)
 
 
 class ListScript(CallScript):
-    """Scripts calls of `list_leases`."""
+    """Injects faults into calls of `list_leases`."""
 
     def empty(self, *, times: int | None = 1) -> None:
         """Make matching listings return no leases."""
@@ -233,7 +243,7 @@ S = TypeVar("S", bound=CallScript)
 
 
 class Calls(Generic[S]):
-    """Selects which provider calls of one kind to script, as in `script.create("g-0")`."""
+    """Selects the calls of one provider method that get a fault, as in `script.create("g-0")`."""
 
     def __init__(self, script: "Script", kind: CallKind, lines: type[S]) -> None:
         self._script = script
@@ -248,13 +258,16 @@ class Calls(Generic[S]):
         when: Callable[[Call], bool] | None = None,
         skip: int = 0,
     ) -> S:
-        """Choose the calls of this node and attempt (None: of any) for which `when` is true, after
-        the first `skip`."""
+        """Select the provider calls to inject a fault into.
+
+        `node`, `attempt` and `when` are filters, and None matches every call.  The first `skip`
+        matching calls are left alone.
+        """
         return self._lines(self._script, Line(self._kind, node, attempt, when, skip))
 
 
 class Script:
-    """All lines of a provider's script.  Safe for threads."""
+    """Holds all fault injection rules of a `MemoryProvider`.  Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -273,7 +286,7 @@ class Script:
         self.list = Calls(self, CallKind.LIST_LEASES, ListScript)
 
     def clear(self) -> None:
-        """Remove all lines, and release the calls that hang."""
+        """Remove all fault injection rules, and unblock the calls that they have made hang."""
         with self._lock:
             self._lines.clear()
             hangs, self._hangs = self._hangs, []
@@ -283,7 +296,7 @@ class Script:
     # -- for the provider -------------------------------------------------------------------------
 
     def write(self, line: Line) -> None:
-        """Append a line to the script."""
+        """Add a fault injection rule after the existing ones."""
         with self._lock:
             self._lines.append(line)
 
@@ -295,7 +308,9 @@ class Script:
         return hang
 
     def awaits(self, kind: CallKind, identity: AttemptIdentity) -> bool:
-        """Return whether any line may apply to a later call of this kind for this attempt."""
+        """Return whether any fault injection rule may match a later call of this kind for this
+        attempt.
+        """
         with self._lock:
             return any(line.concerns(kind, identity) for line in self._lines)
 

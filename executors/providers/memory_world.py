@@ -53,16 +53,16 @@ class Call(Struct, frozen=True):
 
     kind: CallKind
     identity: AttemptIdentity | None
-    """The attempt that the call was for, or None for a listing."""
+    """The attempt that the provider call was for, or None for a call of `list_leases`."""
     at: datetime
     number: int
     """The call's position among the calls of this kind for this attempt, starting at 1."""
     argument: object = None
-    """The argument beside the identity: the spec, lease, session, handle or run."""
+    """The provider call's main argument other than the attempt, such as a node spec or a run id."""
 
 
 class MemoryLease(Struct, frozen=True):
-    """An existing machine, or a task's lease on a pool's machine."""
+    """A simulated machine, or a task's temporary use of a simulated machine from a pool."""
 
     identity: AttemptIdentity
     facts: LeaseFacts
@@ -70,7 +70,8 @@ class MemoryLease(Struct, frozen=True):
     spec: LogicalNodeSpec
     created_at: datetime
     machine: ProviderLeaseId | None = None
-    """The pool's machine, if this is a task's lease.  The endpoint and spec are that machine's."""
+    """The id of the pool machine that this lease borrows, or None if the lease has its own machine.
+    """
 
 
 class MemorySession(Struct, eq=False):
@@ -86,19 +87,24 @@ class MemorySession(Struct, eq=False):
 
 
 class MemoryWorld:
-    """The machines, the sessions, and the calls so far.  Safe for threads."""
+    """Holds a `MemoryProvider`'s machines, sessions and call history, for tests to inspect.
+    Thread-safe.
+    """
 
     def __init__(self, kind: ProviderKind, now: Callable[[], datetime], history_max: int) -> None:
         self._kind = kind
         self._now = now
         self._history_max = history_max
         self.lock = threading.RLock()
-        """The lock for all state here.  The provider also holds it between a check and a change."""
+        """The lock that guards all state of this object.  `MemoryProvider` also takes it, to check
+        and change the state atomically.
+        """
         self._leases: dict[ProviderLeaseId, MemoryLease] = {}
         self._leases_of: dict[AttemptIdentity, dict[ProviderLeaseId, MemoryLease]] = {}
         """The leases of each attempt that has any."""
         self._task_leases: dict[ProviderLeaseId, ProviderLeaseId] = {}
-        """The lease id of the task on each lent machine, by the machine's lease id."""
+        """Maps the lease id of each pool machine in use to the lease id of the task that uses it.
+        """
         self._sessions: dict[AttemptIdentity, list[MemorySession]] = {}
         self._creations: Counter[AttemptIdentity] = Counter()
         self._calls: deque[Call] = deque(maxlen=history_max)
@@ -167,7 +173,7 @@ class MemoryWorld:
         return [call.kind.value for call in self.calls(node=node)]
 
     def forget(self) -> None:
-        """Forget the calls so far.  The machines stay."""
+        """Clear the history of provider calls, and keep the machines."""
         with self.lock:
             self._calls.clear()
 
@@ -209,8 +215,9 @@ class MemoryWorld:
             return lease
 
     def enter(self, task: AttemptIdentity, assignment: Place) -> None:
-        """Create the task's lease on its pool's machine, unless it exists or the machine is
-        gone."""
+        """Give the task a lease on its assigned machine.  Do nothing if the task already has that
+        lease, or if the machine is gone.
+        """
         facts = assignment.lease_of(self._kind, task.attempt)
         with self.lock:
             machine_id = ProviderLeaseId(assignment.lease_id)
@@ -225,8 +232,10 @@ class MemoryWorld:
             self._leases[facts.lease_id], self._leases_of[task] = lease, {facts.lease_id: lease}
 
     def destroy(self, lease_id: ProviderLeaseId) -> MemoryLease | None:
-        """Remove a lease with its sessions, and return it.  A machine's task loses its
-        lease too."""
+        """Remove a lease and its sessions, and return the lease, or None if it does not exist.
+
+        If a task is borrowing the lease's machine, that task's lease is removed too.
+        """
         with self.lock:
             if lease_id in self._task_leases:
                 self.destroy(self._task_leases[lease_id])
@@ -291,7 +300,9 @@ class MemoryLife(Struct, eq=False):
     number: int
     session: BootstrapSessionSpec
     context: BootstrapContext
-    """The context of the latest session that is attached to this life."""
+    """The callbacks for reporting this command's end, from the session that last started it or
+    attached to it.
+    """
     began_at: datetime
     end: LifeEnd | None = None
     ended_at: datetime | None = None
@@ -305,12 +316,12 @@ class MemoryLives:
         self._latest: dict[AttemptIdentity, MemoryLife] = {}
         self._fences: dict[AttemptIdentity, int] = {}
         self.started: deque[MemoryLife] = deque(maxlen=HISTORY_MAX)
-        """All lives so far, oldest first."""
+        """The history of command starts, oldest first."""
         self.fetched: deque[AttemptIdentity] = deque(maxlen=HISTORY_MAX)
 
     @property
     def running(self) -> tuple[MemoryLife, ...]:
-        """Return the lives that are running now, sorted by identity."""
+        """Return the simulated commands that are running now, sorted by attempt."""
         with self._world.lock:
             machines = self._world.live
             self._latest = {
@@ -319,8 +330,10 @@ class MemoryLives:
             return tuple(life for _, life in sorted(self._latest.items()) if life.end is None)
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> bool:
-        """Start the session's life or attach to it.  If it has ended, report that and
-        return False."""
+        """Start the session's simulated command, or attach to it if it is running, and return True.
+
+        If the command has already ended or is outdated, report that to `context` and return False.
+        """
         assert session.life is not None, f"{context.identity}: the session has no life"
         identity, number = context.identity, session.life.number
         with self._world.lock:
@@ -341,21 +354,24 @@ class MemoryLives:
     def end(
         self, identity: AttemptIdentity, cause: EndCause, reason: str, code: int | None = None
     ) -> bool:
-        """End the attempt's running life and report that.  Return False if none is running."""
+        """End the attempt's running command and notify the reconciler.  Return False if no command
+        is running.
+        """
         has_ended = self._finish(identity, cause, reason, code)
         if has_ended:
             self.repeat_end(identity)
         return has_ended
 
     def repeat_end(self, identity: AttemptIdentity) -> None:
-        """Report the end of the attempt's latest life, if it has ended."""
+        """Report to the reconciler how the attempt's latest command ended, if it has ended."""
         life = self._latest.get(identity)
         if life and (end := self._end_of(life)):
             life.context.report(CommandEnded(life.context.session_id, end))
 
     def stop(self, identity: AttemptIdentity, number: int) -> LifeEnd | None:
-        """Stop the running life, block starts up to life `number`, and return the latest life's
-        end.
+        """Stop the attempt's command, and return how it ended, or None if it never started.
+
+        From now on, start requests with a sequence number up to `number` are refused.
         """
         with self._world.lock:
             self._fences[identity] = max(number, self._fences.get(identity, 0))

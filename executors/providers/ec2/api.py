@@ -227,8 +227,10 @@ class Api:
 
 
 def _lack(value: Any, path: list[str]) -> str:  # noqa: ANN401 - any part of an answer
-    """Return the first field on this path of `_NEEDED` that the response lacks, or an empty
-    string."""
+    """Return the first required field that is missing from an AWS response, or an empty string.
+
+    `path` lists the required fields level by level, in the notation of `_NEEDED`.
+    """
     if not path:
         return ""
     if path[0] == "+" and not value:

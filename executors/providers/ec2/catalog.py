@@ -36,7 +36,8 @@ PUBLIC_IP = 0.005
 HOURS_A_MONTH = 730
 SPOT_FRESH_S, UNKNOWN_S = 60.0, 30.0
 TRIES = 3
-"""The failed requests after which prices count as unknown, so that a run without a budget goes on.
+"""The number of failed price requests in a row after which prices are treated as unknown.  A run
+without a budget can then rent machines anyway.
 """
 FRESH_S = 600.0
 DISK_GB, FREE_GB = 30, 20
@@ -46,8 +47,8 @@ SPOT_HEADROOM = 1.2
 ends a spot instance as soon as its price passes the limit.
 """
 CHOSEN_MAX, DEARER_MAX = 8, 2.0
-"""Without `instance_type`, up to CHOSEN_MAX types are tried, each costing at most DEARER_MAX times
-the cheapest.
+"""Limits on the automatic choice of instance types: at most CHOSEN_MAX types, none of which costs
+more than DEARER_MAX times the price of the cheapest.
 """
 
 _LINUX = {
@@ -61,7 +62,7 @@ _WITH_DRIVERS = (
     "/aws/service/deeplearning/ami/{}/base-oss-nvidia-driver-gpu-ubuntu-24.04/latest/ami-id"
 )
 _TOO_OLD = {"K520", "K80", "M60", "V100"}
-"""The GPU models that NVIDIA's open driver, which the default GPU image has, does not support."""
+"""The GPU models that are too old for the NVIDIA driver in the default machine image."""
 _UNUSABLE = {"invalid", "deregistered", "failed", "error", "disabled"}
 """The states from which an image will never become available."""
 _USERS = {"ubuntu": "ubuntu", "debian": "admin", "rocky": "rocky", "fedora": "fedora"}
@@ -254,10 +255,10 @@ class Catalog:
         self._answers: dict[str, tuple[float, Any]] = {}
 
     def choices(self, shape: DesiredNodeShape) -> list[Choice]:
-        """Return the fitting types among `instance_type`, or without that key the cheapest that
-        fit.
+        """Return the instance types that meet the shape's requirements, in the order to try them.
 
-        Listed types keep their order.  Raises ProviderError if no type fits.
+        The candidates are the types in the `instance_type` option, or the cheapest types if that
+        option is unset.  Raises ProviderError if no type fits.
         """
         subnets = self.subnets(shape)
         choices = []
@@ -485,9 +486,9 @@ def _least(options: Ec2Options) -> tuple[float, float]:
 
 
 def _is_larger(about: Json, shape: DesiredNodeShape) -> bool:
-    """Return whether the type has more GPU memory than a requested size such as "24GB".
+    """Return whether the instance type has more GPU memory than the shape asks for, such as "24GB".
 
-    Earlier releases skipped such a type in `instance_type`, so it is tried last.
+    Such types are tried last, because earlier releases did not use them at all.
     """
     wanted = parse_gpus(options_of(shape).gpu or shape.gpu_name or "")
     size = model_in(wanted[0][0] or "").memory_gb if len(wanted) == 1 else 0

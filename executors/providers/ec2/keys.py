@@ -26,7 +26,9 @@ class Note(Struct, frozen=True):
 
     account: str = ""
     host_key: str = ""
-    """The instance's SSH host key.  It is stored because the console keeps only its last 64 kB."""
+    """The instance's SSH host key, read from its console output.  It is stored because EC2 keeps
+    only the last 64 kB of that output.
+    """
 
 
 def host_key_in(console: str) -> str:
@@ -37,8 +39,9 @@ def host_key_in(console: str) -> str:
 
 
 class Keys:
-    """Stores the login key that all of this user's instances share, and a note about each
-    instance."""
+    """Stores the SSH login key for all of this user's EC2 instances, and each instance's AWS
+    account and SSH host key.
+    """
 
     def __init__(self) -> None:
         self._folder = default_state_dir() / "ec2"
@@ -58,14 +61,19 @@ class Keys:
         return key
 
     def note(self, instance: str) -> Note | None:
-        """Return the stored note about an instance, or None if there is none."""
+        """Return the stored AWS account and SSH host key of an instance, or None if nothing is
+        stored.
+        """
         if instance not in self._notes:
             with suppress(OSError, msgspec.DecodeError):
                 return msgspec.json.decode(self._file(instance).read_bytes(), type=Note)
         return self._notes.get(instance)
 
     def keep(self, instance: str, note: Note) -> None:
-        """Save a note on disk, and also in memory so that a full disk does not lose the machine."""
+        """Save an instance's AWS account and SSH host key to a file.
+
+        They are also kept in memory, so that logins still work if the disk is full.
+        """
         self._notes[instance] = note
         with suppress(OSError):
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -74,7 +82,7 @@ class Keys:
             new.replace(self._file(instance))
 
     def forget(self, instance: str) -> None:
-        """Delete the note about a destroyed instance."""
+        """Delete the stored AWS account and SSH host key of a destroyed instance."""
         self._notes.pop(instance, None)
         with suppress(OSError):
             self._file(instance).unlink()

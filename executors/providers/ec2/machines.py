@@ -42,12 +42,13 @@ from cluster_reconciler.messages.money import as_price
 LATE_CONSOLE = timedelta(minutes=20)
 """The longest time until an instance type without Nitro shows its console output."""
 UNCONFIRMED_S = 300.0
-"""The seconds for which an unanswered launch request is resent unchanged.  After that, a listing
-would show its instance.
+"""The seconds for which a launch request that got no answer is retried with the same idempotency
+token.  By then, any instance that it created appears in EC2's instance list.
 """
 NO_QUOTA_S, QUOTA_KNOWN_S = 20.0, 150.0
-"""After a quota refusal, a type is not tried for NO_QUOTA_S, and does not count as an alternative
-to other types for QUOTA_KNOWN_S.
+"""Two periods that begin when EC2 refuses an instance type for lack of quota.  For NO_QUOTA_S
+seconds the type is not requested again.  For QUOTA_KNOWN_S seconds it does not count as a fallback
+when another type is refused.
 """
 RELEASE_S = 600.0
 """The seconds for which a terminated instance may still count against the quota."""
@@ -68,7 +69,9 @@ _CAUSES = {
 
 
 class _NoQuota(Struct, frozen=True):
-    """The latest refusal of a type for lack of quota."""
+    """Records when and why EC2 last refused an instance type because of the account's quota or
+    plan.
+    """
 
     at: float
     cause: str
@@ -132,14 +135,19 @@ class Ec2Machines:
         )
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
-        """Rent the first offer, without a timer.  `MachinesProvider` calls `rent` instead."""
+        """Launch the preferred instance type for the shape, and return the instance's id.
+
+        The instance gets no self-destruct timer.  `MachinesProvider` calls `rent` instead of this
+        method.
+        """
         return self.rent(Order(name, tags, shape, self.offers(shape)[0]))
 
     def rent(self, order: Order) -> str:
-        """Launch an instance for the order, and return its id.
+        """Launch an instance as the order describes, and return its id.
 
-        A client token is valid only for equal arguments in one zone, so each request gets its own.
-        A request that may have created an instance is sent again unchanged.
+        Each new request gets its own idempotency token, because EC2 accepts a token again only with
+        the same arguments and zone.  A request with an unknown outcome is resent unchanged, so that
+        it cannot create a second instance.
         """
         earlier = self._unconfirmed.get(order.name)
         is_recent = earlier is not None and monotonic() < earlier.made_at + UNCONFIRMED_S
@@ -249,9 +257,11 @@ class Ec2Machines:
     def _overlooked(
         self, tags: Mapping[str, str], instances: Mapping[str, Json]
     ) -> dict[str, Json]:
-        """Look up by id the known instances that a search by tags has missed, with their old tags.
+        """Return the instances that had these tags earlier but are missing from `instances`, the
+        result of a search by tags.
 
-        That search may lag, and anyone in the account can edit a tag.
+        They are looked up by id and given their earlier tags, because the search may lag and anyone
+        in the account can edit a tag.
         """
         shown = {
             name for name, instance in instances.items() if tags.items() <= _tags(instance).items()
@@ -339,9 +349,11 @@ class Ec2Machines:
         )
 
     def _prices(self, instance: Json) -> tuple[float | None, float | None]:
-        """Return the instance's hourly price while running, and its current price if not running.
+        """Return two hourly prices: what the instance costs when it runs, and what it costs in its
+        current state if that is not running.
 
-        The price of a spot instance follows the market.
+        A price is None if it is unknown or does not apply.  A running spot instance has the current
+        market price.
         """
         try:
             price, extras = (float(_tags(instance)[key]) for key in (launch.PRICE, launch.EXTRAS))

@@ -44,8 +44,9 @@ class Jobs:
     def __init__(
         self, kubectl: Kubectl, file_of: Callable[[Mapping[str, str], str], Path | None]
     ) -> None:
-        """Set up tracking.  `file_of` maps tags and a name to a file that later reconcilers
-        read."""
+        """Create a tracker of Kubernetes Jobs.  `file_of(tags, name)` returns the path of a file in
+        which to save a Job's first pod for later reconcilers.
+        """
         self._kubectl, self._file_of = kubectl, file_of
         self._refusals: dict[str, str] | None = {}
         """Why each Job's pod was last refused, by the Job's uid.  None if we may not list events.
@@ -53,10 +54,10 @@ class Jobs:
         self._asked_at = -math.inf
 
     def first_pod(self, tags: Mapping[str, str], job: str, present: str) -> str:
-        """Return the uid of the first pod ever seen for this Job, storing `present` if there is
-        none.
+        """Return the uid of the first pod ever seen for this Kubernetes Job.
 
-        The uid is kept in a file, because the server forgets a pod that a suspension has removed.
+        If none is recorded yet, record and return `present`, the uid of the current pod.  The
+        record is a local file, because the server forgets the pods of a suspended Job.
         """
         if file := self._file_of(tags, f"pod-{job}"):
             with suppress(OSError):
@@ -73,7 +74,9 @@ class Jobs:
                 file.unlink()
 
     def without_pod(self, job: Json) -> Machine:
-        """Describe a Job for which no pod has been seen as a waiting or an ended machine."""
+        """Return the `Machine` for a Kubernetes Job whose pod has not been seen.  It is marked as
+        ended if the Job has finished, and otherwise as waiting.
+        """
         metadata = job["metadata"]
         status = job.get("status", {})
         machine = Machine(metadata["name"], metadata["name"], tags_of(job))
@@ -96,7 +99,7 @@ class Jobs:
         return replace(machine, waiting="the pod of its Job")
 
     def _ask(self) -> None:
-        """Refresh the reasons why Jobs cannot create their pods, which only events report."""
+        """Read the Kubernetes events again to learn why Jobs cannot create their pods."""
         if monotonic() < self._asked_at + ASK_S:
             return
         path = f"{self._kubectl.events}?fieldSelector=reason%3DFailedCreate"

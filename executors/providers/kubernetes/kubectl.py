@@ -79,8 +79,8 @@ class Kubectl:
         self.target = target
         self._programs = Programs()
         self.words = target.kubectl()
-        """The start of the command line of the latest call, which selects the cluster and
-        namespace.
+        """The `kubectl` command with the options that select the cluster and namespace, as last
+        used.
         """
         self.pods = f"/api/v1/namespaces/{target.namespace}/pods"
         self.events = f"/api/v1/namespaces/{target.namespace}/events"
@@ -223,13 +223,14 @@ class Creator:
         self._lock = threading.Lock()
         self._waiting: list[tuple[Json, Future[str]]] = []
         self._accepted = {""}
-        """The templates in which the server has found no unknown field."""
+        """The pod templates that have passed the API server's check for unknown fields."""
 
     def create(self, pod: Json, template: str) -> str:
         """Create a pod or a Job, and return its uid.  Raises ProviderError.
 
-        To find a misspelt field in a batch, kubectl would load all schemas of the server.  The pods
-        of a template are therefore sent one by one until the server has accepted one.
+        Pods are sent singly, with strict validation, until the server has accepted one made from
+        `template`.  Later pods are sent in unvalidated batches, because validating a batch makes
+        kubectl load all of the server's schemas.
         """
         if template not in self._accepted:
             with self._lock:

@@ -61,15 +61,18 @@ GRACE_S, KILL_S, FETCH_S = 30, 10, 120
 outputs, and at least GRACE_S.  The pod ends sooner if its work is done.
 """
 NOTICE_S = 30.0
-"""The most seconds that a keeper needs to notice that its reconciler is gone."""
+"""The most seconds that a command's supervisor (its keeper) needs to notice that the reconciler is
+gone.
+"""
 OVERDUE_S = 20.0
-"""The seconds after a pod's grace period by which a working kubelet has removed the pod."""
+"""The seconds past its termination grace period after which a deleted pod counts as stuck."""
 EVICTION_S = 3.0
-"""The seconds to wait for a kubelet to report an eviction, which follows its KILL 2 s after TERM.
+"""The seconds to wait for a kubelet to report that it has evicted a pod.  It reports that only
+after sending KILL, which comes 2 s after TERM.
 """
 ALONE = "cluster-reconciler/seconds-alone"
-"""The annotation with the seconds that a pod runs without a reconciler.  A later reconciler needs
-it, because its own `unattended` may be shorter.
+"""The name of the pod annotation that records for how many seconds the pod keeps running without a
+reconciler.  A later reconciler reads it, because its own `unattended` setting may be shorter.
 """
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9.-]*")
@@ -234,7 +237,10 @@ class KubernetesMachines:
         return [machine for machine in listed.values() if tags.items() <= machine.tags.items()]
 
     def _take(self, known: _Known, job: Json | None, pods: Sequence[Json]) -> Machine:
-        """Update and return a machine's state from its listed Job and its pods, oldest first."""
+        """Update a known machine from its current Kubernetes Job and pods, and return the machine.
+
+        `pods` must be sorted oldest first.
+        """
         last = known.machine
         by_uid = {pod["metadata"]["uid"]: pod for pod in pods}
         known.is_job = known.uid not in by_uid
@@ -268,8 +274,9 @@ class KubernetesMachines:
             self._jobs.forget(known.machine.tags, known.uid)
 
     def _jobs_with(self, tags: Mapping[str, str]) -> Sequence[Json]:
-        """Return the Jobs with these tags, if this or an earlier reconciler has used
-        `wrap_in_job`."""
+        """Return the Kubernetes Jobs with these tags.  The request is skipped if `wrap_in_job` is
+        off and no known pod belongs to a Job.
+        """
         if not (self._wraps or any(known.is_job for known in self._known.copy().values())):
             return ()
         path = _selected(self._kubectl.jobs, tags)
@@ -279,8 +286,8 @@ class KubernetesMachines:
     def _pods(self, tags: Mapping[str, str]) -> Sequence[Json]:
         """Return the pods with these tags, even if someone has removed their labels.
 
-        For that, the whole namespace is listed on the first call, before a live pod counts as gone,
-        and while a pod lacks its labels.
+        A label selector would miss such pods, so the whole namespace is listed in three cases: on
+        the first call, when a live pod seems to be gone, and while a known pod has no labels.
         """
         with self._lock:
             known = [k for k in self._known.values() if tags.items() <= k.machine.tags.items()]
@@ -309,13 +316,17 @@ class KubernetesMachines:
     def _is_original(self, pod: Json) -> bool:
         """Return whether we created this pod, as opposed to a copy such as `kubectl debug` makes.
 
-        A copy has our annotation too, but the key in its command belongs to the original's name.
+        A pod's command line contains a key derived from its name.  In a copy, the key and the name
+        do not match.
         """
         key = first_command(self._python, states.owner_of(pod)[0], 0)[-2]
         return any(key in container.get("command", ()) for container in pod["spec"]["containers"])
 
     def address(self, machine: str) -> Address | None:
-        """Return the machine's address.  `MachinesProvider` reads it from the listing instead."""
+        """Return the address of the machine's pod, or None if it has none.
+
+        `MachinesProvider` does not call this, because `list` already returns the addresses.
+        """
         known = self._look_up(machine)
         return known.machine.address if known else None
 
@@ -373,11 +384,11 @@ class KubernetesMachines:
         return min(max(self._alone, job), FOREVER)
 
     def _force_if_due(self, pod: Json) -> None:
-        """Force-delete a pod that is stuck terminating, once its keeper must have stopped the
-        command.
+        """Force-delete a pod that is stuck terminating, but only after its command has certainly
+        stopped.
 
-        A pod on an unreachable host never ends for the server, and may still run after a forced
-        delete.  Forcing it sooner could therefore make the node run twice.
+        A pod on an unreachable host may keep running after a forced delete, until its supervisor
+        times out.  Forcing it sooner could therefore make the node run twice.
         """
         metadata = pod["metadata"]
         if not (due := metadata.get("deletionTimestamp")):
@@ -424,8 +435,9 @@ class KubernetesMachines:
         return replace(machine, tags=self._tags(pod))
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """Check the cluster, the permissions and each group's pod, skipping checks bound to
-        fail."""
+        """Check the connection to the cluster, the permissions, and each group's pod manifest, for
+        `doctor`.  If one of the first two checks fails, the rest are skipped.
+        """
         _, context, namespace, _ = self._kubectl.target
         rights = _JOB_RIGHTS if self._wraps else _RIGHTS
         try:

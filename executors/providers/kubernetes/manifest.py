@@ -68,7 +68,8 @@ _KNOWN = {
 """Common values of the GPU product label, each with the GPU's memory in GB."""
 _FACTS = ("product", "memory")
 _PARTS = re.compile(r"(?i)\b(mig|shared)\b")
-"""Matches the product label of a node that shares or splits its GPUs.  It is used only on request.
+"""Matches GPU product labels that denote shared or partitioned (MIG) GPUs.  Such GPUs are used only
+if the requested model asks for them.
 """
 GPU, DISK = "nvidia.com/gpu", "ephemeral-storage"
 POD_GROUP, RETRIABLE = "kueue.x-k8s.io/pod-group-name", "kueue.x-k8s.io/retriable-in-group"
@@ -77,14 +78,16 @@ MANAGED, GATE = "kueue.x-k8s.io/managed", "kueue.x-k8s.io/admission"
 TAGS = "cluster-reconciler/tags"
 """The annotation that holds a machine's tags as JSON, since labels cannot hold every value."""
 VOLUME = "/cluster-reconciler"
-"""The mount path of our volume, which any user can write even with a read-only root file system."""
+"""The path at which each pod mounts the scratch volume for the node's files.  Any user can write
+there, even if the root file system is read-only.
+"""
 
 
 class Products:
-    """Maps a GPU model to the values of the node label `PRODUCT` that match it.  Thread-safe.
+    """Finds the values of the Kubernetes GPU product label that match a GPU model.  Thread-safe.
 
-    An affinity compares whole values.  The cluster's values are requested once, but most users may
-    not list nodes.
+    Node affinity needs exact values.  They come from a built-in list and, if the user is allowed to
+    list nodes, from one request to the cluster.
     """
 
     def __init__(self, kubectl: Callable[..., str]) -> None:
@@ -94,13 +97,15 @@ class Products:
         self._present: dict[str, float] | None = None
 
     def of(self, model: str) -> list[str]:
-        """Return the label values for this model, including those of nodes that may be
-        added later."""
+        """Return the values of the GPU product label that match this GPU model.  Common values are
+        included even if no Kubernetes node has them yet.
+        """
         return values_for(model, (self.present() or {}).items())
 
     def present(self) -> dict[str, float] | None:
-        """Return the cluster's GPU products with their MiB or 0, or None if nodes cannot be
-        listed."""
+        """Return the memory in MiB (0 if unknown) of each GPU product in the cluster, or None if
+        the user may not list nodes.
+        """
         product, memory = (rf"{{.metadata.labels.nvidia\.com/gpu\.{fact}}}" for fact in _FACTS)
         output = f'--output=jsonpath={{range .items[*]}}{product} {memory}{{"\\n"}}{{end}}'
         with self._lock:
@@ -258,10 +263,11 @@ def _add_volumes(spec: Json, container: Json) -> None:
 
 
 def keep_off(pod: Json, hosts: Iterable[str]) -> None:
-    """Forbid the pod to be scheduled on these hosts.
+    """Add a required node affinity that keeps the pod off these hosts.
 
-    A mere preference would lose against a host that is free because everything fails there.  Each
-    host gets its own expression, because a field expression takes only one value.
+    With a mere preference, the scheduler would still pick a broken host, since such a host is
+    usually idle.  Each host gets its own expression, because a field expression takes only one
+    value.
     """
     for host in hosts:
         expression = {"key": "metadata.name", "operator": "NotIn", "values": [host]}

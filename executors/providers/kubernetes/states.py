@@ -43,7 +43,9 @@ _SHORTAGES = {
     "low on resource: memory": "raise `memory`, which reserves it",
     "Usage of EmptyDir volume": "raise its sizeLimit in `pod_template`",
 }
-"""The advice for each eviction message.  The kubelet gives all evictions the same `reason`."""
+"""Maps patterns in a pod's eviction message to advice for the user.  The message is matched because
+the `reason` field is the same for all evictions.
+"""
 _PULLS = {"ErrImagePull", "ImagePullBackOff"}
 _NO_IMAGE = re.compile(r"(?i): not found|manifest unknown|access denied|40[13] (unauth|forbid)")
 _WRONG = {
@@ -56,9 +58,13 @@ _PROGRESS = {"Pulling", "Pulled", "Created", "Started"}
 """The events that show that all of a pod's volumes are mounted."""
 _NO_PYTHON = re.compile(r"not found|[Pp]ermission denied|needs Python|No such file|SyntaxError")
 START_S, WRONG_S = 3600.0, 600.0
-"""The default `start_timeout`, and the shorter limit for a pod known to lack, say, its image."""
+"""The seconds that a pod may take to start: START_S by default, and at most WRONG_S if it is known
+to be misconfigured, as with a missing image.
+"""
 ASK_S, ASK_MAX_S = 4.0, 60.0
-"""The least and the most seconds between listings of events.  Most pods start before the first."""
+"""The minimum and maximum seconds between requests for the Kubernetes events that explain why a pod
+is slow to start.
+"""
 INIT_TRIES = 3
 AGAIN = "then `restart` the node, or `apply` a new template"
 
@@ -109,10 +115,10 @@ def is_only_held(pod: Json) -> bool:
 
 
 def vanished(last: Machine) -> Machine:
-    """Return the ended machine for a pod that the server no longer has.
+    """Return the machine's last known state marked as ended, because its pod no longer exists.
 
-    A machine that was given up as unable to start is returned unchanged, so that it is not
-    replaced.
+    A machine that has already ended as unable to start is returned unchanged, so that the
+    reconciler does not create another such pod.
     """
     if last.never_starts and not last.alive:
         return last
@@ -159,8 +165,8 @@ def _comes_back(pod: Json) -> bool:
 def _is_dropped(pod: Json) -> bool:
     """Return whether Kueue will never admit the pod, because it joined a finished pod group.
 
-    Such a pod loses its finalizer and keeps its gate.  The group's workload lasts as long as any of
-    its pods, so it ends only if this pod is deleted.
+    Such a pod still has Kueue's scheduling gate, but no longer has Kueue's finalizer.  It must be
+    deleted, or the group's Kueue workload never ends.
     """
     metadata = pod["metadata"]
     return (
@@ -318,7 +324,9 @@ def _waiting(machine: Machine, pod: Json) -> Machine:
 
 
 def _explained(machine: Machine, events: Sequence[Json]) -> Machine:
-    """Add the cause of a slow start from a scheduled pod's events, such as a missing volume."""
+    """Return the machine with the reason why its pod is slow to start, such as a missing volume, if
+    the pod's events show one.
+    """
     faults: list[Json] = []
     for event in sorted(
         events, key=lambda event: (event.get("lastTimestamp") or "", event.get("type") != "Warning")
@@ -354,15 +362,17 @@ class Starts:
     """Deletes scheduled pods that take too long to start, since they hold GPUs.  Thread-safe."""
 
     def __init__(self, kubectl: Kubectl, timeout: float, delete: Callable[[str], object]) -> None:
-        """Allow `timeout` seconds for a start.  `delete` is called with an overdue
-        machine's name."""
+        """Allow each pod `timeout` seconds to start.  `delete` is called with the name of a pod or
+        Job that takes longer.
+        """
         self._kubectl, self._timeout, self._delete = kubectl, timeout, delete
         self._lock = threading.Lock()
         self._since: dict[str, tuple[bool, float]] = {}
         """Maps each starting pod's uid to whether it is known to be stuck, and since when."""
         self._given_up: dict[str, Machine] = {}
         self._failed: dict[tuple[str, str], set[str]] = {}
-        """The uids of each node's pods whose init containers have failed since its last good start.
+        """Maps each run and node to the uids of its pods whose init containers have failed.  A
+        node's entry is removed when one of its pods starts.
         """
         self._events: Sequence[Json] = ()
         self._asked_at = -math.inf
@@ -425,7 +435,9 @@ class Starts:
         return machine
 
     def _events_of(self, uid: str) -> list[Json]:
-        """Return a pod's events from a shared listing, refreshed less often as the wait grows."""
+        """Return a pod's Kubernetes events from a cache that all pods share.  The longer the pods
+        have been waiting to start, the less often the cache is refreshed.
+        """
         waited = monotonic() - max(since for _, since in self._since.values())
         gap = ASK_MAX_S if self._is_forbidden else min(max(ASK_S, waited / 4), ASK_MAX_S)
         if monotonic() >= self._asked_at + gap:

@@ -31,7 +31,9 @@ class Clock:
 
 
 current = Clock()
-"""Replace it only while no provider exists."""
+"""The clock that all remote providers use.  Tests may replace it, but only while no provider
+exists.
+"""
 
 
 def monotonic() -> float:

@@ -83,8 +83,9 @@ class Bulk:
         self._unread_bytes += len(rest)
 
     def pieces(self) -> Iterator[bytes]:
-        """Yield the agent's output in chunks, without end.  The caller knows where its data
-        ends."""
+        """Yield the remote agent's output in chunks.  The iterator never finishes, so the caller
+        must stop when it has read enough.
+        """
         while True:
             yield self._take(self._link.silence)
 
@@ -104,7 +105,7 @@ class Bulk:
             raise self._end
 
     def close(self) -> None:
-        """Stop reading."""
+        """Cancel the background task that reads from the connection."""
         self._reading.cancel()
 
     def _take(self, seconds: float) -> bytes:
@@ -115,11 +116,10 @@ class Bulk:
         return data
 
     def _wait_until(self, condition: Callable[[], object], seconds: float) -> None:
-        """Run the event loop until the condition is true.  Raises Fault after `seconds` without
-        data.
+        """Run the event loop until the condition is true.
 
-        The timeout counts polls instead of elapsed time, because this process may have been
-        suspended.
+        Raises Fault if the connection transfers nothing for `seconds`.  Time during which this
+        process is suspended does not count.
         """
         idle = 0
         _raise_if_set(self._cancelled)

@@ -33,17 +33,24 @@ from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, Fetching, RunId
 
 TRIES_MAX = 3
-"""A download fails after this many connections in a row without progress, if the link is up."""
+"""The number of consecutive tries without progress after which a download from a reachable machine
+fails.
+"""
 SMALL_S = 3.0
-"""The seconds that a small fetch waits for its turn on the link, and again for the answer, before
-it opens a separate connection.
+"""The timeout in seconds for downloading small outputs over the machine's main connection, after
+which a separate connection is opened.  It applies once to the wait for other downloads, and once to
+the answer.
 """
 RESCUED = "rescued"
 RESCUE_BYTES_MAX = 2 * 10**9
-"""The size limit for rescued files.  The user has not asked for them, and traffic costs money."""
+"""The most bytes to download of files that a job wrote but did not list in `outputs`.  The user has
+not asked for them, and traffic costs money.
+"""
 STRAYS_S, RESCUE_TRIES_MAX = 10.0, 3
 UNDECLARED_S = 90.0
-"""The most seconds by which a rescue may delay a destroy.  This fits within the time of a drain."""
+"""The most seconds spent saving the files of a job without `outputs` before its machine is
+destroyed.  This fits within the timeout for shutting down a run.
+"""
 _AFTER_A_TYPO = (
     "{}: a name in `outputs` matches nothing, so the other files that its command made are in "
     "{}{}; correct the name, or write an optional output as a glob"
@@ -72,7 +79,7 @@ class About(Struct, frozen=True):
 
 
 class _Sender(Struct):
-    """Implements `base_folder.Sender` by asking the agent over a bulk connection."""
+    """Gets file hashes from the remote agent during a download.  Implements `base_folder.Sender`."""
 
     bulk: Bulk
     reader: Reader
@@ -91,8 +98,9 @@ class _Sender(Struct):
 
 
 class Download:
-    """Downloads one node's outputs.  Runs on the fetch's thread, and leaves the link's
-    state alone."""
+    """Downloads one node's output files.  It runs on a worker thread, so it must not modify the
+    `Link`.
+    """
 
     def __init__(
         self,
@@ -115,7 +123,8 @@ class Download:
         return fetches.poll(identity, folder, self.bring)
 
     def bring(self, transfer: Transfer) -> Sequence[str]:
-        """Download the outputs, reconnecting as needed, and return the globs that match nothing.
+        """Download the outputs, reconnecting as needed, and return the requested paths or globs
+        that match no file.
 
         `Transfer.run` calls this.  Raises ProviderError.
         """
@@ -156,9 +165,10 @@ class Download:
         return [path for index, path in enumerate(self._paths) if index in about.missing]
 
     def _over_the_link(self, transfer: Transfer, request: Message) -> About | None:
-        """Download small outputs over the existing link.  Return None if that is not possible.
+        """Download small outputs over the machine's open connection, and return their summary, or
+        None if a separate connection is needed.
 
-        This avoids a login, which would be the most expensive part of a short task for both sides.
+        This saves a login, which would be the slowest part of a short task.
         """
         stream = _small_outputs(self._link, request)
         transfer.raise_if_cancelled()
@@ -176,9 +186,11 @@ class Download:
 
 
 def _small_outputs(link: Link, request: Message) -> bytes:
-    """Request the outputs over the link, and return their stream, or no bytes on any failure.
+    """Request a node's output files over the open connection, and return them in encoded form, or
+    empty bytes on any failure.
 
-    `link.small_fetch` stays locked until the answer arrives, even after this call has timed out.
+    The lock `link.small_fetch` is held until the answer arrives, even after this call has timed
+    out.
     """
     if not (link.up.is_set() and link.small_fetch.acquire(timeout=SMALL_S)):
         return b""
@@ -225,10 +237,11 @@ def receive_tree(
 
 
 class Rescue(Struct):
-    """Downloads a job's other files if it has no `outputs`, or if a name in them matches nothing.
+    """Downloads files that a job wrote but did not list in `outputs`, before they are lost with its
+    machine.
 
-    The name may be mistyped, and a rented machine cannot keep the files as a host does.  A rescue
-    follows a complete fetch, and never makes that fetch fail.
+    This happens if the job has no `outputs`, or if an entry matches no file and may be mistyped.
+    It runs after the regular download, and never makes that download fail.
     """
 
     fetched: Fetched
@@ -236,14 +249,17 @@ class Rescue(Struct):
     paths: Sequence[str]
     left_out: int
     until: float = math.inf
-    """The monotonic time at which the rescue stops and keeps the files that have arrived."""
+    """The deadline for this download of undeclared files, on the monotonic clock.  Files that have
+    arrived by then are kept.
+    """
     faults: int = 0
     why_cut: str = ""
     saved: Sequence[str] = ()
 
     def poll(self, fetches: Fetches, node: Node) -> Fetched | Fetching:
-        """Advance the rescue.  Return its progress, or the preceding fetch's result once it is
-        done.
+        """Continue downloading the job's undeclared files, and return the progress.
+
+        When finished, return the result of the earlier download of the declared `outputs`.
         """
         identity, size = node.identity, self.fetched.size
         if monotonic() > self.until:
@@ -278,17 +294,19 @@ class Rescue(Struct):
 
 
 def rescue_after(fetched: Fetched, folder: str, links: Links, node: Node) -> Rescue | None:
-    """Return a rescue of the job's other files if a name in `outputs` looks mistyped, or
-    else None."""
+    """Prepare to download the files that a job did not list in `outputs`, if an entry there looks
+    mistyped.  Return None if there is nothing to download.
+    """
     above, name = os.path.split(os.path.abspath(folder))
     target = os.path.join(above, RESCUED, name)
     return _rescue(fetched, target, links, node) if may_be_mistyped(fetched.missing) else None
 
 
 def rescue_undeclared(links: Links, node: Node) -> Rescue | None:
-    """Return a rescue into the state directory for a job without `outputs`.
+    """Prepare to download the files written by a job without `outputs` into the local state
+    directory.
 
-    Return None if there are no files or no room for them.  Raises OSError or ProviderError.
+    Return None if there are no files or no disk space for them.  Raises OSError or ProviderError.
     """
     kept = default_state_dir() / UNFETCHED
     target = str(kept / f"{node.name.replace('/', '.')}-{os.urandom(4).hex()}")
@@ -303,7 +321,9 @@ def rescue_undeclared(links: Links, node: Node) -> Rescue | None:
 
 
 def rescued_of(run_id: RunId) -> list[str]:
-    """Return the folders in the state directory that hold rescued files of this run."""
+    """Return the local folders with the files that were saved from this run's jobs without
+    `outputs`.
+    """
     folders = map(str, (default_state_dir() / UNFETCHED).glob("cr-*"))
     rescued = []
     for folder in folders:

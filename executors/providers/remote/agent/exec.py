@@ -28,8 +28,8 @@ from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 
 PIECES_AT_ONCE = 24
-"""The most chunks in flight in each direction.  More would be faster over a long distance, but
-would delay other requests on a slow link.
+"""The most data chunks that an `exec` tunnel has in flight in each direction.  More would help with
+high latency, but would delay other requests on a slow connection.
 """
 
 _relays: set[asyncio.Task[None]] = set()
@@ -70,10 +70,10 @@ async def open_exec(node: Node, request: Request | Sync) -> socket.socket:
 def _relay_beside(
     node: Node, order: Message, client: Client, instead: Callable[[], object]
 ) -> None:
-    """Relay a large sync between the client and a separate connection to the machine.
+    """Relay a large file sync between the client and the node's machine, over a new connection.
 
-    If the connection cannot be opened, call `instead`.  If it breaks, hang up, so that the client
-    starts again.
+    If the connection cannot be opened, call the fallback `instead`.  If it breaks, disconnect the
+    client so that it retries.
     """
     bulk = None
     try:
@@ -119,8 +119,9 @@ class _Relay:
             await self._link.ask("tunnel", key=self._key, do="close")
 
     def _ask(self, do: str, **fields: object) -> asyncio.Task[Message]:
-        """Send a tunnel request from a new task.  Tasks start in order, so requests stay in
-        order."""
+        """Send a request to the remote end of the tunnel, and return an asyncio task for the
+        answer.  Requests are sent in the order of the calls.
+        """
 
         def forget(task: asyncio.Task[Message]) -> None:
             if not task.cancelled() and task.exception() is None:

@@ -20,7 +20,10 @@ ANSWER_S = 3.0
 
 
 class HostSite(Struct, frozen=True):
-    """Implements the GPU `Site` for an SSH host.  `Claim.home` is the name of a node directory."""
+    """Lists, claims and releases the GPUs of an SSH host through its agent.  Implements `Site`.
+
+    On such a host, `Claim.home` is the name of the claiming node's directory.
+    """
 
     links: Links
     link: Link
@@ -58,7 +61,7 @@ class HostSite(Struct, frozen=True):
 
 
 class NodeGpus(Struct, frozen=True):
-    """The GPUs of one node.  Use it only on the links' thread."""
+    """Tracks the GPUs assigned to one node.  Use it only on the event loop thread of `Links`."""
 
     queue: GpuQueue
     identity: AttemptIdentity
@@ -66,8 +69,9 @@ class NodeGpus(Struct, frozen=True):
     requirement: Requirement | None
 
     def adopt(self, uuids: Sequence[str]) -> dict[str, str]:
-        """Record the GPUs that the node's folder lists, and return the variables for an
-        exec there."""
+        """Record that the node already holds these GPUs, and return the environment variables that
+        select them.
+        """
         self.queue.note(self.identity, self.site, uuids)
         return variables(uuids) if uuids else {}
 

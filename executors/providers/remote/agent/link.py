@@ -39,15 +39,17 @@ from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
 Message = dict[str, Any]
 
 HANG_UP_S = 10.0
-"""The seconds after a closed connection at which nodes stop, unless `unattended` is set.  The
-reconciler is probably dead by then; if it is not, this is enough time to reconnect.
+"""The seconds for which nodes keep running after the reconciler's connection closes, unless
+`unattended` is set.  A reconciler that is still alive can reconnect in this time.
 """
 FIRST_PAUSE_S, PAUSE_MAX_S, LASTING_PAUSE_MAX_S = 0.1, 4.0, 300.0
-"""The pauses between tries to connect: the first, the longest, and the longest after a permanent
-fault.  Hosts ban clients that often fail to log in.
+"""The delays in seconds between connection attempts: the initial delay, the maximum, and the
+maximum after a permanent error.  The last is long because hosts ban clients that often fail to log
+in.
 """
 RELAYED_FIRST_PAUSE_S, RELAYED_PAUSE_MAX_S = 0.5, 15.0
-"""The longer pauses between tries to connect through a scheduler's server, which many people share.
+"""The initial and maximum seconds between attempts to connect through a scheduler's server.  They
+are longer than for direct connections, because many people share that server.
 """
 LINE_BYTES_MAX = 16 * 1024 * 1024
 LOGINS_MAX = 4
@@ -57,7 +59,7 @@ _CHECK = "check the machine and its network"
 
 
 class Settings(Struct, frozen=True):
-    """The settings that all links of a provider share.  Times are in seconds."""
+    """The settings shared by all of a provider's connections to machines.  Times are in seconds."""
 
     python: str
     ssh_config: str | None
@@ -65,7 +67,9 @@ class Settings(Struct, frozen=True):
     lost_after: float
     unattended: float
     secrets: tuple[str, ...] = ()
-    """The values to mask in the output of a `CommandAddress` program."""
+    """The secrets to mask in the output of a program that connects to a machine, such as `kubectl
+    exec`.
+    """
     shares_disk: bool = False
     """Whether the machines share a disk with a login host.  See `Traits.shared_disk`."""
     shares_hosts: bool = False
@@ -73,17 +77,19 @@ class Settings(Struct, frozen=True):
     ends with the node.
     """
     finishes_jobs: bool = False
-    """Whether a started job runs to its end without a reconciler, and keeps its result for one.
+    """Whether a started job runs to completion when the reconciler is gone, and keeps its result
+    until a reconciler returns.
 
-    `unattended` then applies only to the other nodes, and may be 0.
+    If so, the `unattended` time limit applies only to services, and may be 0.
     """
 
     @property
     def orphan_after(self) -> float:
-        """Return the seconds without contact after which a keeper stops its command.
+        """Return the seconds without contact to the reconciler after which a node stops its own
+        command.
 
-        This is the longer of two settings, because a keeper cannot tell a broken network from an
-        absent reconciler.
+        This is the longer of `lost_after` and `unattended`, because a node cannot tell a broken
+        network from an absent reconciler.
         """
         return max(self.lost_after, self.unattended)
 
@@ -110,13 +116,16 @@ class Link:
         """
         self.address, self.settings, self._changed = address, settings, changed
         self.given_peer_host = ""
-        """The `address` that the user has set for an SSH host.  It may change at any time."""
+        """The address at which other nodes reach this SSH host, if the user has configured one.  It
+        may change at any time.
+        """
         self.heard = asyncio.Event()
         """An event that is set once the machine's sshd has answered."""
         self.dialer: Dialer | CommandDialer
         self.is_relayed = isinstance(address, CommandAddress) and address.is_relayed
         self.is_ending = False
-        """Whether the machine has reported that it is being ended.  It waits for the link to close.
+        """Whether the machine has reported that it is being shut down.  The machine then waits for
+        this connection to close.
         """
         if isinstance(address, CommandAddress):
             self.name = address.name or address.peer_host
@@ -130,8 +139,8 @@ class Link:
         self.logins = threading.Semaphore(LOGINS_MAX)
         self.loop = asyncio.get_running_loop()
         self.small_fetch = threading.Lock()
-        """The lock that allows one small fetch at a time, so that other answers are not delayed
-        much.
+        """A lock that allows only one download of small outputs at a time on this connection, so
+        that other requests are not held up.
         """
         self.silence = PING_S * PINGS_MAX
         self.lasting_pause_max = LASTING_PAUSE_MAX_S
@@ -141,13 +150,16 @@ class Link:
         self.down_since = monotonic()
         self.fault: Fault | None = None
         self.machine: Message = {}
-        """The facts about the machine from the latest agent.  Empty before the first connection."""
+        """The details that the machine reported at the latest connection, such as its boot id and
+        address.  Empty before the first connection.
+        """
         self.listeners: dict[str, Callable[[Message], None]] = {}
-        """The callback for each node directory.  It gets the keeper's reports, and then `closed`.
+        """The message callback of each node, by the name of its directory.  It gets the reports
+        about the node's command, and a `closed` message when the connection ends.
         """
         self.known: set[str] = set()
-        """The node directories of earlier reconcilers, by which the agent finds its host's root
-        folder.
+        """The names of node directories that earlier reconcilers created on this host.  The agent
+        searches for them to find the state folder that was used before.
         """
         self.abandoned: set[str] = set()
         """Node directories that are removed as soon as the machine answers."""
@@ -183,7 +195,9 @@ class Link:
         return {"CLUSTER_RECONCILER_ADDRESS": self.peer_host, **mapped}
 
     def open_another(self) -> AbstractAsyncContextManager[Channel]:
-        """Start Python on a connection of its own, on any event loop.  Raises Fault."""
+        """Open an additional connection to the machine, and start Python there.  Works on any event
+        loop.  Raises Fault.
+        """
         return self.dialer.run(self._python, is_bulk=True)
 
     def trouble(self) -> str:
@@ -242,8 +256,9 @@ class Link:
             self._send({"t": "remove", "id": name, "name": name})
 
     def warn_of_kept(self, removed: Message) -> None:
-        """Log where the working folder is, if the removal of a node directory has kept that
-        folder."""
+        """Warn that a removed node's working folder was left on the machine because it holds
+        unfetched results, if the agent's answer `removed` says so.
+        """
         if "kept" in removed:
             logger.warning(
                 "{}: not all results were fetched, so a working folder is kept as {}; "
@@ -253,7 +268,9 @@ class Link:
             )
 
     async def close(self) -> None:
-        """Close the link.  Without `unattended`, this kills the nodes that still run."""
+        """Close the connection.  Nodes that still run on the machine then stop, unless they are
+        configured to run `unattended`.
+        """
         self._changed = lambda _link: None
         self.listeners.clear()
         self._send(self._leave(self.settings.unattended))
@@ -261,8 +278,8 @@ class Link:
         await asyncio.wait([self._task])
 
     def _leave(self, seconds: float) -> Message:
-        """Build the message that this reconciler has ended, and that nodes wait `seconds` for
-        another.
+        """Build the message that tells the agent that this reconciler is leaving, and that the
+        nodes should keep running for `seconds`.
         """
         machine = {"patience": self.settings.unattended or HANG_UP_S} if self.is_relayed else {}
         return {"t": "leave", "seconds": seconds, **machine}
@@ -445,10 +462,10 @@ _WORK = {
 
 
 def decoded(line: bytes) -> Message:
-    """Parse one line from the agent.  Raises ValueError.
+    """Parse one line of JSON from the agent.  Raises ValueError.
 
-    Invalid UTF-8 in a file name becomes `?`.  msgspec refuses such bytes, here and in the store,
-    and a dropped answer would be awaited for ever.
+    Invalid UTF-8, as in a file name, is replaced by `?`.  Otherwise msgspec would reject the line,
+    and the request that it answers would wait for ever.
     """
     try:
         return msgspec.json.decode(line, type=Message)

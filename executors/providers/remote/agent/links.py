@@ -28,23 +28,25 @@ BOOT_S = 5.0
 
 
 class Links:
-    """Owns a provider's links, and the thread that runs their event loop.
+    """Owns a provider's connections to machines, and the thread that runs their event loop.
 
     Any thread may call `run`, `soon`, `close`, `login_of` and `tries`.  The other methods must run
-    on the links' thread.
+    on the event loop thread.
     """
 
     def __init__(self, settings: Settings) -> None:
         self.notices: Notices = NoNotices()
         self.unread: UnreadSink | None = None
-        """The callback for output of nodes that this process has never followed."""
+        """The callback that gets the remaining log lines of a node that is removed before this
+        process has attached to it.
+        """
         self.broke: Callable[[], None] = lambda: None
-        """A hook that is called on the links' thread when a link goes down or its machine is
-        ending.
+        """A callback that runs on the event loop thread when a connection breaks or its machine is
+        shutting down.
         """
         self.warns = True
-        """Whether to warn about each broken link.  If not, the `broke` hook warns once for all
-        links.
+        """Whether to show a warning for each broken connection.  False if the provider shows one
+        combined warning itself.
         """
         self.shared_code: SharedCode | None = None
         """The code cache on the machines' shared disk, or None if they share no disk."""
@@ -59,8 +61,8 @@ class Links:
         self._is_closed = False
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the links' thread and return its result.  The first call starts the
-        thread.
+        """Run a coroutine on the connections' event loop thread, and return its result.  The first
+        call starts that thread.
         """
         with self._lock:
             if self._is_closed:
@@ -78,15 +80,15 @@ class Links:
             raise ProviderError(CLOSED, Disposition.AMBIGUOUS) from None
 
     def soon(self, call: Callable[[], None]) -> None:
-        """Schedule a call on the links' thread without waiting.  Does nothing unless that thread
-        runs.
+        """Schedule a call on the connections' event loop thread, without waiting.  The call is
+        dropped if that thread is not running.
         """
         with self._lock:
             if self._loop is not None and not self._is_closed:
                 self._loop.call_soon_threadsafe(call)
 
     def close(self) -> None:
-        """End all links and the thread."""
+        """Close all connections, and stop their event loop thread."""
         with self._lock:
             was_closed, self._is_closed = self._is_closed, True
         if self._loop is not None and not was_closed:
@@ -133,8 +135,10 @@ class Links:
             target.try_now()
 
     def abandon(self, link: Link, name: str, tags: Mapping[str, str]) -> None:
-        """Have a node's directory removed once the machine answers.  For an SSH host, also record
-        that on disk, because the node may still be running.
+        """Schedule a node's directory for removal once its machine is reachable.
+
+        For an SSH host the pending removal is also saved to a local file, because the node may
+        outlive this process.
         """
         if isinstance(link.abandoned, Abandoned):
             link.abandoned.store(name, tags, link.machine.get("root", ""))
@@ -158,10 +162,10 @@ class Links:
             self._changed(link)
 
     def _changed(self, link: Link) -> None:
-        """Report a change in a link's state.
+        """Notify the user and the provider that a connection has failed or recovered.
 
-        There is only one warning for each failing phase, since the exact cause varies from try to
-        try.
+        A repeated failure gets a new warning only if it occurs at another stage of connecting,
+        since the exact error varies from try to try.
         """
         if link.is_ending:  # Nothing is wrong with the link, and the listing has the cause.
             self.broke()

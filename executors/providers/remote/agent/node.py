@@ -75,27 +75,36 @@ from cluster_reconciler.messages import (
 )
 
 UNREAD_S = 15.0
-"""The seconds that a node's removal waits for the node's last output."""
+"""The most seconds to spend downloading a node's remaining log lines before the node is removed."""
 BACKLOG_SHOWN_S = 1.0
 """The seconds between progress updates while the rest of a log is downloaded."""
 KEEPER_ENDS_S = 0.05
-"""The seconds to wait for a keeper to exit after its command, which saves a round trip."""
+"""The seconds to wait for a finished command's supervisor (its keeper) to exit by itself.  If it
+does, no stop request has to be sent.
+"""
 LATER_RELEASE = "a later release has started it; use that release"
 FOR_GANG = Wait("its gang: the others must get ready", kind=WaitKind.GANG)
 STARTS_MAX = 3
-"""The most times that a keeper is started for one life, if it keeps failing to begin that life."""
+"""The most times that a command's supervisor (its keeper) is launched if it keeps failing to start
+the command.
+"""
 
 
 def directory_of(machine_directory: str, machine: AttemptIdentity, user: AttemptIdentity) -> str:
-    """Return the directory in which `user` works: the machine's, or a task directory inside it."""
+    """Return the node directory of the attempt `user`.
+
+    This is `machine_directory` if the attempt owns the machine, and a subdirectory if it is a task
+    that borrows the machine.
+    """
     return (
         machine_directory if user == machine else f"{machine_directory}/{TASK_PREFIX}{user.attempt}"
     )
 
 
 class Session(KeeperReports):
-    """Tracks one start of a node's command, and decides from the machine's record whether
-    to start."""
+    """Tracks one start of a node's command.  It uses the state saved on the machine to avoid
+    starting the command twice.
+    """
 
     def __init__(
         self,
@@ -112,23 +121,31 @@ class Session(KeeperReports):
         self.copy = copy
         self.starts = 0
         self.key = uuid.uuid4().hex
-        """A unique id stored in the node's folder, so that a start with a lost answer is not
-        repeated.
+        """A unique id of this start request.  The machine stores it, so that the command is not
+        started again if the reply is lost.
         """
         self.refusal: str | None = None
-        """The reason that the latest keeper gave for not starting, if any."""
+        """The latest reason that the command's supervisor (its keeper) gave for not starting the
+        command, if any.
+        """
         self.is_clean = False
-        """Whether the keeper has ended and has confirmed that no process is left."""
+        """Whether the command's supervisor (its keeper) has finished, and has confirmed that none
+        of the command's processes is left.
+        """
         self.awaits_gang: bool | None = None
-        """Whether the keeper is waiting for the rest of its gang, or None before it gets that far.
+        """Whether the node is waiting for the other nodes of its gang, so that all start together.
+        None until the node itself is ready to start.
         """
         self._backlog: int | None = None
-        """The amount of output received since the command is known to have ended, or None before.
+        """The number of log characters received since the machine reported that the command has
+        ended.  None before that report.
         """
         self._show_at = 0.0
 
     def add_setup(self) -> None:
-        """Make the keeper run the group's `setup` first, unless it has succeeded in that folder."""
+        """Add the group's `setup` command to the start request.  It runs before the main command,
+        unless it has already succeeded in the node's folder.
+        """
         job = self.asked.boot.lifecycle
         if job and job.setup:
             digest = digest_of(Lifecycle(setup=job.setup))
@@ -146,10 +163,11 @@ class Session(KeeperReports):
         self.is_clean = state["stage"] == "ended" and bool(state.get("clean"))
 
     def wait_for_log(self, report: Message) -> Wait | None:
-        """Return the progress to show while an ended command's log arrives, if an update is due.
+        """Return a status that shows how much of a finished command's log has been downloaded, or
+        None if no update is due.
 
-        After a takeover the node joins only when its end arrives, so progress also restarts
-        `join_timeout`.
+        Each update also restarts `join_timeout`, which could otherwise expire while a new
+        reconciler downloads a long log.
         """
         if report["t"] == "backlog":
             self._backlog = self._backlog or 0
@@ -165,9 +183,10 @@ class Session(KeeperReports):
         return Wait(what, kind=WaitKind.LOG)
 
     def is_due(self, answer: Message) -> bool:
-        """Return whether to start the life, given the agent's answer to an attach.
+        """Return whether the command must be started, given the agent's answer to an `attach`
+        request.
 
-        If the life has already ended, its end is reported.
+        If the command has already ended, that is reported to the reconciler.
         """
         verdict = answer["verdict"]
         if verdict == "start" and self.starts >= STARTS_MAX:
@@ -177,11 +196,11 @@ class Session(KeeperReports):
         return verdict == "start" and self.end is None
 
     def is_new(self, answer: Message, boot: str, *, takes_over: bool) -> bool:
-        """Return whether to start the command of a node without lives, given the answer to an
-        attach.
+        """Return whether the command must be started, given the agent's answer to an `attach`
+        request.
 
-        If the command has already ended, the session fails.  `boot` is the machine's current boot
-        id.
+        This replaces `is_due` for nodes without a `Lifecycle`.  If the command has already ended,
+        the session fails.  `boot` is the machine's current boot id.
         """
         start = answer["start"]
         if answer["runs"]:
@@ -200,10 +219,11 @@ class Session(KeeperReports):
 
 
 def unbegun_end(session: Session | None, life: int, fault: str) -> LifeEnd:
-    """Return the end to report for a life that is stopped before it has begun.
+    """Return the result to report for a command that was told to stop before it had started.
 
-    A failed start keeps its own end, so that it still uses up a try.  `fault` is the error, if any,
-    from writing the fence to the disk.  Without a fence, only ending the machine prevents a start.
+    If its start had failed, that failure is returned, so that it counts against `retries`.  `fault`
+    is the error, if any, from saving the stop request on the machine.  After such an error the
+    command could still start, so the result demands that the machine be destroyed.
     """
     end = session.life_end if session else None
     if end is None or end.life != life:
@@ -212,9 +232,9 @@ def unbegun_end(session: Session | None, life: int, fault: str) -> LifeEnd:
 
 
 class Node:
-    """Starts, follows and stops one node's commands through the agent on its machine.
+    """Starts, monitors and stops one node's commands through the agent on its machine.
 
-    Use it only on the links' thread.  Methods raise ProviderError.
+    Use it only on the event loop thread of `Links`.  Methods raise ProviderError.
     """
 
     def __init__(
@@ -231,12 +251,14 @@ class Node:
         """Create the node.  `is_inherited` means that an earlier reconciler may have started it."""
         self.link, self.name, self.identity, self.is_forgotten = link, name, identity, False
         self.is_leaving = threading.Event()
-        """An event that is set on removal, to cancel file copies that have their own connection."""
+        """An event that is set when the node is being removed, to cancel its large file transfers.
+        """
         self.session: Session | None = None
         self.code = ""
         """The fingerprint of the code in the node's folder."""
         self.user = identity
-        """The attempt whose commands run here: the node itself, or a task that borrows the machine.
+        """The attempt that currently runs commands on this machine: the machine's owner, or a task
+        that borrows the machine from a pool.
         """
         self.timeout = OutageTimeout(link, self.waits)
         self.gpus: NodeGpus | None = None
@@ -244,34 +266,42 @@ class Node:
         self.slots: Callable[[], int | None] = lambda: None
         """A hook that returns how many nodes the host may run, or None if no limit applies."""
         self.note_unfit: Callable[[], bool] = bool
-        """A hook called if the machine cannot run the node.  It returns whether another one might.
+        """A callback for when this machine proves unable to run the node.  It returns whether
+        another machine is worth trying.
         """
         self.began: float | None = None
-        """The monotonic time at which the node's directory was created.  None before the first
-        attach.
+        """The monotonic time at which the node's directory was created, or None until the machine
+        has reported it.
         """
         self.stops_at = math.inf
-        """The time at which the keeper stops the command, ahead of the machine's wall time."""
+        """The monotonic time at which the command will be stopped, so that it ends before the
+        scheduler's time limit for the machine.
+        """
         self.on_attach: list[Callable[[], None]] = []
         """The callbacks to run when a session has reached the machine, before it starts a command.
         """
         self.heard: dict[str, int] = {}
-        """The number of the last line of each stream that has arrived."""
+        """The number of the last log line received from the node, for each output stream."""
         self.copied: Base | None = None
         """The latest copy of the node's checkpoints.  Only the thread that copies them updates it.
         """
         self.is_removed = False
         """Whether the machine has confirmed that the node's directory is gone."""
         self._planned: float | None = math.inf
-        """The value of `stops_at` that is stored on the machine, or None if that is unknown."""
+        """The deadline for stopping the command (`stops_at`) as the machine has stored it, or None
+        if that is unknown.
+        """
         self._planning: asyncio.Task[None] | None = None
         self.excuse: Callable[[], Wait | None] = lambda: None
-        """A hook that returns a reason to keep waiting for a silent machine, pausing `lost_after`.
+        """A callback that returns a known reason why the machine does not answer, such as a
+        suspension, or None.  While there is a reason, the node does not time out as lost.
         """
         self._silence_warning: str | None = None
         self.result_waits = 0.0
-        """The seconds that the machine stays on after its job (see `timer.hold_result`), or 0 if
-        the machine does not keep its disk."""
+        """The seconds that a rented machine waits for its finished job's result to be collected
+        before it powers off.  0 if the machine cannot keep its disk while off.  See
+        `timer.hold_result`.
+        """
         self._amended: Lifecycle | None = None
         self._unsent_amendment: Lifecycle | None = None
         self._amending: asyncio.Task[None] | None = None
@@ -285,12 +315,15 @@ class Node:
         self._fence, self._has_lived, self._has_stopped = 0, False, False
         self._fetched: Sequence[str] = ()
         self._takes_over = is_inherited
-        """Whether the node's folder holds results from an earlier reconciler that are unreported.
+        """Whether the node was inherited from an earlier reconciler, so that its folder may hold
+        logs or an exit status that nobody has reported yet.
         """
 
     def turn_to(self, user: AttemptIdentity) -> None:
-        """Switch to this task's directory, or back to the machine's own, and reset the session
-        state.
+        """Make this object act for `user`, which is a task that borrows the machine or else the
+        machine's owner.
+
+        It switches to that attempt's directory, and forgets the previous command.
         """
         if user == self.user:
             return
@@ -305,8 +338,8 @@ class Node:
         self._is_unused, self._takes_over = False, self._is_inherited
 
     def refuse_if_silent(self) -> None:
-        """Raise ProviderError if a task has not started and the machine has been silent for
-        `lost_after`, so that the task moves to another machine.
+        """Raise ProviderError if the machine has been unreachable for `lost_after` and its task has
+        not started yet.  The error moves the task to another machine.
         """
         link = self.link
         is_late = monotonic() > link.down_since + link.settings.lost_after
@@ -318,7 +351,8 @@ class Node:
         await self.link.ask("enter", name=self.name)
 
     async def leave(self) -> list[str]:
-        """Stop the current task and remove its directory.  Return some of the files lost with it.
+        """Stop the current task and remove its directory.  Return the names of some unfetched files
+        that were deleted, for a warning.
 
         Raises MachineSpoiled if the machine cannot take another task.
         """
@@ -338,7 +372,9 @@ class Node:
         return list(done.get("lost", ()))
 
     def stop_at(self, at: float) -> None:
-        """Set the time at which the keeper stops the command, and send it in the background."""
+        """Schedule the command to be stopped at this monotonic time.  The machine is informed in
+        the background.
+        """
         self.stops_at = at
         if at != self._planned and (self._planning is None or self._planning.done()):
             self._planning = asyncio.create_task(self._plan_stop())
@@ -358,7 +394,9 @@ class Node:
         self._pass_on(lifecycle)
 
     def settings_have_changed(self) -> None:
-        """Attach to a job's keeper again, so that it gets the `hold` of the new settings."""
+        """Send a running job the provider's new settings for how long it may continue without a
+        reconciler.
+        """
         session = self.session
         if session is not None and is_job(session.asked.boot):
             self.timeout.allow_for(session.asked, session.spec)
@@ -413,7 +451,11 @@ class Node:
         await self._end("stop")
 
     async def stop_command(self, life: int) -> LifeEnd | None:
-        """Stop this life, prevent a late start of it, and return how it ended, if that is known."""
+        """Stop the command, and return how it ended, if that is known.
+
+        `life` is the sequence number of the command's start.  A delayed start request with that
+        number is refused afterwards.
+        """
         self._fence = max(self._fence, life)
         if (end := await self._clean_exit()) is not None:
             # The recorded end prevents another start of this life, and no process is left.
@@ -435,8 +477,9 @@ class Node:
         return end
 
     async def _clean_exit(self) -> LifeEnd | None:
-        """Return the life's end if it has exited and left no process, so that no stop need
-        be sent."""
+        """Return the command's result if it has exited by itself and left no process behind.
+        Return None if a stop request is still needed.
+        """
         session = self.session
         if session is None or (end := session.life_end) is None:
             return None
@@ -454,15 +497,16 @@ class Node:
         return False
 
     async def claim(self) -> int | None:
-        """Create the node's directory if needed.  Return its slot, or None if all slots are
-        taken."""
+        """Reserve one of the host's slots for the node by creating the node's directory.  Return
+        the slot's number, or None if the host is full.
+        """
         claim = {"name": machine_of(self.name), "tags": self._tags, "slots": self.slots()}
         slot: int | None = (await self.link.ask("claim", **claim))["slot"]
         return slot
 
     async def remove(self) -> list[str]:
-        """Stop the node's processes and remove its directory.  Return some of the files lost with
-        it.
+        """Stop the node's processes and remove its directory.  Return the names of some unfetched
+        files that were deleted, for a warning.
         """
         name = machine_of(self.name)
         done = await self._remove(name)
@@ -501,8 +545,8 @@ class Node:
     async def _end(self, request: str, **fields: object) -> Message | None:
         """Send a stop or remove request, and return the agent's answer.
 
-        If the machine is silent, raise Unreachable while the node may still run, and then return
-        None.
+        If the machine is unreachable, raise Unreachable as long as the node may still be running.
+        Once the node must have stopped by itself, return None instead.
         """
         await self._stop_following()
         self.waits(None)
@@ -533,9 +577,10 @@ class Node:
             await happens(self.link.up, self.link.down_since + RECONNECT_S - monotonic())
 
     async def reach_outputs(self) -> NotFetched | None:
-        """Return None if the outputs can be fetched now, or else why they never can.
+        """Check that the node's outputs can be downloaded.  Return None if so, or the reason if
+        they are permanently out of reach.
 
-        Raises Unreachable while the machine is silent but may come back.
+        Raises Unreachable if the machine does not answer but may come back.
         """
         link = self.link
         await self._await_connection()
@@ -553,7 +598,9 @@ class Node:
         )
 
     async def note_fetched(self, paths: Sequence[str]) -> None:
-        """Notify the machine that these outputs have been fetched.  The removal repeats this."""
+        """Notify the machine that these outputs have been downloaded.  Errors are ignored, because
+        the paths are sent again when the node is removed.
+        """
         self._fetched = paths
         with suppress(ProviderError):
             await self.link.ask_within(RECONNECT_S, "fetched", name=self.name, paths=paths)
@@ -567,22 +614,24 @@ class Node:
         await self._links.give_back(self.link)
 
     async def machine_has_stopped(self, reason: str = "its machine has stopped") -> None:
-        """Fail the session because a listing shows the machine as stopped, unless the link
-        is up."""
+        """Report the node as failed because the provider says that its machine has stopped.  Do
+        nothing if the machine is still connected.
+        """
         if not self.link.up.is_set():
             self._may_run, self._has_stopped = False, True
             if self.session is not None:
                 self.session.fail(reason)
 
     async def host_is_gone(self) -> None:
-        """Stop waiting for the silent machine, although the node may still be running there."""
+        """Stop waiting for the unreachable machine, although the node may still be running there."""
         self.timeout.give_up()
 
     async def show_silence(self) -> float:
-        """Show that the machine does not answer, and return the seconds until the next check.
+        """Show in the node's status that its machine is unreachable, and return the seconds until
+        the next check.
 
-        Raises ProviderError once the node is given up.  Nodes on SSH hosts get no warning here,
-        because the runtime gives its own advice for them.
+        Raises ProviderError once the wait has timed out.  Also warns if a job may still be running,
+        except on SSH hosts, which get that warning elsewhere.
         """
         is_silent = self._may_run and self.link.fault is not None  # Else it is the first login.
         if is_silent and self.timeout.outlasts_period and not self._is_shared:
@@ -608,8 +657,8 @@ class Node:
             self._links.notices.warn(f"silence of {machine_of(self.name)}", text)
 
     def silence(self) -> Silence | None:
-        """Describe the outage that the node is waiting out, or return None.  Any thread may call
-        this.
+        """Return which machine is unreachable and for how long, or None if the node is not waiting
+        for its machine.  Thread-safe.
         """
         link = self.link
         now = monotonic()
@@ -621,7 +670,7 @@ class Node:
         return None if is_given_up else Silence(link.name, now - link.down_since, finishes)
 
     def waits(self, wait: Wait | None) -> None:
-        """Show this wait in the node's status.  None clears it."""
+        """Show in the node's status what the node is waiting for.  None clears that."""
         self._links.notices.waits(self.identity, wait)
         if wait is None:
             self._warn_of_silence(None)
@@ -651,7 +700,9 @@ class Node:
                 self.heard[report["stream"]] = report["number"] + report["text"].count("\n")
 
     async def _follow(self, session: Session) -> None:
-        """Stay attached to the keeper until the session ends, attaching again after each outage."""
+        """Start the command if needed, and receive its reports until it ends, reattaching after
+        each broken connection.
+        """
         try:
             while session.end is None:
                 await self.timeout.await_machine(self.show_silence)
@@ -744,9 +795,10 @@ class Node:
             self._is_unused = False
 
     async def store_start(self, session: Session, program: str) -> None:
-        """Upload the files to a login host, and store a start request for the queued machine.
+        """Save the node's files and start request on the shared disk, so that its queued job can
+        start without a reconciler.
 
-        The request leaves out the variables of `env`.  See `node/agent/stored_start.py`.
+        The saved request leaves out the user's `env` variables.  See `node/agent/stored_start.py`.
         """
         answer = await self.link.ask("prepare_start", name=self.name, tags=self._tags)
         if answer["has_begun"]:
@@ -834,8 +886,10 @@ class Node:
             await uploader.bring(partial(inputs, life))
 
     def _hello(self, session: Session) -> Hello:
-        """Build the greeting for the keeper.  The epoch is constant, because the run's lock allows
-        only one reconciler at a time.
+        """Build the handshake message for the command's supervisor (its keeper).
+
+        The `epoch` field, which ranks competing reconcilers, is always 1, because a lock allows
+        only one reconciler per run.
         """
         return {
             "t": "hello",

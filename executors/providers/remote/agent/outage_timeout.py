@@ -32,50 +32,58 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.boot import KILL_TIME
 
 RECONNECT_S = 3.0
-"""The seconds that a call such as a stop waits for a connection that is just being opened."""
+"""The seconds that a request to a machine waits for a connection that is still being opened."""
 
 
 class OutageTimeout:
-    """Works out when an unreachable node has certainly stopped, from the timeouts that its keeper
-    may have been given.  Use it only on the links' thread.
+    """Computes the time by which an unreachable node has certainly stopped itself, from the
+    timeouts that it may have been given.  Use it only on the event loop thread of `Links`.
     """
 
     def __init__(self, link: Link, waits: Callable[[Wait | None], None]) -> None:
-        """Start with the link's timeouts.  `waits` shows a wait in the node's status."""
+        """Take the initial timeouts from the connection's settings.  `waits` is called to show in
+        the node's status what the node is waiting for.
+        """
         self._link, self._waits, self._is_inherited = link, waits, False
         self.stop_time, self._orphan_after = 0.0, link.settings.orphan_after
         self._hold = self._job_time = self._excused_at = 0.0
         self._has_timer = False
         self._finish_time = 0.0
-        """The most seconds for which the keeper may let its job finish without a reconciler."""
+        """The most seconds for which the node's job may keep running without a reconciler."""
         self._given_up = asyncio.Event()
         self._given_up_outage: float | None = None
-        """The link's `down_since` when the node was given up, which applies to that outage only."""
+        """The start time of the outage in which `give_up` was called, or None.  Later outages are
+        waited out as usual.
+        """
 
     def inherit(self, spec: LogicalNodeSpec | None, orphan_after: float) -> None:
-        """Allow for the timeouts that an earlier reconciler may have given the keeper."""
+        """Extend the wait for an unreachable node to cover the timeouts that an earlier reconciler
+        may have given the node.
+        """
         self.stop_time = (spec.boot.stop_time if spec else DEFAULT_STOP_TIME).total_seconds()
         self._is_inherited, self._orphan_after = True, max(self._orphan_after, orphan_after)
         if self._link.settings.finishes_jobs:
             self.may_finish(spec.boot if spec else None)
 
     def may_finish(self, boot: BootSpec | None) -> None:
-        """Allow for a job that its keeper may run to the end without a reconciler."""
+        """Extend the wait for an unreachable node to its job's longest duration, because the job
+        may run to completion without a reconciler.
+        """
         self._finish_time = max(self._finish_time, time_to_finish(boot))
 
     def has_timer(self, hold: float, job_time: float) -> None:
         """Record that the machine has a self-destruct timer.
 
-        `hold` is the `Spec.hold` for a job that may postpone the timer, and `job_time` is that
-        job's longest duration.
+        `hold` is the seconds by which a running job may postpone that timer, and `job_time` is the
+        job's longest duration in seconds.
         """
         self._hold, self._has_timer = hold, True
         if self._link.settings.unattended or self._is_inherited:
             self._job_time = max(self._job_time, job_time)
 
     def hold_of(self, asked: BootstrapSessionSpec) -> float:
-        """Return `Spec.hold`: the seconds by which this session's job may postpone its machine's
-        end.
+        """Return the seconds by which this session's job may postpone its machine's automatic
+        shutdown.  The value is sent as `Spec.hold`.
         """
         life, job = asked.life, asked.boot.lifecycle
         if life is None or job is None or not job.is_job:
@@ -93,7 +101,9 @@ class OutageTimeout:
         return self._link.settings.finishes_jobs and lifecycle.is_job and not self._has_timer
 
     def allow_for(self, asked: BootstrapSessionSpec, spec: Spec) -> None:
-        """Extend the timeouts to cover a session that is about to be sent to the keeper."""
+        """Extend the wait for an unreachable node to cover the time that this new command may take
+        to finish and to stop.
+        """
         self.stop_time = max(self.stop_time, spec["stop_time"])
         if (hold := self.hold_of(asked)) == FOREVER:
             self.may_finish(asked.boot)
@@ -101,14 +111,18 @@ class OutageTimeout:
             self._job_time = max(self._job_time, time_to_finish(asked.boot))
 
     def keeper_has_answered(self) -> None:
-        """Drop inherited timeouts, now that the keeper has received those of this reconciler."""
+        """Forget the timeouts that an earlier reconciler gave the node, because the node has now
+        received the current ones.
+        """
         self._orphan_after = self._link.settings.orphan_after
         if not self._link.settings.finishes_jobs:
             self._finish_time = 0.0
 
     @property
     def outlasts_period(self) -> bool:
-        """Return whether to wait beyond `orphan_after`, because the node's job may be finishing."""
+        """Return whether the node's job may keep running during an outage for longer than the usual
+        timeout, `orphan_after`.
+        """
         return self._finish_time > self._orphan_after and not self._has_timer
 
     def give_up(self) -> None:
@@ -118,16 +132,17 @@ class OutageTimeout:
             self._given_up.set()
 
     def stopped_at(self) -> float:
-        """Return the time by which the keeper will have stopped the node if the outage
-        continues."""
+        """Return the monotonic time by which the node will have stopped itself if its machine stays
+        unreachable.
+        """
         return self._lost_at() + max(0.0, self._job_time - self._orphan_after)
 
     def _lost_at(self) -> float:
-        """Return when the node counts as lost, ignoring that a job may postpone its machine's
-        timer.
+        """Return the monotonic time at which the unreachable node counts as lost.
 
-        The link's timeout counts twice: first the agent and then the keeper must notice the
-        silence.
+        Unlike `stopped_at`, this leaves out the time by which a job may postpone its machine's
+        self-destruct timer.  The heartbeat timeout is added twice, because two processes on the
+        machine must notice the outage one after the other.
         """
         link = self._link
         if self._given_up_outage == link.down_since:
@@ -139,8 +154,10 @@ class OutageTimeout:
         return orphaned_at + self.stop_time + KILL_TIME.total_seconds()
 
     async def await_machine(self, show: Callable[[], Awaitable[float]]) -> None:
-        """Wait until the machine answers.  `show` returns the seconds to wait, or raises to give
-        up.
+        """Wait until the machine is reachable.
+
+        `show` is called repeatedly meanwhile.  It returns the seconds until its next call, or
+        raises an error to end the wait.
         """
         while not self._link.up.is_set():
             self._given_up.clear()

@@ -110,7 +110,9 @@ class Runner:
         self._withheld = WithheldKeys(account_keys)
         self.usage = RemoteUsage()
         self.amended: dict[AttemptIdentity, Lifecycle] = {}
-        """The latest lifecycle of each attempt, if that has changed since its spec."""
+        """The updated lifecycle settings, such as `outputs`, of each attempt whose settings have
+        changed since it began.
+        """
         self._rescues: dict[AttemptIdentity, Rescue] = {}
         self._rescued: dict[AttemptIdentity, Sequence[str]] = {}
         self._rescues_end = math.inf
@@ -137,7 +139,9 @@ class Runner:
         return self.ownership.tags(identity) | ({DIGEST: digest_of(spec)} if spec else {})
 
     def close(self) -> None:
-        """Close all links and fetches.  The nodes keep running for the `unattended` period."""
+        """Close all connections and cancel all downloads.  The nodes keep running for as long as
+        the `unattended` setting allows.
+        """
         self.fetches.close()
         self.links.close()
         self._withheld.close()
@@ -152,10 +156,11 @@ class Runner:
         earlier_orphan_after: float | None,
         configure: Callable[[Node], None],
     ) -> Node:
-        """Create and register the attempt's node at this address.
+        """Create and register the `Node` for an attempt whose machine is at this address.
 
-        `earlier_orphan_after` is None if this process created the machine, so that nothing runs
-        there yet.  `configure` is called on the links' thread.
+        `earlier_orphan_after` is the seconds for which an earlier reconciler allowed the node to
+        run without contact, or None if this process created the machine.  `configure` gets the new
+        node, on the event loop thread.
         """
         links = self.links
         is_inherited = earlier_orphan_after is not None
@@ -184,7 +189,7 @@ class Runner:
         *,
         is_inherited: bool = False,
     ) -> Node:
-        """Create a node without adding it to `nodes`.  Call this on the links' thread."""
+        """Create a `Node` without registering it in `nodes`.  Call this on the event loop thread."""
         tags = self.tags(identity, spec)
         return Node(
             self.links, link, identity, name, tags, self._withheld, is_inherited=is_inherited
@@ -227,7 +232,7 @@ class Runner:
         self.lost_files.warn(node.user, [path for path in lost if path not in rescued])
 
     def lend(self, turn: Turn) -> None:
-        """Give a task its turn on a pool's machine."""
+        """Assign an existing machine of a pool to a task, as `turn` describes."""
         task = turn.task
 
         async def begin() -> None:
@@ -242,7 +247,8 @@ class Runner:
             self.links.run(begin())
 
     def enter(self, machine: AttemptIdentity) -> bool:
-        """Create the directory of the machine's task.  Return False if the machine does not answer.
+        """Create the directory for the task that is assigned to this pool machine.  Return False if
+        the machine does not answer.
 
         Raises ProviderError if the directory cannot be created.
         """
@@ -255,8 +261,9 @@ class Runner:
         return True
 
     def take_back(self, machine: AttemptIdentity, node: Node | None) -> None:
-        """Remove the directory of the machine's task.  Raises MachineSpoiled if it cannot be
-        reused.
+        """Free a pool machine for its next task by removing the current task's directory.
+
+        Raises MachineSpoiled if the machine cannot be reused.
         """
         if node is None:
             raise MachineSpoiled("it has no address any more")
@@ -319,7 +326,9 @@ class Runner:
         context: BootstrapContext,
         host: str,
     ) -> Session:
-        """Create a session, including the spec for its keeper.  Raises ProviderError."""
+        """Build the `Session` for one start of a node's command, without starting it.  Raises
+        ProviderError.
+        """
         options = self._options_of(spec)
         join_after = join_after_of(options.join_after)
         for_keeper = node_spec(session, context, run_name=self.run_name, join_after=join_after)
@@ -360,7 +369,8 @@ class Runner:
     def stop(self, node: Node | None, life: int) -> LifeEnd | None:
         """Stop the command and return how it ended, if that is known.
 
-        While the machine is silent, this raises until its keeper has certainly stopped the command.
+        If the machine is unreachable, this raises ProviderError until the command must have been
+        stopped by the machine's own timeout.
         """
         return None if node is None else self.links.run(node.stop_command(life))
 
@@ -410,12 +420,16 @@ class Runner:
 
 
 class RemoteUsage:
-    """Measures the resource usage of nodes, with one request per machine, on the links' thread."""
+    """Measures the resource usage of nodes, with one request per machine.  Use it only on the event
+    loop thread of `Links`.
+    """
 
     def __init__(self) -> None:
         self._timeout = GpuQueryTimeout()
         self._asked: dict[Link, asyncio.Task[Readings]] = {}
-        """The unanswered request on each link.  Such a link gets no further request."""
+        """The pending request for resource usage on each connection.  No second one is sent until
+        it is answered.
+        """
 
     async def measure(self, nodes: Iterable[Node]) -> Readings:
         """Return the resource usage of each node whose machine answers in time."""

@@ -44,24 +44,28 @@ class TaskMachines:
         self.tasks[self.machine(task)] = task
 
     def remove(self, task: AttemptIdentity) -> None:
-        """Forget a task whose turn is over, and delete the file that records the turn."""
+        """Forget which machine the task was using, and delete the file that records that
+        assignment.
+        """
         machine = self.machine(task)
         self.drop_note(machine)
         self.tasks.pop(machine, None)
         del self._assignments[task]
 
     def note(self, turn: Turn) -> None:
-        """Record a turn in a file, before the task's directory is created.
+        """Save to a file which task is assigned to a pool machine.  Call this before creating the
+        task's directory.
 
-        On a full disk nothing is written, which loses no result.
+        The file only backs up the run's state file, so a full disk is ignored.
         """
         machine = replace(turn.task, node=turn.place.node, attempt=turn.place.attempt)
         replace_file(str(self._file(machine)), msgspec.json.encode(turn))
 
     def drop_note(self, machine: AttemptIdentity) -> None:
-        """Delete the file that records the machine's turn, and sync the deletion to the disk.
+        """Delete the file that records which task is assigned to this machine.
 
-        A file that came back after a power cut would contradict the state file.
+        The deletion is synced to disk, because a file that came back after a power cut would
+        contradict the run's state file.
         """
         with suppress(OSError):
             file = self._file(machine)
@@ -83,8 +87,9 @@ class TaskMachines:
         return self._ownership.file_of_run(machine.run_id, f"turn-{self._ownership.name(machine)}")
 
     def machine(self, identity: AttemptIdentity) -> AttemptIdentity:
-        """Return the attempt that owns a task's machine.  Any other attempt is returned
-        unchanged."""
+        """Return the identity of the pool machine that this task borrows, or `identity` itself if
+        it borrows none.
+        """
         assignment = self._assignments.get(identity)
         return (
             identity
@@ -93,8 +98,8 @@ class TaskMachines:
         )
 
     def of(self, identity: AttemptIdentity, lease_id: str) -> tuple[AttemptIdentity, str]:
-        """Return the attempt that owns the machine on which `identity` runs, and that machine's
-        lease id.
+        """Return the identity and lease id of the pool machine that this task borrows, or the
+        arguments unchanged if it borrows none.
         """
         assignment = self._assignments.get(identity)
         return self.machine(identity), lease_id if assignment is None else assignment.lease_id
@@ -109,8 +114,12 @@ class TaskMachines:
         return self._assignments[task].lease_of(self._kind, task.attempt)
 
     def with_tasks(self, machines: Iterable[ListedLease]) -> Iterator[ListedLease]:
-        """Yield each machine's lease with its recorded turn, followed by its current task's
-        lease."""
+        """Yield each machine's lease, followed by the lease of the task that is using the machine,
+        if any.
+
+        A task assignment that was saved to disk is added to the machine's lease as its `turn`
+        field.
+        """
         assignments = self._assignments.copy()
         tasks = self.tasks.copy()
         for machine in machines:

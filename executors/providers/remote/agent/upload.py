@@ -30,13 +30,16 @@ from cluster_reconciler.executors.providers.remote.transport.channel import Faul
 T = TypeVar("T")
 
 INLINE_BYTES_MAX = 128 * 1024
-"""The most bytes to upload over the link itself, where they delay the pings."""
+"""The most bytes to upload over a machine's main connection.  Larger uploads get their own
+connection, so that they do not delay heartbeats.
+"""
 INLINE_ENTRIES_MAX, INLINE_TREE_BYTES_MAX = 5000, 10**9
-"""The largest tree to upload over the link itself.  Such an upload reports no progress, so the
-machine must be able to copy the tree quickly.
+"""The most entries and bytes that a file tree may have to be uploaded over a machine's main
+connection.  Such an upload reports no progress, so it must finish quickly.
 """
 TRIES_MAX = 3
-"""The limit on connections in a row without progress, and on tries for a file that keeps changing.
+"""The retry limit for an upload, both when its connection keeps breaking without progress and when
+a file keeps changing.
 """
 SHOW_S, RETRY_S, SHARE_S = 1.0, 0.5, 20.0
 STALLED_S = 10.0
@@ -47,13 +50,15 @@ class Cargo(Struct, frozen=True):
     """A tree of files to upload to a node."""
 
     kind: str
-    """The kind of tree: `CODE` or `INPUTS`."""
+    """What the uploaded files are: `CODE` or `INPUTS`."""
     title: str
-    """The tree's name in messages."""
+    """The name of the uploaded folder in progress and error messages."""
     version: str
     tree: Tree
     may_defer: bool = False
-    """Whether a queued node may build the tree later, from files already on the shared disk."""
+    """Whether copying the files from the shared disk's cache into the node's folder may wait until
+    the queued job starts.
+    """
 
 
 class _Unreadable(Exception):
@@ -61,7 +66,7 @@ class _Unreadable(Exception):
 
 
 class Uploader:
-    """Uploads trees of files to one node.  Use it only on the links' thread."""
+    """Uploads trees of files to one node.  Use it only on the event loop thread of `Links`."""
 
     def __init__(
         self,
@@ -71,7 +76,9 @@ class Uploader:
         show: Callable[[Wait, bool], None],
         shared: "SharedCode | None" = None,
     ) -> None:
-        """Create an uploader.  `show` gets the wait to display, and whether there was progress."""
+        """Create an uploader.  `show` is called with the status to display, and with whether the
+        upload has advanced since the last call.
+        """
         self._link = link
         self._show = show
         self._shared = shared
@@ -79,10 +86,11 @@ class Uploader:
         self._node = {"name": name, "cache": self._run if link.settings.shares_hosts else ""}
 
     async def bring(self, make: Callable[[bool, threading.Event], Cargo]) -> str:
-        """Upload the tree that `make` returns, and return its version.  Raises ProviderError.
+        """Upload the file tree that `make` returns, and return the tree's version.  Raises
+        ProviderError.
 
-        `make` runs on a thread.  If a file changes before it is sent, `make` is called again with
-        True.
+        `make` runs on a worker thread.  Its first argument is True on a retry, which happens if a
+        file changed before it was sent.
         """
         tries = 0
         while True:
@@ -100,11 +108,11 @@ class Uploader:
                 return cargo.version
 
     async def _in_turn(self, cargo: Cargo) -> None:
-        """Wait for earlier uploads, then upload the tree, showing progress all the while.
+        """Wait for earlier uploads, then upload the files, showing progress all the while.
 
-        A machine takes one upload at a time, since the next may need the same files.  So does a
-        shared disk until it has the code.  The running upload's progress also counts for the
-        waiting ones.
+        Uploads to one machine run one at a time, so that later ones can reuse files.  The same
+        holds for the first upload of code to a shared disk.  A waiting upload shows the progress of
+        the running one.
         """
         shared = self._shared if cargo.kind == CODE else None
         node = {**self._node, "shared_code": self._run if shared else ""}
@@ -151,7 +159,8 @@ class _Line:
 class SharedCode:
     """Uploads each version of a run's code to a shared disk only once.
 
-    `node/trees/shared_code.py` is the other end.  Use it only on the links' thread.
+    The remote side is in `node/trees/shared_code.py`.  Use it only on the event loop thread of
+    `Links`.
     """
 
     def __init__(self, ask: Callable[..., Awaitable[object]]) -> None:
@@ -198,7 +207,9 @@ class _Upload:
         self._news = 0
         self.has_begun = False
         self._lacking = float("inf")
-        """The fewest bytes that the machine has been missing in any try so far."""
+        """The lowest number of bytes left to upload at the start of any try so far.  It shows
+        whether retries make progress.
+        """
 
     @property
     def mark(self) -> object:
@@ -209,8 +220,9 @@ class _Upload:
         return copy_text(self._cargo.title, self._link.name, self._progress)
 
     async def run(self) -> None:
-        """Upload the tree over the link or a new connection.  Raises ProviderError or
-        _Unreadable."""
+        """Upload the files, over the machine's main connection if they are small and otherwise over
+        a new one.  Raises ProviderError or _Unreadable.
+        """
         self.has_begun = True
         try:
             await self._link.ask("hold_cache", cache=self._request["cache"])

@@ -19,21 +19,31 @@ from cluster_reconciler.executors.provider import ProviderError
 NAMED_MAX = 5
 SCAN_BYTES = 1024 * 1024
 KEY_BYTES_MIN = 16
-"""The length of the shortest key that is masked.  A shorter text may occur in a file by chance."""
+"""The minimum length of a cloud API key for it to be masked in uploaded files.  A shorter string
+could occur in a file by chance.
+"""
 INPUT_BYTES_MAX = 64 * 1024
-"""The size of the largest input file that is searched for keys.  Larger files count as data."""
+"""The size of the largest input file that is searched for cloud API keys before its upload.  Larger
+files are assumed to be data sets.
+"""
 
 
 class WithheldKeys:
-    """Masks account keys in files before their upload, scanning each content once.  Thread-safe."""
+    """Masks cloud API keys in files before they are uploaded.  Identical files are scanned only
+    once.  Thread-safe.
+    """
 
     def __init__(self, account_keys: Callable[[], Sequence[str]] | None) -> None:
-        """Set up masking.  `account_keys` returns the texts to keep off machines, and may block."""
+        """Set up the masking of uploads.  `account_keys` returns the secrets that must not reach
+        any machine, and may block.
+        """
         self._account_keys = account_keys
         self._lock = threading.Lock()
         self._keys: set[bytes] = set()
         self._substitutes: dict[str, Source | None] = {}
-        """The masked copy of each scanned content, or None if the content holds no account key."""
+        """Maps each scanned file's content key to a copy with the API keys masked, or to None if
+        the file contains no API key.
+        """
         self._folder: tempfile.TemporaryDirectory[str] | None = None
 
     def without(self, tree: Tree, folder: str) -> Tree:
@@ -79,7 +89,7 @@ class WithheldKeys:
         return Tree(tree.entries, {**tree.sources, **self.without(part, "the inputs").sources})
 
     def close(self) -> None:
-        """Delete the temporary masked copies."""
+        """Delete the temporary copies of files in which API keys were masked."""
         if self._folder is not None:
             self._folder.cleanup()
 

@@ -12,8 +12,10 @@ from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionSpec, L
 
 
 def workdir_spec(workdir: str, session: BootstrapSessionSpec, identity: AttemptIdentity) -> InPlace:
-    """Build `Spec.in_place`, with which a machine verifies a workdir and finds the job's files in
-    it.
+    """Describe an existing `workdir` for the machine that will run a job in it.
+
+    The machine uses the result to check that it sees the right folder, and to tell the job's own
+    files from others there.
     """
     life = session.life or LifeSpec(0)
     lifecycle = session.boot.lifecycle or Lifecycle()

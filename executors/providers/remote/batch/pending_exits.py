@@ -23,21 +23,28 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.uncoded import may_be_end_of_machine
 
 OLD_S = 10.0
-"""The age in seconds from which a command's end is unrelated to the current state of its machine.
+"""A command that ended more than this many seconds before its machine shut down is assumed not to
+have been killed by that shutdown.
 """
 
 
 class HeldEnd(Struct):
-    """The delayed reports of one command's end."""
+    """Reports that a command has ended, held back until it is known whether the scheduler killed
+    it.
+    """
 
     since: float
     is_abnormal: bool
-    """Whether the command did not exit by itself, so that the machine is the likely cause."""
+    """Whether the command was killed instead of exiting by itself, which suggests that its machine
+    is shutting down.
+    """
     reports: list[Callable[[], None]]
 
 
 class PendingExit:
-    """Delays the report of a command's end on one machine.  Thread-safe, and never blocks."""
+    """Holds back the report that a command has ended until it is known whether the scheduler killed
+    it.  Thread-safe, and never blocks.
+    """
 
     def __init__(self) -> None:
         self.held: HeldEnd | None = None
@@ -47,7 +54,9 @@ class PendingExit:
         self._is_running = False
         """Whether the machine has a command whose end has not been reported yet."""
         self._ending_since: float | None = None
-        """When the machine was found to be ending, if its command was being followed then."""
+        """The time at which the machine was seen to shut down while its command was being
+        monitored, or None.
+        """
 
     def guard(
         self, context: BootstrapContext, should_hold: Callable[[HeldEnd], bool]
@@ -77,7 +86,9 @@ class PendingExit:
                 pass_on()
 
         def lost(reason: str) -> None:
-            """Report the loss that follows a `BootstrapFailed`, or delay or drop it with that."""
+            """Report that the node is lost.  If the report of its failure is being held back, queue
+            this one behind it.  Do nothing if the machine is already reported as lost.
+            """
             with self._lock:
                 if self.held is not None:
                     self.held.reports.append(partial(context.lost, reason))
@@ -90,7 +101,7 @@ class PendingExit:
         return replace(context, report=report, lost=lost)
 
     def release(self) -> None:
-        """Send the delayed reports unchanged, if there are any."""
+        """Send the held-back reports of the command's end, if there are any."""
         with self._lock:
             if (held := self.held) is not None:
                 self.held, self._is_running = None, False
@@ -104,10 +115,10 @@ class PendingExit:
         answers: bool,
         report_end: Callable[[BootstrapContext, str], None] | None,
     ) -> bool:
-        """Report that the machine is lost, and drop any delayed report of the command's end.
+        """Report that the machine is lost, and discard any held-back report of its command's end.
 
-        Return False if the machine has had no session to report to.  If no end of the command has
-        been reported, the optional callback is called instead of `context.lost`.
+        If the command's end is still unreported and `report_end` is given, that callback makes the
+        report.  Return False if nothing could be reported, because no command was ever started.
         """
         with self._lock:
             held, self.held, self._is_lost = self.held, None, True
@@ -120,17 +131,17 @@ class PendingExit:
             return self._context is not None
 
     def was_signalled(self) -> bool:
-        """Return whether the scheduler's TERM is known to reach the keeper.  That cannot be known
-        for a host that does not answer.
+        """Return whether the scheduler's SIGTERM is known to reach the node's processes.  This
+        cannot be known for an unreachable host.
         """
         held = self.held
         return self._ending_since is not None or (held is not None and held.is_abnormal)
 
     def is_unreliable(self, end: LifeEnd) -> bool:
-        """Return whether the command exited while the scheduler was ending its machine.
+        """Return whether the command exited while the scheduler was shutting down its machine.
 
-        The command may have got TERM before its keeper did, so its exit code says nothing about its
-        work.
+        The command may then have exited in response to SIGTERM, so its exit code does not show
+        whether its work is complete.
         """
         since = self._ending_since
         ended_at = monotonic() - end.ago.total_seconds()

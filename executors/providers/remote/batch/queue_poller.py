@@ -36,24 +36,31 @@ from cluster_reconciler.messages import AttemptIdentity, RunId, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 
 GAP_MIN_S, GAP_MAX_S, GAP_SHARE = 0.15, 5.0, 0.25
-"""While a machine does not answer, the polling interval is GAP_SHARE of the time since the machine
-last changed, within these bounds.
+"""The interval for polling the scheduler while a machine is not connected: the fraction GAP_SHARE
+of the time since the machine's state last changed, kept between GAP_MIN_S and GAP_MAX_S seconds.
 """
 IDLE_S = 8.0
-"""The seconds between two listings while all machines answer."""
+"""The seconds between polls of the scheduler while all machines are connected."""
 QUIET_S = 0.15
-"""A series of orders or destroys counts as finished after this many seconds without another."""
+"""The seconds without a request to create or destroy a machine after which a burst of such requests
+counts as over, and the scheduler is polled.
+"""
 LOOKUP_S, LOOKUP_MAX_S = 0.01, 30.0
-"""The least seconds between look-ups across all nodes, and the most between those of one node."""
+"""Limits on how often waiting nodes check for their machine's address.  The interval is at least
+LOOKUP_S seconds per waiting node, and at most LOOKUP_MAX_S seconds.
+"""
 MEET_S, MEET_MOST = 0.3, 32
-"""A look-up waits up to MEET_S for an imminent listing.  With more than MEET_MOST machines it does
-not wait, because it would delay the other look-ups.
+"""A check for a machine's address waits up to MEET_S seconds if the scheduler is about to be
+polled.  With more than MEET_MOST machines it does not wait, because that would delay the checks for
+the others.
 """
 TICK_S = 0.5
 CAUSE_S = 5.0
 """The seconds to wait for a scheduler to report why a machine has ended."""
 FETCH_FIRST_S = 2.0
-"""The shorter wait for the cause of a machine's end, used if its outputs must still be fetched."""
+"""The seconds to wait for a scheduler to report why a machine is ending, if outputs must still be
+downloaded from that machine.
+"""
 SILENT_S = 5.0
 """The seconds for which a machine may fail to answer before the user gets a warning."""
 NEXT_LISTING = scheduler_wait("its next listing (poll_interval)", WaitKind.SCHEDULER)
@@ -61,7 +68,9 @@ UNLISTED = scheduler_wait("a listing that has its machine", WaitKind.SCHEDULER)
 WORTH_S = 2.0
 """The seconds that a node must wait in the queue before a progress line is printed."""
 AGAIN_S = 600.0
-"""A wait reason is printed again only after no node has had that reason for this many seconds."""
+"""The seconds for which a reason for waiting in the queue must be absent before it is printed
+again.
+"""
 
 
 class QueueRecord(LeaseRecord):
@@ -70,22 +79,31 @@ class QueueRecord(LeaseRecord):
     cause: str = ""
     """Why the machine is lost.  Empty until the loss is reported."""
     dead_since: float | None = None
-    """When a listing first showed the machine as not alive."""
+    """The time at which the scheduler first listed the machine as not alive, or None."""
     changed_at: float = field(default_factory=monotonic)
-    """When the machine last changed.  Listings are more frequent shortly after a change."""
+    """The time at which the machine's state last changed.  The scheduler is polled more often
+    shortly after a change.
+    """
     destroyed_at: float | None = None
     """When a request to destroy the machine was first accepted."""
     destroy_again_at: float = -math.inf
     was_queued: bool = False
-    """Whether the machine was queued at the latest look-up."""
+    """Whether the machine was still in the scheduler's queue at the latest check for its address.
+    """
     cut_off: Node | None = None
-    """The machine's node, if it did not answer a stop while the scheduler's server was down."""
+    """The machine's node, if a request to stop its command got no answer while the scheduler's
+    server was down.  Otherwise None.
+    """
     is_quiet: bool = False
-    """Whether it is certain that no command runs on the machine.  Valid once `is_ending` is set."""
+    """Whether it is certain that no command runs on the machine.  Only meaningful once the machine
+    is being destroyed.
+    """
     exit_code: int | None = None
     """The exit code of the machine's latest command, if the command exited by itself."""
     exits: bool = False
-    """Whether the machine has agreed to end itself with `exit_code`.  Set with `is_ending`."""
+    """Whether the machine's batch job has agreed to exit by itself with its command's exit code, so
+    that it need not be cancelled.
+    """
     exit: PendingExit = field(default_factory=PendingExit)
 
     @property
@@ -130,8 +148,8 @@ class QueueNews:
     def show(self, error: str, silent: dict[str, str]) -> None:
         """Set or clear the warning about an unreachable scheduler or unreachable machines.
 
-        `error` is the error of the latest listing.  `silent` maps each node whose machine is listed
-        as running but does not answer to the cause.
+        `error` says why the latest poll of the scheduler failed, if it did.  `silent` has the
+        connection error of each node that should be running but does not answer.
         """
         kind, notices = self._kind, self._links.notices
         if error:
@@ -169,26 +187,34 @@ class QueuePoller:
         self.on_listing: Callable[[Listed], None] = lambda _listed: None
         self.on_judged: Callable[[QueueRecord], None] = lambda _record: None
         self.report_end: Callable[[QueueRecord, BootstrapContext, str], None] | None = None
-        """An optional callback that reports a lost machine whose command has no known end yet."""
+        """An optional callback that reports the outcome of a command whose machine was lost before
+        the command was seen to end.
+        """
         self.news = QueueNews(runner.kind, runner.links)
         self.listed = threading.Condition()
-        """A condition that is notified after each listing."""
+        """A condition variable that is notified after each successful poll of the scheduler."""
         self._lock = threading.Lock()
         self._woken = threading.Event()
         self._is_polling = False
         self._due: dict[RunId, float] = {}
-        """When each watched run is listed next."""
+        """The monotonic time at which the scheduler is next polled for each run's machines."""
         self._began = self._urged_at = self._changed_at = -math.inf
         self._changing, self._has_packed = 0, False
         self._least = 0.0
-        """The shortest useful interval between listings: the time to look up all waiting nodes."""
+        """The minimum seconds between polls of the scheduler.  It grows with the number of waiting
+        nodes, so that all can read one result before the next arrives.
+        """
         self._judged: dict[RunId, float] = {}
-        """For each run, when the latest fully processed listing began."""
+        """For each run, the start time of the latest scheduler poll whose result has been fully
+        processed.
+        """
 
     # -- when to list -----------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Request a listing now, because something has happened to a machine.  Never blocks."""
+        """Have the scheduler polled as soon as possible, because a machine's state may have
+        changed.  Never blocks.
+        """
         self._urged_at = monotonic()
         self.watch()
 
@@ -208,7 +234,9 @@ class QueuePoller:
 
     @contextmanager
     def changing(self, identity: AttemptIdentity) -> Iterator[None]:
-        """Mark an order or a destroy as in progress, so that one listing follows a whole series."""
+        """Postpone polling while the `with` block creates or destroys a machine, so that a burst of
+        such requests is followed by a single poll of the scheduler.
+        """
         with self._lock:
             self._changing += 1
         try:
@@ -246,7 +274,7 @@ class QueuePoller:
         self.news.show("", {})
 
     def _due_at(self, run_id: RunId, watched: Sequence[QueueRecord]) -> float:
-        """Return when the run should be listed next, by the monotonic clock."""
+        """Return the monotonic time at which to poll the scheduler next for this run's machines."""
         calls = self.listing.calls(run_id)
         changes = []
         for record in watched:
@@ -265,7 +293,9 @@ class QueuePoller:
         return max(due, self.listing.allowed_at(run_id))
 
     def has_ended(self, record: QueueRecord) -> bool:
-        """Return whether a listing confirms that the machine has been destroyed."""
+        """Return whether the scheduler's latest list of machines confirms that this machine has
+        been destroyed.
+        """
         listed = self.listing.newest(record.identity.run_id)
         machine = record.machine
         if record.destroyed_at is None or listed is None:
@@ -284,7 +314,9 @@ class QueuePoller:
         return record.dead_since is None and record.exit.held is None
 
     def wait_for_near_listing(self, run_id: RunId) -> None:
-        """Wait briefly for an imminent listing, so that a look-up does not just miss it."""
+        """Wait briefly if the scheduler is about to be polled, so that the caller sees the new
+        result.
+        """
         is_near = self._due.get(run_id, math.inf) < monotonic() + MEET_S / 2
         is_near |= self.listing.is_pending(run_id)
         if is_near and len(self._records) <= MEET_MOST and not self.listing.trouble(run_id):
@@ -292,7 +324,7 @@ class QueuePoller:
                 wait_with(self.listed.wait, MEET_S)
 
     def seconds_to_next_lookup(self, record: QueueRecord) -> float:
-        """Return the seconds to wait before the next look-up of this machine."""
+        """Return the seconds to wait before checking again whether this machine is reachable."""
         now = monotonic()
         run_id = record.identity.run_id
         gap = _gap(now - record.changed_at)
@@ -322,8 +354,8 @@ class QueuePoller:
             self.listed.notify_all()
 
     def inherit(self, record: QueueRecord) -> None:
-        """Start watching a machine of an earlier reconciler, and report it if already listed as
-        ended.
+        """Start watching a machine that an earlier reconciler created.  Report it as lost if the
+        scheduler already lists it as ended.
         """
         listed = self.listing.newest(record.identity.run_id)
         if listed is not None and record.listed is not None:
@@ -381,8 +413,9 @@ class QueuePoller:
             self._links.run(node.machine_has_stopped())
 
     def should_hold_end(self, record: QueueRecord, held: HeldEnd) -> bool:
-        """Request a listing after a command's end, and return whether the report must wait
-        for it."""
+        """Return whether to delay reporting a command's end until the scheduler has shown whether
+        it killed the command.  Also trigger a poll of the scheduler.
+        """
         if record.is_ending or self._records.get(record.identity) is not record:
             return False
         record.changed_at = monotonic()
@@ -390,7 +423,9 @@ class QueuePoller:
         return held.is_abnormal or self.listing.is_near(record.identity.run_id)
 
     def _tick(self, watched: Sequence[QueueRecord]) -> None:
-        """Act on expired timeouts, and update the warning about machines that do not answer."""
+        """Report ended machines and commands for which the wait for the scheduler's explanation is
+        over, and update the warning about unreachable machines.
+        """
         now = monotonic()
         silent = {}
         for record in watched:
@@ -419,8 +454,9 @@ class QueuePoller:
         return bool(has_outputs and record.answers)
 
     def _decide(self, record: QueueRecord, held: HeldEnd) -> None:
-        """Report a delayed end once the machine is ruled out as its cause, or the wait
-        times out."""
+        """Send the held-back report of a command's end, once a poll shows that the scheduler did
+        not kill the command or the wait for that poll times out.
+        """
         run_id = record.identity.run_id
         waited = monotonic() - held.since
         timeout = self._time_for_cause(record)
@@ -445,7 +481,8 @@ class QueuePoller:
     def excuse(self, record: QueueRecord) -> Wait | None:
         """Return a reason to keep waiting for a machine that does not answer, or None.
 
-        For example, the keeper of a suspended machine is frozen with it, and will continue later.
+        For example, the scheduler may have suspended the machine, whose command will then continue
+        later.
         """
         node = record.node
         if node is None or record.has_died:
@@ -462,7 +499,7 @@ class QueuePoller:
 
 
 def wait_in_queue(machine: Machine, *, unreachable: bool = False) -> Wait:
-    """Return the wait to show in the status of a node whose machine is listed as queued."""
+    """Return the status that says why a node's machine is waiting in the scheduler's queue."""
     return scheduler_wait(machine.waiting or "its turn", machine.wait_kind, unreachable=unreachable)
 
 

@@ -55,13 +55,14 @@ AWAY = scheduler_wait("an answer of its server", WaitKind.SCHEDULER)
 AWAY_PAUSE = timedelta(seconds=2)
 DESTROY_AGAIN_S = 10.0
 CONFIRM_S, CONFIRM_MOST = 1.5, 16
-"""A destroy waits up to CONFIRM_S for a listing that confirms it.  With more than CONFIRM_MOST
-machines it does not wait: it would delay the other destroys, and each round would cost a listing.
+"""Destroying a machine waits up to CONFIRM_S seconds for the scheduler to list it as gone.  With
+more than CONFIRM_MOST machines there is no wait, because it would hold up the others and cause
+extra polls.
 """
 
 
 class Scheduler:
-    """Implements `Source` for machines that come from a batch scheduler."""
+    """Gets machines from a batch scheduler such as Slurm or Kubernetes.  Implements `Source`."""
 
     def __init__(self, machines: CheckedMachines, runner: Runner) -> None:
         self._machines, self._runner = machines, runner
@@ -90,7 +91,9 @@ class Scheduler:
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """Prepare an order, or defer it, as when the scheduler's server is known to be down."""
+        """Prepare to request a machine.  Return None if the request can be made now, or
+        `CreateDeferred` if it must wait, as when the scheduler's server is down.
+        """
         if self._listing.is_watched(identity.run_id) and self._listing.trouble(identity.run_id):
             self._waits(identity, AWAY)
             return CreateDeferred(AWAY_PAUSE)
@@ -107,10 +110,10 @@ class Scheduler:
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Start tracking an attempt of an earlier reconciler.
+        """Start tracking an attempt that an earlier reconciler began.
 
-        If the attempt has no lease, its order counts as unconfirmed: it may just have been
-        accepted.
+        Even without a `lease_id` the attempt may have a machine, because the scheduler may have
+        accepted the request just before that reconciler ended.
         """
         self.leases.expect(identity, spec, lease_id)
         record = self.records[identity]
@@ -122,7 +125,8 @@ class Scheduler:
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """Return the attempt's lease, or None if no machine is found.
 
-        Raises Throttled if only a later listing can show whether the order was accepted.
+        Raises Throttled if it is not yet known whether the scheduler accepted the request for the
+        machine.
         """
         record = self.records.of(identity)
         if not (record.machine or record.is_unconfirmed):
@@ -146,7 +150,9 @@ class Scheduler:
         raise Throttled(f"it needs {what}")
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """Return the run's leases, including machines ordered after the latest listing began."""
+        """Return the run's leases, including those of machines that are too new to be in the
+        scheduler's latest list.
+        """
         asked_at = monotonic()
         leases = self.leases.of_run(run_id)
         listed = self._listing.newest(run_id)
@@ -182,8 +188,9 @@ class Scheduler:
             raise ProviderError(ENDED_AFTER_SUCCESS, Disposition.ATTEMPT_ENDING) from error
 
     def _begins_unreached(self, record: QueueRecord, machine: str) -> bool:
-        """Return whether to start or follow the command through the shared disk, without a
-        login."""
+        """Return whether to start the command, or read its result, through files on the shared disk
+        instead of logging in to the machine.
+        """
         if self._stored is None or record.has_had_login or self._stored.has_session(record):
             return False
         if record.cause:
@@ -212,9 +219,11 @@ class Scheduler:
         return replace(answer, wait=timedelta(seconds=self._poller.seconds_to_next_lookup(record)))
 
     def _without_login(self, record: QueueRecord) -> Lookup:
-        """Answer a look-up for a machine that this process has neither ordered nor taken over.
+        """Return the state of a machine that is not connected, and that this process neither
+        created nor took over.
 
-        Such a machine is polled only once it has an address.
+        The scheduler is asked directly, because background polling covers such a machine only once
+        it has an address.
         """
         if record.identity in self.records:
             return self._in_queue(record)
@@ -226,7 +235,9 @@ class Scheduler:
         return EndpointLookup(is_queued=entry.is_queued)
 
     def _in_queue(self, record: QueueRecord) -> EndpointLookup:
-        """Show why a machine does not answer yet, and return whether it counts as queued."""
+        """Show in the node's status why its machine is not reachable yet.  Return a result without
+        an endpoint, which says whether the machine is still queued.
+        """
         identity, entry, boots = record.identity, record.listed, self.leases.boots
         if record.cause:
             raise ProviderError(record.cause, Disposition.ATTEMPT_ENDING)
@@ -253,9 +264,11 @@ class Scheduler:
     # -- commands ---------------------------------------------------------------------------------
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start a session on the machine, or store its start on the shared disk if it is queued.
+        """Start the node's command.  If its machine is still queued, save the start request on the
+        shared disk instead.
 
-        Reports of the command's end pass through `PendingExit`.
+        The report of the command's end may be delayed until the scheduler shows whether it killed
+        the command.
         """
         # The guard must be on the stored record, also if no other call has come before.
         record = self.records.setdefault(context.identity, self.records.of(context.identity))
@@ -268,7 +281,10 @@ class Scheduler:
             self._stored.report_end(record, context, record.cause)
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
-        """Stop the command and return how it ended, from the machine, shared disk or listing."""
+        """Stop the command, and return how it ended, or None if that is unknown.
+
+        The result comes from the machine itself, from the shared disk, or from the scheduler.
+        """
         record = self.records.of(identity)
         with self.leases.noting_outage(identity):
             if self._stored is not None and (end := self._stored.stop(record, machine, life)):
@@ -291,7 +307,9 @@ class Scheduler:
         return None if end is None or (is_setup and end.is_success) else end.exit_code
 
     def _stop(self, record: QueueRecord, machine: str, life: int) -> LifeEnd | None:
-        """Stop the command.  If it ended because its machine did, return the machine's reason."""
+        """Stop the command and return how it ended.  If the machine's shutdown killed the command,
+        the result gives the reason for that shutdown.
+        """
         leases, links = self.leases, self._runner.links
         try:
             end = leases.stop(record, machine, life)
@@ -318,11 +336,12 @@ class Scheduler:
         return end
 
     def _cut_off_by_server(self, record: QueueRecord) -> Node | None:
-        """Return the node of a job that is unreachable because the scheduler's server is down.
+        """Return the record's node if it runs a job and is unreachable because the scheduler's
+        server went down.  Otherwise return None.
 
-        The job may have succeeded during the outage, so it is worth waiting for.  Its machine
-        cannot be replaced during the outage anyway, and its link returns a little later than the
-        listing.
+        Such a job is worth waiting for: it may have succeeded, and its machine cannot be replaced
+        during the outage anyway.  The node is still returned after the server is back, until it has
+        reconnected.
         """
         if self.leases.disk or record.answers or record.has_died or not record.lifecycle.is_job:
             return None
@@ -400,10 +419,11 @@ class Scheduler:
         return has_ended()
 
     def _is_as_good_as_gone(self, record: QueueRecord) -> bool:
-        """Return whether a machine whose destroy was accepted is certain to run nothing.
+        """Return whether a machine that the scheduler has agreed to end can already be treated as
+        gone, because it certainly runs no command.
 
-        Waiting for a slow listing to confirm its end would only delay `down`, or the node's
-        replacement, for minutes.
+        If the scheduler is polled rarely, waiting for its confirmation would delay `down` or the
+        node's replacement for minutes.
         """
         is_unheard = record.has_died and not record.exit.was_signalled()
         return record.is_quiet and not (is_unheard and record.has_had_login)

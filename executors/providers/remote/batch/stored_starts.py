@@ -71,8 +71,8 @@ which Linux limits to 128 kB.
 """
 AWAY_S = 10.0
 FEW, BRIEF_S = 8, 3.0
-"""With more than FEW machines, the reconciler connects to a machine only after it has run for
-BRIEF_S.  A short task then needs no connection at all.
+"""With more than FEW machines, the reconciler connects to a self-starting job only after the job
+has run for BRIEF_S seconds.  A short job then needs no connection at all.
 """
 
 _STARTER = """folder=$1
@@ -84,14 +84,16 @@ cat "$folder/{taken}" - | {{ shift; "$@" /bin/sh -c {python}; }}"""
 
 
 class Awaiting(Struct):
-    """A session whose machine has not been reached yet."""
+    """A request to start a command on a machine to which the reconciler has not connected yet."""
 
     asked: BootstrapSessionSpec
     context: BootstrapContext
     storing: asyncio.Task[None] | None = None
     is_stored: bool = False
     is_due: bool = False
-    """Whether the start request must be stored again."""
+    """Whether the start request must be written to the shared disk again, because it has changed or
+    the last write failed.
+    """
     running_since: float = math.inf
 
 
@@ -106,10 +108,13 @@ class StoredStarts:
         self._links = self._runner.links
         self._awaiting: dict[AttemptIdentity, Awaiting] = {}
         self._latest: dict[AttemptIdentity, BootstrapSessionSpec] = {}
-        """The latest session of each attempt, whether it was stored or started directly."""
+        """The latest request to start each attempt's command, whether it was saved on the shared
+        disk or sent to the machine.
+        """
 
     def starter(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Starter | None:
-        """Return the `Starter` to order the machine with, or None if the job cannot start alone.
+        """Return the script and data with which a batch job starts its command without a
+        reconciler, or None if this node cannot do that.
 
         Raises Throttled if the login host cannot be reached.
         """
@@ -141,8 +146,8 @@ class StoredStarts:
     def prepare(self, record: QueueRecord, machine: str) -> bool:
         """Create the machine's folder on the shared disk.  Return False if that fails for now.
 
-        The folder is created before the life begins, so that it can later prove that nothing has
-        run.
+        The folder is created in advance, so that finding it unused later proves that the command
+        never ran.
         """
         with suppress(ProviderError):
             tags = self._runner.tags(record.identity, record.spec)
@@ -151,8 +156,8 @@ class StoredStarts:
         return record.has_stored_start
 
     def had_stored_start(self, record: QueueRecord, machine: str) -> bool:
-        """Return whether a machine that ended before the takeover had a stored start, so that its
-        job's result can be read from the shared disk.
+        """Return whether a start request was saved on the shared disk for this ended machine.  If
+        so, its job may have run without a reconciler and left a result there.
         """
         if not record.lifecycle.is_job:
             return False
@@ -166,10 +171,10 @@ class StoredStarts:
     def start(
         self, record: QueueRecord, asked: BootstrapSessionSpec, context: BootstrapContext
     ) -> bool:
-        """Begin storing the session's start request on the shared disk.
+        """Begin saving the request to start the command on the shared disk, and return True.
 
-        Return False if the caller must start the session directly, because the machine has been
-        reached already or does not use stored starts.
+        Return False if the caller must send the request to the machine instead, because the machine
+        has already been reached or does not read saved requests.
         """
         self._latest[record.identity] = asked
         if record.has_had_login or record.answers or not _is_alone(record):
@@ -218,8 +223,9 @@ class StoredStarts:
         in_background("stored start", partial(self._show_or_attach, record, awaiting))
 
     def follow(self, record: QueueRecord) -> None:
-        """Advance a stored start after a listing: store it again if needed, or attach to
-        the job."""
+        """Update a queued job after a poll of the scheduler: save its start request again if
+        needed, and connect to the job once it runs.
+        """
         self._let_start(record)
         awaiting = self._awaiting.get(record.identity)
         if awaiting is None or record.cause:
@@ -235,8 +241,8 @@ class StoredStarts:
         self._show_or_attach(record, awaiting)
 
     def _let_start(self, record: QueueRecord) -> None:
-        """Let a gang member start once all members are set up.  Without a shared disk, the members
-        cannot see that for themselves.
+        """Tell a waiting node to start its command once all nodes of its gang have finished their
+        setup.  Without a shared disk, the nodes cannot find that out themselves.
         """
         node = record.node
         group = group_of(record.identity.node)
@@ -295,8 +301,9 @@ class StoredStarts:
                 del self._awaiting[record.identity]
 
     def configure(self, record: QueueRecord, machine: str, node: Node) -> None:
-        """Prepare a new node for attaching to a job that started alone.  Runs on the links'
-        thread."""
+        """Prepare a new `Node` for connecting to a job that may have started without a reconciler.
+        Runs on the event loop thread.
+        """
 
         def has_attached() -> None:
             if (session := node.session) is None:
@@ -313,7 +320,9 @@ class StoredStarts:
         node.on_attach.append(has_attached)
 
     def _bypass(self, record: QueueRecord, machine: str) -> None:
-        """Discard a stored start after a direct attach, and warn if the job never saw it."""
+        """Discard the start request saved on the shared disk, now that the reconciler is connected
+        to the machine.  Warn if the machine never saw the request.
+        """
         with suppress(ProviderError):
             if self._links.run(self._disk.ask("bypass", record, machine))["was_stored"]:
                 self._links.notices.warn(
@@ -326,10 +335,11 @@ class StoredStarts:
     # -- the end ----------------------------------------------------------------------------------
 
     def stop(self, record: QueueRecord, machine: str, life: int) -> LifeEnd | None:
-        """Withdraw the stored start, and return the end of the life that never began.
+        """Cancel the start request saved on the shared disk, and return a result which says that
+        the command never ran.
 
-        Return None if a command may have started already.  If the end has `is_last`, only ending
-        the machine can keep the life from starting.  Raises ProviderError.
+        Return None if the command may have started already.  If the result has `is_last` set, only
+        destroying the machine can keep the command from starting.  Raises ProviderError.
         """
         with record.lock:
             awaiting = self._awaiting.pop(record.identity, None)
@@ -348,8 +358,9 @@ class StoredStarts:
         return unbegun_end(self._runner.session(record.identity), life, withdrawal["fault"])
 
     def report_end(self, record: QueueRecord, context: BootstrapContext, reason: str) -> None:
-        """Report an ended machine: with its command's result from the shared disk, or else
-        as lost."""
+        """Report the command's result after its machine has ended, reading it from the shared disk.
+        If there is no result, report the node as lost.
+        """
         asked = self._latest.get(record.identity)
         if asked is None or record.answers or not _is_alone(record):
             context.lost(reason)
@@ -424,10 +435,11 @@ def _report_endpoint(context: BootstrapContext, endpoint: HostEndpoint) -> None:
 
 
 def _tag_of(boot: BootSpec, env: Mapping[str, str]) -> str:
-    """Return a hash of what a queued machine is ordered with: its variables and whether it is in a
-    gang.
+    """Return a hash of the settings that cannot change once a batch job is submitted: its
+    environment variables, and whether it starts together with other nodes.
 
-    The hash is keyed, because other users can read tags and could guess short secrets.
+    The hash is an HMAC, because other users can read it in the job's tags and could otherwise guess
+    short secrets.
     """
     gang = "gang" if boot.lifecycle and boot.lifecycle.together else ""
     text = (gang + json.dumps({**env}, sort_keys=True)).encode()

@@ -21,9 +21,13 @@ from cluster_reconciler.messages import AttemptIdentity
 
 ADDRESS_S, ASK_AGAIN_S = 3.0, 120.0
 GAP_S, AT_ONCE = 1.0, 3
-"""The rate limit for address calls that return nothing new: the interval and the burst size."""
+"""The rate limit for asking a cloud for machine addresses: the seconds between requests, and the
+burst size.  Requests that return a new address do not count.
+"""
 WANTS_S = 5.0
-"""A machine loses its turn for an address call if no caller has asked for this many seconds."""
+"""The seconds after which a machine drops out of the queue for address requests if no caller has
+asked for its address.
+"""
 
 
 class NoAddressYet(ProviderError):
@@ -34,15 +38,17 @@ class _Query(Struct):
     at: float = 0.0
     wanted_at: float = 0.0
     answer: Future[Address | None] | None = None
-    """The current address call, kept until its result has been read."""
+    """The latest request to the cloud for the machine's address, kept until its result has been
+    read.
+    """
     address: Address | None = None
 
 
 class Addresses:
-    """Asks the service for the addresses of booting machines, under a shared rate limit.
+    """Asks the cloud for the addresses of booting machines, under a shared rate limit.
 
-    The first call for a machine is made at once.  Any thread may call it, but calls for one machine
-    must not overlap.
+    The first request for each machine is exempt from the limit.  Any thread may use this class, but
+    calls for one machine must not overlap.
     """
 
     def __init__(self, machines: CheckedMachines) -> None:
@@ -51,13 +57,15 @@ class Addresses:
         self._queries: dict[str, _Query] = {}
         self._allowance = Allowance(GAP_S, AT_ONCE)
         self._news = 0
-        """How many calls in a row have brought a new address."""
+        """The number of consecutive requests to the cloud that have each returned a new machine
+        address.
+        """
 
     def of(self, machine: str, *, is_urgent: bool) -> Address | None:
-        """Return the machine's latest known address, asking the service if the rate limit allows.
+        """Return the machine's latest known address, asking the cloud if the rate limit allows.
 
-        Raises NoAddressYet if the service is slow, and a later call gets the answer.  Waiting
-        longer would keep the machine from being destroyed.
+        If the cloud is slow, this raises NoAddressYet and a later call gets the answer.  Blocking
+        instead would hold up a request to destroy the machine.
         """
         with self._lock:
             now = monotonic()
@@ -85,10 +93,11 @@ class Addresses:
         return address
 
     def _takes_turn(self, query: _Query) -> bool:
-        """Return whether this machine's address may be requested now.
+        """Return whether the rate limit allows asking the cloud for this machine's address now.
 
-        Machines that were rented together get their addresses together, so after two new addresses
-        all may ask.  Otherwise only the half that has waited longest may.
+        Normally only the longest-waiting half of the machines qualifies.  The limit is lifted after
+        two requests in a row have returned new addresses, because machines rented together tend to
+        get their addresses together.
         """
         if self._news < 2:
             if self._allowance.wait():
@@ -107,7 +116,8 @@ class Addresses:
 
 
 class LastAddresses:
-    """Stores each machine's last working address, for a later reconciler whose listing lacks it.
+    """Saves each machine's last working address to a file, so that a later reconciler can reach a
+    machine that the cloud fails to list.
 
     The files are only a fallback, so errors in reading or writing them are ignored.
     """
