@@ -14,8 +14,8 @@ from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_
 T = TypeVar("T")
 
 MARGIN = 1.02
-"""The safety factor for the interval between calls.  The service measures between arrivals, and
-network delays vary.
+"""The factor by which API calls are spaced further apart than the rate limit requires, because
+varying network delays can make them arrive closer together.
 """
 THROTTLED_S = 2.0
 """The least seconds to pause after a service throttles a call without saying for how long."""
@@ -40,13 +40,16 @@ class Pacer:
         self._waiting = 0
         self._fastest = math.inf
         self._refusal = -math.inf, ""
-        """The expiry time and the message of the service's latest refusal."""
+        """The time until which the API has throttled our calls, and the error message with which it
+        did so.
+        """
 
     @contextmanager
     def turn(self, timeout: float, *, is_shared: bool = True) -> Iterator[None]:
-        """Wait until a call is allowed.  Raises Throttled at once if that would exceed `timeout`.
+        """Wait until the rate limit allows the API call in the `with` block.  Raises Throttled at
+        once if the wait would exceed `timeout`.
 
-        With `is_shared`, a refusal of this call by the service delays the other calls too.
+        If the API throttles that call and `is_shared` is set, later calls back off too.
         """
         began = self._wait(timeout)
         try:

@@ -81,7 +81,8 @@ LISTING_S = 30.0
 
 
 class Source(Protocol):
-    """Gets and tracks a machine for each attempt, and gives the runner a node on that machine.
+    """The interface through which a provider gets, tracks and releases machines, whether from a
+    cloud, a scheduler or SSH hosts.
 
     The methods mirror those of `Provider` and its optional protocols.
     """
@@ -98,7 +99,9 @@ class Source(Protocol):
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float, /
     ) -> CreateDeferred | None:
-        """Return None if the lease may be created now, or else a deferral."""
+        """Return None if a machine may be requested now, or `CreateDeferred` if the attempt must
+        wait.
+        """
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Get a machine for the attempt unless it has one, and return its lease."""
@@ -110,13 +113,17 @@ class Source(Protocol):
         """Return all leases of the run, including those that earlier reconcilers created."""
 
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:
-        """Return the machine's endpoint if it answers, whatever a listing says about it."""
+        """Return the machine's endpoint if it is reachable, even if the provider does not list it.
+        Otherwise return that it is not ready or is gone.
+        """
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
         """Start the session on its machine, through `Runner.start`."""
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
-        """Stop the command through `Runner.stop`, and return its end with any cause known here."""
+        """Stop the command and return how it ended, or None if that is unknown.  The result names
+        causes that only the machine's supplier knows, such as a preemption.
+        """
 
     def fetch(
         self, identity: AttemptIdentity, machine: str, paths: Sequence[str], folder: str
@@ -160,9 +167,9 @@ class MachinesProvider:
     ) -> None:
         """Create a provider.  Durations are timedeltas or seconds.
 
-        `kind` is the provider's name in shapes.  It defaults to `machines.kind`, or else
-        "machines".  `secrets` are masked in the output of a `CommandAddress` program.  `owner`
-        marks the machines as ours, instead of an id from the state directory.  For the other
+        `kind` is the name by which groups select it, by default `machines.kind` or "machines".
+        `secrets` are masked in the output of programs that connect to machines.  `owner` is the tag
+        that marks machines as ours, by default an id from the state directory.  For the other
         arguments see docs/reference/machines/ssh.md.  Raises ValueError or ProviderError.
         """
         self._machines = checked = CheckedMachines(machines)
@@ -172,7 +179,9 @@ class MachinesProvider:
         else:
             self.machine_prices = "known" if traits.sells else "unknown"
         self.reads_ended_machines = traits.shared_disk is not None
-        """Whether the sink of `send_unread_to` gets the last lines of a machine that has ended."""
+        """Whether a node's logs and result can still be read after its machine has ended, because
+        they are on a shared disk.
+        """
         settings = checked_settings(
             python, ssh_config, state_dir, lost_after, unattended, finishes_jobs
         )
@@ -190,10 +199,11 @@ class MachinesProvider:
         self._join(runner, source, checked.settle_time)
 
     def _join(self, runner: Runner, source: Source, settle_time: timedelta) -> None:
-        """Initialize the provider from a runner and a source.
+        """Initialize the provider from a runner, which runs commands, and a source, which supplies
+        machines.
 
-        A subclass with another source calls this instead of `__init__`.  It must also override the
-        methods that need a `Machines`.
+        A subclass with its own source calls this instead of `__init__`.  It must also override the
+        methods that need a `Machines` plug-in.
         """
         self.kind, self.settle_time = runner.kind, settle_time
         self.unattended = timedelta(seconds=runner.links.settings.unattended)
@@ -226,8 +236,8 @@ class MachinesProvider:
         self._links.run(self._links.send_notices_to(notices))
 
     def send_unread_to(self, sink: UnreadSink) -> None:
-        """Set the callback for the last output of nodes that are removed without this process ever
-        having followed them, as when `down` finds no reconciler.
+        """Set the callback that gets the remaining log lines of nodes that are removed before this
+        process has attached to them, as when `down` cleans up after a dead reconciler.
         """
         self._links.unread = sink
 
@@ -242,7 +252,9 @@ class MachinesProvider:
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """Return None if a lease may be created now within `price_max`, or else a deferral."""
+        """Return None if a machine may be requested now for at most `price_max` per hour, or
+        `CreateDeferred` if the attempt must wait.
+        """
         return self._source.prepare_lease(identity, spec, price_max)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
@@ -251,7 +263,7 @@ class MachinesProvider:
         return self._source.create_lease(identity, spec)
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
-        """Give a task its turn on a pool's machine."""
+        """Assign an existing machine of a pool, which `place` identifies, to a task."""
         self._runner.lend(Turn(identity, digest_of(spec), place))
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
@@ -277,7 +289,9 @@ class MachinesProvider:
         return answer
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
-        """Destroy the machine, or end a task's turn on it.  Return whether that is complete."""
+        """Destroy the lease's machine, or only release it if a task has borrowed it from a pool.
+        Return whether that is complete.
+        """
         machine, lease_id = self._task_machines.of(identity, handle.lease_id)
         if machine == identity:
             return self._source.destroy(identity, lease_id)
@@ -297,9 +311,10 @@ class MachinesProvider:
         self._source.start(session, replace(context, identity=machine))
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """Return the id of the attempt's session, if this provider instance has started one.
+        """Return the id of the attempt's session, if this provider object has started one.
 
-        `start_bootstrap` attaches to the sessions of earlier reconcilers.
+        For a session of an earlier reconciler this returns None, and `start_bootstrap` then
+        attaches to the running command.
         """
         if (session := self._runner.session(self._task_machines.machine(identity))) is None:
             return None
@@ -309,7 +324,9 @@ class MachinesProvider:
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Do nothing: the session stays open after the hand-over, to report the node's end."""
+        """Do nothing.  This provider keeps a node's session open after startup, so that it can
+        report when the command ends.
+        """
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
         """Stop the node's processes, if this session is still its current one."""
@@ -320,7 +337,9 @@ class MachinesProvider:
     def stop_command(
         self, identity: AttemptIdentity, lease: LeaseFacts, life: int
     ) -> LifeEnd | None:
-        """Stop this life of the command, and return how it ended, if that is known."""
+        """Stop the node's command, and return how it ended, if that is known.  `life` is the
+        sequence number of the command's start.
+        """
         return self._source.stop(*self._task_machines.of(identity, lease.lease_id), life)
 
     def amend_lifecycle(self, identity: AttemptIdentity, lifecycle: Lifecycle) -> None:
@@ -335,7 +354,9 @@ class MachinesProvider:
         return self._source.fetch(*self._task_machines.of(identity, lease.lease_id), paths, folder)
 
     def limit_rescues(self, seconds: float) -> None:
-        """Make all downloads of undeclared files end within this many seconds."""
+        """Allow at most this many more seconds for downloading files that jobs wrote but did not
+        list in `outputs`.
+        """
         self._runner.limit_rescues(seconds)
 
     def open_node(self, identity: AttemptIdentity, request: Request) -> socket.socket:
@@ -375,8 +396,9 @@ class MachinesProvider:
         return checkpoints.copy(node, order)
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
-        """Return the folders with rescued or unfetched files of the run, here or on a
-        shared disk."""
+        """Return the folders, local or on a shared disk, that preserve files which the run's jobs
+        wrote but which were not fetched as outputs.
+        """
         disk = self._leases.disk
         return [*rescued_of(run_id), *(self._links.run(disk.kept_of(run_id)) if disk else ())]
 
@@ -417,27 +439,31 @@ class MachinesProvider:
         return self._account_keys() if self._account_keys else ()
 
     def inspect(self, identity: AttemptIdentity, lease: LeaseFacts) -> Machine | None:
-        """Return the machine from a fresh listing, with the address we log in to, or None if
-        absent.
+        """Return the provider's current description of the machine, with the address used for
+        logins, or None if the machine is not listed.
         """
         machine = self._leases.listing.fresh(identity.run_id).find(identity, lease.lease_id)
         node = self._node(identity)
         return replace(machine, address=node.link.address) if machine and node else machine
 
     def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
-        """Return the longest time that the machine runs without a reconciler, or None without a
-        timer.
+        """Return the longest time that the node's machine runs without a reconciler, or None if it
+        has no self-destruct timer.
         """
         return self._leases.timers.ends_after(spec)
 
     def left_alone(self, spec: LogicalNodeSpec) -> Alone | None:
-        """Return what the machine's timer does to this job without a reconciler, if there is a
-        timer.
+        """Return what happens without a reconciler: whether the job may finish, when its machine
+        shuts down, and whether the disk is kept.
+
+        Return None if the node is not a job, or if its machine has no self-destruct timer.
         """
         return self._leases.timers.left_alone(spec)
 
     def watch_spending(self, spending: Spending) -> None:
-        """Report the machines' costs to `spending`, and keep their timers within its budget."""
+        """Report the machines' prices to `spending` from now on, and make the machines shut
+        themselves down when its budget runs out.
+        """
         self._leases.timers.spending = completed(spending)
         self._leases.records.report_rates_to(spending)
 
@@ -479,10 +505,10 @@ class MachinesProvider:
         return self._ownership.runs(tagged)
 
     def list_namesakes(self, shape: ClusterShape) -> Sequence[Namesake]:
-        """Return the machines of other owners that look like this run's, as after a lost state
-        directory.
+        """Return the machines that have this run's name but another owner id.  They may be ours,
+        from before the state directory with that id was lost.
 
-        If the machines have no tag with the run's name, their group names are compared instead.
+        If machines are not tagged with run names, their group names are compared instead.
         """
         groups = {group.group_id for group in shape.groups if group.provider == self.kind}
         # A slow listing is left to the nodes, which need it more.

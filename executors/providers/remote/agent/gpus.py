@@ -42,7 +42,7 @@ class HostSite(Struct, frozen=True):
         return bool(self._ask("take_gpus", claim=claim, uuids=uuids)["is_taken"])
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
-        """Mark these GPUs of the claim as lent in the host's ledger."""
+        """Withdraw an idle node's claim on these GPUs, so that other nodes can use them."""
         self._ask("lend_gpus", key=claim["key"], uuids=uuids)
 
     def queue(self, reservation: Reservation, uuids: Sequence[str]) -> None:

@@ -623,7 +623,7 @@ class Node:
                 self.session.fail(reason)
 
     async def host_is_gone(self) -> None:
-        """Stop waiting for the unreachable machine, although the node may still be running there."""
+        """Stop waiting for the unreachable machine, although the node may still run there."""
         self.timeout.give_up()
 
     async def show_silence(self) -> float:

@@ -189,7 +189,7 @@ class Runner:
         *,
         is_inherited: bool = False,
     ) -> Node:
-        """Create a `Node` without registering it in `nodes`.  Call this on the event loop thread."""
+        """Create a `Node` without adding it to `nodes`.  Call this on the event loop thread."""
         tags = self.tags(identity, spec)
         return Node(
             self.links, link, identity, name, tags, self._withheld, is_inherited=is_inherited
@@ -222,7 +222,9 @@ class Runner:
         return True
 
     def limit_rescues(self, seconds: float) -> None:
-        """Make all downloads of undeclared files end within this many seconds."""
+        """Allow at most this many more seconds for downloading files that jobs wrote but did not
+        list in `outputs`.
+        """
         self._rescues_end = min(self._rescues_end, monotonic() + seconds)
 
     def remove(self, node: Node) -> None:

@@ -33,14 +33,14 @@ T = TypeVar("T")
 
 SETTLE_TIME = timedelta(seconds=60)
 CREATE_TIMEOUT_S = 1.0
-"""The seconds that a create may wait for the rate limit.  The wait is short because it cannot be
-cancelled, and the create has been given its turn beforehand.
+"""The most seconds that a request to create a machine waits for the rate limit.  It is short
+because this wait cannot be cancelled.  Longer waits happen earlier, in `prepare_lease`.
 """
 TIMEOUT_S = 60.0
 """The seconds that most calls may wait for the rate limit: half the default `operation_timeout`."""
 OFFERS_TIMEOUT_S = 8.0
-"""The seconds that a search for offers may wait for the rate limit.  The caller shows a longer wait
-to the user.
+"""The most seconds that a search for rental offers blocks on the rate limit.  After that it raises
+Throttled, so that the delay can be shown to the user.
 """
 REPEAT_S = 0.05
 
@@ -86,8 +86,8 @@ class CheckedMachines:
     ) -> str:
         """Create a machine and return its id.
 
-        A scheduler's refusal may concern only this shape, so it does not delay other creates; see
-        `Refusals`.
+        If a cloud throttles the request, all requests to create machines are paused.  If a batch
+        scheduler does, they are not, because its limit may apply to only one group; see `Refusals`.
         """
         with self.pacers["create"].turn(CREATE_TIMEOUT_S, is_shared=not self.traits.lists_ends):
             if starter is not None:
@@ -101,7 +101,7 @@ class CheckedMachines:
             return self._id("create", self._call("create", name, dict(tags), shape))
 
     def rent(self, order: Order) -> str:
-        """Rent the offer in the order, and return the new machine's id."""
+        """Rent the machine that `order` describes, and return its id."""
         with self.pacers["create"].turn(CREATE_TIMEOUT_S):
             return self._id("rent", self._call("rent", order))
 
@@ -110,7 +110,9 @@ class CheckedMachines:
         return str(result) if is_id else self._reject(method, "an id as str", result)
 
     def offers(self, shape: DesiredNodeShape, count: int | None = None) -> Sequence[Offer]:
-        """Return the offers for this shape.  With `count`, the service may stop after that many."""
+        """Return the rental offers that meet the node's requirements.  With `count`, the search may
+        stop after that many.
+        """
         read = partial(self._read, pace="offers", timeout=OFFERS_TIMEOUT_S)
         is_sparing = count and self.can.first_offers
         result = read("first_offers", shape, count) if is_sparing else read("offers", shape)

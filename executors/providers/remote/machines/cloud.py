@@ -33,8 +33,8 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.money import UNTIL_SPENT
 
 LOOK_S, LOOK_MAX_S = 1.0, 10.0
-"""The least and the most seconds between listings while a link is broken.  The listings repeat
-because the service may also be slow to notice a machine's end.
+"""The minimum and maximum seconds between polls of the cloud while a machine's connection is
+broken.  Polling repeats because the cloud may be slow to notice that a machine has ended.
 """
 MISSES_MIN = 2
 
@@ -43,9 +43,13 @@ class CloudRecord(LeaseRecord):
     """The tracked state of one cloud machine."""
 
     misses: int = 0
-    """How many listings in a row have lacked the machine while its link was down."""
+    """How many times in a row the machine was missing from the cloud's machine list while its
+    connection was down.
+    """
     was_kept: bool = False
-    """Whether the machine has ever been kept while offline because it holds a job's work."""
+    """Whether the machine has ever gone offline and been waited for, instead of replaced, because
+    it held a job's results.
+    """
 
     @property
     def holds_work(self) -> bool:
@@ -64,8 +68,9 @@ class CloudRecord(LeaseRecord):
         return entry.alive and entry.address not in {None, node.link.address}
 
     def offline_wait(self) -> Wait | None:
-        """Return the wait to show for an offline machine, or None if it is online or has
-        timed out."""
+        """Return the status to show while waiting for an offline machine, or None if the machine is
+        online or the wait has timed out.
+        """
         if not (seconds := self.offline_timeout()):
             return None
         cause = (self.listed and self.listed.cause) or "it is offline"
@@ -79,7 +84,7 @@ class CloudRecord(LeaseRecord):
 
 
 class Cloud:
-    """Implements `Source` for machines that are rented from a cloud."""
+    """Rents machines from a cloud, and watches for their loss.  Implements `Source`."""
 
     def __init__(self, machines: CheckedMachines, runner: Runner) -> None:
         self._machines, self._runner = machines, runner
@@ -151,8 +156,8 @@ class Cloud:
     def _excuse(self, record: CloudRecord) -> Wait | None:
         """Return a reason to keep waiting for a machine that does not answer, or None.
 
-        A job that can finish without a reconciler is not lost for as long as it may still be
-        running.
+        There are two reasons: the machine is offline with a job's results on it, or its job may
+        still be running without a reconciler.
         """
         if record.kept_for:
             return record.offline_wait()
@@ -202,8 +207,8 @@ class Cloud:
     # -- listings ---------------------------------------------------------------------------------
 
     def _wake(self) -> None:
-        """Request a listing now, and keep polling while a machine's state is unclear.  Never
-        blocks.
+        """Poll the cloud's machine list now, and keep polling while any machine's state is unclear.
+        Never blocks.
         """
         with self._lock:
             self._woken.set()
@@ -264,10 +269,11 @@ class Cloud:
                 self._give_up(record, f"{records.name_of(record.machine)} {reason}")
 
     def _time_to_keep(self, record: CloudRecord) -> float:
-        """Return the seconds to keep an offline machine that holds a job's work, or 0.
+        """Return the seconds to wait for an offline machine that may hold a job's results, or 0 for
+        no such wait.
 
-        The machine is kept like a stopped one, but only if waiting is free or a budget limits the
-        cost.  That cost includes the rest of its gang.
+        Waiting is allowed only if a total budget caps the spending, or if it is free.  For nodes
+        that run together as a gang, all of their machines must be free.
         """
         if not record.offline_since or record.has_died or record.is_ending or not record.holds_work:
             return 0.0
@@ -310,9 +316,11 @@ class Cloud:
             self._runner.links.notices.warn(f"offline machine of {record.identity}", warning)
 
     def _believes(self, record: CloudRecord, listed: Listed) -> bool:
-        """Return whether to trust a listing that lacks this machine.
+        """Return whether to conclude that this machine is gone because the cloud's machine list
+        lacks it.
 
-        An empty listing is suspect, and is certainly wrong while a machine of the run answers.
+        A completely empty list may be an API fault, and is never believed while a machine of the
+        run is still connected.
         """
         with self._lock:
             if listed.machines or listed.ended:

@@ -32,10 +32,10 @@ from cluster_reconciler.messages.uncoded import is_unattended_end, split_reason
 
 
 class Expiry:
-    """Explains command ends that were caused by a wall time or by the end of the machine.
+    """Works out the result of a command whose machine reached its time limit or shut down.
 
     Any thread may call it, but calls for one attempt must not overlap.  Its coroutines run on the
-    links' thread.
+    event loop thread of `Links`.
     """
 
     def __init__(
@@ -45,13 +45,16 @@ class Expiry:
         self.wall_times = WallTimes(records, listing)
         self._has_limits = False
         self._gangs: dict[tuple[RunId, str], tuple[int, asyncio.Future[list[bool]]]] = {}
-        """Each gang's latest life that reached a wall time, and which members made progress."""
+        """A cache of which nodes in a gang wrote outputs before their machines' time limit.  It
+        maps the run and group to the sequence number of the command's start and one answer per
+        node.
+        """
 
     def take_limits(self, listed: Listed, *, may_be_lifted: bool = False) -> None:
-        """Update the planned stops from the wall times in a listing.
+        """Reschedule when commands are stopped, based on the time limits of the listed machines.
 
-        Set `may_be_lifted` if a keeper may still have a limit that no listing of this process has
-        shown.
+        This is skipped if no limit was ever seen, unless `may_be_lifted` says that a node may still
+        have a deadline from a limit that has since been removed.
         """
         self._has_limits |= any(machine.time_left is not None for machine in listed.all())
         if self._has_limits or may_be_lifted:
@@ -59,7 +62,11 @@ class Expiry:
                 self._links.run(self.wall_times.take(listed))
 
     def explain(self, record: LeaseRecord, machine: str, end: LifeEnd | None) -> LifeEnd | None:
-        """Complete the result of a stop with whether the node has to leave its machine."""
+        """Return a stopped command's result, adjusted if the machine's time limit caused the stop,
+        so that the node moves to a new machine.
+
+        If `end` is None and the machine is unreachable, the result is read from the shared disk.
+        """
         node = record.node
         if end is None and self._disk is not None and not record.answers:
             return self._links.run(self.end_on_disk(self._disk, record, machine))
@@ -108,7 +115,9 @@ class Expiry:
         return replace(end, reason=reason, is_last=True)
 
     async def _expired(self, record: LeaseRecord, end: LifeEnd, outcome: Message) -> LifeEnd:
-        """Return the end to report for a command that was stopped ahead of a wall time."""
+        """Return the result to report for a command that was stopped because its machine's time
+        limit was near.
+        """
         lifecycle, cause, why = record.lifecycle, EndCause.STOPPED, ""
         if not lifecycle.is_job or end.ran is None:
             why = ", and moves to a new machine"
@@ -129,9 +138,10 @@ class Expiry:
         return LifeEnd(end.life, cause, REASON + why, None, end.ran, end.ago, is_last=True)
 
     async def _has_gang_progress(self, record: LeaseRecord, life: int) -> bool:
-        """Return whether any member of the gang has written outputs in this life.
+        """Return whether any node that runs together with this one has written outputs since the
+        command last started.
 
-        Often only one member writes checkpoints, so all members get the same answer.
+        Often only one node of such a gang writes checkpoints, so all get the same answer.
         """
         if not record.lifecycle.together:
             return False
@@ -177,9 +187,10 @@ class Expiry:
 
 
 def _last_words(record: LeaseRecord) -> tuple[LifeEnd, bool] | None:
-    """Parse the command's end, and whether it wrote outputs, from the machine's final message.
+    """Return the command's result and whether it wrote outputs, parsed from the message that its
+    machine left when it terminated.
 
-    On a machine that runs a task, a message about an earlier task or the setup is ignored.
+    Return None if there is no such message, or if it is not about the machine's current task.
     """
     task = record.runner.task_machines.tasks.get(record.identity)
     task_directory = None if task is None else f"{TASK_PREFIX}{task.attempt}"
@@ -187,7 +198,9 @@ def _last_words(record: LeaseRecord) -> tuple[LifeEnd, bool] | None:
 
 
 def listed_end(record: LeaseRecord) -> LifeEnd | None:
-    """Return the command's end from the final message of an ended machine, if it is listed."""
+    """Return the command's result from the termination message that the provider lists for its
+    machine, or None if there is none.
+    """
     last_words = _last_words(record)
     return None if last_words is None else replace(last_words[0], is_last=True)
 

@@ -61,29 +61,34 @@ from cluster_reconciler.messages import (
 
 CONNECT_S = 5.0
 WITNESS_S = 15.0
-"""The seconds to wait for a first login to a machine that is missing from the listing."""
+"""The seconds to wait for a login that checks whether a machine missing from the provider's list
+still exists.
+"""
 LOGIN_PAUSE_MAX_S = 10.0
 """The longest pause between two refused logins to a booting machine."""
 
 
 class Leases(Generic[R]):
-    """Orders, connects to and destroys machines, on behalf of `Cloud` and `Scheduler`.
+    """Creates, connects to and destroys machines.  This is the logic that `Cloud` and `Scheduler`
+    share.
 
-    Any thread may call it, but calls for one attempt must not overlap.  `Source` has the contracts
-    of the methods.
+    Any thread may call it, but calls for one attempt must not overlap.  See `Source` for what the
+    methods must guarantee.
     """
 
     def __init__(self, records: LeaseRecords[R], listing: Listing) -> None:
         machines, runner = records.machines, records.runner
         self.records, self.listing = records, listing
         self.believes: Callable[[R, Listed], bool] = lambda _record, _listed: True
-        """A hook that returns whether to trust a listing that lacks the machine."""
+        """A callback that returns whether a machine missing from the provider's list can be assumed
+        to be gone.
+        """
         self.excuse: Callable[[R], Wait | None] = lambda _record: None
         """A hook that returns a reason to keep waiting for a machine that does not answer."""
         self.is_being_ended: Callable[[R], bool] = lambda _record: False
-        """A hook that returns whether the service has announced the machine's end."""
+        """A callback that returns whether the scheduler has begun to shut down the machine."""
         self.configure: Callable[[R, str, Node], None] = lambda _record, _machine, _node: None
-        """A hook that is called with each new node, on the links' thread."""
+        """A callback for additional setup of each new `Node`.  It runs on the event loop thread."""
         self._machines, self._runner, self._links = machines, runner, runner.links
         # A plug-in without traits may have been written for five tags, and a limit on their length.
         self.name_tag = name_tag(runner.run_name) if machines.has_traits else {}
@@ -97,7 +102,9 @@ class Leases(Generic[R]):
         self._last_addresses = LastAddresses(runner.ownership)
         self._resumptions = Resumptions(machines, runner.links, self.timers)
         self._extra: dict[AttemptIdentity, set[str]] = {}
-        """The duplicate machines of each attempt being destroyed, until their end is confirmed."""
+        """The ids of accidentally duplicated machines that are being destroyed but are not gone
+        yet, by attempt.
+        """
         self._destroys: dict[str, Future[bool]] = {}
         """The destroy calls in progress for duplicate machines of running nodes, by machine id."""
 
@@ -117,8 +124,8 @@ class Leases(Generic[R]):
             in_background("connect", partial(self._connect, record, lease_id))
 
     def _connect(self, record: R, machine: str) -> None:
-        """Keep trying to connect to a machine after a takeover, so that its timer gets renewed even
-        if the decider asks nothing of it.
+        """Keep trying to connect to a machine that an earlier reconciler rented.  Without a
+        connection, its self-destruct timer would not be renewed.
         """
         while True:
             with record.lock, suppress(ProviderError):
@@ -133,7 +140,9 @@ class Leases(Generic[R]):
     def prepare(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """Check the spec and prepare an order.  Return None if the order may be placed now."""
+        """Validate the spec and prepare to request a machine.  Return None if the request can be
+        made now, or `CreateDeferred` if it must wait.
+        """
         self._runner.check(spec)
         if self.records.of(identity).machine is not None:
             return None
@@ -142,10 +151,10 @@ class Leases(Generic[R]):
     def create(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, find: Callable[[], object]
     ) -> LeaseCreated:
-        """Order the attempt's machine unless it has one, and return its lease.
+        """Create a machine for the attempt unless it has one, and return its lease.
 
-        An order whose answer was lost is repeated only after `find` has shown that it created
-        nothing.  After `prepare`, this raises Throttled if the order has to wait again.
+        A request whose reply was lost is repeated only after `find` has shown that it created
+        nothing.  Raises Throttled if the request must be retried later.
         """
         record = self.records.setdefault(identity, self.records.new(identity))
         if record.is_unconfirmed:
@@ -205,9 +214,8 @@ class Leases(Generic[R]):
         return leases + self.disk.leftovers(run_id, directories, leases) if self.disk else leases
 
     def take(self, listed: Listed, *, may_be_lifted: bool = False) -> None:
-        """Process a listing: update the wall times, and destroy duplicate machines.
-
-        Only the process that runs a node destroys that node's duplicates.
+        """Update the machines' time limits from a new machine list, and destroy accidental
+        duplicates of the machines that this process uses.
         """
         self.expiry.take_limits(listed, may_be_lifted=may_be_lifted)
         self._destroys = {
@@ -226,9 +234,10 @@ class Leases(Generic[R]):
     # -- logins -----------------------------------------------------------------------------------
 
     def look_up(self, record: R, machine: str) -> EndpointLookup | None:
-        """Try to log in to the machine, and return the result of the look-up.
+        """Try to log in to the machine, and return its endpoint.
 
-        Return None if the machine does not answer.  The caller then consults the listing.
+        Return a result without an endpoint if the request for its address is still pending, and
+        None if the machine has no address or does not answer.
         """
         record.was_looked_up = True
         try:
@@ -258,10 +267,10 @@ class Leases(Generic[R]):
         return answer
 
     def _node(self, record: R, machine: str, *, is_urgent: bool = True) -> Node | None:
-        """Return the machine's node, connecting if needed, or None if the machine has no address.
+        """Return the machine's `Node`, connecting if needed, or None if the machine has no address.
 
-        The address may change until a session starts.  Once the machine has answered, a missing
-        address or an error from the service is ignored.
+        While the node is disconnected and has started no command, the address is looked up again in
+        case it has changed.  If that fails, the existing node is kept.
         """
         with record.lock:
             identity, node = record.identity, record.node
@@ -300,7 +309,9 @@ class Leases(Generic[R]):
         self.configure(record, machine, node)
 
     def _last_address(self, record: R, machine: str) -> Address | None:
-        """Return the stored address of an inherited machine that is now unlisted or offline."""
+        """Return the address that an earlier reconciler saved for this machine, if the provider now
+        omits the machine or lists it as offline.
+        """
         is_unknown = record.listed is None or record.listed.is_offline
         if is_unknown and not record.is_new and record.identity in self.records:
             return self._last_addresses.of(record.identity, machine)
@@ -351,7 +362,9 @@ class Leases(Generic[R]):
     # -- commands ---------------------------------------------------------------------------------
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start a session, after updating the machine's timer with the session's time limits."""
+        """Start the node's command, after adjusting the machine's self-destruct timer to the
+        command's time limits.
+        """
         record = self.records.of(context.identity)
         if (node := self._node(record, session.lease_id)) is not None:
             self.timers.keep(node, record, record.spec and replace(record.spec, boot=session.boot))
@@ -360,8 +373,9 @@ class Leases(Generic[R]):
     def stop(self, record: R, machine: str, life: int) -> LifeEnd | None:
         """Stop the command and return how it ended, or None if that is unknown.
 
-        If the machine is switched off with its disk kept, the first call raises MachineOff.  Only a
-        second call starts the machine, because that costs money and the end may be known already.
+        If the machine is powered off, the first call only raises MachineOff.  A second call powers
+        it on to read the result.  That costs money, so a caller who already knows the result should
+        not call again.
         """
         self._stop_if_stuck(record)
         if record not in self._resumptions:
@@ -386,8 +400,10 @@ class Leases(Generic[R]):
         return end
 
     def _stop_if_stuck(self, record: R) -> None:
-        """Have a machine that keeps its disk stopped if it makes no progress.  Such a machine is
-        never given up, so nothing else would end its bill.
+        """Arrange to power off a machine from which no results are arriving.
+
+        This applies to machines that are kept until their results are fetched, which would
+        otherwise be billed at full price indefinitely.
         """
         is_listed = not self.listing.calls(record.identity.run_id).error
         if record.keeps_disk and self._resumptions.must_stop(record, is_listed=is_listed):
@@ -427,9 +443,10 @@ class Leases(Generic[R]):
         return NotFetched("its machine was stopped, and is gone now")
 
     def _resume(self, record: R, machine: str) -> bool:
-        """Start a stopped machine, and return whether it answers again.
+        """Ask for a stopped machine to be powered on, and return whether it is reachable yet.
 
-        After False, the record is in `_resumptions` unless the machine is gone.
+        If not, the record stays in `_resumptions` for another try, unless the machine no longer
+        exists.
         """
         identity, node = record.identity, None
         if record not in self._resumptions and record.listed is not None:
@@ -456,7 +473,9 @@ class Leases(Generic[R]):
 
     @contextmanager
     def noting_outage(self, identity: AttemptIdentity) -> Iterator[None]:
-        """Set `is_away` on a ProviderError that is raised while the service's listing fails."""
+        """Mark a ProviderError from the `with` block as part of a provider outage (`is_away`), if
+        listing the machines fails too.
+        """
         try:
             yield
         except ProviderError as error:
@@ -474,10 +493,11 @@ class Leases(Generic[R]):
         return is_gone
 
     def rescues(self, record: R, machine: str) -> bool:
-        """Download the files of a job without `outputs`, and return whether that is in progress.
+        """Download the files written by a job that declares no `outputs`, and return whether that
+        is still in progress.
 
-        Call this before `remove_node`.  After a takeover, only the machine may know whether the
-        node was a job.
+        Call this before `remove_node`.  It is also tried for a node whose spec is unknown, since
+        that may be a job.
         """
         is_known = record.spec is not None or self._runner.session(record.identity) is not None
         if record.lifecycle.names_results or (is_known and not record.lifecycle.is_job):
@@ -490,10 +510,10 @@ class Leases(Generic[R]):
         return False
 
     def take_back(self, identity: AttemptIdentity, machine: str) -> bool:
-        """Clear a pool's machine after a task, and return whether it is ready for the next task.
+        """Clean up a pool's machine after a task, and return whether it is ready for the next task.
 
-        Raises MachineSpoiled if the machine cannot be reused.  That includes a machine that was
-        restarted to read a result, because the budget no longer limits its timer.
+        Raises MachineSpoiled if the machine cannot be reused.  A machine that was powered on again
+        to read a result is never reused, because it is exempt from the budget.
         """
         record = self.records.of(identity)
         if self.rescues(record, machine):
@@ -535,10 +555,10 @@ class Leases(Generic[R]):
         return is_quiet
 
     def _has_ended_itself(self, record: R) -> None:
-        """Report the lower cost of a machine that its timer should have destroyed or stopped by
-        now.
+        """Lower the machine's hourly price in the spending estimate, because its self-destruct
+        timer should have destroyed or stopped it by now.
 
-        A listing that shows the machine alive corrects this.
+        The price is restored if the provider still lists the machine as running.
         """
         if record.identity in self.records:
             disk = record.bill.stopped_price(record.listed) if record.keeps_disk else None
@@ -581,8 +601,9 @@ class Leases(Generic[R]):
 
 
 def _others_in(listed: Listed | None, record: LeaseRecord) -> list[str]:
-    """Return the ids of the attempt's duplicate machines, as from an order that took effect
-    late."""
+    """Return the ids of the attempt's listed machines other than the one it uses.  Such duplicates
+    arise when a create request takes effect after it has been retried.
+    """
     ids = [entry.id for entry in listed.machines.get(record.identity, ())] if listed else []
     return (
         [machine for machine in ids if machine != record.machine] if record.machine in ids else []

@@ -23,30 +23,38 @@ from cluster_reconciler.executors.providers.remote.pacing import CLOSED, Allowan
 from cluster_reconciler.messages import AttemptIdentity, RunId
 
 AGE_S = 2.0
-"""The seconds for which a listing is reused by callers that need no proof that a machine is gone.
+"""The seconds for which the provider's machine list is cached.  Checks that a machine is gone
+bypass the cache.
 """
 SOON_S = 3.0
-"""The seconds to wait for a listing before using an older one.  The wait is short because it blocks
-all other calls for the attempt, including its destroy.
+"""The seconds to wait for a new machine list before using the cached one.  The wait is short
+because it blocks all other operations on the node, including its destruction.
 """
 HANGS_S = 15.0
 GAP_S, AT_ONCE = 1.0, 20
 NEAR_S = 2.0
-"""A caller waits for a new listing only if the rate limit allows it within this many seconds."""
+"""The longest rate-limit delay in seconds for which a caller waits for a new machine list instead
+of using the cached one.
+"""
 SLOW_S = 10.0
-"""A scheduler counts as slow if its listings must be more than this many seconds apart."""
+"""A scheduler counts as slow if its rate limit requires more than this many seconds between
+requests for its machine list.
+"""
 
 
 class Listed(Struct, frozen=True):
-    """The result of one `list` call for a run."""
+    """A snapshot of one run's machines, as the provider listed them."""
 
     run_id: RunId
     began: float
-    """When the call began.  The listing may miss anything that happened later."""
+    """The monotonic time at which this machine list was requested.  Later changes may be missing
+    from it.
+    """
     machines: Mapping[AttemptIdentity, Sequence[Machine]]
     ended: Mapping[str, Machine] = {}
-    """The machines with `Machine.is_over`, by id.  They are not keyed by attempt, because an
-    earlier start of the run may have used the same attempt numbers.
+    """The machines that are still listed but have ended for good, by machine id.  They are not
+    keyed by attempt, because an earlier run with the same id may have used the same attempt
+    numbers.
     """
 
     def all(self) -> Iterator[Machine]:
@@ -66,31 +74,37 @@ class Listed(Struct, frozen=True):
 
 
 class Calls(Struct):
-    """The state of the `list` calls for one run."""
+    """The timing, latest result and latest error of the requests that list one run's machines."""
 
     next: Future[Listed] | None = None
-    """The call that is scheduled but has not begun.  All who need a fresh listing can share it."""
+    """The request for the machine list that is scheduled but has not begun.  All callers that need
+    a fresh list share it.
+    """
     last: Future[Listed] | None = None
     began: float = 0.0
     ended: float = 0.0
     took: float = 0.0
     newest: Listed | None = None
     error: str = ""
-    """The error of the latest finished call.  Empty if that call succeeded."""
+    """The error of the latest finished request for the machine list.  Empty if that request
+    succeeded.
+    """
 
     @property
     def is_running(self) -> bool:
-        """Return whether the latest call is still in progress."""
+        """Return whether the latest request for the machine list is still in progress."""
         return self.ended < self.began
 
     @property
     def timeout(self) -> float:
-        """Return the seconds after which a call counts as hanging."""
+        """Return the seconds after which a request for the machine list counts as hanging."""
         return HANGS_S + 3 * self.took
 
     @property
     def hangs(self) -> bool:
-        """Return whether the latest call has been running for longer than `timeout`."""
+        """Return whether the latest request for the machine list has been running for longer than
+        `timeout`.
+        """
         return self.is_running and monotonic() > self.began + self.timeout
 
 
@@ -98,13 +112,15 @@ class Listing:
     """Lists a run's machines, and shares each call and its result among callers.  Thread-safe."""
 
     is_slow = False
-    """Whether listings are so far apart that no step waits for one unless it must."""
+    """Whether the rate limit allows listing the machines so rarely that callers should avoid
+    waiting for a new list.
+    """
 
     def __init__(
         self, machines: CheckedMachines, ownership: Ownership, on_listing: Callable[[Listed], None]
     ) -> None:
-        """Set up the listing.  The callback gets each result before any caller does, unless a newer
-        result has arrived first.
+        """Set up the cache of machine lists.  `on_listing` gets each new list before the waiting
+        callers do, except for a list that arrives after a newer one.
         """
         self._machines, self._ownership, self._on_listing = machines, ownership, on_listing
         self._lock = threading.RLock()
@@ -114,18 +130,20 @@ class Listing:
         self._pacer = machines.pacers["list"]
 
     def calls(self, run_id: RunId) -> Calls:
-        """Return the state of the run's `list` calls.  Code outside this class must not
-        change it."""
+        """Return the state of the requests that list this run's machines.  Other classes must not
+        modify it.
+        """
         return self._runs.get(run_id) or self._runs.setdefault(run_id, Calls())
 
     def list_directly(self, run_id: RunId) -> Listed:
-        """List the run's machines in the calling thread, without sharing the call."""
+        """Request the run's machine list from the provider in the calling thread, bypassing the
+        cache.
+        """
         began = monotonic()
         return self._sorted(run_id, began, self._machines.list(self._ownership.tags_of_run(run_id)))
 
     def of_owner(self) -> Sequence[Machine]:
-        """List the owner's machines of all runs, leaving out ended ones.  The call is not
-        shared."""
+        """Return this user's machines of all runs, except ended ones, bypassing the cache."""
         machines = self._machines.list({OWNER: self._ownership.owner})
         return [machine for machine in machines if not machine.is_over]
 
@@ -142,7 +160,9 @@ class Listing:
         return Listed(run_id, began, machines, ended)
 
     def ask(self, run_id: RunId) -> Future[Listed]:
-        """Return a future for a listing that begins after this call."""
+        """Schedule a request for the run's machine list, unless one is waiting to begin, and return
+        its future.
+        """
         with self._lock:
             calls = self.calls(run_id)
             if calls.next is None:
@@ -150,8 +170,8 @@ class Listing:
             return calls.next
 
     def fresh(self, run_id: RunId) -> Listed:
-        """Wait for a new listing and return it.  Only a new listing can show that a machine is
-        gone.
+        """Request the run's machine list and wait for it.  Use this to check that a machine is
+        gone, which a cached list cannot prove.
         """
         answer = self.ask(run_id)
         asked_at = monotonic()
@@ -162,15 +182,17 @@ class Listing:
         raise ProviderError(f"{self._machines.name}.list has not returned for {timeout:.0f} s")
 
     def for_lease_check(self, run_id: RunId) -> Listed:
-        """Wait for a new listing without a timeout.  Use this only where no destroy is held up."""
+        """Request the run's machine list, and wait for it without a timeout.  Do not call this
+        where blocking could delay the destruction of a machine.
+        """
         return self.ask(run_id).result()
 
     def address(
         self, identity: AttemptIdentity, machine: str, *, is_urgent: bool
     ) -> Address | None:
-        """Return the machine's address from a recent listing, or None if it has none.
+        """Return the machine's address from a recent machine list, or None if it has none.
 
-        This replaces `Addresses.of` for a plug-in with `Traits.lists_addresses`.
+        This is used for providers whose lists include addresses (`Traits.lists_addresses`).
         """
         if (listed := self.recent(identity.run_id)) is None:
             if self._machines.traits.lists_ends and not is_urgent:
@@ -182,9 +204,9 @@ class Listing:
         return self._machines.checked_address("list", entry.address)
 
     def recent(self, run_id: RunId) -> Listed | None:
-        """Return the newest listing that is available soon, or None if there is none yet.
+        """Return the run's machine list, waiting briefly for a new one if the cached list is old.
 
-        Raises the error of a failed listing.
+        Return None if no list has arrived yet.  If the request fails, its error is raised.
         """
         with self._lock:
             calls = self.calls(run_id)
@@ -194,15 +216,15 @@ class Listing:
         return answer.result() if wait_for_future(answer, SOON_S) else calls.newest
 
     def refresh(self, run_id: RunId) -> None:
-        """Request a new listing and wait briefly for it, ignoring any error."""
+        """Request the run's machine list and wait briefly for it, ignoring any error."""
         wait_for_future(self.ask(run_id), SOON_S)
 
     def newest(self, run_id: RunId) -> Listed | None:
-        """Return the latest successful listing, however old it is."""
+        """Return the run's cached machine list, however old it is, or None if there is none."""
         return self.calls(run_id).newest
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Stop reusing the current listing, because the attempt's machine has been destroyed."""
+        """Invalidate the cached machine list, because the attempt's machine has been destroyed."""
         with self._lock:
             calls = self.calls(identity.run_id)
             if not calls.is_running:
@@ -249,14 +271,20 @@ class QueueListing(Listing):
     ) -> None:
         super().__init__(machines, ownership, on_listing)
         self.is_watched: Callable[[RunId], bool] = lambda _run_id: False
-        """A hook that returns whether a poller keeps the run's listing up to date."""
+        """A callback that returns whether a background thread keeps this run's machine list up to
+        date.
+        """
         self.is_slow = self._pacer.seconds > SLOW_S
         self._gone: dict[str, float] = {}
-        """When the end of each machine was confirmed, until a listing has begun after that."""
+        """The time at which each recently destroyed machine was confirmed gone, by id.  It is used
+        to remove those machines from lists that were requested earlier.
+        """
         self._of_owner: tuple[float, Sequence[Machine]] | None = None
 
     def allowed_at(self, run_id: RunId) -> float:
-        """Return when the rate limit allows the next listing, by the monotonic clock."""
+        """Return the earliest monotonic time at which the rate limit allows listing the machines
+        again.
+        """
         calls = self.calls(run_id)
         return max(self._pacer.free_at, calls.began + self._pacer.seconds if calls.began else 0.0)
 
@@ -265,7 +293,9 @@ class QueueListing(Listing):
         return self.allowed_at(run_id) <= monotonic() + NEAR_S
 
     def is_pending(self, run_id: RunId) -> bool:
-        """Return whether a listing is scheduled, or is running and does not hang."""
+        """Return whether a request for the run's machine list is scheduled, or is running and not
+        overdue.
+        """
         with self._lock:
             calls = self.calls(run_id)
             return calls.next is not None or (calls.is_running and not calls.hangs)
@@ -291,8 +321,9 @@ class QueueListing(Listing):
         return self.newest(run_id) or listed
 
     def for_lease_check(self, run_id: RunId) -> Listed:
-        """Return a fresh listing.  If that fails while the run is polled, return the last
-        good one."""
+        """Return the run's current machine list.  If the request fails, return the cached list,
+        provided that a background poller is there to report the failure.
+        """
         try:
             return self.fresh(run_id)
         except ProviderError:
@@ -302,7 +333,9 @@ class QueueListing(Listing):
             raise
 
     def recent(self, run_id: RunId) -> Listed | None:
-        """Return the newest listing, or None.  Errors are not raised; `trouble` returns them."""
+        """Return the run's latest machine list, or None if there is none.  A failed request raises
+        nothing; call `trouble` to get its error.
+        """
         if not self.is_watched(run_id):
             self.refresh(run_id)
         return self.newest(run_id)
@@ -312,8 +345,9 @@ class QueueListing(Listing):
         wait_for_future(self._soon(run_id), SOON_S)
 
     def of_owner(self) -> Sequence[Machine]:
-        """List the owner's machines of all runs, and cache them for `gc`'s queries about
-        each run."""
+        """Return this user's machines of all runs.  The result is cached, so that garbage
+        collection need not ask the scheduler again for each run.
+        """
         began = monotonic()
         self._of_owner = began, super().of_owner()
         return self._of_owner[1]

@@ -39,15 +39,18 @@ _NO_SSHD = re.compile(
 )
 """Matches fatal sshd errors that are caused by the image, so that another host would fail too."""
 _SSHD_RUNS = "Server listening"
-"""The text that sshd logs once it has started.  An image may fix an error and restart sshd."""
+"""The text that sshd logs once it has started.  If a boot log contains it, sshd errors in that log
+are ignored.
+"""
 IMAGE_PAUSE_S = 3600.0
 RESUME_AGAIN_S = 15.0
 TRY_S = 5 * 60.0
-"""The least seconds that a machine which keeps its disk gets to make progress before it is stopped.
+"""The minimum seconds that a machine with unfetched results may run without delivering any, before
+it is powered off to save money.
 """
 GAP_MAX_S = 120.0
-"""The most seconds counted between two checks of a machine.  A longer gap means that the reconciler
-was away.
+"""The most seconds between two checks that count as time in which a machine delivered no results.
+A longer gap means that the reconciler itself was suspended.
 """
 
 
@@ -65,7 +68,9 @@ class Boots:
         self._logs: dict[AttemptIdentity, _Log] = {}
         self.refused_since: dict[AttemptIdentity, float] = {}
         self.raised: dict[AttemptIdentity, str] = {}
-        """The error already raised for each attempt: the failing login phase, or NEVER_STARTS."""
+        """The kind of boot error already raised for each attempt, so that it is not raised twice.
+        It is the login phase that failed, or NEVER_STARTS.
+        """
         self._lock = threading.Lock()
 
     def show_wait(self, record: LeaseRecord, entry: Machine | None) -> None:
@@ -83,10 +88,10 @@ class Boots:
         record.waits(wait and replace(wait, what=wait.what + log))
 
     def _log(self, record: LeaseRecord, entry: Machine | None) -> str:
-        """Return the end of the machine's boot log, formatted as a suffix for a message.
+        """Return the last lines of the machine's boot log, formatted for appending to a message.
 
-        The first log that arrives is raised as a ProviderError, so that it becomes the node's last
-        error.
+        The first time that the log is available, this raises a ProviderError that quotes it, so
+        that the node's last error shows it.
         """
         if not (self._machines.can.boot_log and record.is_unused and entry) or entry.is_queued:
             return ""
@@ -168,7 +173,7 @@ class Boots:
 def _is_refusal(fault: Fault) -> bool:
     """Return whether the machine refused the login, as opposed to still booting.
 
-    The program of a `CommandAddress` fails in both cases, so its error text decides.
+    A program such as `kubectl exec` fails alike in both cases, so its error message is checked too.
     """
     return fault.lasts or fault.phase is Phase.PYTHON or bool(_DENIED.search(fault.text))
 
@@ -183,22 +188,25 @@ class _Resumption(Struct):
 
 
 class _Effort(Struct):
-    """The progress made in getting results from a machine that keeps its disk."""
+    """Tracks the progress of fetching results from a machine, so that a stalled machine can be
+    powered off.
+    """
 
     looked_at: float
     has_run: bool = False
     billed: float = 0.0
-    """The seconds for which the machine has run without progress."""
+    """The seconds for which the machine has been running, and billed, since it last delivered any
+    results.
+    """
     bytes: int = 0
     was_stuck: bool = False
 
 
 class Resumptions:
-    """Starts stopped machines again, so that their outputs and results can be fetched.
+    """Powers stopped machines on again, so that their outputs and exit codes can be fetched.
 
-    The reconciler limits the wait, as for any fetch.  A machine that keeps its disk is not given
-    up, but is stopped again while it makes no progress.  Any thread may call this class, but calls
-    for one attempt must not overlap.
+    If nothing arrives from a machine that must be kept for its results, it is powered off and
+    retried later.  Any thread may call this class, but calls for one attempt must not overlap.
     """
 
     def __init__(self, machines: CheckedMachines, links: Links, timers: Timers) -> None:
@@ -212,8 +220,9 @@ class Resumptions:
         return record.identity in self._resumptions
 
     def is_first_stop(self, identity: AttemptIdentity) -> bool:
-        """Record that a command's stop found the machine off, and return whether it was the
-        first."""
+        """Record that a request to stop the attempt's command found the machine powered off, and
+        return whether that happened for the first time.
+        """
         is_first = identity not in self._stopped
         self._stopped.add(identity)
         return is_first
@@ -225,11 +234,11 @@ class Resumptions:
             effort.billed, effort.bytes = 0.0, fetched or effort.bytes
 
     def must_stop(self, record: LeaseRecord, *, is_listed: bool) -> bool:
-        """Begin a pause if the machine is stuck or the budget is spent, and return whether one
-        began.
+        """Return whether to power off a machine with unfetched results now, because it delivers
+        nothing or the budget is spent.  If so, also record how long it stays off.
 
-        Call this before each request to a machine that keeps its disk.  `is_listed` means that the
-        service answers, so this computer's network is not at fault.
+        Call this before each request to such a machine.  `is_listed` says that the cloud's API is
+        reachable, so that the local network is not to blame.
         """
         now = monotonic()
         listed = record.listed
@@ -255,7 +264,8 @@ class Resumptions:
         return resumption is not None and monotonic() < resumption.paused_until
 
     def keep(self, record: LeaseRecord, machine: Machine) -> None:
-        """Request the machine's start, or its stop during a pause, and show why it is kept.
+        """Ask the cloud to power on a machine with unfetched results, or to power it off if
+        fetching is paused.  Also tell the user why the machine is still rented.
 
         Call this repeatedly while waiting for the machine.
         """

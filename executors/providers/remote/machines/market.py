@@ -19,17 +19,19 @@ from cluster_reconciler.messages import DesiredNodeShape
 from cluster_reconciler.messages.money import MAX_PRICE, dollars
 
 AGE_S = 120.0
-"""The maximum age in seconds of a search result from which a machine is ordered."""
+"""The maximum age in seconds of cached offers from which a machine may be rented."""
 QUOTE_S = 1800.0
-"""The seconds for which a search result is reused while no order can be placed.  A new search would
-help only if prices have fallen, and a service may count the returned offers against a quota.
+"""The seconds for which offers stay cached while nothing can be rented, as when all are too
+expensive.  A new search would help only if prices have fallen, and may count against a quota.
 """
 RETRY_S, RETRY_MAX_S, RETRY_SHARE = 5.0, 300.0, 1 / 4
-"""A search that found nothing to rent is repeated after RETRY_SHARE of the time waited so far,
-within these bounds.
+"""The delay before repeating a search that found nothing to rent: the fraction RETRY_SHARE of the
+time waited so far, kept between RETRY_S and RETRY_MAX_S seconds.
 """
 UNASKED_S = 300.0
-"""The searches for a shape are forgotten after this many seconds without a request for it."""
+"""The seconds after which the cached rental offers for a kind of node are dropped if no node has
+asked for them.
+"""
 SOON_S = 2.0
 GONE_S = 120.0
 """The seconds for which an offer that could not be rented is skipped."""
@@ -40,9 +42,13 @@ class _Search(Struct):
     """The number of offers to request, if the service supports a limit."""
     answer: Future[Sequence[Offer]] | None = None
     ended: float = field(default_factory=lambda: monotonic() + AGE_S)
-    """When the search ended.  While it runs, this is a finite future time, since it may hang."""
+    """The monotonic time at which the search for offers finished.  While the search runs, this is a
+    time in the near future, so that a hung search also expires.
+    """
     has_served: bool = False
-    """Whether an offer from this search was taken, so that a new search may find others."""
+    """Whether one of this search's offers was chosen for rental.  If so, searching again may give
+    different offers.
+    """
 
 
 class _Demand(Struct):
@@ -53,7 +59,7 @@ class _Demand(Struct):
     asked_at: float
     search: _Search | None = None
     is_refused: bool = False
-    """Whether orders fail for a reason that newer offers cannot fix, such as a lack of credit."""
+    """Whether renting fails for a reason that newer offers cannot fix, such as a lack of credit."""
 
     def is_final(self, search: _Search) -> bool:
         """Return whether it is too soon to expect a better result from another search."""
@@ -69,7 +75,9 @@ class Market:
         self._lock = threading.Lock()
         self._demands: dict[bytes, _Demand] = {}
         self.taken: set[str] = set()
-        """The ids of the single-machine offers that are reserved for attempts."""
+        """The ids of the offers that can be rented only once, and that are already reserved for our
+        nodes.
+        """
         self._gone: dict[str, tuple[float, str]] = {}
         """The offers that could not be rented, by id: until when each is skipped, and why."""
         self.failed_hosts: set[str] = set()
@@ -193,7 +201,9 @@ class Market:
         return sorted(free, key=lambda offer: offer.host in self.failed_hosts)
 
     def take(self, offer: Offer, shape: DesiredNodeShape) -> None:
-        """Mark an offer as used.  A single-machine offer stays reserved until `give_back`."""
+        """Record that an offer was chosen for rental.  If it can be rented only once, it stays
+        reserved until `give_back` is called.
+        """
         with self._lock:
             if offer.is_single:
                 self.taken.add(offer.id)
@@ -202,14 +212,17 @@ class Market:
                 demand.search.has_served = True
 
     def note_order(self, shape: DesiredNodeShape, refusal: ProviderError | None) -> None:
-        """Record the outcome of an order.  `refusal` is None if the order created a machine."""
+        """Record the outcome of a request to rent a machine.  `refusal` is its error, or None on
+        success.
+        """
         if demand := self._demands.get(_key(shape)):
             demand.is_refused = refusal is not None and refusal.error.needs_user
             demand.since = demand.since if refusal else monotonic()
 
     def give_back(self, offer: Offer, why_gone: str | None = None) -> None:
-        """Release an offer that we are certainly not renting.  With `why_gone`, skip it for a
-        while.
+        """Release the reservation of an offer that is certainly not rented by us.
+
+        Pass `why_gone` if the offer proved unavailable, so that it is skipped for a while.
         """
         with self._lock:
             self.taken.discard(offer.id)
@@ -232,7 +245,9 @@ def max_price_of(shape: DesiredNodeShape) -> float | None:
 
 
 def _definite(error: BaseException) -> ProviderError:
-    """Convert a search's error to a definite ProviderError, since a search creates no machine."""
+    """Convert an error from a search for offers into a ProviderError which says that the call
+    certainly had no effect.
+    """
     if not isinstance(error, ProviderError):
         return ProviderError(repr(error))
     details = error.error

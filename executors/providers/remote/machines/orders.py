@@ -41,44 +41,56 @@ from cluster_reconciler.messages.money import MAX_PRICE, dollars
 
 SEARCH = timedelta(seconds=0.25)
 STANDING_BY = 3
-"""The number of waiting attempts that ask for each free turn to order, shortly after one another.
+"""The number of waiting nodes that retry each time the rate limit allows creating another machine.
+Several retry because the first in line may have been deleted.
 """
 TURNS_MAX = 4
-"""A waiting attempt asks again after at most this many turns, since those ahead may be deleted."""
+"""The most rate-limit intervals that a node waits before it asks again to create its machine.  Its
+wait is capped because the nodes ahead of it may be deleted.
+"""
 LATE_S = 2.0
-"""An attempt loses its position in the queue if it asks more than this many seconds late."""
+"""A node loses its position in the queue for creating machines if it retries more than this many
+seconds later than it was told to.
+"""
 STEP_MIN_S = 0.1
 _SPREAD = 0.618
 ROUNDING = 0.0005
 """The tolerated difference between the prices of a machine and its offer, due to rounding."""
 
 PAUSE_S, PAUSE_MAX_S = 1.0, 30.0
-"""The least and the most seconds that a group waits after a refused order."""
+"""The minimum and maximum seconds that a group of nodes backs off after the scheduler has refused
+to create a machine.
+"""
 ASK_S, ASK_MIN_S, ASK_MAX_S = 0.025, 0.2, 5.0
-"""A refused group's nodes each ask again after ASK_S times their number, within these bounds."""
+"""The interval at which nodes check whether they may request a machine again after a refusal: ASK_S
+seconds per waiting node of the group, kept between ASK_MIN_S and ASK_MAX_S.
+"""
 TRY_S = 120.0
-"""The most seconds that a group waits for the node whose turn it is, which may have been deleted.
+"""The most seconds that the other nodes of a group wait while one node retries a refused request
+for a machine.  The limit is needed because that node may have been deleted.
 """
 FORGET_S = 3 * ASK_MAX_S
 
 
 class Throttle:
-    """Decides which attempt may order now, and when the others should ask again.
+    """Applies the rate limit for creating machines, by telling each node to go ahead or when to
+    retry.
 
-    No call blocks, so a node can be deleted until its create begins.  Deletions are not reported
-    here.  A free turn therefore goes to whichever attempt asks, and a few always ask in time for
-    the next turn.  The caller must hold a lock.
+    It never blocks, so a waiting node can be deleted.  It does not learn of deletions, so it lets
+    several nodes retry at about the same time and admits the first.  The caller must hold a lock.
     """
 
     def __init__(self, pacer: Pacer) -> None:
         self._pacer = pacer
         self._given_at = -math.inf
         self._due: dict[AttemptIdentity, float] = {}
-        """When each waiting attempt should ask again, in the order in which they first asked."""
+        """The time at which each waiting attempt should ask again to create its machine.  The
+        entries are in order of arrival.
+        """
 
     def ask(self, identity: AttemptIdentity) -> tuple[float, int] | None:
-        """Return None if the attempt may order now, or else the seconds to wait and the number of
-        attempts ahead of it.
+        """Return None if the attempt may create its machine now.  Otherwise return the seconds to
+        wait, and the number of attempts ahead of it.
         """
         now = monotonic()
         pace = self._pacer.seconds
@@ -102,7 +114,9 @@ class Throttle:
 
 
 class _Line(Struct):
-    """The waiting nodes of one group."""
+    """The back-off state of a group of nodes whose request for a machine the scheduler has
+    refused.
+    """
 
     reason: str = ""
     free_at: float = 0.0
@@ -112,7 +126,8 @@ class _Line(Struct):
     tried_at: float = 0.0
     asked_at: dict[AttemptIdentity, float] = {}
     vacancies: int = 0
-    """The orders that the group may place at once, because machines have ended since its refusal.
+    """The number of machines that the group may request without backing off, because other machines
+    have ended since the scheduler refused it.
     """
 
     @property
@@ -121,10 +136,11 @@ class _Line(Struct):
 
 
 class Refusals:
-    """Makes a group wait after a scheduler has refused its order, as at a submit limit or quota.
+    """Makes a group of nodes back off after a scheduler has refused to create a machine, as at a
+    submit limit or quota.
 
-    One node of the group retries at a time, with growing pauses.  Other groups are not held up:
-    they may ask for less, or count against another limit.  Thread-safe.
+    One node of the group retries at a time, with growing delays.  Other groups are not held up,
+    because they may need fewer resources or count against another limit.  Thread-safe.
     """
 
     def __init__(self) -> None:
@@ -132,8 +148,9 @@ class Refusals:
         self._lines: dict[tuple[RunId, str], _Line] = {}
 
     def ask(self, identity: AttemptIdentity) -> tuple[timedelta, Wait] | None:
-        """Return None if the attempt may order now, or else when to ask again and the wait
-        to show."""
+        """Return None if the attempt may request a machine now.  Otherwise return the delay before
+        it should ask again, and the status to show meanwhile.
+        """
         with self._lock:
             now = monotonic()
             for key, known in [*self._lines.items()]:
@@ -153,19 +170,24 @@ class Refusals:
             return timedelta(seconds=seconds), line.wait
 
     def wait_reason(self, identity: AttemptIdentity) -> str | None:
-        """Return what the attempt's group is waiting for, or None if it was not refused."""
+        """Return why the scheduler refuses machines to the attempt's group, or None if it does
+        not.
+        """
         line = self._lines.get(_key(identity))
         return None if line is None else line.wait.what
 
     def tries(self, identity: AttemptIdentity) -> None:
-        """Record that this attempt is ordering now, so that the rest of its group waits."""
+        """Record that this attempt is requesting a machine now, so that the other nodes of its
+        group wait for the outcome.
+        """
         with self._lock:
             if line := self._lines.get(_key(identity)):
                 line.trying, line.tried_at = identity, monotonic()
 
     def note(self, identity: AttemptIdentity, refusal: ProviderError) -> Wait:
-        """Record that the attempt's order was refused, and return the wait to show in its
-        status."""
+        """Record that the scheduler refused to create the attempt's machine, and return the status
+        to show while the node waits.
+        """
         with self._lock:
             line = self._lines.setdefault(_key(identity), _Line())
             now = monotonic()
@@ -177,7 +199,9 @@ class Refusals:
             return line.wait
 
     def has_tried(self, identity: AttemptIdentity, *, has_machine: bool) -> None:
-        """Record that the attempt's order has finished, so that the next node may try."""
+        """Record that the attempt's request for a machine has finished, so that the group's next
+        node may try.
+        """
         with self._lock:
             line = self._lines.get(_key(identity))
             if line is not None and line.trying == identity:
@@ -188,10 +212,10 @@ class Refusals:
                     line.asked_at.pop(identity, None)
 
     def retry_longest_waiting(self) -> None:
-        """Let the group that has waited longest order at once, because a machine has ended.
+        """Let the longest-waiting group request one machine immediately, because another machine
+        has ended and freed some quota.
 
-        The group gets only one order.  A second would usually be refused, which would double the
-        calls of a sweep.
+        A second request would usually be refused, and would only add load on the scheduler.
         """
         with self._lock:
             if line := min(self._lines.values(), key=lambda line: line.served_at, default=None):
@@ -212,10 +236,11 @@ class Orders:
         machines, links, self._held = records.machines, records.runner.links, records.held
         self.avoided: Avoided = lambda _node: frozenset()
         self.starter: Callable[[AttemptIdentity, LogicalNodeSpec], Starter | None] | None = None
-        """A hook that returns the `Starter` with which a queued job starts without a reconciler.
+        """A callback that returns the script with which a queued job starts its command without a
+        reconciler.
 
-        A gang member needs the hosts of all members, so a gang can use this only if it is ordered
-        as a whole.
+        This class does not call it for nodes that start together as a gang, because each of those
+        needs the hosts of all the others.
         """
         self.market = Market(machines)
         self._machines, self._links, self._timers = machines, links, timers
@@ -227,10 +252,11 @@ class Orders:
     def prepare(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """Reserve an offer and a turn to order.  Return None on success, or else a deferral.
+        """Reserve an offer and the rate limiter's permission to create a machine.  Return None on
+        success, or `CreateDeferred` if the attempt must wait.
 
-        Only an attempt whose price is within `price_max` joins the queue.  See
-        `Rents.prepare_lease`.
+        An attempt whose offer costs more than `price_max` is deferred without queuing for the rate
+        limit.  See `Rents.prepare_lease`.
         """
         if unused := self._granted.pop(identity, None):
             self.market.give_back(unused)
@@ -288,15 +314,18 @@ class Orders:
                 return None, None
 
     def _holds_better_host(self, identity: AttemptIdentity, avoided: frozenset[str]) -> bool:
-        """Return whether the attempt's group holds a machine on a host that is not avoided.  That
-        host becomes available when the job there ends.
+        """Return whether another node of the attempt's group has a machine on a host outside
+        `avoided`.  Such a host is worth waiting for, because it is freed when that node's job ends.
         """
         others = (record for record in self._held() if _key(record.identity) == _key(identity))
         return any(record.host not in avoided for record in others)
 
     def submit(self, record: LeaseRecord, spec: LogicalNodeSpec, tags: Mapping[str, str]) -> None:
-        """Rent the machine.  After `prepare` this never waits: it raises Throttled, so that the
-        attempt can be cancelled before the next try."""
+        """Request the machine from the provider, and store its id in the record.
+
+        If `prepare` was called first, this raises Throttled instead of waiting, so that the attempt
+        can be cancelled between tries.
+        """
         identity, deadline = record.identity, math.inf
         if identity in self._granted:
             return self._submit(record, spec, tags)
@@ -354,10 +383,10 @@ class Orders:
             record.settled_at = monotonic() + machines.settle_time.total_seconds()
 
     def check_price(self, record: LeaseRecord) -> None:
-        """End the attempt if the price of its still unused machine has risen above a limit.
+        """Raise a ProviderError that ends the attempt if its new, still unused machine costs more
+        than was offered and exceeds `max_price` or the hourly budget.
 
-        This can happen because an order may name no price, and a host may raise its price at any
-        time.
+        A host can raise its price between the offer and the rental.
         """
         offer = record.bill.offer
         spec = record.spec
@@ -380,7 +409,9 @@ class Orders:
         raise ProviderError(f"{reason}, so it is given back; {advice}", Disposition.ATTEMPT_ENDING)
 
     def end(self, record: LeaseRecord) -> None:
-        """Before a machine is destroyed, mark its host as failed if the host may be at fault."""
+        """Remember the host of a machine that is about to be destroyed, if that machine died or
+        never became usable.  Offers on such hosts are ranked last.
+        """
         offer = record.bill.offer
         options = record.spec.shape.options if record.spec else {}
         is_spot = offer.is_spot if offer else RemoteOptions.of(options).spot

@@ -30,12 +30,14 @@ from cluster_reconciler.messages.money import IS_FREE, KEEPS_DISK, PRICE, RENTED
 
 
 class Bill(Struct):
-    """The cost of one machine, from its offer and its latest listing."""
+    """Tracks one machine's price, based on its rental offer and on what the provider lists for
+    it.
+    """
 
     offer: Offer | None = None
     rented_at: datetime | None = None
     rate: float | None = None
-    """The hourly rate that was last reported to `Spending`."""
+    """The machine's hourly price as last reported to the run's spending estimate."""
 
     def _price(self, listed: Machine | None) -> float | None:
         """Return the full hourly price of the running machine, or None if it is unknown."""
@@ -63,8 +65,9 @@ class Bill(Struct):
         return RateObserved(price, so_far=(price * seconds_on + disk * seconds_off) / 3600)
 
     def metadata(self, listed: Machine | None) -> dict[str, str]:
-        """Return the price and rental time to store in the lease.  An unknown rental time is taken
-        to be the time of the first call.
+        """Return the machine's hourly price and the start of its rental, as metadata for its lease.
+
+        If the start is unknown, the time of this method's first call is used.
         """
         self.rented_at = self.rented_at or (listed and listed.rented_at) or datetime.now(UTC)
         price = (listed and listed.price_limit) or self._price(listed)
@@ -72,16 +75,18 @@ class Bill(Struct):
         return {RENTED_AT: self.rented_at.astimezone(UTC).isoformat(), **priced}
 
     def rate_now(self, listed: Machine | None, *, answers: bool) -> float | None:
-        """Return the current hourly rate.  A machine that answers always costs its full price."""
+        """Return the machine's current hourly price, or None if it is unknown.  If the machine is
+        reachable (`answers`), the full price applies even if it is listed as stopped.
+        """
         if listed is not None and listed.price_now is not None and not answers:
             return listed.price_now
         return self._price(listed)
 
 
 class LeaseRecord(Struct):
-    """The tracked state of one attempt's machine, kept until the machine's end is confirmed.
+    """The tracked state of one attempt's machine, kept until the machine is confirmed gone.
 
-    Each source adds its own fields in a subclass.
+    `CloudRecord` and `QueueRecord` add the fields for clouds and for schedulers.
     """
 
     identity: AttemptIdentity
@@ -94,20 +99,30 @@ class LeaseRecord(Struct):
     bill: Bill = field(default_factory=Bill)
 
     is_new: bool = False
-    """Whether this provider instance ordered the machine, and so knows all that runs on it."""
+    """Whether this provider object created the machine, instead of taking it over from an earlier
+    reconciler.
+    """
     is_unconfirmed: bool = False
-    """Whether the order's answer was lost, and no listing has yet shown if a machine exists."""
+    """Whether a request to create the machine is unanswered, so that it is not yet known if the
+    machine exists.
+    """
     settled_at: float = -math.inf
-    """The time from which listings must include the new machine.  Earlier ones may lack it."""
+    """The monotonic time by which the new machine must appear in the provider's machine list.
+    Until then, its absence proves nothing.
+    """
 
     listed: Machine | None = None
-    """The machine as it last appeared in a listing."""
+    """The machine's latest entry in the provider's machine list, or None if it has never appeared
+    there.
+    """
     was_seen: bool = False
     """Whether the service has ever listed the machine or returned its address."""
     offline_since: float | None = None
     """The time since which the machine has been listed as offline and has not answered."""
     kept_for: float = 0.0
-    """The seconds for which the machine is kept while offline, because it holds a job's work."""
+    """The seconds to wait for the offline machine to come back, because it may hold a job's
+    results.
+    """
     can_resume: bool = False
     """Whether the machine was stopped with its disk intact, and has not answered since."""
     keeps_disk: bool = False
@@ -116,9 +131,12 @@ class LeaseRecord(Struct):
     """Whether this provider instance has requested a start of the stopped machine."""
 
     starter_tag: str = ""
-    """The tag of the `Starter` with which this provider instance ordered the machine, if any."""
+    """A hash of the settings with which this provider object submitted a job that can start without
+    a reconciler.  Empty for any other machine.
+    """
     has_stored_start: bool = False
-    """Whether the shared disk may hold a start request, so that a command may run before a login.
+    """Whether a start request may be saved on the shared disk, so that the command may run before
+    the reconciler has connected to the machine.
     """
 
     was_looked_up: bool = False
@@ -134,7 +152,9 @@ class LeaseRecord(Struct):
 
     @property
     def answers(self) -> bool:
-        """Return whether the link to the machine is up.  This overrides what a listing says."""
+        """Return whether the connection to the machine is up.  If so, the machine is alive whatever
+        the provider reports.
+        """
         node = self.node
         return node is not None and node.link.up.is_set()
 
@@ -159,22 +179,28 @@ class LeaseRecord(Struct):
 
     @property
     def is_unused(self) -> bool:
-        """Return whether the machine is newly ordered, and has had no login and no stored start."""
+        """Return whether no command can have run on the machine: this process created it, has not
+        logged in, and has saved no start request for it.
+        """
         return self.is_new and not (self.has_had_login or self.has_stored_start)
 
     @property
     def starts_alone(self) -> str:
-        """Return the tag of the machine's `Starter`, or an empty string if it has none."""
+        """Return a non-empty string if the machine can start its command without a reconciler.  The
+        string is a hash of the settings with which the machine was requested.
+        """
         return self.starter_tag or (self.listed.tags.get(STARTER, "") if self.listed else "")
 
     def is_due(self, began: float) -> bool:
-        """Return whether a listing that began at this time should include the machine."""
+        """Return whether a machine list that was requested at the time `began` should include this
+        machine.
+        """
         return self.listed is not None or began >= self.settled_at
 
     def offline_timeout(self) -> float:
-        """Return the seconds that an offline machine has left to answer, or 0.
+        """Return the seconds left to wait for a machine that the cloud lists as offline, or 0.
 
-        A network failure may hide the machine from both its service and us while its work
+        Such a machine is waited for because it may only have lost its network, while its job
         continues.
         """
         if self.offline_since is None or self.is_unused:
@@ -185,7 +211,7 @@ class LeaseRecord(Struct):
         return max(0.0, since + seconds - monotonic())
 
     def waits(self, wait: Wait | None) -> None:
-        """Show this wait in the node's status.  None clears it."""
+        """Show in the node's status what the node is waiting for.  None clears that."""
         self.runner.links.notices.waits(self.identity, wait)
 
 
@@ -235,7 +261,9 @@ class LeaseRecords(dict[AttemptIdentity, R]):
         return f"{stopped}: {machine.cause}" if machine.cause else stopped
 
     def is_refuted(self, listed: Listed) -> bool:
-        """Return whether the listing is empty although a machine of the run answers."""
+        """Return whether the provider's machine list is provably wrong, because it is empty
+        although a machine is still connected.
+        """
         return not listed.machines and any(
             record.answers and record.is_due(listed.began) for record in self.held()
         )
@@ -259,8 +287,9 @@ class LeaseRecords(dict[AttemptIdentity, R]):
             self.report_rate(record)
 
     def report_rate(self, record: R, rate: float | None = None) -> None:
-        """Report the machine's hourly rate if it has changed.  The default comes from the
-        listing."""
+        """Pass the machine's hourly price to the spending estimate if it has changed.  Without
+        `rate`, the price that the provider last listed is used.
+        """
         with self._lock:
             if rate is None:
                 rate = record.bill.rate_now(record.listed, answers=record.answers)

@@ -49,10 +49,13 @@ from cluster_reconciler.messages.addresses import group_of
 LOGIN_S, ANSWER_S = 15.0, 90.0
 KEPT_ANSWER_S = 3.0
 LINK_IDLE_S = 30.0
-"""The seconds for which an unused link to the login host stays open.  Other users share that host.
+"""The seconds after which an idle connection to the cluster's login host is closed, to reduce the
+load on that shared host.
 """
 IDLE_S = 3 * BEAT_S
-"""A directory counts as unused after this many seconds without a heartbeat of its keeper."""
+"""A node's directory counts as unused after this many seconds without a heartbeat from the process
+that supervises the node's command.
+"""
 POLL_S = 0.25
 GIVE_BACK_S = 30.0
 """The seconds that an idle machine waits before it ends itself, so that a reconciler has time to
@@ -65,9 +68,9 @@ directory from other hosts for a minute.
 
 
 class DiskLink:
-    """A link to the host that has the shared disk, opened on demand and closed when idle.
+    """A connection to the host that has the shared disk, opened on demand and closed when idle.
 
-    Use it only on the links' thread.  Methods raise ProviderError.
+    Use it only on the event loop thread of `Links`.  Methods raise ProviderError.
     """
 
     def __init__(self, links: Links, address: Address) -> None:
@@ -116,23 +119,27 @@ class DiskLink:
 
 
 class _Remains(Struct):
-    """The progress in reading and removing one machine's directory."""
+    """Tracks which logs and outputs have been read from a machine's directory on the shared disk,
+    and whether the directory has been removed.
+    """
 
     heard: dict[str, int] = {}
-    """The number of the last forwarded line of each stream, if the machine has no `Node`."""
+    """The number of the last log line read from the shared disk, for each output stream.  Used only
+    if no `Node` object tracks that.
+    """
     has_lines: bool = False
     reads_disk: bool = False
     """Whether the fetch of the outputs has switched from the machine to the shared disk."""
     fetched: Sequence[str] = ()
     is_clear: bool = False
-    """Whether the directory has been removed already."""
+    """Whether the machine's directory on the shared disk has already been removed."""
 
 
 class SharedDisk:
     """Reads results, logs and outputs from the shared disk, and removes node directories there.
 
     Any thread may call it, but calls for one attempt must not overlap.  Its coroutines run on the
-    links' thread.
+    event loop thread of `Links`.
     """
 
     def __init__(self, address: Address, records: LeaseRecords[Any], listing: Listing) -> None:
@@ -177,7 +184,9 @@ class SharedDisk:
     # -- while the machine runs -------------------------------------------------------------------
 
     def configure(self, record: LeaseRecord, machine: str, node: Node) -> None:
-        """Set up a new node to use its directory on the shared disk.  Runs on the links' thread."""
+        """Set up a new node to use its directory on the shared disk.  Runs on the event loop
+        thread.
+        """
         node.name = machine_of(self._name(record.identity, machine))
         if node.link.is_relayed:
             node.on_attach.append(partial(self._allow_idle_release, record, node))
@@ -199,8 +208,11 @@ class SharedDisk:
         session.spec["give_back"] = {"seconds": seconds, "gang": others}
 
     async def _mark_shared(self, node: Node) -> None:
-        """Mark the node's directory as shared once the login host sees it.  Only then may the
-        machine end before its outputs are fetched.
+        """Wait until the login host sees the node's directory, and then mark the directory as
+        shared.
+
+        This tells the machine that it may shut down before its outputs are fetched, since they stay
+        readable.
         """
         for pause in MARK_PAUSES_S:
             await asyncio.sleep(pause)
@@ -241,7 +253,9 @@ class SharedDisk:
         return await self._host.ask("outcome", name=self._name(identity, machine), outputs=outputs)
 
     async def ends(self, machines: Mapping[AttemptIdentity, str]) -> dict[AttemptIdentity, LifeEnd]:
-        """Return the command ends that the keepers of these machines have recorded on the disk."""
+        """Read from the shared disk how the commands on these machines ended, for those that have
+        ended.
+        """
         names = {self._name(identity, machine): identity for identity, machine in machines.items()}
         ends = (await self._host.ask("ends", names=[*names]))["ends"]
         return {names[name]: life_end(end) for name, end in ends.items()}
@@ -257,8 +271,8 @@ class SharedDisk:
     async def _may_be_in_use(self, identity: AttemptIdentity, machine: str) -> bool:
         """Return whether a command may still be running in the machine's directory.
 
-        A listing that merely lacks the machine proves nothing: it may be wrong, or from another
-        cluster.
+        Unless the scheduler lists the machine as ended, the heartbeat in the directory decides.  An
+        unlisted machine may still run, as on another cluster that shares the disk.
         """
         listed = self._listed(identity, machine)
         if listed is not None and listed.is_over:
@@ -379,10 +393,11 @@ class SharedDisk:
         return dict(self._links.run(self._host.ask("survey"))["places"])
 
     async def kept_of(self, run_id: RunId) -> list[str]:
-        """Return the folders on the disk that keep outputs of the run, and remove the run's code.
+        """Return the folders on the shared disk that hold unfetched outputs of an ended run.  Also
+        delete the run's cached code there.
 
-        Return an empty list if the host does not answer soon, because the end of a run waits for
-        this call.  See `KeepsOutputs`.
+        Return an empty list if the login host does not answer soon, so that the shutdown is not
+        delayed.  See `KeepsOutputs`.
         """
         run_tags = self._runner.ownership.tags_of_run(run_id).items()
         with suppress(ProviderError, TimeoutError):

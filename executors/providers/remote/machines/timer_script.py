@@ -23,7 +23,9 @@ from cluster_reconciler.executors.provider import ProviderError
 
 SCRIPT_BYTES_MAX = 2800
 AGAIN_S, TRY_S = 5, 90
-"""The least seconds between two tries to destroy the machine, and the time limit of each try."""
+"""The minimum seconds between a machine's tries to destroy itself (AGAIN_S), and the timeout of
+each try (TRY_S).
+"""
 
 # u is the uptime and t the date; e, k and s are END, LIMIT and SPARE; l is what is left.
 # T is made at the boot, before a user could put a link there.  A try never depends on it.
@@ -79,11 +81,12 @@ _STOPPING_TIMER = _TIMER.replace(
 def timer_script(
     self_destruct: str, *, date: int, most: int, least: int, self_stop: str = "", login: int = 0
 ) -> str:
-    """Return the boot script that starts a machine's self-destruct timer.
+    """Return the boot script that starts a machine's self-destruct timer in the background.
 
-    At the first boot the deadline is `date`, limited to between `least` and `most` seconds ahead.
-    After `self_stop`, the next start lasts for `login` seconds.  The script returns at once, and
-    holds none of its caller's pipes.  Raises ProviderError if the script is too long.
+    The first deadline is the Unix time `date`, clamped to between `least` and `most` seconds after
+    the boot.  The timer then runs the command `self_destruct`, or `self_stop` if that is given and
+    results are unfetched.  When a stopped machine boots again, the reconciler has `login` seconds
+    to connect.  Raises ProviderError if the script is too long.
     """
     timer = _TIMER
     words = _quoted(self_destruct)

@@ -39,37 +39,45 @@ outage or a sleeping laptop must not lose the outputs.
 """
 GRACE_MIN_S = 4 * TICK_S
 LOGIN_S, SPARE_S = 5 * 60.0, 2 * 60.0
-"""The most seconds that a timer allows for a login: LOGIN_S on top of the grace period at the first
-boot, and SPARE_S after a reboot.
+"""The most seconds that a machine's self-destruct timer allows for the reconciler to log in:
+LOGIN_S extra at the first boot, and SPARE_S after a reboot.
 """
 WIND_DOWN_S = 60.0
 """The seconds that the reconciler gets to fetch outputs if the budget runs out unexpectedly."""
 SHORTEN_S = 2.0
-"""The seconds that an order waits for the other machines to accept their shortened deadlines."""
+"""The seconds to wait for machines to confirm an earlier self-destruct deadline, as when renting
+another machine makes the budget run out sooner.
+"""
 RESULT_S = 5 * 60.0
-"""The most seconds that a machine waits at full price with a job's result before it stops itself.
+"""The most seconds that a machine stays on after its job has finished, waiting for the result to be
+fetched, before it powers itself off.
 """
 RELEASE_S = 15.0
-"""The seconds after which a released machine ends itself, in case the provider refuses the destroy.
+"""The seconds after which a machine that is no longer needed shuts itself down, in case the request
+to destroy it fails.
 """
 MEASURE_S, FETCH_BYTES_PER_S = 30.0, 5e6
-"""How often the outputs are measured, and the assumed download speed.  The budget uses them to
-reserve time for the fetch.
+"""The seconds between measurements of the size of a job's outputs, and the assumed download speed.
+They are used to reserve enough of the budget for downloading the outputs.
 """
 TIMEOUT_S = 30.0
-"""The seconds for which renewals may fail without a warning: sshd may start before the timer."""
+"""The seconds for which renewing a machine's self-destruct timer may fail before the user is
+warned.  Just after a boot, the timer may not be running yet.
+"""
 
 
 class _Timer(Struct):
-    """The state of one machine's timer."""
+    """The state of one machine's self-destruct timer."""
 
     record: LeaseRecord
     grace: float = 0.0
     renewal: "asyncio.Task[None] | None" = None
     ends_at: float | None = None
-    """The last deadline that the machine has confirmed, by the monotonic clock."""
+    """The self-destruct deadline that the machine last confirmed, on the monotonic clock."""
     ends_on: float = math.inf
-    """The last confirmed deadline by the wall clock, which advances while this computer sleeps."""
+    """The self-destruct deadline that the machine last confirmed, as a Unix time.  Unlike a
+    monotonic time, it stays correct when this computer sleeps.
+    """
     off: int = 0
     measuring: "asyncio.Task[None] | None" = None
     failing_since: float | None = None
@@ -92,8 +100,8 @@ class Timers:
         return self._links.settings
 
     def finishes(self, spec: LogicalNodeSpec | None) -> bool:
-        """Return whether the node is a job that postpones its machine's timer until it has
-        finished.
+        """Return whether the node is a job that postpones its machine's self-destruct timer until
+        the job has finished.
         """
         job = spec.boot.lifecycle if spec else None
         return bool(
@@ -106,10 +114,11 @@ class Timers:
         return self.finishes(spec) and bool(self._traits.self_stop) and not is_spot
 
     def script_for(self, spec: LogicalNodeSpec, *, keeps_disk: bool = False) -> str:
-        """Return the timer script (`Order.script`) for a machine that is about to be rented.
+        """Return the boot script that starts the self-destruct timer of a machine that is about to
+        be rented.
 
-        The deadlines of the other machines are first shortened to fit the budget.  Raises
-        ProviderError.
+        The new machine makes the budget run out sooner, so the other machines' deadlines are moved
+        up first.  Raises ProviderError.
         """
         if not self._traits.self_destruct:
             return ""
@@ -126,36 +135,39 @@ class Timers:
         )
 
     def keep(self, node: Node, record: LeaseRecord, spec: LogicalNodeSpec | None) -> None:
-        """Renew the deadline of this node's machine until the node is forgotten.  Call it again
-        when the spec changes."""
+        """Keep renewing the self-destruct timer of this node's machine for as long as the node is
+        tracked.  Call this again when the spec changes.
+        """
         if self._traits.self_destruct:
             self._links.run(self._keep(node, record, spec))
 
     def release(self, node: Node, ended: Callable[[], None]) -> None:
-        """Make the machine of a removed node end itself soon.
+        """Set the self-destruct timer of a removed node's machine to expire soon.
 
-        `ended` is called on the links' thread once the machine's new deadline has passed.
+        `ended` is called on the event loop thread once the timer has expired.
         """
         if node.is_removed:
             self._links.run(self._release(node, ended))
 
     def explain(self, record: LeaseRecord, loss: str) -> str:
-        """Return the reason for a loss, naming the machine's timer if its last deadline has
-        passed."""
+        """Return `loss`, the message about a lost machine, extended to blame the machine's
+        self-destruct timer if that has expired.
+        """
         timer = self._timers.get(record.node) if record.node else None
         has_run_out = timer is not None and time.time() > timer.ends_on
         is_gone = has_run_out and not (record.can_resume or record.answers)
         return f"{loss}; {BY_ITS_TIMER}" if is_gone else loss
 
     def is_spent(self) -> bool:
-        """Return whether the budget is used up, so that the timers are about to end the
-        machines."""
+        """Return whether the budget is used up, so that the machines' self-destruct timers are
+        about to expire.
+        """
         left = self.spending.seconds_left()
         return left is not None and left < 3 * TICK_S
 
     def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
-        """Return the longest time that the machine runs without a reconciler, or None without a
-        timer.
+        """Return the longest time that the node's machine runs without a reconciler, or None if it
+        has no self-destruct timer.
         """
         if not self._traits.self_destruct:
             return None
@@ -168,8 +180,10 @@ class Timers:
         return timedelta(seconds=math.ceil(seconds))
 
     def left_alone(self, spec: LogicalNodeSpec) -> Alone | None:
-        """Return what happens to a job's machine without a reconciler, or None if the node is not a
-        job or has no timer.
+        """Return what happens without a reconciler: whether the job may finish, when its machine
+        shuts down, and whether the disk is kept.
+
+        Return None if the node is not a job, or if its machine has no self-destruct timer.
         """
         if not (self._traits.self_destruct and spec.boot.lifecycle and spec.boot.lifecycle.is_job):
             return None
@@ -179,12 +193,15 @@ class Timers:
         return Alone(lets_finish, keeps_disk, timedelta(seconds=math.ceil(after)))
 
     def result_waits(self) -> float:
-        """Return the seconds from a job's end, or a later renewal, until its machine stops
-        itself."""
+        """Return the seconds that a machine with a finished job waits for a reconciler before it
+        powers itself off.
+        """
         return max(min(RESULT_S, 2.5 * self._settings.lost_after), GRACE_MIN_S)
 
     def _grace(self, spec: LogicalNodeSpec | None) -> float:
-        """Return the seconds for which a machine keeps running after its last renewal."""
+        """Return the seconds for which a machine keeps running after its self-destruct timer was
+        last renewed.
+        """
         alone = max(self._settings.unattended or FOREGROUND_S, self._settings.lost_after)
         stop_time = spec.boot.stop_time if spec else DEFAULT_STOP_TIME
         return max(alone + stop_time.total_seconds(), GRACE_MIN_S)
@@ -228,7 +245,9 @@ class Timers:
         self._ticking = None
 
     async def _measure(self, node: Node, timer: _Timer) -> None:
-        """Regularly report to the budget how long a fetch of the node's outputs would take."""
+        """Periodically estimate how long downloading the node's outputs would take, so that enough
+        of the budget is reserved for that.
+        """
         record, reported = timer.record, 0
         while self._timers.get(node) is timer:
             outputs = record.lifecycle.outputs
@@ -245,8 +264,9 @@ class Timers:
             await asyncio.sleep(MEASURE_S)
 
     async def _shorten(self) -> float:
-        """Shorten all deadlines to fit the budget, and return the seconds that the budget
-        has left."""
+        """Move the machines' self-destruct deadlines up to fit the budget, and return the seconds
+        until the budget runs out.
+        """
         before = self._spent_at
         self._look_at_budget()
         if self._spent_at < before and self._timers:
@@ -269,10 +289,10 @@ class Timers:
             self._spent_at = max(now + left, min(self._spent_at, now + WIND_DOWN_S))
 
     async def _renew_when_up(self, node: Node, timer: _Timer) -> None:
-        """Renew the deadline now, or as soon as the link is up.
+        """Renew the machine's self-destruct timer now, or as soon as the machine is connected.
 
-        A job that starts right after the login can hold its machine only up to the limit that a
-        renewal has set.
+        This must not wait for the next periodic renewal, because a job can postpone the timer only
+        after a renewal has said by how much.
         """
         await self._renew(node, timer)
         while not (node.link.up.is_set() or node.is_forgotten):
@@ -323,9 +343,11 @@ class Timers:
     def _warn_unless_it_works(
         self, node: Node, timer: _Timer, off: int | None, failure: str | None
     ) -> None:
-        """Warn if the timer has failed to end its machine, or cannot stop it as configured.
+        """Warn if the self-destruct timer has failed, or would destroy a machine that should only
+        be powered off.
 
-        `off` and `failure` come from `timer.seconds_off` and `timer.last_failure`.
+        `failure` is the timer's last error.  `off` is the seconds that the machine has been off, or
+        None if its timer cannot power it off.
         """
         record, warning = timer.record, None
         if failure:
@@ -364,7 +386,9 @@ class Timers:
 
 
 def job_time(spec: LogicalNodeSpec | None) -> float:
-    """Return a job's longest duration in seconds, from its checks to KILL, or 0 without a limit."""
+    """Return the most seconds that a job can take, including its startup checks and its time to
+    stop.  Return 0 if it has no time limit.
+    """
     if spec is None:
         return 0.0
     job = spec.boot.lifecycle

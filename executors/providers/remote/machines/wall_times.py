@@ -17,16 +17,22 @@ from cluster_reconciler.messages import AttemptIdentity, Lifecycle, RunId
 from cluster_reconciler.messages.addresses import group_of
 
 SPREAD_SHARE = 0.2
-"""The fraction of the wall time over which the replacements of a group's services are spread."""
+"""The fraction of the machines' time limit over which a group's services are moved to new machines,
+so that they are not all down at once.
+"""
 JITTER_S = 2.0
-"""Changes of a wall time below this many seconds are ignored, since listings are rounded and late.
+"""Changes in a machine's expiry time below this many seconds are ignored, because the scheduler's
+figures are rounded and arrive late.
 """
 LOOK_S = 5.0
-"""A listing is requested this many seconds before a stop, in case the limit was just extended."""
+"""How many seconds before stopping a command for its machine's time limit the scheduler is asked
+whether that limit was extended.
+"""
 
 _Peers = tuple[RunId, str, int | None]
-"""The key of nodes whose stops are planned together: the run, the group, and a gang's life number
-or None for services.
+"""Identifies a set of nodes whose commands are stopped in a coordinated way before their machines
+expire.  It holds the run, the group, and the sequence number of a gang's joint start, or None for
+services.
 """
 
 
@@ -44,7 +50,9 @@ class Allocation(Struct, frozen=True):
 
     @property
     def last_stop(self) -> float:
-        """Return the latest time at which to stop the command."""
+        """Return the latest time at which to stop the command, so that it ends before its machine
+        expires.
+        """
         return min(self.began, self.ends) + last_stop(self.length, self.stop_time)
 
 
@@ -61,26 +69,35 @@ def spread(allocations: Mapping[Node, Allocation], count: int) -> dict[Node, flo
 
 
 class WallTimes:
-    """Plans when to stop each command before its wall time, and sends that to the keepers.
+    """Schedules each command to stop shortly before its machine reaches the scheduler's time limit.
 
-    All methods except `left` run on the links' thread.
+    All methods except `left` run on the event loop thread of `Links`.
     """
 
     def __init__(self, records: LeaseRecords[Any], listing: Listing) -> None:
         self._records, self._nodes, self._listing = records, records.runner.nodes, listing
         self._ends: dict[AttemptIdentity, float] = {}
-        """The wall time of each machine that was listed as alive.  Infinite if it has no limit."""
+        """The monotonic time at which each live machine reaches its time limit.  Infinite if it has
+        none.
+        """
         self._counts: dict[_Peers, int] = defaultdict(int)
-        """The most machines that each group has had: a replacement must not move the next stop."""
+        """The highest number of machines that each group of services has had.  Restarts are
+        staggered by this number, so that the schedule stays the same while a machine is being
+        replaced.
+        """
         self._looking: asyncio.TimerHandle | None = None
 
     def left(self, identity: AttemptIdentity) -> float | None:
-        """Return the seconds until the machine's wall time, or None if no limit is known."""
+        """Return the seconds until the machine reaches its time limit, or None if no limit is
+        known.
+        """
         ends = self._ends.get(identity, math.inf)
         return None if ends == math.inf else max(0.0, ends - monotonic())
 
     async def take(self, listed: Listed) -> None:
-        """Record the wall times in a listing, and plan the stops again."""
+        """Record when each listed machine reaches its time limit, and reschedule when the commands
+        are stopped.
+        """
         # A takeover lists its machines before it knows them.
         for identity in {*self._ends} - {*self._records.copy(), *listed.machines}:
             del self._ends[identity]
@@ -93,7 +110,9 @@ class WallTimes:
         self.plan()
 
     def plan(self) -> None:
-        """Set each node's stop time.  Call this when a limit changes or a session starts."""
+        """Schedule each node's command to stop before its machine's time limit.  Call this when a
+        time limit changes or a command starts.
+        """
         groups: dict[_Peers, dict[Node, Allocation]] = defaultdict(dict)
         for identity, node in dict(self._nodes).items():
             session = node.session
