@@ -86,7 +86,9 @@ class Line(Struct, eq=False):
     """How many more provider calls this fault injection rule applies to, or None for no limit."""
 
     def concerns(self, kind: CallKind, identity: AttemptIdentity | None) -> bool:
-        """Return whether this fault injection rule may match a call of this kind for this attempt."""
+        """Return whether this fault injection rule may match a call of this kind for this
+        attempt.
+        """
         if kind is not self.kind or self.left == 0:
             return False
         if self.node is not None and (identity is None or identity.node != self.node):
@@ -192,7 +194,9 @@ class LookupScript(CallScript):
     """Injects faults into calls of `lookup_endpoint`."""
 
     def not_yet(self, *, looks: int | None = 1) -> None:
-        """Make `create_lease` and the next `looks` calls of `lookup_endpoint` return no endpoint."""
+        """Make `create_lease` and the next `looks` calls of `lookup_endpoint` return no
+        endpoint.
+        """
         self.answer(EndpointLookup(), times=looks)
 
     def gone(self, *, times: int | None = 1) -> None:
@@ -223,7 +227,9 @@ class DestroyScript(CallScript):
     """Injects faults into calls of `destroy_lease`."""
 
     def unfinished(self, *, times: int | None = 1) -> None:
-        """Make matching calls of `destroy_lease` keep the machine, and report that it still exists."""
+        """Make matching calls of `destroy_lease` keep the machine, and report that it still
+        exists.
+        """
         self.answer(False, times=times)
 
     def lie(self, *, times: int | None = 1) -> None:

@@ -20,8 +20,8 @@ from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.messages import RunId
 
 LINGER_S = 2.0
-"""The seconds to keep retrying a lock that this process has just released.  A child that another
-thread is starting shares our descriptors, and so holds the lock, until its `exec`.
+"""The seconds to keep trying to retake a lock that this process has just released.  A newly forked
+child may still hold the lock through an inherited descriptor, until it calls `exec`.
 """
 
 
@@ -33,7 +33,9 @@ class RunHeld(Exception):
 
 
 class RunLock:
-    """A held lock.  Closing it does not remove the file."""
+    """A file lock that keeps other processes from managing the same run.  Closing it does not
+    remove the file.
+    """
 
     def __init__(self, path: Path) -> None:
         """Take the lock at `path`.  Callers should use `lock_run` instead."""
@@ -51,7 +53,7 @@ class RunLock:
             raise
 
     def close(self) -> None:
-        """Release the lock.  May be called again."""
+        """Release the lock.  Calling this more than once is harmless."""
         if self._name is not None:
             self._name.close()
         if self._descriptor >= 0:
@@ -116,10 +118,11 @@ def _held_by(holder: str, path: Path) -> RunHeld:
 
 
 def _bound_name(path: Path) -> socket.socket | None:
-    """Bind an abstract socket name, which exists until its holder ends.  None except on Linux.
+    """Bind and return an abstract Unix socket as a second lock for `path`, which unlike the file
+    cannot be deleted.  Return None on systems other than Linux.
 
-    Containers may share these names and still have different files at the same path, so the name
-    contains the mount namespace.
+    The socket's name includes the mount namespace, because containers may share socket names while
+    they have different files at the same path.
     """
     if sys.platform != "linux":
         return None

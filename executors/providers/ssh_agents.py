@@ -15,7 +15,8 @@ VARIABLE = "SSH_AUTH_SOCK"
 _LINK = "ssh-agent"
 
 _runs: dict[Path, Callable[[], str]] = {}
-"""The run folders in which clients offer agents, each with its hint.  Shared by the whole process.
+"""The run folders in which CLI commands leave a symlink to their ssh-agent for this process.  Each
+maps to a function that returns such a command to suggest to the user.
 """
 
 
@@ -28,7 +29,9 @@ class Agent(NamedTuple):
 
 
 def offer(run_folder: Path) -> None:
-    """Offer this client's ssh-agent to the run's reconciler, if that agent is running."""
+    """Let the run's reconciler use this process's ssh-agent, if it is running, by linking to its
+    socket from the run's folder.
+    """
     path = os.path.abspath(os.environ.get(VARIABLE) or os.devnull)
     link = run_folder / _LINK
     with suppress(OSError):
@@ -39,9 +42,9 @@ def offer(run_folder: Path) -> None:
 
 
 def accept_offers(run_folder: Path, hint: Callable[[], str]) -> None:
-    """Let this reconciler use the ssh-agents that clients offer in the run's folder.
+    """Let this reconciler use the ssh-agents that later CLI commands link to from the run's folder.
 
-    `hint` returns a command with which the user can offer an agent.
+    `hint` returns such a command, to suggest to the user when an ssh-agent is needed.
     """
     for ended in [folder for folder in _runs.copy() if not folder.exists()]:
         _runs.pop(ended, None)
@@ -49,7 +52,9 @@ def accept_offers(run_folder: Path, hint: Callable[[], str]) -> None:
 
 
 def known() -> list[Agent]:
-    """Return the inherited ssh-agent and then the offered ones.  Some may no longer be running."""
+    """Return the ssh-agent in SSH_AUTH_SOCK, followed by those that CLI commands have shared with
+    this process.  Some may no longer be running.
+    """
     agents = []
     offered = (_target(folder / _LINK) for folder in _runs.copy())
     for path in dict.fromkeys([os.environ.get(VARIABLE, ""), *offered]):

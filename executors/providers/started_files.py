@@ -34,14 +34,18 @@ def note(file: str) -> None:
 
 
 def recall() -> frozenset[str]:
-    """Load and return the real paths of all recorded shape files, which fingerprints then skip."""
+    """Load and return the real paths of the shape files from which runs were started.  From then
+    on, these files are left out when a run's code is hashed.
+    """
     with suppress(OSError, ProviderError):
         shape_files.update(_noted().values())
     return frozenset(shape_files)
 
 
 def _noted() -> dict[Path, str]:
-    """Return the path in each note file, skipping files that are still being written."""
+    """Return the paths of the shape files from which runs were started, keyed by the file that
+    records each path.  Partly written records are skipped.
+    """
     paths = {}
     for note_file in (default_state_dir() / FOLDER).iterdir():
         with suppress(OSError):

@@ -5,7 +5,9 @@ from contextlib import suppress
 from pathlib import Path
 
 UNFETCHED = "unfetched"
-"""The folder in the state directory for files of nodes that were not fetched as `outputs`."""
+"""The name of the folder in the state directory that preserves files which nodes wrote but which
+were not fetched as `outputs`.
+"""
 
 
 def default_state_dir() -> Path:
@@ -42,8 +44,9 @@ def user_text(*, create: bool) -> str:
 
 
 def _error(text: str) -> Exception:
-    """Build a ProviderError.  It is imported late, since that would double each command's
-    startup."""
+    """Build a ProviderError.  The class is imported only here, because a top-level import would
+    double the startup time of each command.
+    """
     from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
 
     return ProviderError(text)

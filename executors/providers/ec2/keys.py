@@ -22,7 +22,9 @@ _HOST_KEYS = (
 
 
 class Note(Struct, frozen=True):
-    """The stored facts about an instance that we have rented and not yet destroyed."""
+    """The AWS account and SSH host key of an instance, saved on disk until the instance is
+    destroyed.
+    """
 
     account: str = ""
     host_key: str = ""

@@ -18,7 +18,9 @@ def find(api: Api, vpc: str, name: str = NAME) -> Json | None:
 
 
 def not_shown_yet() -> Throttled:
-    """Build a retryable error which says that EC2 does not list a newly created security group yet."""
+    """Build a retryable error which says that EC2 does not list a newly created security group
+    yet.
+    """
     return Throttled(f"EC2 does not show the security group {NAME} yet", retry_after=2)
 
 

@@ -25,9 +25,12 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.shape import node_name
 
 GANG = "cluster-reconciler-gang"
-"""The tag of a gang's job that lists each member's attempt, as an offset from the tag `ATTEMPT`."""
+"""The name of the tag that identifies all nodes which share one Slurm job.  Its value lists their
+attempt numbers, relative to that of the node that submitted the job.
+"""
 COMMENT_MAX = 700
-"""The longest job comment to submit.  Slurm allows 1024 characters, and the batch script appends.
+"""The most characters in the comment of a submitted job.  Slurm allows 1024, and the rest is left
+for the exit details that the batch script appends.
 """
 
 _SCRIPT = r"""#!/bin/sh
@@ -55,11 +58,12 @@ done | {{
   [ -n "$ended" ] && exit $worst
 }}
 """
-"""The batch script of a gang's job, which starts one first process on each host.
+"""The batch script of a Slurm job that several nodes share.  It starts our init process on each
+host.
 
-Each runs as the task of a step, so that it gets Slurm's TERM.  The job lasts until all have ended,
-so its comment records which have ended, and the last output of a failed one.  SLURM_JWT is renamed,
-because `srun` refuses to start with a token in its environment.
+Each init process runs as a job step, so that it gets Slurm's SIGTERM.  The job lasts until all have
+ended, so the script records in the job's comment which have ended, and the error of a failed one.
+SLURM_JWT is renamed, because `srun` refuses to start with a token in its environment.
 """
 _ALONE = """root={root} folders="{names}" addresses=
 getent hosts $hosts >/dev/null
@@ -69,8 +73,9 @@ getent hosts $hosts >/dev/null
 done
 export {folders}="$folders" {hosts}="${{addresses:-$hosts}}"
 """
-"""The script lines that export the members' folders and addresses, for a gang that starts without a
-reconciler.  See `node/keeper/gang.py`.  Addresses are resolved as in `Peers`.
+"""The batch script lines that export the folders and addresses of all nodes in a shared Slurm job,
+so that they can start together without a reconciler.  See `node/keeper/gang.py`.  Addresses are
+resolved as in `Peers`.
 """
 _STEP = (
     "--nodes=1",
@@ -99,28 +104,34 @@ shift
 unset CLUSTER_RECONCILER_JWT
 exec "$@"
 """
-"""A wrapper script that makes a gang member's environment look like that of a single-host job.
+"""A wrapper script that makes a node in a multi-host Slurm job see the environment of a single-host
+job.
 
-Otherwise the member's `srun` would start tasks on the other members' hosts, and libraries would
-prefer Slurm's ranks to the gang's.  The host file is unlinked at once, so it leaves no trace.
+Otherwise the node's `srun` would start tasks on the other nodes' hosts, and libraries would use
+Slurm's ranks instead of the ones that we assign.  Its temporary SLURM_HOSTFILE is unlinked at once,
+so that nothing is left behind.
 """
 _HOSTS = 'scontrol show hostnames "$(squeue --noheader --jobs="$1" --format=%N)" | sed "s/^/host|/"'
 _BY_SIZE = re.compile(
     r"Partition(NodeLimit|MaxNodes|Config)|(QOS|Assoc)(Max(?!Wall)\w+PerJob|\w+Node(Limit|Per))\w*"
 )
-"""Matches Slurm's reasons for a job that is too large, where one job per member might start."""
+"""Matches the pending reasons with which Slurm says that a multi-host job is too large.  Separate
+single-host jobs might still start.
+"""
 _LACKS_HOSTS = re.compile("ReqNodeNotAvail|NodeDown|Nodes required|Resources")
 
 
 class TooLarge(Exception):
-    """Raised when a gang does not fit into one job.  No job was created, and the message
-    says why."""
+    """Raised when nodes that start together do not fit into one Slurm job.  No job was created, and
+    the message says why.
+    """
 
 
 def script(first: Sequence[str], comment: str, starters: Sequence[Starter], begins: str) -> str:
-    """Return the batch script that runs the command `first` on each host of a gang's job.
+    """Return the batch script that runs the command `first` on each host of a multi-host Slurm job.
 
-    With `starters`, the shell lines `begins` run before it, with the member's folder in `$folder`.
+    If `starters` is not empty, each host first runs the shell code in `begins`, with its node's
+    directory in `$folder`.
     """
     task = f'{shlex.join(("/bin/sh", "-c", _AS_A_JOB, "sh"))} "$SLURM_JOB_NAME"'
     alone = ""
@@ -160,7 +171,9 @@ def shared_job(machine: str | None) -> str:
 
 
 class Allocations:
-    """Submits and lists jobs that hold a whole gang.  Thread-safe.  Methods raise ProviderError."""
+    """Submits and lists Slurm jobs that are shared by a gang: a group of nodes that start together,
+    one per host.  Thread-safe.  Methods raise ProviderError.
+    """
 
     def __init__(
         self,
@@ -168,14 +181,18 @@ class Allocations:
         plain: Callable[[Job], Machine],
         all_hosts: Callable[[], Sequence[Hosts]],
     ) -> None:
-        """Store the callbacks.  `plain` converts an ordinary single-node job into a `Machine`."""
+        """Store the callbacks.  `output` runs a Slurm command, `plain` converts a single-host job
+        into a `Machine`, and `all_hosts` lists the cluster's hosts.
+        """
         self._output, self._plain, self._all_hosts = output, plain, all_hosts
         self._hosts: dict[tuple[str, str], Sequence[str]] = {}
         """The hosts of each gang's job, keyed by job id and submission time because ids are reused.
         """
         self._options: dict[str, tuple[str, ...]] = {}
         self._too_large: dict[tuple[str, ...], str] = {}
-        """The options of jobs that were accepted and could never start, and Slurm's reason."""
+        """Maps the `sbatch` options of each job that Slurm queued but found too large to start to
+        Slurm's reason, so that such a job is not submitted again.
+        """
 
     def submit(
         self,
@@ -212,9 +229,11 @@ class Allocations:
         return job
 
     def _most_hosts(self, words: Sequence[str]) -> int:
-        """Return the host count of the largest partition in the options, or 0 if they name none.
+        """Return the number of hosts in the largest partition that these `sbatch` options name, or
+        0 if they name none.
 
-        With several partitions, Slurm may queue a job that fits none of them without saying so.
+        The caller checks the job's size itself, because Slurm may silently queue a job that fits
+        none of its partitions.
         """
         given = (word.partition("=")[2] for word in words if word.startswith("--partition="))
         counts = Counter[str]()
@@ -265,7 +284,9 @@ class Allocations:
         return f"it cannot start on {size} hosts ({job.reason_code}), so each member gets a job"
 
     def _hosts_of(self, job: Job) -> Sequence[str]:
-        """Return the job's hosts in member order, or nothing unless it runs with all of them."""
+        """Return the hosts of a shared Slurm job, one for each node in order.  The result is empty
+        until the job is running on all of them.
+        """
         if (size := size_of(job.tags)) == 1:
             return [job.host]
         key = (job.id, job.submitted)
@@ -278,9 +299,11 @@ class Allocations:
 
 
 def _tags_of(tags: Mapping[str, str], index: int, offset: int) -> Mapping[str, str]:
-    """Derive one member's tags from the tags of its gang's job.
+    """Derive the tags of node number `index` from the tags of the Slurm job that it shares with
+    others.
 
-    Only the submitting member keeps the digest.  If that member is outdated, the job ends for all.
+    `offset` is its attempt number minus that of the node that submitted the job.  Only that node
+    keeps the tag with the spec's hash, which is enough because replacing it ends the job for all.
     """
     member_tags = {
         NODE: node_name(group_of(tags[NODE]), index),

@@ -23,21 +23,27 @@ Variable = tuple[str, str]
 """An environment variable's name and its one-line value, which may be a secret."""
 
 FULL_S, AWAY_S = 30.0, 10.0
-"""The seconds before `sbatch` is retried if Slurm takes no more jobs, and if it does not answer."""
+"""The seconds before `sbatch` is retried: FULL_S if Slurm accepts no more jobs, and AWAY_S if Slurm
+does not answer.
+"""
 
 _ENV = "env", "SLURM_TIME_FORMAT=%s"
 _CLUSTER = "SLURM_(CONF|CONF_SERVER|CLUSTERS)"
 _KEPT = f"{_CLUSTER}|SLURM_JWT|SBATCH_(ACCOUNT|PARTITION|QOS|RESERVATION)"
-"""The Slurm variables that are passed on: they select the cluster, or hold a site's defaults."""
+"""A regex for the Slurm environment variables that our Slurm commands inherit.  They select the
+cluster, authenticate, or hold a site's defaults.
+"""
 _UNSET = (
     rf"(?!(?:{_KEPT})$)(SLURMD?|SBATCH|SRUN|SQUEUE|SCANCEL|SINFO|SCONTROL)_.*"
     "|(CUDA|ROCR|HIP)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK"
 )
-"""The variables to remove, because they would alter Slurm's commands or describe the job we run in.
+"""A regex for the environment variables to remove before running Slurm commands.  They would change
+those commands' behaviour, or describe a Slurm job in which this process itself runs.
 """
 _BESIDE = "SLURM_EXTERNAL_LAUNCHER=1"
-"""The variable that keeps our step from blocking the job's own `srun`, as it would since Slurm
-23.11 despite `--overlap`.  Older releases ignore the variable, but would refuse the option.
+"""The environment setting that keeps our `srun` connection from blocking the user's own `srun` in
+the same job.  Since Slurm 23.11, `--overlap` is not enough for that.  It is a variable because
+older releases would reject the equivalent option.
 """
 _STEP = (
     "--overlap",
@@ -67,9 +73,10 @@ exit $({{ {{ "$@" 2>&1 >&3 3>&- 4>&-; echo $? >&4; }} | while IFS= read -r line 
   case $line in *"{_SLEEPS[0]}"* | *"{_SLEEPS[1]}"*) kill -s KILL -- -$$ ;; esac
 done; }} 4>&1)
 """
-"""A wrapper script that runs `sbatch`, and kills it as soon as it announces a retry.
+"""A wrapper script that runs `sbatch`, and kills it if it starts to sleep and retry.
 
-The script must lead its process group.  The job inherits its variables, each limited to 128 kB.
+The script must be a process group leader.  It also passes exported Bash functions to the job,
+truncated to fit Linux's limit of 128 kB per environment variable.
 """
 
 _AWAY = re.compile(r"Unable to contact slurm controller \(connect|in standby mode")
@@ -98,7 +105,9 @@ _KEYS = {
     "node configuration": "whether a host of `partition` has so much `gpu`, `cpus` and `memory`",
     "partition|access/permission denied": "`partition`",
 }
-"""The shape keys to check for each pattern in a refusal by `sbatch`.  The first match wins."""
+"""Maps patterns in `sbatch` error messages to the settings that the user should check.  The first
+match wins.
+"""
 _ALL_KEYS = "`partition`, `account`, `qos`, `time`, `cpus`, `memory`, `gpu` and `sbatch`"
 _PREFIX = re.compile(r"^(s[a-z]+: )?((error|fatal): )?(Batch job submission failed: )?")
 
@@ -127,10 +136,10 @@ class Clients:
         return sha256(repr(selector).encode()).hexdigest()[:12]
 
     def run(self, *words: str, script: str = "", within: str = "") -> Finished:
-        """Run a command with `script` as its input, and return its result even if it fails.
+        """Run a Slurm command with `script` as its stdin, and return its result even if it fails.
 
-        Slurm prints times as seconds since 1970.  `within` is an optional wrapper script that gets
-        the command as its arguments.
+        The command is set up to print times as Unix timestamps.  `within` is an optional wrapper
+        script that gets the command as its arguments.
         """
         env = self._env
         line = ("/bin/sh", "-c", within, "sh", *words) if within else words
@@ -168,8 +177,9 @@ class Clients:
         return done.stdout
 
     def before_submit(self, *words: str) -> str:
-        """Return a command's output.  A temporary failure raises Throttled, so that the
-        node waits."""
+        """Run a Slurm command that is needed to prepare a job, and return its output.  A temporary
+        failure raises Throttled, so that the submission is retried later.
+        """
         try:
             return self.output(*words)
         except ProviderError as error:
@@ -200,8 +210,8 @@ class Clients:
         return sorted({*re.findall(r"(?m)^partition\|(\S+)", output)})
 
     def step(self, job: str, host: str, words: Sequence[str]) -> CommandAddress:
-        """Return the `srun` address that runs `words`, and any appended words, on a host of the
-        job.
+        """Return the `srun` command line that runs `words` on one host of a running job, as a
+        `CommandAddress`.
         """
         at_home = "/bin/sh", "-c", 'cd 2>/dev/null; exec "$@"', "sh"
         target = f"--jobid={job}", f"--nodelist={host}"
@@ -233,7 +243,8 @@ def failure_of_sbatch(
 ) -> ProviderError:
     """Translate a failed `sbatch` into a ProviderError.
 
-    The error is definite only if `sbatch` itself says that the job was refused or never sent.
+    The error says that a job may exist anyway, unless `sbatch` reports that the job was refused or
+    never sent.
     """
     text = error_text(done)
     if _AWAY.search(text):

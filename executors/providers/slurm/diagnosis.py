@@ -35,7 +35,9 @@ except OSError as error:
 It leaves nothing behind.
 """
 _KEYS = {"account": ("Accounts", "account"), "qos": ("Qos", "QoS")}
-"""For each shape key, the suffix of a partition's Allow and Deny settings, and its display name."""
+"""Maps the settings `account` and `qos` to their suffix in Slurm's partition options (as in
+AllowAccounts and DenyQos), and to their name in messages.
+"""
 
 
 def findings(
@@ -47,8 +49,9 @@ def findings(
     python: str,
     state_dir: str,
 ) -> Iterator[Finding]:
-    """Yield the `doctor` findings for Slurm, stopping at an error that later checks would
-    repeat."""
+    """Run the `doctor` checks for Slurm and yield their results.  Stop early if Slurm cannot be
+    reached at all.
+    """
     topic = "login" if clients.login else "commands"
     try:
         if clients.login:
@@ -143,8 +146,9 @@ def _trial(clients: Clients, topic: str, options: SlurmOptions, words: Sequence[
 def _of_gang(
     trial: Callable[[Sequence[str]], Finding], words: Sequence[str], count: int
 ) -> Finding:
-    """Check that Slurm accepts one job for the whole gang, and warn if it takes only single
-    jobs."""
+    """Check that Slurm accepts one job on `count` hosts.  Warn if it accepts only single-host
+    jobs.
+    """
     try:
         return trial([*words, f"--nodes={count}"])
     except ProviderError as error:

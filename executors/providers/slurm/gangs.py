@@ -45,14 +45,19 @@ from cluster_reconciler.messages.lifecycle import ALL_MADE
 from cluster_reconciler.messages.shape import node_name
 
 ASK_S, ASK_EACH_S = 0.1, 0.01
-"""A member that waits for its gang asks again after ASK_S, plus ASK_EACH_S for each member."""
+"""The retry interval of a node that is waiting to share a Slurm job with the rest of its group:
+ASK_S seconds, plus ASK_EACH_S for each node in the group.
+"""
 ASKED_S = 30.0
-"""The seconds after which a member's request for a machine expires, as the node may be deleted."""
+"""The seconds after which a node's request to join a shared Slurm job expires unless it is
+repeated, since the node may have been deleted.
+"""
 
 Submit = Callable[[Sequence[AttemptIdentity], Sequence[Starter]], str]
-"""A function that submits one job for these members and returns its id.
+"""A function that submits one Slurm job for several nodes, and returns the job's id.
 
-It gets a starter for every member, or none at all.  It raises TooLarge or ProviderError.
+Its second argument has each node's script for starting without a reconciler, or is empty.  It
+raises TooLarge or ProviderError.
 """
 
 
@@ -63,7 +68,8 @@ class _Request(NamedTuple):
 
 
 class Gangs:
-    """Collects a gang's members into one Slurm job, and ends that job for all of them together.
+    """Puts the nodes of a gang, which must run together, into one Slurm job, and ends that job for
+    all of them at once.
 
     Thread-safe.  Only `create` and `leave` may block.
     """
@@ -76,21 +82,27 @@ class Gangs:
         self._lock = threading.Lock()
         self._requests: dict[tuple[RunId, LogicalNodeId], _Request] = {}
         self._turns: dict[AttemptIdentity, Sequence[_Request]] = {}
-        """The members that are about to submit a job, each with the requests of its whole gang.
+        """Maps each node that is about to submit a shared Slurm job to the requests of all nodes
+        that will run in that job.
 
-        A submitter's own request is withdrawn meanwhile, so that no other member submits a second
-        job.
+        Meanwhile the submitter is left out of `_requests`, so that no other node finds the group
+        complete and submits a second job.
         """
         self._unclaimed: dict[AttemptIdentity, tuple[str, str]] = {}
-        """The machine id and starter tag of each member that has not yet claimed its part of a job.
+        """The nodes whose shared Slurm job is submitted, but that have not yet been given their
+        machine in it.  Each has its machine id and the `Starter.tag` of the job.
         """
         self._staying: set[str] = set()
-        """The jobs in which a member has left, but that member's first process is still running."""
+        """The ids of shared Slurm jobs that will not end by themselves, because a removed node's
+        init process is still running in them.
+        """
 
     # -- the start --------------------------------------------------------------------------------
 
     def prepare(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> CreateDeferred | None:
-        """Defer a gang member's create until the whole gang has asked.  Return None to go ahead."""
+        """Make a node wait until all nodes that will share its Slurm job have requested a machine.
+        Return None if it may go ahead.
+        """
         if not (spec.boot.lifecycle and spec.boot.lifecycle.together):
             return None
         if not (awaited := self._awaited(identity, spec)):
@@ -99,7 +111,9 @@ class Gangs:
         return CreateDeferred(timedelta(seconds=ASK_S + ASK_EACH_S * self._count(identity)))
 
     def _awaited(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> str | None:
-        """Register a member's request, and return what it has to wait for, or None."""
+        """Register a node's request to join its group's shared Slurm job.  Return a description of
+        what it must wait for, or None if it may go ahead.
+        """
         with self._lock:
             self._turns.pop(identity, None)
             self._requests.pop((identity.run_id, identity.node), None)
@@ -119,9 +133,10 @@ class Gangs:
             return self._gather(_Request(identity, spec, monotonic()), count)
 
     def _has_machine(self, identity: AttemptIdentity) -> bool:
-        """Return whether a submitted job has a machine for this member.
+        """Return whether a shared Slurm job with a host for this node has already been submitted.
 
-        The listing is checked too, because the answer of `sbatch` may have been lost.
+        The latest `squeue` result is checked too, because the answer of `sbatch` may have been
+        lost.
         """
         listed = self._listing.newest(identity.run_id)
         entry = listed.find(identity) if listed else None
@@ -155,8 +170,8 @@ class Gangs:
         return None
 
     def create(self, tags: Mapping[str, str], submit: Submit) -> str | None:
-        """Return the node's machine in its gang's job, submitting that job if it is this node's
-        turn.
+        """Return the node's machine id within its group's shared Slurm job.  The last node of the
+        group to ask submits that job here.
 
         Return None if the node needs a job of its own.
         """
@@ -185,9 +200,11 @@ class Gangs:
         return machine
 
     def _starters(self, members: Sequence[_Request]) -> Sequence[Starter]:
-        """Return a starter for each member, or nothing if the gang needs a reconciler to start.
+        """Return each node's script for starting without a reconciler, or an empty sequence unless
+        all nodes can start that way.
 
-        All members must have the same variables, because the job carries them only once.
+        The nodes must also have the same environment variables, because their shared Slurm job
+        carries only one set.
         """
         candidates = [
             self._starter and self._starter(member.identity, member.spec) for member in members
@@ -197,7 +214,7 @@ class Gangs:
         return starters if is_fit else ()
 
     def _count(self, identity: AttemptIdentity) -> int:
-        """Return the `count` of the attempt's group in the current shape, or 0 if it is unknown."""
+        """Return the configured number of nodes in the attempt's group, or 0 if it is unknown."""
         demand = self.demands.get(identity.run_id)
         groups = demand.groups() if demand else ()
         return next(
@@ -207,9 +224,11 @@ class Gangs:
     # -- another `count` --------------------------------------------------------------------------
 
     def refusal(self, identity: AttemptIdentity, life: LifeSpec) -> LifeEnd | None:
-        """Return an end that refuses this life if the gang's `count` no longer matches its job.
+        """Return a result that cancels the command's start if the group's node count no longer
+        matches its shared Slurm job.  Otherwise return None.
 
-        A smaller gang would leave hosts of the job idle.  This end uses up no try.
+        The group then gets a job of the right size, which leaves no host idle.  This does not count
+        against `retries`.
         """
         size = self._size_of_job(identity)
         if not size or life.variables.get("CLUSTER_RECONCILER_COUNT") in {None, str(size)}:
@@ -218,8 +237,9 @@ class Gangs:
         return LifeEnd(life.number, EndCause.STOPPED, reason, is_last=True)
 
     def paths(self, identity: AttemptIdentity, paths: Sequence[str]) -> Sequence[str]:
-        """Return the paths to fetch.  A member that moves only because `count` has changed takes
-        all its files along, as after `gather_timeout`.
+        """Return the paths to download from a node.  If the node must move to a new Slurm job only
+        because its group was resized, all files that it has written are added, so that it can
+        continue there.
         """
         if ALL_MADE in paths or self._size_of_job(identity) in {0, self._count(identity)}:
             return paths
@@ -239,15 +259,17 @@ class Gangs:
     # -- the end ----------------------------------------------------------------------------------
 
     def holders(self, job: str) -> list[QueueRecord]:
-        """Return the members that may still need this job, if only to fetch their outputs."""
+        """Return the records of the nodes that still use this shared Slurm job, even if only to
+        have their outputs fetched.
+        """
         return [record for record in self._records.held() if shared_job(record.machine) == job]
 
     def leave(self, identity: AttemptIdentity, machine: str) -> QueueRecord:
-        """Prepare a member's destroy: set its exit code, make the others leave, and return its
-        record.
+        """Prepare to remove a node from a shared Slurm job, make the other nodes leave too, and
+        return the node's record.
 
-        Call this before each try.  Slurm should record the gang's result instead of a cancellation,
-        so after one member's failure the stopped members exit too.
+        Call this before each try to destroy its machine.  If another node has failed, this one gets
+        an exit code too, so that Slurm records the job as failed instead of cancelled.
         """
         record: QueueRecord = self._records.of(identity)
         codes = {member.exit_code for member in self._others(identity)} - {None}
@@ -260,11 +282,11 @@ class Gangs:
         return record
 
     def needs_cancel(self, left: QueueRecord, job: str) -> bool:
-        """Return whether the job must be cancelled now that this member has left it.
+        """Return whether a shared Slurm job must be cancelled, because all nodes have left it but
+        the init process of one is still running.
 
-        Call this after the first try to destroy.  The last member may simply exit, which does not
-        end a job in which another member's process remains.  With a slow listing, nobody would try
-        again.
+        Call this right after the first try to destroy the machine of `left`, since there may be no
+        second try.
         """
         is_alive = left.listed is None or left.listed.alive
         with self._lock:
@@ -276,11 +298,11 @@ class Gangs:
             return is_due
 
     def _end_for_all(self, job: str, why: str) -> None:
-        """Report the job's idle members as lost, so that they leave it.  Repeat until all have
-        left.
+        """Report the idle nodes of a shared Slurm job as lost, so that the reconciler replaces
+        their machines.
 
-        The reconciler stops the commands of an incomplete gang, and losing an idle machine uses no
-        try.
+        Call this repeatedly: busy nodes become idle once the reconciler has stopped their commands.
+        Losing an idle node does not count against `retries`.
         """
         notices = self._runner.links.notices
         for member in self.holders(job):

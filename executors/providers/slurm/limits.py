@@ -55,9 +55,11 @@ class Limits:
                 yield self._by_qos(job, limit, whom)
 
     def _by_size(self, job: Job) -> str:
-        """Return a message if the job's host count is outside its partition's limits.
+        """Return a message if the job's host count is outside its partition's limits, or else an
+        empty string.
 
-        The reason PartitionNodeLimit is no proof: it also appears when too many hosts are down.
+        The numbers are compared here, because Slurm also reports PartitionNodeLimit when too many
+        hosts are merely down.
         """
         settings = self._partition(job)
         asked = _amounts(job.asked).get("node", "")
@@ -123,8 +125,9 @@ class Limits:
         return [row for row in rows if len(row) == query[-1].count(",") + 1]
 
     def _ask(self, *words: str) -> str:
-        """Return a command's cached output.  Failures are cached as empty, since they may
-        be slow."""
+        """Run a Slurm command and return its output, using a cache.  A failure is cached as empty
+        output, because a failing command may be slow.
+        """
         at, answer = self._answers.get(words, (None, ""))
         if at is None or monotonic() > at + ANSWER_S:
             answer = ""

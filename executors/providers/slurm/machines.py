@@ -65,7 +65,9 @@ from cluster_reconciler.messages import (
 HOSTS_S = 60.0
 """The seconds for which the host list from `sinfo` is cached."""
 _FIRST = "job"
-"""The name of every job's first process.  Its socket name also contains the job's fixed id."""
+"""The name from which our init process in a Slurm job derives its socket name.  All jobs can use
+the same one, because the job's id is added.
+"""
 
 _SCRIPT = """#!/bin/sh
 cd 2>/dev/null
@@ -78,11 +80,11 @@ said=$(printf '%s\\n' "$said" | tail -n 1 | cut -c -300)
 scontrol update JobId="$SLURM_JOB_ID" Comment={comment}"$said"
 exit $code
 """
-"""The batch script of a single node's job.
+"""The batch script of a single node's Slurm job.
 
-It execs the first process, because Slurm sends TERM only to the script.  The job has no output
-file, which would need a folder and be left behind.  Instead the script first tries a first process
-with timeout 0.  If that fails, its error goes into the comment, where listings see it.
+It execs our init process, because Slurm sends SIGTERM only to the script's own process.  To leave
+nothing behind, the job has no output file.  Startup errors are instead caught by a trial run of the
+init process, and written to the job's comment, where `squeue` shows them.
 """
 _PRIVATE = "CLUSTER_RECONCILER_PRIVATE"
 """The environment variable that carries a queued job's variables and secrets.  Slurm hides a job's
@@ -94,22 +96,29 @@ ends=${{SLURM_JOB_END_TIME:-$(SLURM_TIME_FORMAT=%s squeue -h -j "$SLURM_JOB_ID" 
 [ "$private" ] && printf '%s\\n' "$private" "$ends" |
   /bin/sh -c {script} sh "$folder" {handover} &
 """
-"""The script lines that run a job's stored start, passing it the secrets and the job's end time.
+"""The batch script lines that start a job's command without a reconciler, passing it the secrets
+and the job's end time.
 
-Before 23.02, Slurm does not set SLURM_JOB_END_TIME.  `printf` is built in, so `ps` shows no secret.
+The end time comes from `squeue` before Slurm 23.02.  The secrets go through the shell's built-in
+`printf`, so that `ps` does not show them.
 """
 _SHORTCUT = """case $({version} 2>&1) in
 *"Python 3."[89].* | *"Python 3."[1-9][0-9].*) first ;;
 esac"""
-"""The script lines that skip the trial start if `python -V` shows a supported version.
+"""The batch script lines that skip the trial run of our init process if `python -V` shows a
+supported version.
 
-That takes a tenth of the trial's time, and fails if Python is missing or lacks a shared library.
-The lines are left out once a job has failed without an error message.
+That check is ten times faster, and still detects a missing Python or shared library.  The lines are
+left out once a job has failed without an error message.
 """
 
 
 class SlurmMachines:
-    """Implements `Machines` with Slurm jobs, or hosts of a gang's job.  Tags go in the comment."""
+    """Submits, lists and cancels Slurm jobs.  Implements `Machines`.
+
+    A machine is a whole job, or one host of a job that several nodes share.  Its tags are stored in
+    the job's comment.
+    """
 
     kind = "slurm"
     settle_time: timedelta
@@ -173,7 +182,9 @@ class SlurmMachines:
         hosts: Collection[str],
         starter: Starter | None,
     ) -> str:
-        """Submit a job that avoids `hosts` and, with a `starter`, starts without a reconciler."""
+        """Submit a job that avoids `hosts` if possible, and return its machine id.  With a
+        `starter`, the job starts its command even if no reconciler is running.
+        """
         words = self._sbatch_words(SlurmOptions.of(shape.options))
         try:
             if hosts:
@@ -368,20 +379,25 @@ class SlurmProvider(MachinesProvider):
         self._gangs = machines.gangs = Gangs(self._leases)
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:
-        """Use `demand` to learn the sizes of gangs.  Without it, each member gets its own job."""
+        """Use `demand` to look up how many nodes each group has, so that nodes that run together
+        can share one Slurm job.  Without this call, each node gets its own job.
+        """
         self._gangs.demands[run_id] = demand
 
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """Return None if the lease may be created now.  A gang member first waits for the
-        others."""
+        """Return None if a machine may be requested now, or else `CreateDeferred`.  Nodes that will
+        share a Slurm job are deferred until all of them have asked.
+        """
         return self._gangs.prepare(identity, spec) or super().prepare_lease(
             identity, spec, price_max
         )
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the node, unless its gang needs a new job because `count` has changed."""
+        """Start the node, unless its group was resized and therefore needs a new shared Slurm
+        job.
+        """
         if session.life and (end := self._gangs.refusal(context.identity, session.life)):
             context.report(CommandEnded(context.session_id, end))
         else:
@@ -390,12 +406,15 @@ class SlurmProvider(MachinesProvider):
     def fetch_outputs(
         self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
-        """Fetch the outputs, and all other files of a member whose gang moves to a resized job."""
+        """Download the node's outputs.  If the node is moving to a new Slurm job because its group
+        was resized, also download the other files that it has written.
+        """
         return super().fetch_outputs(identity, lease, self._gangs.paths(identity, paths), folder)
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
-        """Destroy the machine, and return whether it is gone.  A gang's job ends for all
-        members."""
+        """Destroy the machine, and return whether it is gone.  If it is part of a Slurm job shared
+        with other nodes, that job is ended for them too.
+        """
         if not (job := allocations.shared_job(handle.lease_id)):
             return super().destroy_lease(identity, handle)
         record = self._gangs.leave(identity, handle.lease_id)

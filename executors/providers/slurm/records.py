@@ -17,7 +17,8 @@ from cluster_reconciler.executors.providers.common.ownership import OWNER
 from cluster_reconciler.executors.providers.slurm.jobs import Job
 
 SKEW_S = 2.0
-"""The assumed difference between our clock and Slurm's.  The first listing corrects a larger one.
+"""The seconds by which our clock may differ from Slurm's when a job's submission time is estimated.
+A wrong estimate is corrected once `squeue` shows the job.
 """
 UNLISTED_S = 86_400.0
 """The age in seconds at which the record of a job that is no longer listed is deleted."""
@@ -48,9 +49,13 @@ class Submissions:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._known: dict[str, Submission] = {}
-        """The records by file name, kept for as long as Slurm lists their jobs."""
+        """The records of submitted jobs, by file name.  Each is kept at least as long as Slurm
+        lists its job.
+        """
         self._own: set[str] = set()
-        """The files that this process has created, and so never needs to read again."""
+        """The names of the job record files that this process has written, and so never needs to
+        read.
+        """
 
     def begin(self, name: str, tags: Mapping[str, str]) -> Submission:
         """Record a submission before `sbatch` runs, since its answer may get lost."""
@@ -95,10 +100,10 @@ class Submissions:
         return ours
 
     def _follow(self, record: Submission, job: Job, files: set[str]) -> None:
-        """Update the record from a listed job with its tags, or delete its file if the job has
-        ended.
+        """Update a submission record with the job's id and submission time from `squeue`, or delete
+        the record's file if the job has ended.
 
-        The ids are compared, because the job may be an earlier one of the same attempt.
+        A record with another job id is left alone, because an earlier job may have the same tags.
         """
         if job.is_over:
             if job.id == record.job and _file(record) in files:
@@ -120,8 +125,9 @@ class Submissions:
         return files
 
     def _keep(self, record: Submission) -> None:
-        """Save a record.  Write errors are ignored, since the comment normally identifies
-        the job."""
+        """Save a submission record to its file.  Write errors are ignored, because the tags in the
+        job's Slurm comment normally identify the job anyway.
+        """
         file = _file(record)
         self._known[file] = record
         with suppress(OSError):

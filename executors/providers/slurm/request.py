@@ -30,7 +30,9 @@ _REFUSED = {
     "cpus-per-task": "write the key cpus",
 }
 _OF_A_WHOLE_JOB = ("nodes", "nodelist", "nodefile", "gpus", "licenses", "ntasks", "no-kill")
-"""The `sbatch` options that apply to a job as a whole, so that gang members cannot share a job."""
+"""The `sbatch` options that apply to a whole job instead of each host.  Nodes that use one cannot
+share a Slurm job.
+"""
 
 
 class SlurmOptions(ResourceOptions, frozen=True):
@@ -54,7 +56,9 @@ def seconds_on_clock(text: str) -> int | None:
 
 
 def minutes(text: str) -> int:
-    """Convert the key `time` to minutes, rounded up as Slurm does.  Return 0 for no limit."""
+    """Convert the `time` setting, such as "4h" or "04:00:00", to minutes, rounded up as Slurm does.
+    Return 0 for no limit.
+    """
     if text.lower() in {"unlimited", "infinite"}:
         return 0
     seconds: float | None = seconds_on_clock(text)
@@ -69,8 +73,9 @@ def minutes(text: str) -> int:
 
 
 def further_options(text: str) -> list[tuple[str, str | None]]:
-    """Parse the key `sbatch` into option names and values.  Raises ValueError for a
-    reserved one."""
+    """Parse the user's extra `sbatch` options into names and values.  Raises ValueError for an
+    option that is malformed or not allowed.
+    """
     try:
         words = shlex.split(text)
     except ValueError:
@@ -90,7 +95,9 @@ def further_options(text: str) -> list[tuple[str, str | None]]:
 
 
 def clash(options: SlurmOptions) -> str | None:
-    """Return a message if GPUs or memory are requested both by their key and in `sbatch`."""
+    """Return an error message if the `gpu` or `memory` setting conflicts with an extra `sbatch`
+    option for the same resource, or else None.
+    """
     for name, value in further_options(options.sbatch):
         is_gpu = name.startswith("gpus") or (name == "gres" and re.search(r"\bgpu\b", value or ""))
         if is_gpu and options.gpu:
@@ -106,7 +113,11 @@ def runs_srun(line: str) -> bool:
 
 
 def shares_job(shape: DesiredNodeShape, boot: BootSpec) -> bool:
-    """Return whether the node is in a gang that can share one job without changing its meaning."""
+    """Return whether the group's nodes can share one multi-host Slurm job.
+
+    They must be configured to run together, and use no `sbatch` or `srun` options that would behave
+    differently in a shared job.
+    """
     if boot.lifecycle is None or not boot.lifecycle.together:
         return False
     lines = " ".join(
@@ -124,10 +135,10 @@ def shares_job(shape: DesiredNodeShape, boot: BootSpec) -> bool:
 
 
 def _scripts(lines: str, folder: str) -> Iterator[str]:
-    """Yield the beginning of each local file that these command lines name.
+    """Yield the first 64 kB of each local file that these command lines name, to be searched for
+    `srun` calls.
 
-    Comment lines and a module's docstring are left out, because they often show how to start the
-    script by hand.
+    Comments and the module docstring are removed, because they often contain usage examples.
     """
     for word in re.findall(r"[\w~./-]+", lines):
         path = os.path.join(folder, os.path.expanduser(word))
@@ -138,8 +149,9 @@ def _scripts(lines: str, folder: str) -> Iterator[str]:
 
 
 def excluding(words: Sequence[str], hosts: Collection[str]) -> list[str]:
-    """Add an `--exclude` for these hosts, merged with the user's, as `sbatch` keeps only
-    the last."""
+    """Return the `sbatch` options plus an `--exclude` for these hosts.  It repeats the user's own
+    exclusions, because `sbatch` honours only the last `--exclude`.
+    """
     excluded = [value for word in words for value in re.findall(r"^--exclude?=(.+)", word)]
     return [*words, f"--exclude={','.join([*excluded[-1:], *hosts])}"]
 
@@ -153,9 +165,10 @@ def exporting(words: Sequence[str], variable: str) -> list[str]:
 
 
 def sbatch_options(options: SlurmOptions, gpu_type: str = "", feature: str = "") -> list[str]:
-    """Convert a group's keys into `sbatch` options.  No defaults are added, as sites forbid some.
+    """Convert a group's settings into `sbatch` options.  No defaults are added, because some
+    clusters forbid certain options.
 
-    `gpu_type` or `feature` is the cluster's name for the model in `gpu`.
+    `gpu_type` or `feature` is the cluster's name for the requested GPU model.
     """
     wanted = options.resources
     further = further_options(options.sbatch)

@@ -26,8 +26,8 @@ HOSTS_MAX = 10_000
 FILE_BYTES_MAX = 4 * 1024 * 1024
 TEXT_MAX = 4096
 COUNT_LIKE = 256
-"""The highest port in a host file that is refused as ambiguous, except 22.  In MPICH's host files,
-`host:8` means 8 slots.
+"""In a host file, `host:N` is rejected as ambiguous for N up to this value, except 22.  N could be
+a port, or a number of slots as in MPICH's host files.
 """
 
 HostEntry = str | SshHost | Mapping[str, object]
@@ -165,7 +165,9 @@ def _checked(entry: object) -> str | SshHost:
 
 
 def read_host_file(path: str) -> list[SshHost]:
-    """Parse a host file.  As in MPI, repeating a host adds a slot: PBS writes a line for each."""
+    """Parse an MPI-style host file.  A host that is repeated gets one slot per line, as in the
+    files that PBS writes.
+    """
     hosts: dict[object, SshHost] = {}
     lines = [line.partition("#")[0].strip() for line in _text_of(path).splitlines()]
     is_alone = sum(map(bool, lines)) == 1

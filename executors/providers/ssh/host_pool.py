@@ -26,7 +26,8 @@ from cluster_reconciler.executors.text import some
 FIRST_HOST_S, NEXT_HOST_S = 17.0, 2.0
 """The seconds that startup waits for the first host to answer, and then for each further host."""
 SILENT_S = 3.0
-"""The seconds that a call waits while no sshd has answered.  A longer wait delays other providers.
+"""The seconds to wait at startup if no SSH host answers at all.  A longer wait would delay the
+nodes of other providers.
 """
 LISTING_S = 3.0
 NAMED_MAX = 3
@@ -37,25 +38,36 @@ class Load(NamedTuple):
 
     nodes: int
     counted: int
-    """The taken slots that count against `slots`.  Nodes limited only by GPUs do not count."""
+    """The number of nodes that count against the host's `slots` limit.  Nodes that are limited only
+    by the available GPUs do not count.
+    """
 
 
 class Host:
-    """One SSH host and its node directories as last listed.  Use it only on the links' thread."""
+    """One SSH host, with the last known list of its node directories.  Use it only on the event
+    loop thread of `Links`.
+    """
 
     def __init__(self, link: Link) -> None:
         self.link, self.name = link, link.name
         self.directories: dict[str, NodeDirectoryInfo] = {}
         """The host's node directories from all runs, by name."""
         self.claimed: set[str] = set()
-        """The directories that this process has claimed or inherited."""
+        """The names of the host's node directories that this process has created, or taken over
+        from an earlier reconciler.
+        """
         self.exited: set[str] = set()
-        """The directories whose command has exited by itself."""
+        """The names of the host's node directories in which the node's command has exited by
+        itself.
+        """
         self.seen_at = -math.inf
         self.full_at = -math.inf
-        """When the host last refused a claim because it was full."""
+        """The monotonic time at which the host last refused a node because all its slots were
+        taken.
+        """
         self.is_late = False
-        """Whether a listing is overdue, so that the host is probably down although its link is up.
+        """Whether a request to list the host's node directories has timed out.  The host is then
+        probably down, although it still seems connected.
         """
         self._load: Load | None = None
         self._looking: asyncio.Task[bool] | None = None
@@ -95,7 +107,9 @@ class Host:
         return self._load
 
     def add(self, name: str, tags: dict[str, str], slot: int, *, counts: bool) -> None:
-        """Record a node directory that no listing has shown yet."""
+        """Add a node directory to the cached list of this host's directories, without asking the
+        host.
+        """
         self.directories[name] = NodeDirectoryInfo(
             tags=tags, slot=slot, alive=True, taken=True, counts=counts
         )
@@ -109,10 +123,10 @@ class Host:
         self.full_at = -math.inf
 
     async def look(self, age: float = 0.0) -> bool:
-        """List the host's directories unless the last listing is newer than `age`.  Return success.
+        """Refresh the cached list of the host's node directories unless it is under `age` seconds
+        old.  Return whether the list is up to date.
 
-        Concurrent calls share one listing.  Once a listing is overdue, later calls fail without
-        waiting.
+        Concurrent calls share one request.  While a request is overdue, calls return False at once.
         """
         if not self.is_up or self.is_late:
             return False
@@ -142,29 +156,39 @@ class Host:
 class HostPool:
     """Connects to a provider's SSH hosts, and lists their node directories as machines.
 
-    A machine's id is `HOST/DIRECTORY`.  The coroutines run on the links' thread.
+    A machine's id is `HOST/DIRECTORY`.  The coroutines run on the event loop thread of `Links`.
     """
 
     def __init__(self, listed: dict[str, SshHost], slots: int | None, links: Links) -> None:
-        """Create the pool.  `slots` is the provider's setting, or None if the user has set none."""
+        """Create the pool.  `slots` is the default limit of nodes per host, or None if the user has
+        set none.
+        """
         self.listed, self._slots, self._links = listed, slots, links
         self.hosts: dict[str, Host] = {}
-        """All hosts by name, including those removed from the list that still have nodes."""
+        """All hosts by name, including those that were removed from the configuration but still
+        have nodes.
+        """
         self.mark_of: Callable[[str], Cordon | None] = lambda _: None
         self._connecting: asyncio.Task[None] | None = None
-        """The task that waits for the first login tries on the most recently added hosts."""
+        """The task that waits until a login has been tried on each of the most recently added
+        hosts.
+        """
 
     def slots_of(self, name: str) -> int:
         """Return how many nodes the host may run."""
         return self.written_slots(name) or 1
 
     def written_slots(self, name: str) -> int | None:
-        """Return the `slots` that the user has set for the host or else the provider, if any."""
+        """Return the host's configured limit of nodes: its own `slots`, or else the provider's, or
+        None if neither is set.
+        """
         entry = self.listed.get(name)
         return (entry.slots if entry else None) or self._slots
 
     def is_in_use(self, host: Host) -> bool:
-        """Return whether the host may get new nodes: it is in the list, and not drained or gone."""
+        """Return whether the host may get new nodes: it is configured, and the user has not drained
+        it or declared it gone.
+        """
         return host.name in self.listed and self.mark_of(host.name) is None
 
     def expect(self, name: str, directory: str, tags: dict[str, str]) -> None:
@@ -180,8 +204,9 @@ class HostPool:
         host.link.known.add(directory)
 
     async def change(self, listed: dict[str, SshHost], slots: int | None) -> None:
-        """Replace the host list and `slots`.  Nodes on a removed host keep running until
-        removed."""
+        """Replace the configured hosts and their default number of slots.  Nodes on a host that is
+        no longer configured are not stopped by this.
+        """
         self.listed, self._slots = listed, slots
         if self._connecting is not None:
             new = [self._host(name) for name in listed if name not in self.hosts]
@@ -198,7 +223,9 @@ class HostPool:
         return self.hosts[name]
 
     async def let_go_of_unused(self) -> None:
-        """Disconnect from hosts that are no longer in the list and hold no slot of this process."""
+        """Disconnect from hosts that are no longer configured and on which this process holds no
+        slot.
+        """
         for name in self.hosts.keys() - self.listed.keys():
             host = self.hosts.get(name)
             if host and name not in self.listed and not host.claimed:
@@ -213,7 +240,9 @@ class HostPool:
             self._host(name)
 
     async def connect(self) -> None:
-        """Wait for the first login tries on the hosts.  After those, this returns at once."""
+        """Start logging in to all hosts, and wait until each login has succeeded, failed or timed
+        out.  After that, calls return at once.
+        """
         await asyncio.shield(self._first_wait)
 
     @cached_property
@@ -243,10 +272,11 @@ class HostPool:
         await look_at(hosts)
 
     async def await_others(self) -> None:
-        """Wait for pending first logins before a host is chosen.
+        """Wait for the initial logins that are still in progress, so that all hosts are considered
+        when a node is placed.
 
-        Unlike `connect`, this covers newly added hosts, and the case that the first host answered
-        late.
+        Unlike `connect`, this also waits for hosts that were added later, and when the first host
+        was slow to answer.
         """
         await self.connect()
         if self._connecting and any(host.link.heard.is_set() for host in self.hosts.values()):
@@ -276,16 +306,17 @@ class HostPool:
         return [*machines.values()]
 
     def _is_alive(self, host: Host, name: str) -> bool:
-        """Return whether a directory's node counts as alive.  That includes a node on a silent host
-        and, with `unattended`, one whose exit is still to be reported.
+        """Return whether the node in this directory counts as alive.
+
+        It does while its host is unreachable.  With `unattended`, so does a node that has exited,
+        so that its exit code is still collected.
         """
         has_news = bool(self._links.settings.unattended) and name in host.exited
         return host.directories[name]["alive"] or has_news or not host.is_up
 
     async def is_alive(self, machine: str, *, is_fresh: bool = False) -> bool | None:
-        """Return whether the machine is alive, or None if its host has no such directory.
-
-        Only that host is asked.
+        """Return whether the node at `machine`, given as `HOST/DIRECTORY`, is alive, or None if
+        there is no such directory.  No other host is contacted.
         """
         await self.connect()
         name, _, directory = machine.rpartition("/")
@@ -307,7 +338,9 @@ class HostPool:
 
 
 async def look_at(hosts: Iterable[Host], age: float = 0.0) -> None:
-    """List the directories of these hosts concurrently, skipping listings newer than `age`."""
+    """Refresh these hosts' lists of node directories concurrently, except lists that are under
+    `age` seconds old.
+    """
     oldest = monotonic() - age
     await asyncio.gather(
         *(host.look(age) for host in hosts if host.is_up and host.seen_at <= oldest)

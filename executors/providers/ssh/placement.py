@@ -38,10 +38,11 @@ from cluster_reconciler.messages.boot import port_of, ready_of
 STARTS_MAX = 3
 """After this many starts on one host without becoming ready, a node prefers another host."""
 FRESH_S = 1.0
-"""The seconds for which a listing counts as proof that its host answers."""
+"""The seconds for which a host is assumed to be reachable after it has listed its node directories.
+"""
 PAUSE_S, PAUSE_MAX_S, ASKS_A_SECOND = 0.5, 60.0, 20
-"""The bounds of the pause between a waiting node's tries to get a slot, and the total rate of tries
-that all waiting nodes aim for.
+"""The minimum and maximum seconds between a node's tries to get a slot on a host.  Within these
+bounds, all waiting nodes together make about ASKS_A_SECOND tries per second.
 """
 
 
@@ -55,7 +56,7 @@ class SshOptions(Options, frozen=True):
 
 
 class PlacementRequest(Struct, frozen=True):
-    """An attempt that needs a slot."""
+    """A request to find an SSH host with a free slot for a node."""
 
     identity: AttemptIdentity
     name: str
@@ -66,13 +67,17 @@ class PlacementRequest(Struct, frozen=True):
 
 
 class NoSlot(Throttled):
-    """Raised when a node must wait for a slot.  The message completes the words "waits for"."""
+    """Raised when a node must wait for a free slot on a host.  The message says what it waits for,
+    and is shown in the node's status.
+    """
 
     kind = WaitKind.SLOT
 
 
 class Placement:
-    """Chooses a host for each node and claims a slot there.  Use it only on the links' thread."""
+    """Chooses a host for each node and claims a slot there.  Use it only on the event loop thread
+    of `Links`.
+    """
 
     def __init__(self, pool: HostPool, kind: str) -> None:
         self.demand: Demand | None = None
@@ -81,16 +86,22 @@ class Placement:
         self._placed: dict[LogicalNodeId, tuple[AttemptIdentity, str]] = {}
         """The latest attempt of each node that has a slot, with its host."""
         self._last_hosts: dict[LogicalNodeId, str] = {}
-        """The latest host of each node, even between attempts.  Only that host reserves it a slot.
+        """The host on which each node last ran.  While the node restarts, a slot is reserved for it
+        only there.
         """
         self._claiming: dict[LogicalNodeId, Host] = {}
         self._holders: dict[tuple[str, str], Message] = {}
-        """For each kept slot, the `Link.machine` of the agent that holds it."""
+        """Identifies the connection (by its `Link.machine`) over which each slot was reserved, by
+        host and directory.  After a reconnect, the reservation must be renewed.
+        """
         self._failed: dict[LogicalNodeId, dict[str, set[int]]] = {}
-        """The attempts that have failed to become ready since the node last was, by node and host.
+        """The numbers of the attempts that failed during startup, by node and host.  A node's entry
+        is cleared after an attempt that became ready.
         """
         self._unfit: dict[LogicalNodeId, set[str]] = {}
-        """The hosts that could not take the node, since it was last ready."""
+        """The hosts that have proved unable to run each node, as with a full disk.  A node's entry
+        is cleared after an attempt that became ready.
+        """
         self._waiting: dict[LogicalNodeId, float] = {}
         """The time by which each waiting node is expected to ask for a slot again."""
         self._choices: tuple[Mapping[str, SshHost], dict[str, set[str]]] = {}, {}
@@ -169,7 +180,9 @@ class Placement:
         return f"{host} is {mark}; `hosts resume {host}` ends that" if mark else ""
 
     def has_slot(self, node: LogicalNodeId, name: str) -> bool:
-        """Return whether the node has a slot, or a reserved one, on a host in use.  Thread-safe."""
+        """Return whether the node occupies or has reserved a slot on a host that still accepts
+        nodes.  Thread-safe.
+        """
         host = self._pool.hosts.get(self._last_hosts.get(node, ""))
         if host is None or not self._pool.is_in_use(host):
             return False
@@ -294,8 +307,9 @@ class Placement:
         return +Counter(free)
 
     def _needed_by_others(self, own_group: str, free: Counter[str]) -> set[str]:
-        """Return the hosts whose free slots are all needed by other groups that select
-        those hosts."""
+        """Return the hosts to leave free for other groups, which are restricted to those hosts and
+        need all of their free slots.
+        """
         groups = self.demand.groups() if self.demand else ()
         choosy = []
         for group in groups:
@@ -418,10 +432,10 @@ class Placement:
                 await host.link.ask("drop", name=name)
 
     async def tidy(self, run_tags: Mapping[str, str]) -> None:
-        """Claim reserved slots again after a reconnect, and free those that no node needs any more.
+        """Renew slot reservations after a reconnect, and release those that no node needs any more.
 
-        This is polled, because a provider is not notified when a node without a lease leaves the
-        shape.
+        Call this periodically, because the provider is not notified when a node is deleted while it
+        waits to restart.
         """
         hosts = self._pool.hosts.values()
         kept = [(host, name) for host in hosts for name in host.kept_slots(run_tags)]

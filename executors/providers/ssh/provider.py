@@ -67,8 +67,9 @@ LOGIN_S = 20.0
 
 
 class _Default(int):
-    """Marks the default value of `slots`, which unlike an explicit value does not limit GPU
-    nodes."""
+    """An int that marks `slots` as left at its default.  Only an explicitly set `slots` limits how
+    many GPU nodes a host runs.
+    """
 
 
 _ONE = _Default(1)
@@ -77,7 +78,8 @@ _ONE = _Default(1)
 class SshProvider(MachinesProvider):
     """Runs nodes on hosts that are reached by SSH.  See docs/reference/machines/ssh.md.
 
-    It has no `Machines`, but programs may rely on its base class, which is released.
+    It subclasses `MachinesProvider` for backward compatibility, although it uses no `Machines`
+    plug-in.
     """
 
     machine_prices = "free"
@@ -127,7 +129,9 @@ class SshProvider(MachinesProvider):
         return self._ownership.runs(machine.tags for machine in machines)
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:
-        """Start using `demand` to decide which nodes keep their slots between attempts."""
+        """Use `demand` from now on to tell which nodes will restart, so that their slots on the
+        hosts stay reserved.
+        """
         self._links.run(self._hosts.watch_demand(run_id, demand))
 
     def watch_avoided_hosts(self, avoided: Avoided) -> None:
@@ -142,8 +146,8 @@ class SshProvider(MachinesProvider):
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """Check the login and Python on each host, and whether there are enough GPUs.
 
-        Slots are counted by the check of the shape file, which alone knows which groups run
-        together.
+        Whether there are enough slots is checked with the configuration file instead, since that
+        depends on which groups run at the same time.
         """
         hosts_for = self._placement.chosen
         chosen = [(group, hosts_for(SshOptions.of(group.shape.options).hosts)) for group in groups]
@@ -178,11 +182,13 @@ class SshProvider(MachinesProvider):
         return await asyncio.gather(*(_report(pool, host, ownership, run_id) for host in hosts))
 
     def marks(self, run_id: RunId) -> Mapping[str, Cordon]:
-        """Return the hosts that are marked as drained or gone for this run, with their marks."""
+        """Return "drained" or "gone" for each host that the user has taken out of service for this
+        run.
+        """
         return self._hosts.serve(run_id).all()
 
     def removed_hosts(self) -> Collection[str]:
-        """Return the hosts that are no longer in the list but still have nodes."""
+        """Return the hosts that are no longer configured but still have nodes."""
         return self._pool.hosts.copy().keys() - self._pool.listed.keys()
 
     def with_capacity(self, nodes: Mapping[AttemptIdentity, LogicalNodeSpec]) -> Collection[str]:
@@ -245,12 +251,15 @@ class SshProvider(MachinesProvider):
         return {link.name: kept for link, kept in zip(links, folders, strict=True)}
 
     def owns(self, directory: GivenUp) -> bool:
-        """Return whether a node that was given up belongs to this provider's owner."""
+        """Return whether a node directory that was abandoned on an unreachable host has this
+        provider's owner tag.
+        """
         return directory.tags.get(OWNER) == self._ownership.owner
 
     def tries(self, login: Login) -> bool:
-        """Return whether this provider keeps a link with this login, and so cleans up on
-        that host."""
+        """Return whether this provider already connects to the host with these login settings.  If
+        so, it removes abandoned nodes there by itself.
+        """
         return self._links.tries(login)
 
     def unchecked(self, run_id: RunId) -> Sequence[Unchecked]:
@@ -343,9 +352,11 @@ async def _report(pool: HostPool, host: Host, ownership: Ownership, run_id: RunI
 async def _hosts_to_mark(
     pool: HostPool, word: str, mark: Cordon | None, marked: Collection[str]
 ) -> list[str]:
-    """Return the hosts that match `word`, including marked hosts that are no longer in the list.
+    """Return the hosts that match the name, label or pattern `word`, for draining, resuming or
+    declaring them gone.  The hosts in `marked` are candidates even if they are no longer
+    configured.
 
-    Raises ProviderError if none matches, or if a host that is to be marked as gone still answers.
+    Raises ProviderError if none matches, or if a host that is to be declared gone still answers.
     """
     known = {name: SshHost(name) for name in (*pool.listed, *pool.hosts, *marked)} | pool.listed
     try:
@@ -369,8 +380,8 @@ async def _hosts_to_mark(
 async def _answers(host: Host) -> bool:
     """Ping the host, and return whether it is really up.
 
-    A host that has just gone down counts as connected for some seconds.  This waits that time out,
-    because its nodes cannot be given up before.
+    A host that has just gone down still seems connected for some seconds.  In that case this blocks
+    until the connection times out.
     """
     with suppress(ProviderError):
         await host.link.ask("ping")

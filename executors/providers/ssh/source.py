@@ -50,13 +50,15 @@ from cluster_reconciler.messages import (
 
 TIDY_S = 0.5
 _Stored = dict[str, frozenset[Cordon]]
-"""The marks of each host.  A host can have both, so it stays drained after it returns from gone."""
+"""Maps each host to the states that the user has given it: "drained", "gone" or both.  A host with
+both stays drained when it comes back.
+"""
 
 
 class Cordons:
     """Stores which hosts the user has drained or declared gone.  Thread-safe.
 
-    The marks are in a file beside the run's lock, and survive `down`.
+    The data is saved in a file beside the run's lock, and is kept after the run is shut down.
     """
 
     def __init__(self, ownership: Ownership, run_id: RunId) -> None:
@@ -67,20 +69,23 @@ class Cordons:
             self._marks = msgspec.json.decode(self._path.read_bytes(), type=_Stored)
 
     def of(self, host: str) -> Cordon | None:
-        """Return the host's mark, if any.  "gone" takes precedence over "drained"."""
+        """Return "gone" if the user has declared the host gone, "drained" if it is only drained,
+        and otherwise None.
+        """
         marks = self._marks.get(host, ())
         if "gone" in marks:
             return "gone"
         return "drained" if marks else None
 
     def all(self) -> Mapping[str, Cordon]:
-        """Return the mark of each marked host."""
+        """Return "drained" or "gone" for each host that the user has taken out of service."""
         return {host: mark for host in self._marks if (mark := self.of(host))}
 
     def set(self, hosts: Iterable[str], mark: Cordon | None) -> None:
-        """Add a mark to these hosts, or with None clear all their marks.
+        """Record that these hosts are drained or gone, or put them back into service if `mark` is
+        None.
 
-        Raises ProviderError, and changes nothing, if the file cannot be written.
+        Raises ProviderError, and changes nothing, if that cannot be saved to disk.
         """
         with self._lock:
             now = self._marks
@@ -104,26 +109,30 @@ class Cordons:
 
 
 class SlotRecord(Struct):
-    """The state of one attempt's slot, kept from its claim or takeover until its removal."""
+    """Tracks the slot that one attempt occupies on an SSH host."""
 
     spec: LogicalNodeSpec | None = None
     machine: str | None = None
-    """The slot's id, `HOST/DIRECTORY`, or None if an earlier reconciler's claim is not found yet.
+    """The slot's id, `HOST/DIRECTORY`.  None if the attempt comes from an earlier reconciler and
+    its slot has not been found yet.
     """
     is_new: bool = False
-    """Whether this provider instance claimed the slot, and so knows all that runs in it."""
+    """Whether this provider object claimed the slot, instead of taking it over from an earlier
+    reconciler.
+    """
     was_looked_up: bool = False
 
 
 class Hosts:
-    """Implements `Source` with slots on SSH hosts.
+    """Gives each node a slot on an SSH host as its machine.  Implements `Source`.
 
     Any thread may call it, but calls for one attempt must not overlap.
     """
 
     def __init__(self, listed: dict[str, SshHost], slots: int | None, runner: Runner) -> None:
-        """Create the source.  `slots` is the provider's setting, or None if the user has
-        set none."""
+        """Set up the given SSH hosts.  `slots` is the default limit of nodes per host, or None if
+        the user has set none.
+        """
         self._runner, self._links, self._ownership = runner, runner.links, runner.ownership
         self.records: dict[AttemptIdentity, SlotRecord] = {}
         self.pool = HostPool(listed, slots, runner.links)
@@ -146,8 +155,8 @@ class Hosts:
     # -- the run ----------------------------------------------------------------------------------
 
     def take_over(self, run_id: RunId) -> None:
-        """Load how long the nodes of earlier reconcilers run unattended.  That is stored locally,
-        because a silent host cannot be asked.
+        """Load how long earlier reconcilers allowed this run's nodes to keep running without
+        contact.  That is saved in a local file, because it matters just when a host is unreachable.
         """
         file = self._ownership.file_of_run(run_id, "unattended")
         with suppress(OSError, ValueError):
@@ -162,8 +171,9 @@ class Hosts:
         self.note_finishing(self._earlier_finished or self._links.settings.finishes_jobs)
 
     def note_finishing(self, finishes: bool) -> None:
-        """Store for later reconcilers whether keepers may be letting their jobs finish
-        unattended."""
+        """Save to disk, for later reconcilers, whether this run's jobs may keep running to
+        completion without a reconciler.
+        """
         if self._run_id is not None:
             file = self._ownership.file_of_run(self._run_id, "finish")
             with suppress(OSError):
@@ -173,7 +183,9 @@ class Hosts:
                     file.unlink()
 
     def serve(self, run_id: RunId) -> Cordons:
-        """Apply this run's marks of drained and gone hosts from now on, and return them."""
+        """Load and return which hosts are drained or declared gone for this run, and keep new nodes
+        off them from now on.
+        """
         if run_id not in self._cordons:
             self._cordons.setdefault(run_id, Cordons(self._ownership, run_id))
         self.pool.mark_of = self._cordons[run_id].of
@@ -194,7 +206,9 @@ class Hosts:
         self._tidying = asyncio.create_task(tidy_often())
 
     async def tidy(self, run_id: RunId) -> None:
-        """Note the hosts that have returned, and free the slots that no node needs."""
+        """Clear the "gone" state of hosts that are reachable again, and release reserved slots that
+        no node needs.
+        """
         cordons = self.serve(run_id)
         for name, mark in cordons.all().items():
             host = self.pool.hosts.get(name)
@@ -245,7 +259,9 @@ class Hosts:
         return PlacementRequest(identity, self._ownership.name(identity), tags, options, fitting)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Claim a slot.  Raises Throttled while none is free."""
+        """Claim a slot for the node on an SSH host, and return its lease.  Raises Throttled while
+        no slot is free.
+        """
         self.serve(identity.run_id)
         if self._earlier_orphan_after and not any(map(self.records.get, self._expected)):
             # No node of an earlier process is left.
@@ -270,8 +286,8 @@ class Hosts:
             self._links.notices.waits(identity, wait)
 
     def _lease(self, machine: str) -> LeaseFacts:
-        """Build the slot's lease.  It names the host, so that the status can show even a silent
-        host.
+        """Build the lease for a slot.  It includes the host's name, so that the node's status can
+        show the host even while that is unreachable.
         """
         host = machine.rpartition("/")[0]
         return LeaseFacts(self._runner.kind, machine, provider_metadata={"host": host})

@@ -13,14 +13,17 @@ from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
 
 WORK_S = 20.0
-"""The seconds allowed for a login once sshd has answered, and again for removing the nodes."""
+"""The timeout in seconds for each of two steps in cleaning up a reachable host: logging in, and
+removing its abandoned nodes.
+"""
 ANSWER_S, LOOK_S = 1.0, 0.05
 
 
 def sweep(given_up: Collection[GivenUp], seconds: float, stop: threading.Event) -> list[str]:
-    """Remove these nodes from their hosts, and return `HOST:PATH` of each working folder kept.
+    """Remove these abandoned nodes from their hosts.  Return `HOST:PATH` of each working folder
+    that was kept because it holds unfetched outputs.
 
-    All hosts are tried concurrently.  A host that does not answer gets `seconds`.
+    All hosts are tried concurrently.  A host is skipped if it does not answer within `seconds`.
     """
 
     async def sweep_host(login: Login) -> list[str]:
@@ -55,7 +58,9 @@ async def _await_login(link: Link, seconds: float, stop: threading.Event) -> Non
 
 
 async def await_removals(link: Link, stop: threading.Event | None = None) -> None:
-    """Wait, for a limited time, until the link's host has removed the nodes that were given up."""
+    """Wait, for a limited time, until the host has removed the nodes that were abandoned while it
+    was unreachable.
+    """
     end = monotonic() + WORK_S
     while link.abandoned and link.up.is_set() and monotonic() < end:
         if stop is not None and stop.is_set():
@@ -64,7 +69,9 @@ async def await_removals(link: Link, stop: threading.Event | None = None) -> Non
 
 
 async def kept_on(link: Link) -> dict[str, dict[str, str]]:
-    """Return the host's kept working folders with their tags, or nothing if it does not answer."""
+    """Return the tags of each folder on the host that holds a removed node's unfetched outputs, by
+    path.  The result is empty if the host does not answer.
+    """
     with suppress(ProviderError):
         return dict((await link.ask_within(ANSWER_S, "kept"))["folders"])
     return {}

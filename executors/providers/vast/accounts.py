@@ -25,7 +25,9 @@ TIMEOUT_S, AGAIN_S = 5.0, 600.0
 
 
 class Note(Struct, frozen=True):
-    """The stored facts about a machine that we have rented and not yet destroyed."""
+    """Records which Vast.ai account and API key a rented machine belongs to.  It is saved on disk
+    until the machine is destroyed.
+    """
 
     key: str
     """A digest of the API key that has last seen the machine."""
@@ -59,8 +61,10 @@ class Accounts:
                 new.replace(file)
 
     def listed(self, machines: Iterable[str]) -> None:
-        """Record these listed machines with the account's id.  The id is requested now, because the
-        key may be revoked by the time it is needed.
+        """Record that these machines belong to the current API key's account.
+
+        The account's id is requested now, because the key may be revoked by the time the id is
+        needed.
         """
         for machine in machines:
             if monotonic() >= self._ask_at:
@@ -92,14 +96,17 @@ class Accounts:
         raise ProviderError(cause, retry_after=USER_S, needs_user=True, advice=advice)
 
     def forget(self, machine: str) -> None:
-        """Delete a destroyed machine's note, and keep a late listing from creating it again."""
+        """Delete the file that records which account rented a now destroyed machine.  This object
+        will not write it again, even if Vast.ai still lists the machine.
+        """
         with self._lock, suppress(OSError):
             self._gone.add(machine)
             (self._folder / machine).unlink()
 
     def note(self, machine: str) -> Note | None:
-        """Read the machine's note, if any.  It is not cached, since the user may delete the
-        file."""
+        """Read the file that records which account rented the machine, or return None if there is
+        none.  It is not cached, because the user may delete it.
+        """
         with suppress(OSError, msgspec.DecodeError):
             return msgspec.json.decode((self._folder / machine).read_bytes(), type=Note)
         return None

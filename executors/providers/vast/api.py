@@ -48,7 +48,9 @@ class Refused(ProviderError):
 
 
 class UnknownAnswer(ProviderError):
-    """Raised for a response that is not a success, a known form of refusal, or a server error."""
+    """Raised for a response from Vast.ai that has no recognised form, so that the request may or
+    may not have taken effect.
+    """
 
     words = ""
 
@@ -101,10 +103,10 @@ class Api:
         self._limits = Limits()
 
     def session(self) -> str:
-        """Return the session key of the latest `vastai tfa login`, or an empty string.
+        """Return the session key that the latest `vastai tfa login` has saved, or an empty string.
 
-        A key that may belong to another account is ignored, because all our machines would seem
-        gone.
+        A session key that may belong to another account is ignored, because with it all our
+        machines would seem to be gone.
         """
         key = _saved(_SESSION_FILE) if _saved(_KEY_FILE) == self._saved_key else ""
         return key if re.fullmatch("[!-~]+", key) else ""
@@ -208,8 +210,9 @@ class Api:
         raise self._refusal(status, words, is_no=bool(is_no))
 
     def _refusal(self, status: int, words: str, *, is_no: bool) -> ProviderError:
-        """Build the error for a failed request.  `is_no` marks a refusal in Vast.ai's usual
-        form."""
+        """Build the error for a failed request.  `is_no` says that the response has Vast.ai's usual
+        error format, which proves that the request was rejected.
+        """
         if status == httpx.codes.PAYMENT_REQUIRED or re.search(_NO_CREDIT, words):
             text = "the account at Vast.ai has no credit"
             advice = f"add some at {BILLING_PAGE}"
@@ -253,7 +256,9 @@ def _masked(value: Any, secrets: list[str]) -> Any:  # noqa: ANN401
 
 
 def words_of(answer: Row) -> str:
-    """Return an answer's messages, or else only its field names, since values may hold keys."""
+    """Return the messages in an API response, for an error text.  If there are none, return only
+    its field names, because the values may contain API keys.
+    """
     words = ": ".join(filter(None, (text(answer, name) for name in _WORDS)))
     return _shown(words or (f"only the fields {', '.join(answer)}" if answer else "it is empty"))
 

@@ -15,15 +15,17 @@ from cluster_reconciler.executors.providers.vast.label import parse_label
 from cluster_reconciler.executors.providers.vast.requirements import is_port
 
 LOAD_TIMEOUTS_MAX = 6
-"""An image gets at most this many `load_timeout` periods, even if its status keeps changing."""
+"""The total time allowed for pulling a container image, as a multiple of `load_timeout`.  It
+applies even if the pull keeps making progress.
+"""
 _DAY_S = 86400
 _LOADING = {"", "loading", "created", "scheduling"}
 _NO_IMAGE = re.compile(
     "pull access denied|manifest unknown|manifest for .* not found|invalid reference format"
 )
 _NO_LOGIN = re.compile("unauthorized: |(?<![Pp]ermission )denied: ")
-"""Matches a registry's refusal of a login.  Without `image_login`, that may be the host's own
-login.
+"""Matches an authentication error from an image registry.  If the user has set no `image_login`,
+the rejected credentials may be those of the Vast.ai host.
 """
 _NO_START = re.compile(
     "OCI runtime|failed to start container|unresolvable CDI devices|nvidia-container-cli: "
@@ -62,10 +64,12 @@ class Instances:
         self._has_login = has_login
         self._images_that_ran = set[str]()
         self.wrong_images: set[str] = set()
-        """The machines whose image no other host could pull either.  Any thread may read this."""
+        """The ids of machines whose image does not exist or is not accessible, so that trying
+        another host would not help.  Any thread may read this.
+        """
         self.labels: dict[str, tuple[str, Mapping[str, str]]] = {}
-        """Each machine's name and tags by id, in case someone edits its label.  Any thread may use
-        it.
+        """A copy of each machine's name and tags, by id.  It identifies the machine if someone
+        edits the Vast.ai label that normally stores them.  Any thread may use it.
         """
 
     def machines(self, rows: Sequence[Row]) -> list[Machine]:

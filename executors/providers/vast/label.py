@@ -12,7 +12,9 @@ from urllib.parse import quote, unquote
 LENGTH_MAX = 256
 _PREFIX = "cluster-reconciler-"
 _OURS = 182
-"""The most characters that the machine's name and our six tags need, excluding the node's name."""
+"""The most characters of an instance's label that the machine's name and the built-in tags take up,
+not counting the node's name.
+"""
 
 
 def label_of(name: str, tags: Mapping[str, str]) -> str:
@@ -31,7 +33,9 @@ def parse_label(label: str) -> tuple[str, dict[str, str]]:
 
 
 def excess(node: str, labels: Mapping[str, str]) -> int:
-    """Return by how many characters this node's label may exceed the length limit."""
+    """Return by how many characters the node's instance label would exceed Vast.ai's length limit
+    in the worst case, or 0 if it fits.
+    """
     return max(0, _OURS + len(label_of(node, labels)) - LENGTH_MAX)
 
 

@@ -13,9 +13,12 @@ from cluster_reconciler.executors.machines import Throttled
 QUOTA = "search_quota_exceeded"
 _DAY_S = 86400
 HOLD_MAX_S = 3600.0
-"""The longest `Retry-After` that is obeyed, since machines are billed while their destroy waits."""
+"""The longest `Retry-After` in seconds that is obeyed.  It is capped because machines keep costing
+money while requests to destroy them wait.
+"""
 LOOK_S = 60.0
-"""The longest `retry_after` given to callers, whose clock stands still while this computer sleeps.
+"""The most seconds that a rate-limited caller is told to wait before it checks again.  A longer
+wait could overshoot, because timers pause while this computer sleeps.
 """
 
 
@@ -33,8 +36,9 @@ class Limits:
             raise Throttled(why, retry_after=min(left, LOOK_S))
 
     def refusal(self, reply: httpx.Response, words: str, penalty: float) -> Throttled:
-        """Record an HTTP 429 and return its error.  `penalty` is the wait if the reply
-        gives none."""
+        """Record an HTTP 429 response, and return the error to raise.  `penalty` is the seconds to
+        wait if the response does not say how long.
+        """
         now = time()
         seconds = min(_header(reply, "Retry-After"), HOLD_MAX_S)
         why = f"Vast.ai limits the rate of requests ({words})"

@@ -41,7 +41,8 @@ from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec
 from cluster_reconciler.messages.money import dollars
 
 CREATE_S, LIST_S, DESTROY_S, SEARCH_S = 4.55, 1.1, 3.05, 1.0
-"""The seconds between calls of each kind: a little above Vast.ai's limits, as network delays vary.
+"""The minimum seconds between API calls that create, list, destroy and search for instances.  They
+are a little longer than Vast.ai requires, because network delays vary.
 """
 PENALTY_S = 12.0
 PAGE_ROWS, PAGES_MAX, PAGE_TRIES = 25, 400, 4
@@ -50,7 +51,9 @@ REFUSALS_MAX = 3
 """Once this many offers are refused with the same message, our request is probably at fault."""
 _MISSING = re.compile(r"(?i)no_such_instance|\binstance( \d+)? not found")
 _NOT_DONE = {*range(400, 500)} - {408}
-"""The HTTP statuses that prove that an order has rented nothing.  Other errors leave that open."""
+"""The HTTP statuses which prove that a rental request created no instance.  After any other error,
+an instance may exist.
+"""
 HOURS_MIN = 2
 """`doctor` warns if the account's credit lasts for fewer hours than this."""
 
@@ -109,7 +112,9 @@ class VastMachines:
         """The machines for which the user has a warning that our SSH key is not attached."""
         self._found: dict[Requirements, int] = {}
         self._refused: dict[Requirements, dict[str, str]] = {}
-        """The message of each refused offer since the last successful rental, by requirements."""
+        """Vast.ai's error message for each offer that it has refused to rent since the last
+        successful rental, by search requirements and offer id.
+        """
 
     def offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
         """Return the offers that fit this shape, cheapest first."""
@@ -127,7 +132,9 @@ class VastMachines:
         return offers
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
-        """Rent the cheapest offer without a self-destruct timer, and return the instance's id."""
+        """Rent the cheapest offer, and return the instance's id.  The instance gets no
+        self-destruct timer.
+        """
         return self.rent(Order(name, tags, shape, self.first_offers(shape, FEW_OFFERS)[0]))
 
     def rent(self, order: Order) -> str:
@@ -152,9 +159,10 @@ class VastMachines:
         return made
 
     def _bad_offer(self, order: Order, refused: Refused) -> OfferGone:
-        """Build the error for a refused order, blaming the request once several offers have failed.
+        """Build the error for a refused rental.
 
-        The answer itself does not say whether the offer or the request is at fault.
+        Vast.ai does not say whether the offer or our settings are at fault.  The error blames the
+        offer at first, and the settings once several offers have been refused.
         """
         requirements = self._requirements(order.shape)
         words = re.sub("[0-9]+", "", refused.words)
@@ -194,8 +202,8 @@ class VastMachines:
         }
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
-        """Return the machines with these tags.  Labels cannot be searched, so all instances are
-        read.
+        """Return the machines with these tags.  Vast.ai cannot filter by tag, so all of the
+        account's instances are read.
         """
         with self._listing:
             machines = self.instances.machines(self._all_rows())
@@ -250,16 +258,18 @@ class VastMachines:
         return self._page(query, tries - 1)
 
     def let_in(self, machine: str) -> None:
-        """Have Vast.ai authorise our key for this machine, with one of the next listings.
+        """Schedule our SSH key to be attached to this machine through the API, during a later call
+        of `list`.
 
-        `onstart` does that too, but Vast.ai may rewrite authorized_keys later, and the machine may
-        have been rented with a key that is lost.
+        The boot script installs the key too, but Vast.ai may overwrite authorized_keys afterwards,
+        and the machine may have been rented with a key that is now lost.
         """
         self._attach_at.setdefault(machine, 0.0)
 
     def _attach_key(self, machines: Sequence[Machine]) -> None:
-        """Attach our SSH key to at most one machine, since this call's rate limit is
-        undocumented."""
+        """Attach our SSH key to the next machine that needs it.  Only one is handled per call,
+        because the rate limit of that API endpoint is undocumented.
+        """
         now = monotonic()
         tries = ((self._attach_at.get(entry.id), entry.id) for entry in machines if entry.alive)
         due = [(at, machine) for at, machine in tries if at is not None and at <= now]
@@ -305,8 +315,10 @@ class VastMachines:
         return True
 
     def _is_missing(self, path: str) -> bool:
-        """Ask directly whether the instance is gone, so that a reworded error cannot block
-        `down`."""
+        """Query the instance at this API path, and return whether it no longer exists.
+
+        This confirms a deletion without relying on the wording of Vast.ai's error messages.
+        """
         with suppress(ProviderError):
             return self._api.ask("GET", path, penalty=0).get("instances", "") is None
         return False

@@ -28,12 +28,12 @@ from cluster_reconciler.messages.money import dollars
 BID = "bid"
 """The key of `Offer.details` that has the bid for the GPUs, in US dollars per hour."""
 OVERBID, BID_MIN = 1.2, 0.001
-"""The factor by which we exceed an offer's minimum bid, and the lowest minimum that we assume.  At
-the minimum itself, any other bidder would take the machine away.
+"""Our bid for a spot machine is OVERBID times its minimum bid, which is taken to be at least
+BID_MIN dollars per hour.  A bid at the bare minimum would lose to any other bidder.
 """
 OFFERS_MAX, SAMPLE_MAX = 200, 100
-"""The rows to request for a full search, and for a sample.  An account's daily search quota is
-reported to be 20 000 rows.
+"""The number of offers to request in a full search (OFFERS_MAX), and in a search that explains why
+nothing fits (SAMPLE_MAX).  An account can reportedly fetch 20 000 offers a day.
 """
 SEARCHES_A_MINUTE, _MINUTE_S = 10, 61.0
 EXPLANATION_S = 4 * 3600.0
@@ -118,9 +118,10 @@ class Market:
         return [row for row in rows if row["dph_total"] is not None]
 
     def _count_search(self) -> None:
-        """Count a search against the limit per minute, or raise Throttled.
+        """Count a search against Vast.ai's limit per minute, or raise Throttled if that is reached.
 
-        This allows bursts.  An even `Pace` would delay each group's first machine by six seconds.
+        Bursts are allowed, because spacing searches evenly would delay each group's first machine
+        by six seconds.
         """
         with self._lock:
             self._need_searches(1)
@@ -155,9 +156,10 @@ class Market:
         return f"{cause}; {advice}"
 
     def _informative_sample(self, cheapest: list[Row], requirements: Requirements) -> list[Row]:
-        """Return sample rows that show whether lower default minimums or a higher price would help.
+        """Return offers that show whether relaxing the default quality limits or the price limit
+        would find a machine.
 
-        The cheapest rows alone may not show that.
+        If the offers in `cheapest` do not show that, search again without those limits.
         """
         whole = requirements.conditions
         floors = {condition for condition in whole if condition.lowered_by}
@@ -176,7 +178,9 @@ def _disk_price(row: Row, requirements: Requirements) -> float:
 
 
 def _completed(row: Row, requirements: Requirements) -> Row:
-    """Return an offer's row with its fields named and computed as the search filters expect."""
+    """Return an offer from the API with its price, location and quality fields normalised, so that
+    the requirements can be checked against it.
+    """
     least_bid = amount(row, "min_bid")
     price = amount(row, "dph_total")
     if requirements.is_spot:
@@ -193,7 +197,9 @@ def _completed(row: Row, requirements: Requirements) -> Row:
 
 
 def _unmet(row: Row, requirements: Requirements) -> list[Requirement]:
-    """Return the requirements that an offer fails.  Vast.ai may ignore a filter of the search."""
+    """Return the requirements that an offer fails.  They are checked locally because Vast.ai may
+    ignore a search filter.
+    """
     return [
         condition
         for condition in requirements.conditions
@@ -234,7 +240,9 @@ def _offer(row: Row, requirements: Requirements) -> Offer:
 
 
 def _below_floors(rows: Sequence[Row], requirements: Requirements) -> str:
-    """If only default minimums exclude some offer, return a message naming the fewest to lower."""
+    """If some offer fails only our default quality limits, return advice on which of those limits
+    to relax.  Otherwise return an empty string.
+    """
     unmet = ((row, _unmet(row, requirements)) for row in rows)
     worse = [
         ({condition.key: condition.lowered_by for condition in failed}, row["dph_total"])
@@ -251,7 +259,8 @@ def _below_floors(rows: Sequence[Row], requirements: Requirements) -> str:
 def _worst_requirement(rows: Sequence[Row], requirements: Requirements) -> str:
     """Return a message that names the requirement most worth relaxing.
 
-    A requirement whose change alone is enough comes before one that excludes more offers.
+    It prefers a requirement that is the only obstacle to some offer, and then the one that excludes
+    the most offers.
     """
     unmet = [(row, _unmet(row, requirements)) for row in rows]
     excluded = Counter(condition for _, failed in unmet for condition in failed)

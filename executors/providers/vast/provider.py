@@ -103,8 +103,8 @@ class VastProvider(MachinesProvider):
         """Start tracking an earlier reconciler's attempt, and have our SSH key attached to its
         machine.
 
-        A machine that is only to be destroyed gets no look-up, but fetching its outputs needs a
-        login.
+        Even a machine that is about to be destroyed needs the key, so that its outputs can be
+        fetched.
         """
         if lease_id is not None:
             self._vast.let_in(lease_id)
@@ -115,10 +115,11 @@ class VastProvider(MachinesProvider):
     def lookup_endpoint(
         self, identity: AttemptIdentity, lease: LeaseFacts
     ) -> EndpointLookup | LeaseAbsent:
-        """Look up the machine's endpoint.  If its image cannot be pulled, delay the next attempt.
+        """Look up the machine's endpoint.
 
-        Such a machine is not kept as one that `never_starts`: it would be billed, and have no
-        timer.
+        If its image cannot be pulled, raise an error that destroys the machine and delays the next
+        rental.  Keeping the machine would cost money, and its self-destruct timer would never
+        start.
         """
         self._vast.let_in(lease.lease_id)
         try:
@@ -131,9 +132,10 @@ class VastProvider(MachinesProvider):
             raise
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the node, replacing its own public address in the gang's variables by loopback.
+        """Start the node, with MASTER_ADDR and related variables set to the loopback address.
 
-        A gang at Vast.ai has only one node, which cannot reach itself at its public address.
+        A distributed job at Vast.ai has only one node, which cannot reach itself at its public
+        address.
         """
         life = session.life
         if life and (public := life.variables.get("MASTER_ADDR")):

@@ -19,7 +19,9 @@ URL = "https://console.vast.ai"
 DISK_GB, DISK_GB_MIN = 20, 8
 IMAGE_MAX = 1024
 DURATION_S, FINISH_DURATION_S = 24 * 3600.0, 7 * 24 * 3600.0
-"""The default `min_duration`, and the longer one for "finish", where a result may wait for days."""
+"""The default seconds for which an offered machine must stay available.  FINISH_DURATION_S applies
+to jobs that finish without a reconciler, whose results may wait on the machine for days.
+"""
 PORTS_MAX = 63
 """The most ports that a group may open.  An instance has at most 64, and SSH takes one."""
 NO_GANG = (
@@ -31,12 +33,12 @@ RAM_SHARE = 0.95
 """The fraction of the requested memory that a host must report, as firmware and kernel take some.
 """
 GPU_RAM_SHARE = 0.92
-"""The fraction of the requested GPU memory that a card must report.  Error correction leaves 93 %,
-while a smaller card, such as 11 GB for 12 or 22 for 24, falls below this.
+"""The fraction of the requested GPU memory that a card must report.  It admits a card that shows
+only 93 % because of ECC, but not a smaller card, such as 11 GB instead of 12.
 """
 SEARCHES_MAX = 4
-"""The most searches that one `gpu` list may need.  An account gets ten a minute, and each search
-may have to be repeated once.
+"""The most Vast.ai searches that a group's list of alternative GPUs may require.  An account gets
+ten searches a minute, and each may have to be repeated once.
 """
 FEW_SEARCHES = f"a list with at most {SEARCHES_MAX} different numbers or memories of GPUs"
 _AMD = re.compile(r"(?i)\b(amd|radeon|rx|mi ?\d)")
@@ -108,7 +110,7 @@ _USUAL = (
 
 
 class Requirements(Struct, frozen=True):
-    """A `DesiredNodeShape` in the terms of Vast.ai."""
+    """A node's hardware and price requirements, expressed as a search for Vast.ai offers."""
 
     model: str
     """The acceptable GPU models, separated by commas.  Empty for any model."""
@@ -118,7 +120,7 @@ class Requirements(Struct, frozen=True):
     max_price: float
     conditions: tuple[Requirement, ...]
     others: tuple["Requirements", ...] = ()
-    """The alternatives in `gpu` that need searches of their own."""
+    """Further searches, for acceptable GPU alternatives that cannot be covered by this search."""
 
 
 def requirements_of(shape: DesiredNodeShape, *, finishes_jobs: bool = False) -> Requirements:
@@ -196,8 +198,9 @@ def spellings(model: str) -> list[str]:
 
 
 def _memory_in(model: str) -> tuple[Requirement, ...]:
-    """Return conditions for the memory in a model such as "A100 80GB", which Vast.ai's
-    names omit."""
+    """Return search conditions for the memory size in a GPU model such as "A100 80GB".  They are
+    needed because Vast.ai's model names do not include the memory.
+    """
     least, most = model_in(model).memory_mib
     key = f'the memory in gpu = "{model}"'
     if not most:
@@ -230,9 +233,9 @@ def expected_host(text: str) -> str | None:
 def _floors(shape: DesiredNodeShape, options: VastOptions, model: str) -> Iterator[Requirement]:
     """Yield the default quality limits that filter out the cheapest, barely usable offers.
 
-    These defaults are not part of a spec, so changing them replaces no machine.  Verification is
-    not required by default, because a spec cannot tell `require_verified = false` from a missing
-    key.
+    They are not stored in a node's spec, so changing them does not replace running machines.
+    Verified hosts are not required by default, because users could not turn that off:
+    `require_verified = false` looks the same as no setting.
     """
     for key, field, least, is_lifted in (
         ("min_reliability", "reliability", 0.95, shape.min_reliability is not None),

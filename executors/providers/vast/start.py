@@ -39,16 +39,18 @@ _REQUEST = (
 
 
 def onstart(script: str, public_key: str) -> str:
-    """Build the container's start script.  The timer `script` runs first, even on a full disk."""
+    """Build the container's boot script.  It begins with `script`, which starts the self-destruct
+    timer, so that the timer runs even if later steps fail on a full disk.
+    """
     return _ONSTART.format(folder=_FOLDER, script=script, key=shlex.quote(public_key))
 
 
 def with_image_environment(python: str) -> str:
     """Wrap a Python command so that it runs with the image's environment after an SSH login.
 
-    A login does not get the image's variables, and in many images only their PATH leads to Python.
-    Vast.ai's images activate /venv/main in their entrypoint, which does not run with SSH.  sshd
-    listens before `onstart` runs, so the wrapper waits for that: no node starts without its timer.
+    A login gets neither the image's PATH nor its virtual environment in /venv/main, and so may not
+    find Python.  The wrapper also waits for the boot script, so that no node starts before the
+    self-destruct timer does.
     """
     return f"sh -c {shlex.quote(_LOGIN)} sh {python}"
 

@@ -79,7 +79,9 @@ class About(Struct, frozen=True):
 
 
 class _Sender(Struct):
-    """Gets file hashes from the remote agent during a download.  Implements `base_folder.Sender`."""
+    """Gets file hashes from the remote agent during a download.  Implements
+    `base_folder.Sender`.
+    """
 
     bulk: Bulk
     reader: Reader

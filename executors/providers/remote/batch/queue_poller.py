@@ -46,8 +46,8 @@ QUIET_S = 0.15
 counts as over, and the scheduler is polled.
 """
 LOOKUP_S, LOOKUP_MAX_S = 0.01, 30.0
-"""Limits on how often waiting nodes check for their machine's address.  The interval is at least
-LOOKUP_S seconds per waiting node, and at most LOOKUP_MAX_S seconds.
+"""Limits on how often waiting nodes check for their machine's address.  The interval grows by
+LOOKUP_S seconds per waiting node, and never exceeds LOOKUP_MAX_S seconds.
 """
 MEET_S, MEET_MOST = 0.3, 32
 """A check for a machine's address waits up to MEET_S seconds if the scheduler is about to be

@@ -17,7 +17,9 @@ from cluster_reconciler.executors.redaction.secret_references import mask
 
 ERRORS_BYTES_MAX = 64 * 1024
 END_S = 0.5
-"""The seconds that a program gets to forward our last message and exit before it is killed."""
+"""The seconds that a subprocess such as `ssh` gets to exit after its stdin is closed, before it is
+killed.
+"""
 PING_S, PINGS_MAX = 2.0, 5
 """The seconds between pings, and how many may go unanswered before a connection counts as broken.
 """
@@ -41,8 +43,8 @@ class Fault(PicklableError):
     def __init__(
         self, phase: Phase, text: str, *, lasts: bool = False, of_jump_host: bool = False
     ) -> None:
-        """Create a fault.  `lasts` means that it persists until someone fixes the cause, and
-        `of_jump_host` that the text already blames a jump host.
+        """Create a connection error.  `lasts` means that retrying will not help until someone fixes
+        the cause.  `of_jump_host` means that `text` already names the jump host that failed.
         """
         super().__init__(f"{phase}: {text}")
         self.phase, self.text, self.lasts = phase, text, lasts

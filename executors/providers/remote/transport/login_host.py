@@ -125,8 +125,10 @@ class RemoteProgram:
         self._fault: Fault | None = None
 
     def channel(self) -> Channel:
-        """Return the program's standard streams.  `drain` does nothing, because callers that write
-        much wait for the agent's answers anyway.
+        """Return the program's standard streams.
+
+        Writes have no backpressure (`drain` does nothing).  Callers that send much data already
+        wait for replies.
         """
         return Channel(self._write, self._stdout, self._stderr, lambda: asyncio.sleep(0))
 
@@ -154,11 +156,13 @@ class RemoteProgram:
             self.kill()
 
     def kill(self) -> None:
-        """Make the relay kill the program and forget it."""
+        """Ask the login host to kill the program, without waiting."""
         self._send(Frame.KILL, b"")
 
     def take(self, kind: int, data: bytes) -> None:
-        """Process a frame that the relay has sent about this program."""
+        """Process a message from the login host about this program: its output, the result of its
+        start, or its exit code.
+        """
         if kind in {Frame.STDOUT, Frame.STDERR}:
             (self._stdout if kind == Frame.STDOUT else self._stderr).feed(data)
         else:
@@ -205,8 +209,10 @@ class RelayConnection:
         self.is_open = True
 
     async def greeting(self) -> bytes | None:
-        """Wait for the relay's greeting.  Return None if it arrives, or else the output
-        received."""
+        """Wait for the relay program on the login host to announce that it has started.
+
+        Return None on success.  If the connection closes first, return what the host has printed.
+        """
         while GREETING not in self._unread:
             if not (data := await self._channel.stdout.read(PIECE_BYTES)):
                 return bytes(self._unread)
@@ -249,8 +255,9 @@ class RelayConnection:
             self._has_unsent.set()
 
     async def _write(self) -> None:
-        """Send the programs' frames in turn, so that an upload does not delay other nodes'
-        pings."""
+        """Send the programs' queued data round-robin, so that one large upload does not delay the
+        heartbeats of other nodes.
+        """
         with suppress(OSError):
             while await self._has_unsent.wait():
                 number = next(iter(self._unsent))
@@ -310,7 +317,9 @@ class LoginHost:
         self.name = f"login host {host_text(login.address)}"
         self._dialer = Dialer(login.address, login.ssh_config, lambda: None)
         self._connections: dict[bool, asyncio.Future[RelayConnection | Fault]] = {}
-        """The two shared connections: True for file transfers, and False for everything else."""
+        """The shared connections to the login host.  The key is True for the one that carries file
+        transfers, and False for the one that carries everything else.
+        """
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause = FIRST_PAUSE_S
         self._loop = asyncio.new_event_loop()

@@ -43,9 +43,11 @@ read -r _
 printf '\\n%s' "$1"; exec >&-
 sleep 3; kill -s KILL -- "-$2"
 """
-"""A script that waits for this process to die, sends a program a last message, and kills it.
+"""A watchdog script that waits for this process to die, then writes a final message to a subprocess
+and kills that subprocess.
 
-The kill is needed because a program that waits for a silent server ignores the end of its input.
+The kill is needed because a subprocess that is waiting for an unresponsive server does not notice
+that its stdin has closed.
 """
 
 
@@ -77,10 +79,10 @@ class Programs:
         ssh_config: str | None = None,
         unset: str = "",
     ) -> None:
-        """Run programs locally, or on the host `login`, which is connected at the first call.
+        """Prepare to run programs locally, or over SSH on the host `login`.
 
-        `unset` is a regex for variables to remove.  With the provider's `python` and `ssh_config`,
-        the connection is shared with the provider's links.
+        `unset` is a regex for environment variables to remove.  The SSH connection is opened on
+        first use, and is shared with all users of the same host, `python` and `ssh_config`.
         """
         self._unset = unset
         self._running = threading.Semaphore(AT_ONCE)
@@ -168,15 +170,17 @@ def _no_answer(name: str, fault: Fault) -> NoAnswer:
 
 
 class CommandDialer:
-    """Reaches a machine through the program of a `CommandAddress`.  See `ssh.Dialer`."""
+    """Connects to a machine by running a program such as `kubectl exec` or `srun`.  `ssh.Dialer` is
+    the counterpart for SSH.
+    """
 
     def __init__(
         self, address: CommandAddress, python: str, ssh_config: str | None, will: str = ""
     ) -> None:
-        """Create a dialer.  `will` is a line that is sent to the agent if this process dies.
+        """Create a dialer.  `will` is a message that is sent to the machine if this process dies.
 
-        The line is not sent through a login host, which cannot tell our death from a broken
-        network.
+        It is not used for connections through a login host, because that host cannot tell whether
+        this process has died or the network has failed.
         """
         self._address, self._will = address, will
         login = address.login

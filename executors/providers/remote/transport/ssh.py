@@ -47,9 +47,9 @@ class Dialer:
 
     @asynccontextmanager
     async def run(self, command: str, *, is_bulk: bool = False) -> AsyncIterator[Channel]:
-        """Run a shell command on a new connection, and yield its streams.  Raises Fault.
+        """Run a shell command on a new SSH connection, and yield its streams.  Raises Fault.
 
-        Set `is_bulk` for a file transfer that runs on another thread than the link.
+        Set `is_bulk` for a file transfer that runs on a worker thread.
         """
         self._seen |= {*ssh_agents.known()}
         has_ended = not ssh_agents.answers(self._agent)

@@ -148,8 +148,9 @@ class _Login(asyncssh.SSHClient):
         return [*keys], [*authorities], [*revoked]
 
     async def _keys_in_order(self, opened: AsyncExitStack) -> list[asyncssh.SSHKeyPair]:
-        """Return the client keys to try, configured keys first, since a server hangs up
-        after six."""
+        """Return the SSH keys to try.  Configured keys come first, because by default a server
+        disconnects after six failed keys.
+        """
         agent_keys: list[asyncssh.SSHKeyPair] = []
         if self._agent:
             with suppress(OSError, ValueError):
@@ -196,7 +197,9 @@ class _Login(asyncssh.SSHClient):
         port: int,  # noqa: ARG002
         key: asyncssh.SSHKey,
     ) -> bool:
-        """Return whether to accept an unknown host key, which is so only for trust on first use."""
+        """Return whether to accept an unknown host key.  It is accepted, and remembered, only at
+        the first login to a host that is trusted on first use.
+        """
         self._offered = key.get_fingerprint()
         is_first = self.target.is_pinned and not self.target.host_key
         if is_first:

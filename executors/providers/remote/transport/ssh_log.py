@@ -99,7 +99,9 @@ class _Log:
         self.waited = waited
 
     def find(self, pattern: str) -> str:
-        """Search the log, and return the pattern's group, its whole match, or an empty string."""
+        """Search the `ssh` log for a regex.  Return the captured group, or the whole match if the
+        regex has no group, or an empty string if nothing matches.
+        """
         match = re.search(pattern, self.text, re.MULTILINE)
         return match[match.lastindex or 0][:300] if match else ""
 

@@ -219,9 +219,11 @@ async def _log_in(ssh: Program, hops: Sequence[Hop], *, has_master: bool) -> Non
 
 @contextmanager
 def _known_hosts(hop: Hop) -> Iterator[Path | None]:
-    """Yield a temporary known_hosts file for a pinned host, or None for any other host.
+    """Yield a temporary known_hosts file if the host's key is pinned, or None if the user's own
+    file applies.
 
-    A first key that `ssh` adds to the file is saved in the target, even if the login then fails.
+    If `ssh` adds a key on first use, that key is saved in `hop.target`, even if the login then
+    fails.
     """
     if not hop.target.is_pinned:
         yield None
@@ -272,9 +274,10 @@ async def _ssh(
 
 @contextmanager
 def _watchman() -> Iterator[int]:
-    """Yield a pipe that kills the process group written to it when it closes, even if we die.
+    """Start a watchdog process, and yield a pipe to which the caller writes a process group id.
 
-    An `ssh` that waits for a silent host would not notice the end of its input.
+    The watchdog kills that group when the block exits or this process dies.  Otherwise an `ssh`
+    that is waiting for an unresponsive host would linger.
     """
     script = 'read -r group || exit; read -r _; kill -s KILL -- "-$group"'
     with subprocess.Popen(

@@ -57,7 +57,9 @@ class Hop(Struct, frozen=True):
     settings: Mapping[str, Sequence[str]]
     """The host's effective SSH settings, as `ssh -G` prints them."""
     key_file: str = ""
-    """The key file to pass to `ssh`: the address's own file, or a repaired copy."""
+    """The private key file to pass to `ssh`.  It is a temporary copy if `ssh` would reject the
+    original's format or permissions.
+    """
 
     def get(self, name: str) -> str:
         """Return the first value of an SSH setting, or an empty string if it is not set."""
@@ -114,7 +116,9 @@ def command_line(
 
 
 def pinned_keys(hop: Hop) -> bytes:
-    """Return the known_hosts content for a pinned host: the user's revoked keys, then its key."""
+    """Return the content of a known_hosts file that trusts only this host's pinned key, and keeps
+    the user's `@revoked` entries.
+    """
     lines = []
     for path in (*_own_known_hosts(hop), *hop.known_hosts("globalknownhostsfile")):
         with suppress(OSError), open(os.path.expanduser(path), "rb") as file:
@@ -151,7 +155,9 @@ def _options(
 
 
 def _known_to(hop: Hop, options: Mapping[str, str]) -> dict[str, str]:
-    """Return the options that `ssh -G` has printed.  An older `ssh` would refuse the others."""
+    """Return those of the options that `ssh -G` lists for this host.  The others are dropped,
+    because an older `ssh` may not support them.
+    """
     return {name: value for name, value in options.items() if name.lower() in hop.settings}
 
 
@@ -160,8 +166,9 @@ def _path(path: Path | str) -> str:
 
 
 def _other_home() -> str:
-    """Return $HOME if it has `.ssh` and is not the account's home, the only one that `ssh`
-    reads."""
+    """Return $HOME if it has a `.ssh` folder and differs from the home directory in the passwd
+    database, or else an empty string.  `ssh` itself ignores $HOME.
+    """
     home = os.path.expanduser("~")
     return home if home != _home_of_account() and os.path.isdir(f"{home}/.ssh") else ""
 
@@ -173,7 +180,9 @@ def _home_of_account() -> str:
 
 
 def _moved(paths: Iterable[str]) -> list[str]:
-    """Map paths in the account's `.ssh` to a different $HOME, and return those that exist there."""
+    """Return the existing counterparts in `$HOME/.ssh` of these SSH files, if $HOME differs from
+    the home directory in the passwd database.
+    """
     home = _other_home()
     pattern = rf"(?:~|{re.escape(_home_of_account())})(/\.ssh/.*)"
     matches = (re.fullmatch(pattern, path) for path in paths if home)

@@ -24,12 +24,13 @@ _JUMP = re.compile(r"(?:(?P<user>.+)@)?(?:\[(?P<v6>.+)\]|(?P<name>.+?))(?::(?P<p
 
 
 class Dialog(Enum):
-    """Whether a host's keyboard-interactive login is known to succeed without a prompt."""
+    """The result of trying a host's keyboard-interactive login without answering any prompt."""
 
     UNTRIED = auto()
     PASSES = auto()
     FAILS = auto()
-    """The login prompts or fails.  It is not retried, as that may lock the account or ring a phone.
+    """Keyboard-interactive login needs input or fails.  It is not retried, because that may lock
+    the account or trigger two-factor requests.
     """
 
 
@@ -55,8 +56,9 @@ class Target(Struct):
 
     @property
     def is_pinned(self) -> bool:
-        """Return whether the host key is checked against the provider's key instead of
-        known_hosts."""
+        """Return whether the host must present one specific key, given in advance or seen at the
+        first login, instead of a key from the user's known_hosts.
+        """
         return bool(self.host_key or self.address.trust_first_key)
 
     def jumps(
@@ -182,7 +184,7 @@ class Target(Struct):
 
 
 def refused_key(fingerprint: str, text: str) -> Fault:
-    """Build the Fault for a refused host key.  `text` continues "its key FINGERPRINT"."""
+    """Build the Fault for a refused host key, with the message "its key {fingerprint} {text}"."""
     return Fault(Phase.HOST_KEY, " ".join(filter(None, ("its key", fingerprint, text))), lasts=True)
 
 
