@@ -251,15 +251,12 @@ class Node:
         """Create the node.  `is_inherited` means that an earlier reconciler may have started it."""
         self.link, self.name, self.identity, self.is_forgotten = link, name, identity, False
         self.is_leaving = threading.Event()
-        """An event that is set when the node is being removed, to cancel its large file transfers.
-        """
+        """An event that is set when the node is removed, to cancel its large file transfers."""
         self.session: Session | None = None
         self.code = ""
         """The fingerprint of the code in the node's folder."""
         self.user = identity
-        """The attempt that currently runs commands on this machine: the machine's owner, or a task
-        that borrows the machine from a pool.
-        """
+        """The attempt that runs commands here: the machine's owner, or a task that borrows it."""
         self.timeout = OutageTimeout(link, self.waits)
         self.gpus: NodeGpus | None = None
         """The node's GPUs, or None if its provider does not assign GPUs."""
@@ -270,27 +267,19 @@ class Node:
         another machine is worth trying.
         """
         self.began: float | None = None
-        """The monotonic time at which the node's directory was created, or None until the machine
-        has reported it.
-        """
+        """The monotonic time at which the node's directory was created, or None if unknown."""
         self.stops_at = math.inf
-        """The monotonic time at which the command will be stopped, so that it ends before the
-        scheduler's time limit for the machine.
-        """
+        """The monotonic time at which to stop the command, ahead of its machine's time limit."""
         self.on_attach: list[Callable[[], None]] = []
-        """The callbacks to run when a session has reached the machine, before it starts a command.
-        """
+        """The callbacks to run each time the machine is reached, before a command is started."""
         self.heard: dict[str, int] = {}
         """The number of the last log line received from the node, for each output stream."""
         self.copied: Base | None = None
-        """The latest copy of the node's checkpoints.  Only the thread that copies them updates it.
-        """
+        """The latest local copy of the node's checkpoints.  Only the copying thread sets it."""
         self.is_removed = False
         """Whether the machine has confirmed that the node's directory is gone."""
         self._planned: float | None = math.inf
-        """The deadline for stopping the command (`stops_at`) as the machine has stored it, or None
-        if that is unknown.
-        """
+        """The command's stop deadline as stored on the machine, or None if that is unknown."""
         self._planning: asyncio.Task[None] | None = None
         self.excuse: Callable[[], Wait | None] = lambda: None
         """A callback that returns a known reason why the machine does not answer, such as a
@@ -315,9 +304,7 @@ class Node:
         self._fence, self._has_lived, self._has_stopped = 0, False, False
         self._fetched: Sequence[str] = ()
         self._takes_over = is_inherited
-        """Whether the node was inherited from an earlier reconciler, so that its folder may hold
-        logs or an exit status that nobody has reported yet.
-        """
+        """Whether an earlier reconciler may have left this node's logs or exit code unreported."""
 
     def turn_to(self, user: AttemptIdentity) -> None:
         """Make this object act for `user`, which is a task that borrows the machine or else the
